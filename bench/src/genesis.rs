@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn stress_funds_the_accounts_that_workloads_sign_for() {
         let [_, _, (_, text)] = files();
-        let genesis = ClusterGenesis::from_json(&text).unwrap().genesis;
+        let genesis = ClusterGenesis::from_json(&text).unwrap().to_genesis();
         let senders =
             accounts::senders(accounts::DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT);
         assert!(senders.iter().all(|s| genesis.alloc[&s.address()].balance == U256::from(BALANCE)));

@@ -52,7 +52,7 @@ impl ChainFile {
     /// Reads a chain file and recovers its senders.
     pub(super) fn read(genesis_file: &Path, file: &Path) -> anyhow::Result<Self> {
         let genesis = fs::read(genesis_file).with_context(|| genesis_file.display().to_string())?;
-        let genesis = ClusterGenesis::from_file(&genesis)?;
+        let genesis = ClusterGenesis::from_file(genesis.as_slice())?;
         let bytes = fs::read(file).with_context(|| file.display().to_string())?;
         let (mut rest, mut blocks) = (bytes.as_slice(), Vec::new());
         while !rest.is_empty() {

@@ -4,6 +4,7 @@ use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U256, utils::parse_ether};
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
+use blockraft_primitives::Allocation;
 use serde::Serialize;
 
 /// The phrase that every Ethereum development tool knows.
@@ -54,8 +55,8 @@ pub(crate) fn fund(genesis: &mut Genesis, accounts: &[DevAccount], balance: Opti
 }
 
 /// Notes what a genesis gives to each account.
-pub(crate) fn read_balances(genesis: &Genesis, accounts: &mut [DevAccount]) {
+pub(crate) fn read_balances(genesis: &Allocation, accounts: &mut [DevAccount]) {
     for account in accounts {
-        account.balance = genesis.alloc.get(&account.address).map_or(U256::ZERO, |a| a.balance);
+        account.balance = genesis.get(account.address).map_or(U256::ZERO, |a| a.balance);
     }
 }

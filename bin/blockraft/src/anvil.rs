@@ -53,7 +53,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let genesis = genesis(&args, &accounts)?;
-    accounts::read_balances(&genesis.genesis, &mut accounts);
+    accounts::read_balances(&genesis.accounts, &mut accounts);
     let lines = if args.silent || format == OutputFormat::Json {
         None
     } else {
@@ -107,7 +107,8 @@ fn genesis(args: &AnvilArgs, accounts: &[DevAccount]) -> anyhow::Result<ClusterG
         history: History::Full,
     };
     let block_time_ms = args.block_time.map_or(0, |time| time.0);
-    let mut genesis = init::development_genesis(&chain, accounts, Some(block_time_ms))?.genesis;
+    let mut genesis =
+        init::development_genesis(&chain, accounts, Some(block_time_ms))?.to_genesis();
     accounts::fund(&mut genesis, accounts, Some(args.balance));
     if args.init.is_none() || args.timestamp.is_some() {
         genesis.timestamp = args.timestamp.unwrap_or_else(unix_seconds);

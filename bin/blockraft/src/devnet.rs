@@ -78,7 +78,7 @@ impl Plan {
         let genesis = init::development_genesis(&args.chain, &accounts, block_time_ms)?;
         let first = root.join("node-1");
         let genesis = init::chain_there(&first, &args.chain, genesis, &mut accounts)?;
-        accounts::read_balances(&genesis.genesis, &mut accounts);
+        accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,
             None => args.port.checked_add(100).context("--port is too high; name a --raft-port")?,

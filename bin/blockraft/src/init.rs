@@ -3,20 +3,30 @@
 use crate::{
     accounts::DevAccount,
     cli::{ChainArgs, DEFAULT_CLUSTER_NAME, Hardfork, InitArgs},
+    memory,
     output::{self, OutputFormat},
 };
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
 use blockraft_primitives::{ClusterGenesis, NodeId};
-use blockraft_storage::{Identity, StorageError};
-use std::{fs, net::SocketAddr, path::Path, process::ExitCode};
+use blockraft_storage::{Identity, StorageError, has_chain};
+use std::{
+    fs::{self, File},
+    net::SocketAddr,
+    path::Path,
+    process::ExitCode,
+};
 
 /// The genesis of `dev` and `devnet` when none is named.
 const DEV_GENESIS: &str = include_str!("../../../genesis/dev.json");
 
+/// A longer genesis file takes seconds to read.
+const LARGE_GENESIS_BYTES: u64 = 50 << 20;
+
 pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let InitArgs { genesis: file, datadir, node_id, cluster_name } = args;
+    memory::use_small_pages();
     let genesis = prepare_from(&datadir, &file, node_id, &cluster_name)?;
     if let Some(warning) = missing_contracts(&genesis) {
         output::progress(&warning);
@@ -47,9 +57,17 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
 
 /// Reads and checks a genesis file.
 pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
-    let bytes =
-        fs::read(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
-    ClusterGenesis::from_file(&bytes).with_context(|| path.display().to_string())
+    let file =
+        File::open(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
+    let bytes = file.metadata().map_or(0, |metadata| metadata.len());
+    if bytes > LARGE_GENESIS_BYTES {
+        output::progress(&format!(
+            "reading and hashing the accounts of {} ({} MiB)",
+            path.display(),
+            bytes >> 20
+        ));
+    }
+    ClusterGenesis::from_file(file).with_context(|| path.display().to_string())
 }
 
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing directory keeps its own; the
@@ -65,15 +83,13 @@ pub(crate) fn prepare_from(
         Ok(genesis)
     });
     match prepared {
-        Ok(mut genesis) => {
-            // Both have one state root, so the accounts are the same. There may be millions.
-            let alloc = std::mem::take(&mut genesis.genesis.alloc);
-            let mut there = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
+        Ok(genesis) => {
+            let there = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
             for difference in there.differences(&genesis) {
                 output::progress(&format!("{} keeps {difference}", datadir.display()));
             }
-            there.genesis.alloc = alloc;
-            Ok(there)
+            // Both have one state root, so the accounts are the same.
+            Ok(ClusterGenesis { accounts: genesis.accounts, ..there })
         }
         Err(_) if is_made_from(datadir, file, node_id, cluster_name) => {
             output::progress(&format!(
@@ -103,10 +119,11 @@ pub(crate) fn development_genesis(
     block_time_ms: Option<u64>,
 ) -> anyhow::Result<ClusterGenesis> {
     let mut genesis = match &args.genesis {
-        Some(path) => read_genesis(path)?.genesis,
+        Some(path) => read_genesis(path)?.to_genesis(),
         None => {
-            let mut genesis =
-                ClusterGenesis::from_json(DEV_GENESIS).context("the built-in genesis")?.genesis;
+            let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
+                .context("the built-in genesis")?
+                .to_genesis();
             crate::accounts::fund(&mut genesis, accounts, args.balance);
             genesis
         }
@@ -140,11 +157,9 @@ fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
 
 /// Fails where a directory belongs to the other one of `dev` and `devnet`.
 pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
-    let has_chain =
-        |path: &Path| Ok::<_, StorageError>(blockraft_storage::read_genesis(path)?.is_some());
     let (other, command) = match is_devnet {
-        true => (has_chain(datadir)?, "dev"),
-        false => (has_chain(&datadir.join("node-1"))?, "devnet"),
+        true => (has_chain(datadir), "dev"),
+        false => (has_chain(&datadir.join("node-1")), "devnet"),
     };
     let datadir = datadir.display();
     anyhow::ensure!(
@@ -167,7 +182,7 @@ pub(crate) fn chain_there(
     else {
         return Ok(wanted);
     };
-    accounts.retain(|account| there.genesis.alloc.contains_key(&account.address));
+    accounts.retain(|account| there.accounts.get(account.address).is_some());
     Ok(there)
 }
 
@@ -176,8 +191,7 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
     let missing = blockraft_execution::request_contracts(&genesis.spec, u64::MAX - 1)
         .iter()
         .filter(|address| {
-            let account = genesis.genesis.alloc.get(*address);
-            account.and_then(|account| account.code.as_ref()).is_none_or(|code| code.is_empty())
+            genesis.accounts.get(**address).is_none_or(|account| account.code.is_none())
         })
         .map(ToString::to_string)
         .collect::<Vec<_>>();
@@ -197,9 +211,10 @@ pub(crate) fn prepare(
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<()> {
-    let there = blockraft_storage::read_genesis(datadir)?;
-    let earlier = genesis.of_first_release();
-    let earlier = earlier.filter(|earlier| there.is_some_and(|t| t.hash() == earlier.hash()));
+    let earlier = genesis.of_first_release().filter(|earlier| {
+        let there = blockraft_storage::read_rules(datadir, earlier.header.state_root);
+        there.is_ok_and(|there| there.hash() == earlier.hash())
+    });
     let genesis = earlier.as_ref().unwrap_or(genesis);
     let identity = identity(genesis, node_id, cluster_name)?;
     blockraft_storage::init(datadir, genesis, &identity).map_err(|error| {
@@ -218,13 +233,14 @@ pub(crate) fn prepare(
 fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
     const SHOWN: usize = 8;
     let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return String::new() };
-    let differences = there.differences(genesis);
+    let mut differences =
+        there.differences(genesis).into_iter().chain(there.account_differences(genesis));
     let mut text = String::new();
-    for difference in differences.iter().take(SHOWN) {
+    for difference in differences.by_ref().take(SHOWN) {
         text += &format!("\n  it has {difference}");
     }
-    if differences.len() > SHOWN {
-        text += &format!("\n  and {} more differences", differences.len() - SHOWN);
+    if let more @ 1.. = differences.count() {
+        text += &format!("\n  and {more} more differences");
     }
     if text.is_empty() { text } else { text + "\n" }
 }

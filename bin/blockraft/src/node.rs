@@ -195,7 +195,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
 
 /// The identity of a directory with an imported chain, which is served without peers.
 fn sole_member(datadir: &Path) -> anyhow::Result<Option<u64>> {
-    if blockraft_storage::read_genesis(datadir)?.is_none() {
+    if !blockraft_storage::has_chain(datadir) {
         return Ok(None);
     }
     let store = datadir::open(datadir, StoreOptions::default())?;

@@ -1,14 +1,13 @@
 //! Genesis files: geth's format plus `config.blockraft`.
 
+mod allocation;
 mod difference;
 mod file;
 
+pub use allocation::Allocation;
 pub use difference::Difference;
 
-use crate::{
-    Account, AccountChange, AccountDiff, ChainSpec, StateDiff, TextError, chain_spec::portable,
-    diff::SlotChange,
-};
+use crate::{ChainSpec, StateDiff, TextError, chain_spec::portable};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -16,15 +15,16 @@ use alloy_consensus::{
 use alloy_eips::{
     eip1559::INITIAL_BASE_FEE, eip7685::EMPTY_REQUESTS_HASH, eip7928::EMPTY_BLOCK_ACCESS_LIST_HASH,
 };
-use alloy_genesis::{Genesis, GenesisAccount};
+use alloy_genesis::Genesis;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
-use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
-use alloy_trie::{HashBuilder, Nibbles, TrieAccount, root::storage_root_unhashed};
-use serde::{
-    Deserialize, Deserializer, Serialize,
-    de::{IgnoredAny, MapAccess, Visitor},
+use alloy_primitives::{Address, B256, U256};
+use file::Accounts;
+use serde::{Deserialize, Serialize};
+use std::{
+    io::{self, Read, Write},
+    mem::take,
+    sync::Arc,
 };
-use std::{borrow::Cow, fmt, io::Read};
 
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
@@ -32,8 +32,10 @@ const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 /// A genesis file that was read and checked.
 #[derive(Clone, Debug)]
 pub struct ClusterGenesis {
-    /// The file's content.
+    /// The file's content, with an empty `alloc`.
     pub genesis: Genesis,
+    /// Its `alloc`.
+    pub accounts: Arc<Allocation>,
     /// Its rules.
     pub spec: ChainSpec,
     /// Its `config.blockraft`.
@@ -129,7 +131,10 @@ pub enum GenesisError {
     /// The bytes of a file are no text.
     #[error("invalid genesis file: {0}")]
     Text(#[from] TextError),
-    /// Something that no chain goes without.
+    /// The file cannot be read to its end.
+    #[error("cannot read the genesis file: {0}")]
+    Io(io::Error),
+    /// A key that every chain needs.
     #[error("invalid genesis file: `{key}` is missing")]
     Missing {
         /// The key.
@@ -167,8 +172,9 @@ pub enum GenesisError {
 
 impl ClusterGenesis {
     /// Reads a genesis file as people have them.
-    pub fn from_file(bytes: &[u8]) -> Result<Self, GenesisError> {
-        Self::new(file::read(bytes)?)
+    pub fn from_file(bytes: impl Read) -> Result<Self, GenesisError> {
+        let (genesis, accounts) = file::read(bytes)?;
+        Self::with_state_root(genesis, accounts.state_root(), accounts)
     }
 
     /// Reads a genesis as this program writes it: keys in other letter case mean nothing. A data directory of an
@@ -178,25 +184,44 @@ impl ClusterGenesis {
         Self::new(serde_json::from_str(text)?)
     }
 
-    /// Reads the text of [`Self::genesis`] back from a data directory, where it says a slot number if block 0 has one. In
-    /// those of the first release block 0 has none.
-    pub fn from_stored_json(text: &str) -> Result<Self, GenesisError> {
-        let genesis: Genesis = serde_json::from_str(text)?;
-        let is_of_first_release = genesis.slot_number.is_none();
-        Ok(Self::new(genesis)?.read_back(is_of_first_release))
+    /// Reads the genesis of a data directory.
+    pub fn from_stored_json(text: impl Read) -> Result<Self, GenesisError> {
+        let (genesis, accounts) = file::read_stored(text, Accounts::Read)?;
+        Self::from_stored(genesis, accounts.state_root(), accounts)
     }
 
-    fn read_back(self, by_first_release: bool) -> Self {
-        self.of_first_release().filter(|_| by_first_release).unwrap_or(self)
+    /// Reads the genesis of a data directory without its accounts, which a node has in its state. `state_root` is that of
+    /// block 0.
+    pub fn without_accounts(text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
+        let (genesis, none) = file::read_stored(text, Accounts::Skip)?;
+        Self::from_stored(genesis, state_root, none)
+    }
+
+    /// A stored genesis has a slot number if its block 0 has one. Those of the first release have none.
+    fn from_stored(
+        genesis: Genesis,
+        state_root: B256,
+        accounts: Allocation,
+    ) -> Result<Self, GenesisError> {
+        let is_of_first_release = genesis.slot_number.is_none();
+        let genesis = Self::with_state_root(genesis, state_root, accounts)?;
+        Ok(genesis.of_first_release().filter(|_| is_of_first_release).unwrap_or(genesis))
     }
 
     /// Checks a genesis and derives its block 0.
-    pub fn new(genesis: Genesis) -> Result<Self, GenesisError> {
-        let state_root = genesis_state_root(&genesis);
-        Self::with_state_root(genesis, state_root)
+    pub fn new(mut genesis: Genesis) -> Result<Self, GenesisError> {
+        let mut accounts = Allocation::default();
+        for (address, account) in take(&mut genesis.alloc) {
+            accounts.insert(address, account);
+        }
+        Self::with_state_root(genesis, accounts.state_root(), accounts)
     }
 
-    fn with_state_root(mut genesis: Genesis, state_root: B256) -> Result<Self, GenesisError> {
+    fn with_state_root(
+        mut genesis: Genesis,
+        state_root: B256,
+        accounts: Allocation,
+    ) -> Result<Self, GenesisError> {
         let spec = ChainSpec::new(&genesis.config)?;
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => serde_json::from_value(value.clone())?,
@@ -210,7 +235,7 @@ impl ClusterGenesis {
         }
         let header = genesis_header(&genesis, state_root, &spec, &options).seal_slow();
         genesis.slot_number = header.slot_number;
-        Ok(Self { genesis, spec, options, header })
+        Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
     }
 
     /// The same chain as the first release began it where Amsterdam is in force from block 0: that header lacks what
@@ -238,116 +263,33 @@ impl ClusterGenesis {
         ClusterOptions { gas_limit: Some(self.block_gas_limit()), ..self.options.clone() }
     }
 
-    /// The same chain without its accounts, which a node has in its state: those of a large allocation take more memory
-    /// than everything else. `text` is that of a data directory, `state_root` that of block 0.
-    pub fn without_accounts(text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
-        let mut file = serde_json::Deserializer::from_reader(text);
-        let fields = file.deserialize_map(FieldsBesideAlloc)?;
-        let genesis: Genesis = serde_json::from_value(fields.into())?;
-        let is_of_first_release = genesis.slot_number.is_none();
-        Ok(Self::with_state_root(genesis, state_root)?.read_back(is_of_first_release))
+    /// Returns the file's content with its accounts, to make another genesis of it.
+    pub fn to_genesis(&self) -> Genesis {
+        Genesis { alloc: self.accounts.iter().collect(), ..self.genesis.clone() }
     }
 
-    /// The file's content as it is stored. It reads back the same, whatever the size of its numbers.
-    pub fn stored(&self) -> Cow<'_, Genesis> {
-        let terminal = self.genesis.config.terminal_total_difficulty;
+    /// Writes the genesis of a data directory, one account a line. It reads back the same, whatever the size of its numbers.
+    pub fn write_json(&self, mut out: impl Write) -> io::Result<()> {
+        let mut genesis = self.genesis.clone();
         let is_read = |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);
-        if terminal.is_none_or(is_read) {
-            return Cow::Borrowed(&self.genesis);
+        if !genesis.config.terminal_total_difficulty.is_none_or(is_read) {
+            genesis.config = portable(&genesis.config);
         }
-        let config = portable(&self.genesis.config);
-        Cow::Owned(Genesis { config, ..self.genesis.clone() })
+        const ALLOC: &str = "\n  \"alloc\": {";
+        let text = serde_json::to_string_pretty(&genesis)?;
+        let (before, after) = text.split_once(ALLOC).expect("an empty `alloc` is written, too");
+        write!(out, "{before}{ALLOC}")?;
+        for (index, (address, account)) in self.accounts.iter().enumerate() {
+            write!(out, "{}\n    \"{address:#x}\": ", if index == 0 { "" } else { "," })?;
+            serde_json::to_writer(&mut out, &account)?;
+        }
+        write!(out, "\n  {after}")
     }
 
     /// The allocation as a diff on the empty state.
     pub fn state(&self) -> StateDiff {
-        StateDiff { codes: self.codes(), ..self.state_of(self.genesis.alloc.keys()) }
+        self.accounts.state(0..=u8::MAX)
     }
-
-    /// Some accounts of the allocation, which are given in order, without their codes.
-    pub fn state_of<'a>(&self, addresses: impl IntoIterator<Item = &'a Address>) -> StateDiff {
-        let known = addresses.into_iter().filter_map(|a| self.genesis.alloc.get_key_value(a));
-        let accounts = known.map(|(address, account)| account_diff(*address, account)).collect();
-        StateDiff { accounts, codes: Vec::new() }
-    }
-
-    /// The codes of the allocation, sorted by hash.
-    pub fn codes(&self) -> Vec<Bytes> {
-        let codes = self.genesis.alloc.values().filter_map(|account| account.code.clone());
-        let mut codes: Vec<Bytes> = codes.filter(|code| !code.is_empty()).collect();
-        codes.sort_by_cached_key(|code| keccak256(code));
-        codes.dedup();
-        codes
-    }
-}
-
-/// Reads a JSON object but for its `alloc`, which is left empty.
-struct FieldsBesideAlloc;
-
-impl<'de> Visitor<'de> for FieldsBesideAlloc {
-    type Value = serde_json::Map<String, serde_json::Value>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a genesis file")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut fields = Self::Value::new();
-        while let Some(key) = map.next_key::<String>()? {
-            let value = if key == "alloc" {
-                map.next_value::<IgnoredAny>()?;
-                serde_json::Map::new().into()
-            } else {
-                map.next_value()?
-            };
-            fields.insert(key, value);
-        }
-        Ok(fields)
-    }
-}
-
-fn account_diff(address: Address, account: &GenesisAccount) -> AccountDiff {
-    let storage = nonzero_slots(account).map(|(slot, value)| SlotChange { slot, value }).collect();
-    AccountDiff {
-        address,
-        change: AccountChange::Set(Account {
-            nonce: account.nonce.unwrap_or(0),
-            balance: account.balance,
-            code_hash: code_hash(account),
-        }),
-        storage_wiped: false,
-        storage,
-    }
-}
-
-fn nonzero_slots(account: &GenesisAccount) -> impl Iterator<Item = (U256, U256)> {
-    let slots = account.storage.iter().flatten();
-    slots
-        .map(|(k, v)| ((*k).into(), (*v).into()))
-        .filter(|(_, value): &(U256, U256)| !value.is_zero())
-}
-
-fn code_hash(account: &GenesisAccount) -> B256 {
-    account.code.as_ref().filter(|code| !code.is_empty()).map_or(KECCAK256_EMPTY, keccak256)
-}
-
-fn genesis_state_root(genesis: &Genesis) -> B256 {
-    let mut addresses: Vec<(B256, &Address)> =
-        genesis.alloc.keys().map(|address| (keccak256(address), address)).collect();
-    addresses.sort_unstable();
-    let mut trie = HashBuilder::default();
-    for (hashed, address) in addresses {
-        let account = &genesis.alloc[address];
-        let slots = nonzero_slots(account).map(|(slot, value)| (B256::from(slot), value));
-        let leaf = TrieAccount {
-            nonce: account.nonce.unwrap_or(0),
-            balance: account.balance,
-            storage_root: storage_root_unhashed(slots),
-            code_hash: code_hash(account),
-        };
-        trie.add_leaf(Nibbles::unpack(hashed), &alloy_rlp::encode(leaf));
-    }
-    trie.root()
 }
 
 /// Fields that a fork does not have are absent, not zero.

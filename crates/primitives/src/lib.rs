@@ -44,7 +44,7 @@ pub use entry::{
     decode_diff, decode_receipts, decode_transactions, encode_diff, encode_receipts,
     encode_transactions, is_named_payload,
 };
-pub use genesis::{ClusterGenesis, ClusterOptions, Difference, GenesisError};
+pub use genesis::{Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError};
 pub use id::{AdmissionId, Applied, LogPosition, NodeId, Tick, node_number, raft_id};
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use network::{UnknownNetwork, network};

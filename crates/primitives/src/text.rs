@@ -1,7 +1,10 @@
 //! The text of files that people write: UTF-8, or UTF-16 as Windows tools save it, with or without a byte-order
 //! mark.
 
-use std::borrow::Cow;
+use std::{
+    borrow::Cow,
+    io::{self, Cursor, Read},
+};
 
 /// Bytes that are no text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +40,45 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
+/// The text of a file as [`decode_text`] gives it. UTF-8 is read piece by piece, so the file may be larger than the memory.
+/// Errors of the text are I/O errors that carry a [`TextError`].
+pub(crate) fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut start = Vec::new();
+    bytes.by_ref().take(3).read_to_end(&mut start)?;
+    if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
+        bytes.read_to_end(&mut start)?;
+        let text = decode_text(&start).map_err(io::Error::other)?;
+        return Ok(Box::new(Cursor::new(text.into_owned())));
+    }
+    if start == "\u{feff}".as_bytes() {
+        start.clear();
+    }
+    let bytes = Cursor::new(start).chain(bytes);
+    Ok(Box::new(Utf8Reader { bytes, line: 1, unchecked: Vec::new() }))
+}
+
+/// Passes bytes on, and fails at the first piece that is not UTF-8.
+struct Utf8Reader<R> {
+    bytes: R,
+    line: usize,
+    /// The start of a character whose end comes with the next piece.
+    unchecked: Vec<u8>,
+}
+
+impl<R: Read> Read for Utf8Reader<R> {
+    fn read(&mut self, piece: &mut [u8]) -> io::Result<usize> {
+        let len = self.bytes.read(piece)?;
+        self.unchecked.extend_from_slice(&piece[..len]);
+        let error = std::str::from_utf8(&self.unchecked).err();
+        let valid_len = error.map_or(self.unchecked.len(), |error| error.valid_up_to());
+        self.line += self.unchecked.drain(..valid_len).filter(|byte| *byte == b'\n').count();
+        if error.is_some_and(|error| len == 0 || error.error_len().is_some()) {
+            return Err(io::Error::other(TextError::Utf8 { line: self.line }));
+        }
+        Ok(len)
+    }
+}
+
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
@@ -54,6 +96,17 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, TextErr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Decodes the bytes at once, and checks that reading them in any two pieces gives the same.
+    fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
+        let whole = super::decode_text(bytes);
+        for (first, second) in (0..=bytes.len()).map(|at| bytes.split_at(at)) {
+            let text = text_reader(first.chain(second)).and_then(io::read_to_string);
+            let text = text.map(Cow::Owned).map_err(|error| error.downcast().unwrap());
+            assert_eq!(text, whole);
+        }
+        whole
+    }
 
     #[test]
     fn the_first_bytes_tell_the_encoding() {

@@ -26,7 +26,7 @@ fn the_built_in_files_are_on_the_newest_fork_from_block_zero() {
         assert!(genesis.spec.is_paris_active_at_block(0));
         assert_eq!(genesis.header.base_fee_per_gas, Some(1_000_000_000));
         assert!(genesis.header.requests_hash.is_some());
-        assert_eq!(genesis.state().accounts.len(), genesis.genesis.alloc.len());
+        assert_eq!(genesis.state().accounts.len(), genesis.accounts.iter().count());
         genesis.state().assert_sorted();
     }
 }
@@ -138,13 +138,13 @@ fn amsterdam_from_block_0_reads_back_as_it_was_begun() {
         genesis.header.block_access_list_hash,
         Some(b256!("1dcc4de8dec75d7aab85b567b6ccd41ad312451b948a7413f0a142fd40d49347"))
     );
-    let stored = |genesis: &ClusterGenesis| serde_json::to_string(&genesis.genesis).unwrap();
-    let read = ClusterGenesis::from_stored_json(&stored(&genesis)).unwrap();
+    let stored = |genesis: &ClusterGenesis| serde_json::to_string(&genesis.to_genesis()).unwrap();
+    let read = ClusterGenesis::from_stored_json(stored(&genesis).as_bytes()).unwrap();
     assert_eq!(read.header, genesis.header);
 
     let earlier = genesis.of_first_release().unwrap();
     assert_eq!(earlier.header.slot_number, None);
-    let read = ClusterGenesis::from_stored_json(&stored(&earlier)).unwrap();
+    let read = ClusterGenesis::from_stored_json(stored(&earlier).as_bytes()).unwrap();
     assert_eq!(read.header, earlier.header);
     assert!(ClusterGenesis::from_json(DEV).unwrap().of_first_release().is_none());
 }

@@ -8,6 +8,12 @@ fn read(text: &str) -> Result<ClusterGenesis, GenesisError> {
     ClusterGenesis::from_file(text.as_bytes())
 }
 
+fn stored_text(genesis: &ClusterGenesis) -> String {
+    let mut text = Vec::new();
+    genesis.write_json(&mut text).unwrap();
+    String::from_utf8(text).unwrap()
+}
+
 fn refusal(value: &Value) -> String {
     read(&value.to_string()).unwrap_err().to_string()
 }
@@ -42,9 +48,9 @@ fn keys_may_have_any_letter_case() {
     other["GASLIMIT"] = gas;
     let (plain, other) = (read(&plain.to_string()).unwrap(), read(&other.to_string()).unwrap());
     assert_eq!(other.spec.chain_id, 4711);
-    assert_eq!(other.genesis, plain.genesis);
+    assert_eq!(other.to_genesis(), plain.to_genesis());
     let twice = with(forks(str::to_owned), json!({ "chainId": 4711, "chainid": 4711 }));
-    assert_eq!(read(&twice.to_string()).unwrap().genesis, plain.genesis);
+    assert_eq!(read(&twice.to_string()).unwrap().to_genesis(), plain.to_genesis());
     let both = with(forks(str::to_owned), json!({ "chainId": 1, "chainid": 2 }));
     let same = "`config.chainId` and `config.chainid` are the same key: keep one of them";
     assert_eq!(refusal(&both), format!("invalid genesis file: {same}"));
@@ -58,7 +64,7 @@ fn a_genesis_of_this_program_reads_the_same_either_way() {
         include_str!("../../../genesis/stress-10k.json"),
     ] {
         let (file, stored) = (read(text).unwrap(), ClusterGenesis::from_json(text).unwrap());
-        assert_eq!((file.genesis, file.options), (stored.genesis, stored.options));
+        assert_eq!((file.to_genesis(), file.options), (stored.to_genesis(), stored.options));
     }
 }
 
@@ -79,7 +85,7 @@ fn numbers_may_be_numbers_or_text() {
     };
     let plain = read(&text(|number| number.to_string())).unwrap();
     assert_eq!(
-        plain.genesis.alloc[&account.parse::<Address>().unwrap()].balance,
+        plain.to_genesis().alloc[&account.parse::<Address>().unwrap()].balance,
         U256::from(10).pow(U256::from(21))
     );
     assert_eq!((plain.spec.chain_id, plain.block_gas_limit()), (4711, 50_000_000));
@@ -90,7 +96,10 @@ fn numbers_may_be_numbers_or_text() {
         |number: u128| format!("\"0X{number:X}\""),
     ] {
         let other = read(&text(spelled)).unwrap();
-        assert_eq!((other.genesis, other.options), (plain.genesis.clone(), plain.options.clone()));
+        assert_eq!(
+            (other.to_genesis(), other.options),
+            (plain.to_genesis(), plain.options.clone())
+        );
     }
     for wrong in ["1e21", "-1", "1.5", "\"30,000\"", "\"0x\"", "\"abc\"", "true", "[]"] {
         let text = format!(r#"{{ "config": {{ "chainId": 1 }}, "gasLimit": {wrong} }}"#);
@@ -111,9 +120,9 @@ fn a_terminal_total_difficulty_has_any_size() {
         let text = with(forks(str::to_owned), json!({ "chainId": 1 })).to_string();
         let genesis = read(&text.replace(r#""chainId":1"#, &config));
         let genesis = genesis.unwrap();
-        let text = serde_json::to_string(&genesis.stored()).unwrap();
+        let text = stored_text(&genesis);
         assert_eq!(text.contains(number), !is_text, "earlier releases read {number}");
-        let stored = ClusterGenesis::from_stored_json(&text).unwrap();
+        let stored = ClusterGenesis::from_stored_json(text.as_bytes()).unwrap();
         let terminal = stored.genesis.config.terminal_total_difficulty;
         assert_eq!(terminal, Some(number.parse().unwrap()));
         assert_eq!((genesis.differences(&stored), stored.hash()), (vec![], genesis.hash()));
@@ -132,14 +141,14 @@ fn what_besu_and_quorum_write_beside_is_passed_over() {
         "balance": "0xad78ebc5ac6200000", "storage": { "0x1": "22", "02": "0x0" },
     }});
     let genesis = read(&value.to_string()).unwrap();
-    let account = &genesis.genesis.alloc[&account.parse::<Address>().unwrap()];
+    let account = &genesis.to_genesis().alloc[&account.parse::<Address>().unwrap()];
     assert_eq!(account.balance, U256::from(200_000_000_000_000_000_000_u128));
     let slots = [(1, 0x22), (2, 0)]
         .map(|(slot, value)| (B256::with_last_byte(slot), B256::with_last_byte(value)));
     assert_eq!(account.storage, Some(slots.into()));
     assert_eq!(genesis.genesis.config.extra_fields.get("isQuorum"), Some(&json!(true)));
-    let stored = serde_json::to_string(&genesis.genesis).unwrap();
-    assert_eq!(ClusterGenesis::from_json(&stored).unwrap().genesis, genesis.genesis);
+    let stored = stored_text(&genesis);
+    assert_eq!(ClusterGenesis::from_json(&stored).unwrap().to_genesis(), genesis.to_genesis());
 }
 
 #[test]
@@ -194,4 +203,17 @@ fn differences_are_told_key_by_key() {
         ]
     );
     assert_eq!(first.differences(&first), []);
+}
+
+#[test]
+fn accounts_that_differ_are_named() {
+    let (same, other) = (Address::ZERO.to_string(), Address::repeat_byte(1).to_string());
+    let genesis = |wei: u64| {
+        let alloc = json!({ &same: { "balance": 1 }, &other: { "balance": wei } });
+        read(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "Alloc": alloc }).to_string())
+            .unwrap()
+    };
+    let (first, second) = (genesis(1), genesis(2));
+    let named: Vec<_> = first.account_differences(&second).map(|d| d.to_string()).collect();
+    assert_eq!(named, [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]);
 }

@@ -4,7 +4,7 @@ use crate::{
     AppliedStep, Backlog, LogQuery, StorageError, StoreOptions, TransactionLocation,
     chain::{Chain, ChainMeta},
     datadir::{DirLock, Generation},
-    log_index,
+    genesis, log_index,
     overlay::Overlay,
     recent::RecentBlocks,
     shard::{Change, Marker, Shard, hash_address, shard_of},
@@ -63,27 +63,7 @@ impl Database {
         genesis: &ClusterGenesis,
         options: StoreOptions,
     ) -> Result<(), StorageError> {
-        let count = usize::from(genesis.options.shards);
-        let mut addresses = vec![Vec::new(); count];
-        for address in genesis.genesis.alloc.keys() {
-            addresses[shard_of(&hash_address(address), count)].push(address);
-        }
-        let codes = StateDiff { codes: genesis.codes(), ..StateDiff::default() };
-        let codes = HashedDiffs::new(vec![(0, &codes)]);
-        // One shard after the other: a large allocation is not in memory twice.
-        for (index, (addresses, codes)) in
-            addresses.into_iter().zip(codes.divide(count)).enumerate()
-        {
-            let state = genesis.state_of(addresses);
-            let hashed = HashedDiffs::new(vec![(0, &state)]);
-            let mut work = hashed.divide(count).swap_remove(index);
-            work.codes = codes.codes;
-            work.sort();
-            let shard = Shard::open(&generation.shard(index), index, count, options.map_bytes_max)?;
-            let marker = Marker { number: 0, hash: genesis.hash(), oldest: 0 };
-            shard.write(&work.changes, &work.codes, marker)?;
-            shard.env().sync()?;
-        }
+        genesis::write_state(generation, genesis, 0..genesis.options.shards.into(), options)?;
         let block = SealedBlock {
             header: genesis.header.clone(),
             transactions: Vec::new(),

@@ -16,10 +16,10 @@
 
 use crate::{Identity, StorageError};
 use alloy_primitives::B256;
-use blockraft_primitives::ClusterGenesis;
+use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, BufReader, BufWriter, Write},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
 };
 
@@ -166,30 +166,31 @@ impl DataDir {
 
     /// The genesis, or `None` in a directory that was never initialised.
     pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
-        let path = self.root.join(GENESIS);
-        let Some(text) = read_if_there(&path)? else { return Ok(None) };
-        ClusterGenesis::from_stored_json(&text)
-            .map(Some)
-            .map_err(|source| StorageError::Genesis { path, source })
+        self.read_genesis_with(ClusterGenesis::from_stored_json)
     }
 
     /// The same without its accounts, for callers that have them in the state: the root is block 0's.
     pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
+        self.read_genesis_with(|file| ClusterGenesis::without_accounts(file, state_root))?
+            .ok_or_else(|| self.not_initialised())
+    }
+
+    fn read_genesis_with(
+        &self,
+        read: impl FnOnce(File) -> Result<ClusterGenesis, GenesisError>,
+    ) -> Result<Option<ClusterGenesis>, StorageError> {
         let path = self.root.join(GENESIS);
         let file = match File::open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(self.not_initialised());
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| StorageError::io(&path, error))?,
         };
-        ClusterGenesis::without_accounts(BufReader::new(file), state_root)
-            .map_err(|source| StorageError::Genesis { path, source })
+        read(file).map(Some).map_err(|source| StorageError::Genesis { path, source })
     }
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
         write_file_with(&self.root.join(GENESIS), |file| {
             let mut out = BufWriter::new(file);
-            serde_json::to_writer_pretty(&mut out, &genesis.stored())?;
+            genesis.write_json(&mut out)?;
             out.flush()
         })
     }

@@ -31,6 +31,7 @@ mod disk;
 mod env;
 mod error;
 mod evidence;
+mod genesis;
 mod head_changes;
 mod log_index;
 mod machine;
@@ -61,7 +62,7 @@ pub use plain::PlainTables;
 pub use raft_log::RaftLog;
 pub use shard::ScanCounts;
 pub use staging::Staging;
-pub use store::{Store, init, read_genesis, read_identity, read_rules};
+pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules};
 pub use types::{
     AccountVisitor, AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
     NamedSlot, PersistReport, SnapshotFile, StoreOptions, TransactionLocation,

@@ -10,6 +10,7 @@ use crate::{
     database::{HashedDiffs, recover},
     datadir::{self, DataDir, DirLock, Generation},
     env::Env,
+    genesis,
     shard::{Marker, Shard, shard_of},
     snapshot,
     tables::{CHAIN_TABLES, LOG_ENTRIES, LOG_TABLES, SHARD_TABLES, Table},
@@ -337,7 +338,7 @@ impl Maintenance {
                 meta.applied
             }
             None => {
-                self.write_genesis(&folder, shards)?;
+                genesis::write_state(&folder, &self.genesis, shards.iter().copied(), self.options)?;
                 Applied::default()
             }
         };
@@ -351,21 +352,6 @@ impl Maintenance {
             self.rebuilt[index] = Some(shard);
         }
         Ok(position)
-    }
-
-    fn write_genesis(&self, folder: &Generation, shards: &[usize]) -> Result<(), StorageError> {
-        let state = self.genesis.state();
-        let hashed = HashedDiffs::new(vec![(0, &state)]);
-        let mut work = hashed.divide(self.shards.len());
-        for &index in shards {
-            work[index].sort();
-            let count = self.shards.len();
-            let path = folder.shard(index);
-            let shard = Shard::open(&path, index, count, self.options.map_bytes_max)?;
-            let marker = Marker { number: 0, hash: self.genesis.hash(), oldest: 0 };
-            shard.write(&work[index].changes, &work[index].codes, marker)?;
-        }
-        Ok(())
     }
 
     /// The block that every shard made by [`Self::rebuild`] has reached; `None` when there is none.

@@ -67,6 +67,15 @@ pub(crate) fn shard_of(hashed: &B256, count: usize) -> usize {
     usize::from(hashed[0]) * count / 256
 }
 
+fn put_codes(tx: &WriteTx<'_>, codes: &[(B256, &Bytes)]) -> Result<(), StorageError> {
+    for (hash, code) in codes {
+        if tx.get(CODES, hash.as_slice())?.is_none() {
+            tx.put(CODES, hash.as_slice(), code)?;
+        }
+    }
+    Ok(())
+}
+
 impl Shard {
     pub(crate) fn open(
         path: &Path,
@@ -110,11 +119,7 @@ impl Shard {
             }
         }
         writer.finish(&tx)?;
-        for (hash, code) in codes {
-            if tx.get(CODES, hash.as_slice())?.is_none() {
-                tx.put(CODES, hash.as_slice(), code)?;
-            }
-        }
+        put_codes(&tx, codes)?;
         if at.is_some_and(|at| at.oldest < to.oldest) {
             prune(&tx, to.oldest)?;
         }
@@ -122,6 +127,20 @@ impl Shard {
         fail::fail_point!("persist-shard-before-commit", |_| Err(StorageError::Injected {
             point: "persist-shard-before-commit"
         }));
+        tx.commit()
+    }
+
+    /// Writes accounts of block 0, sorted by hashed address, to a shard that has no marker yet.
+    pub(crate) fn write_genesis_part(
+        &self,
+        accounts: &[Change<'_>],
+        codes: &[(B256, &Bytes)],
+    ) -> Result<(), StorageError> {
+        let tx = self.env.write()?;
+        let mut writer = Writer::new(&tx, (GENESIS + 1, GENESIS), GENESIS)?;
+        accounts.chunks(1).try_for_each(|account| writer.write(account))?;
+        writer.finish(&tx)?;
+        put_codes(&tx, codes)?;
         tx.commit()
     }
 

@@ -34,7 +34,8 @@ pub fn init(
 ) -> Result<(), StorageError> {
     let _lock = DirLock::take(datadir)?;
     let dir = DataDir::new(datadir);
-    if let Some(there) = dir.read_genesis()? {
+    if dir.has_genesis() {
+        let there = stored_rules(&dir, &dir.current()?, StoreOptions::default())?;
         if there.hash() != genesis.hash() {
             return Err(dir.another_genesis(there.hash(), genesis.hash()));
         }
@@ -65,12 +66,16 @@ pub fn read_rules(datadir: &Path, state_root: B256) -> Result<ClusterGenesis, St
     DataDir::new(datadir).read_rules(state_root)
 }
 
-/// The genesis without its accounts, where the chain still has block 0 and so their root.
+/// The genesis without its accounts, where the chain still has block 0 and so their root. This is the first use of a
+/// database in the directory, so it checks for disk space.
 fn stored_rules(
     dir: &DataDir,
     current: &Generation,
     options: StoreOptions,
 ) -> Result<ClusterGenesis, StorageError> {
+    for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
+        disk::require(place, limits::START_DISK_BYTES_MIN)?;
+    }
     let first = Chain::open(&current.chain(), options.map_bytes_max)?.header(0)?;
     match first {
         Some(header) => dir.read_rules(header.state_root),
@@ -81,6 +86,11 @@ fn stored_rules(
 /// Reads the identity of a directory without locking it.
 pub fn read_identity(datadir: &Path) -> Result<Identity, StorageError> {
     DataDir::new(datadir).read_identity()
+}
+
+/// Whether a directory holds a chain. Takes no lock.
+pub fn has_chain(datadir: &Path) -> bool {
+    DataDir::new(datadir).has_genesis()
 }
 
 /// The genesis of the chain that a directory holds; `None` where there is no chain. Takes no lock.
@@ -135,11 +145,6 @@ impl Store {
         let identity = dir.read_identity()?;
         let current = dir.current()?;
         dir.remove_leftovers(current.number)?;
-        for place in
-            [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists())
-        {
-            disk::require(place, limits::START_DISK_BYTES_MIN)?;
-        }
         let genesis = Arc::new(stored_rules(&dir, &current, options)?);
         let log = RaftLog::open(&dir.log(), options.map_bytes_max, lock.clone())?;
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;

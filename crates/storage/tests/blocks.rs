@@ -236,7 +236,7 @@ fn init_is_repeatable_and_refuses_another_chain_or_member() {
     assert_eq!(store.head(), chain.genesis.header);
     drop(store);
 
-    let mut text = serde_json::to_value(&chain.genesis.genesis).unwrap();
+    let mut text = serde_json::to_value(chain.genesis.to_genesis()).unwrap();
     text["timestamp"] = "0x7".into();
     let another = blockraft_primitives::ClusterGenesis::from_json(&text.to_string()).unwrap();
     let refused = init(dir.path(), &another, &IDENTITY).unwrap_err().to_string();

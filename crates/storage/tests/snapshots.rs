@@ -215,7 +215,7 @@ fn a_snapshot_of_another_chain_is_refused() {
     let mut chain = Chain::new(12, 2);
     let (_dir, store) = store_with(&mut chain, 3);
     let snapshot = store.write_snapshot().unwrap();
-    let mut text = serde_json::to_value(&chain.genesis.genesis).unwrap();
+    let mut text = serde_json::to_value(chain.genesis.to_genesis()).unwrap();
     text["timestamp"] = "0x7".into();
     let another = blockraft_primitives::ClusterGenesis::from_json(&text.to_string()).unwrap();
     let target = TempDir::new().unwrap();

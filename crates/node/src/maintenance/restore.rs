@@ -3,7 +3,7 @@
 use crate::{NodeError, founding::give_new_id};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_raft::{Member, go_alone};
-use blockraft_storage::{Identity, Staging, Store, read_genesis};
+use blockraft_storage::{Identity, Staging, Store, has_chain};
 use std::path::Path;
 
 /// Makes a data directory that begins with a snapshot. Its member is then the only one of a cluster. Returns the last
@@ -19,7 +19,7 @@ pub fn restore(
     snapshot: &Path,
     member: Member,
 ) -> Result<u64, NodeError> {
-    if read_genesis(datadir)?.is_some() {
+    if has_chain(datadir) {
         // One that was initialised for this and never used may be replaced.
         blockraft_storage::init(datadir, genesis, identity)?;
         let store = Store::open(datadir)?;

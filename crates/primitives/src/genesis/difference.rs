@@ -25,7 +25,7 @@ impl fmt::Display for Difference {
 }
 
 impl ClusterGenesis {
-    /// The differences to `other`, in the order of the keys. An account counts as one difference.
+    /// The differences to `other` beside those of accounts, in the order of the keys.
     pub fn differences(&self, other: &Self) -> Vec<Difference> {
         let json = |genesis: &Self| {
             let genesis =
@@ -42,6 +42,17 @@ impl ClusterGenesis {
         let (first, second) = (options(self), options(other));
         compare("config.blockraft", Some(&first), Some(&second), &mut differences);
         differences
+    }
+
+    /// The accounts that differ from those of `other`.
+    pub fn account_differences(&self, other: &Self) -> impl Iterator<Item = Difference> {
+        (0..=u8::MAX).flat_map(|partition| {
+            let [first, second] = [&self.accounts, &other.accounts]
+                .map(|all| serde_json::to_value(all.partition(partition)).expect("plain data"));
+            let mut differences = Vec::new();
+            compare("alloc", Some(&first), Some(&second), &mut differences);
+            differences
+        })
     }
 }
 

@@ -2,19 +2,22 @@
 //! numbers or text, decimal or hexadecimal. Besu's and Quorum's keys that mean nothing here are passed over in
 //! accounts and kept in `config`.
 
-use super::GenesisError;
-use crate::{chain_spec::FORK_KEYS, decode_text};
+use super::{Allocation, GenesisError};
+use crate::{chain_spec::FORK_KEYS, text::text_reader};
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, hex};
 use serde::{
     Deserialize, Deserializer,
-    de::{Error as _, MapAccess, Visitor},
+    de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, Visitor},
 };
 use serde_json::{Value, value::RawValue};
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    io::{self, BufReader, Read},
+};
 
-const TOP: &[&str] =
-    &["config", "extraData", "gasUsed", "mixHash", "coinbase", "alloc", "parentHash"];
+const TOP: &[&str] = &["config", "extraData", "gasUsed", "mixHash", "coinbase", "parentHash"];
 const TOP_NUMBERS: &[&str] = &[
     "nonce",
     "timestamp",
@@ -45,14 +48,20 @@ const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 /// Numbers of `config`.
 const CONFIG_NUMBER_LISTS: [&[&str]; 2] = [CONFIG_NUMBERS, FORK_KEYS];
 
+/// What a reader does with `alloc`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Accounts {
+    Read,
+    Skip,
+}
+
 /// Reads a genesis file.
-pub(super) fn read(bytes: &[u8]) -> Result<Genesis, GenesisError> {
-    let text = decode_text(bytes)?;
+pub(super) fn read(bytes: impl Read) -> Result<(Genesis, Allocation), GenesisError> {
+    let file = TopLevel::read(text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
     let mut top = serde_json::Map::new();
-    let mut alloc = BTreeMap::new();
-    for (key, raw) in fields(&text, "", &[TOP, TOP_NUMBERS])? {
+    let others = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
+    for (key, raw) in name_fields(others, "", &[TOP, TOP_NUMBERS])? {
         match &*key {
-            "alloc" => alloc = accounts(raw)?,
             "config" => drop(top.insert(key.into_owned(), config(raw)?)),
             _ => insert(&mut top, key, raw, ("", &[TOP_NUMBERS]))?,
         }
@@ -62,8 +71,21 @@ pub(super) fn read(bytes: &[u8]) -> Result<Genesis, GenesisError> {
             return Err(GenesisError::Missing { key: missing });
         }
     }
-    let genesis: Genesis = serde_json::from_value(Value::Object(top))?;
-    Ok(Genesis { alloc, ..genesis })
+    Ok((serde_json::from_value(Value::Object(top))?, file.allocation))
+}
+
+/// Reads a genesis as this program writes it.
+pub(super) fn read_stored(
+    text: impl Read,
+    accounts: Accounts,
+) -> Result<(Genesis, Allocation), GenesisError> {
+    let TopLevel { others, allocation, .. } = TopLevel::read(text, accounts)?;
+    let others = serde_json::to_string(&BTreeMap::from_iter(others))?;
+    Ok((serde_json::from_str(&others)?, allocation))
+}
+
+fn read_error(error: io::Error) -> GenesisError {
+    error.downcast().map_or_else(GenesisError::Io, GenesisError::Text)
 }
 
 fn config(raw: &RawValue) -> Result<Value, GenesisError> {
@@ -114,30 +136,84 @@ fn insert(
     Ok(())
 }
 
-fn accounts(raw: &RawValue) -> Result<BTreeMap<Address, GenesisAccount>, GenesisError> {
-    let mut refusal = None;
-    let accounts = serde_json::Deserializer::from_str(raw.get())
-        .deserialize_map(Accounts { refusal: &mut refusal });
-    refusal.map_or_else(|| Ok(accounts?), Err)
+/// The outermost object of a file. Accounts are packed as they are read, so that the file is never in memory as a whole.
+struct TopLevel {
+    accounts: Accounts,
+    allocation: Allocation,
+    /// All members but `alloc`.
+    others: Vec<(String, Box<RawValue>)>,
+    /// Why reading stopped: serde's errors carry only text.
+    refusal: Option<GenesisError>,
 }
 
-/// Reads one account after the other: a list of a million would take as much memory as the accounts.
-struct Accounts<'a> {
-    /// Why an account cannot be read.
-    refusal: &'a mut Option<GenesisError>,
+impl TopLevel {
+    fn read(text: impl Read, accounts: Accounts) -> Result<Self, GenesisError> {
+        let mut top =
+            Self { accounts, allocation: Allocation::default(), others: Vec::new(), refusal: None };
+        let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
+        match json.deserialize_map(&mut top).and_then(|()| json.end()) {
+            Ok(()) => Ok(top),
+            Err(error) if error.is_io() => Err(read_error(error.into())),
+            Err(error) => Err(top.refusal.unwrap_or(GenesisError::Json(error))),
+        }
+    }
 }
 
-impl<'de> Visitor<'de> for Accounts<'_> {
-    type Value = BTreeMap<Address, GenesisAccount>;
+impl<'de> Visitor<'de> for &mut TopLevel {
+    type Value = ();
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut accounts = BTreeMap::new();
-        while let Some((address, raw)) = map.next_entry::<String, &RawValue>()? {
-            let (address, account) = account(&address, raw).map_err(|error| {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let mut spelling = None;
+        while let Some(key) = map.next_key::<String>()? {
+            if !key.eq_ignore_ascii_case("alloc") {
+                self.others.push((key, map.next_value()?));
+            } else if self.accounts == Accounts::Skip {
+                map.next_value::<IgnoredAny>()?;
+            } else {
+                let allocation = map.next_value_seed(AllocReader { refusal: &mut self.refusal })?;
+                if let Some(first) = spelling.replace(key.clone())
+                    && first != key
+                    && allocation != self.allocation
+                {
+                    self.refusal = Some(GenesisError::Twice { first, second: key });
+                    return Err(A::Error::custom("two allocations"));
+                }
+                self.allocation = allocation;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads `alloc`, one account after the other.
+struct AllocReader<'a> {
+    /// Why an account cannot be read.
+    refusal: &'a mut Option<GenesisError>,
+}
+
+impl<'de> DeserializeSeed<'de> for AllocReader<'_> {
+    type Value = Allocation;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Allocation, D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
+
+impl<'de> Visitor<'de> for AllocReader<'_> {
+    type Value = Allocation;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Allocation, A::Error> {
+        let mut accounts = Allocation::default();
+        while let Some((address, raw)) = map.next_entry::<String, Box<RawValue>>()? {
+            let (address, account) = account(&address, &raw).map_err(|error| {
                 *self.refusal = Some(error);
                 A::Error::custom("an account cannot be read")
             })?;
@@ -229,6 +305,14 @@ fn fields<'a>(
     known: &[&[&'static str]],
 ) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
     let Fields(fields) = serde_json::from_str(text)?;
+    name_fields(fields, path, known)
+}
+
+fn name_fields<'a>(
+    fields: Vec<(String, &'a RawValue)>,
+    path: &str,
+    known: &[&[&'static str]],
+) -> Result<Vec<(Cow<'static, str>, &'a RawValue)>, GenesisError> {
     let mut values = BTreeMap::<&str, (String, &str)>::new();
     let mut named = Vec::with_capacity(fields.len());
     for (spelling, raw) in fields {
