@@ -24,13 +24,13 @@ pub(super) fn measure(repeats: usize, report: &mut Report) -> anyhow::Result<()>
         let mut trie = StateTrie::new();
         trie.update(&whole_state(&world));
         trie.root();
-        built(&world, &trie, repeats, report)?;
-        imported(world.amsterdam()?, &trie, repeats, report)
+        measure_building(&world, &trie, repeats, report)?;
+        measure_import(world.amsterdam()?, &trie, repeats, report)
     })
 }
 
 /// The same transactions by both forks' rules.
-fn built(
+fn measure_building(
     world: &World,
     trie: &StateTrie,
     repeats: usize,
@@ -74,7 +74,7 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
 }
 
 /// The same blocks, executed and hashed, with their access lists and without.
-fn imported(
+fn measure_import(
     world: World,
     trie: &StateTrie,
     repeats: usize,

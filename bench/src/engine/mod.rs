@@ -70,7 +70,7 @@ fn use_small_pages() -> anyhow::Result<()> {
 pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<Report> {
     use_small_pages()?;
     let mut report = Report::default();
-    rows::traced(repeats, &mut report)?;
+    rows::measure_tracking(repeats, &mut report)?;
     rows::threads(repeats, &mut report)?;
     Ok(report)
 }
@@ -82,10 +82,10 @@ pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
     let repeats = args.repeats as usize;
     let wanted = |group| args.only.is_empty() || args.only.contains(&group);
     let groups: [(Group, Measure); 6] = [
-        (Group::Traced, rows::traced),
+        (Group::Traced, rows::measure_tracking),
         (Group::Threads, rows::threads),
         (Group::Hot, rows::hot),
-        (Group::Seeds, rows::seeds),
+        (Group::Seeds, rows::outcomes),
         (Group::Mix, rows::mix),
         (Group::Amsterdam, amsterdam::measure),
     ];

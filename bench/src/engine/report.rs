@@ -75,7 +75,7 @@ impl Report {
     }
 
     /// The rows of which something must hold.
-    pub(crate) fn promised(&self) -> impl Iterator<Item = &Row> {
+    pub(crate) fn rows_with_bounds(&self) -> impl Iterator<Item = &Row> {
         self.rows.iter().filter(|row| row.must.is_some())
     }
 

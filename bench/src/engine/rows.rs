@@ -25,14 +25,14 @@ const THREAD: ClockId = ClockId::CLOCK_THREAD_CPUTIME_ID;
 const EXECUTORS: usize = 4;
 
 /// Runs a function and returns its time in seconds.
-fn timed<T>(clock: ClockId, run: impl FnOnce() -> T) -> (f64, T) {
+fn measure_seconds<T>(clock: ClockId, run: impl FnOnce() -> T) -> (f64, T) {
     let start = seconds(clock);
     let result = run();
     (seconds(clock) - start, result)
 }
 
 fn cpu<T>(run: impl FnOnce() -> T) -> (f64, T) {
-    timed(ClockId::CLOCK_THREAD_CPUTIME_ID, run)
+    measure_seconds(ClockId::CLOCK_THREAD_CPUTIME_ID, run)
 }
 
 /// Seconds of several runs of one thing.
@@ -67,7 +67,7 @@ impl Bench {
     fn plain(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, .. } = &self.workload;
         let mut database = self.database.clone();
-        let (time, result) = timed(clock, || database.run(&self.env, transactions));
+        let (time, result) = measure_seconds(clock, || database.run(&self.env, transactions));
         ensure!(&result? == expected, "the plain loop gives other receipts");
         Ok(time)
     }
@@ -77,7 +77,7 @@ impl Bench {
     fn plain_block(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, header, .. } = &self.workload;
         let mut database = self.database.clone();
-        let (time, result) = timed(clock, || {
+        let (time, result) = measure_seconds(clock, || {
             let block = database.run_block(&self.env, transactions)?;
             let roots = receipts_root_and_bloom(transactions, &block.receipts);
             anyhow::Ok((block, roots))
@@ -96,7 +96,7 @@ impl Bench {
         let halves = transactions.split_at(self.workload.len() / 2);
         let mut databases = [self.database.clone(), self.database.clone()];
         let [first, second] = &mut databases;
-        let (time, ((one, other), _)) = timed(ClockId::CLOCK_MONOTONIC, || {
+        let (time, ((one, other), _)) = measure_seconds(ClockId::CLOCK_MONOTONIC, || {
             let ran = rayon::join(
                 || first.run_block(&self.env, halves.0),
                 || second.run_block(&self.env, halves.1),
@@ -110,22 +110,23 @@ impl Bench {
 
     fn engine(
         &self,
-        seeds: Vec<(usize, Outcome)>,
+        outcomes: Vec<(usize, Outcome)>,
         threads: usize,
         clock: ClockId,
     ) -> anyhow::Result<(f64, BlockResult<ExecutedBlock>)> {
         let (input, state) = (self.workload.input(), &self.workload.state);
         let options =
-            ExecutionOptions { remote_outcomes: seeds, ..ExecutionOptions::threads(threads) };
-        let (time, result) = timed(clock, || execute(&input, state, options));
+            ExecutionOptions { remote_outcomes: outcomes, ..ExecutionOptions::threads(threads) };
+        let (time, result) = measure_seconds(clock, || execute(&input, state, options));
         Ok((time, result?))
     }
 
-    /// CPU seconds of the engine on one thread until all seeds are merged, and of the whole block.
-    fn merged(&self, seeds: Vec<(usize, Outcome)>) -> anyhow::Result<(f64, f64)> {
-        let count = seeds.iter().filter(|(index, _)| *index < self.workload.len()).count();
+    /// CPU seconds of the engine on one thread until all outcomes are merged, and of the whole block.
+    fn measure_commit(&self, outcomes: Vec<(usize, Outcome)>) -> anyhow::Result<(f64, f64)> {
+        let count = outcomes.iter().filter(|(index, _)| *index < self.workload.len()).count();
         let state = TimedState { state: &self.workload.state, after: OnceLock::new() };
-        let options = ExecutionOptions { remote_outcomes: seeds, ..ExecutionOptions::threads(1) };
+        let options =
+            ExecutionOptions { remote_outcomes: outcomes, ..ExecutionOptions::threads(1) };
         let start = seconds(THREAD);
         let result = execute(&self.workload.input(), &state, options)?;
         let whole = seconds(THREAD) - start;
@@ -137,17 +138,17 @@ impl Bench {
     }
 
     /// Outcomes of executors that have these shares of the block.
-    fn seeds(&self, shares: &[Vec<usize>]) -> anyhow::Result<Vec<(usize, Outcome)>> {
+    fn outcomes(&self, shares: &[Vec<usize>]) -> anyhow::Result<Vec<(usize, Outcome)>> {
         let (input, state) = (self.workload.input(), &self.workload.state);
-        let mut seeds = Vec::new();
+        let mut outcomes = Vec::new();
         for share in shares {
-            seeds.extend(execute_share(&input, state, share, ExecutionOptions::default())?);
+            outcomes.extend(execute_share(&input, state, share, ExecutionOptions::default())?);
         }
-        Ok(seeds)
+        Ok(outcomes)
     }
 
     /// Transactions dealt out one by one: the worst way to share conflicting ones.
-    fn dealt(&self) -> Vec<Vec<usize>> {
+    fn round_robin_shares(&self) -> Vec<Vec<usize>> {
         let mine = |executor| (executor..self.workload.len()).step_by(EXECUTORS).collect();
         (0..EXECUTORS).map(mine).collect()
     }
@@ -186,7 +187,7 @@ fn pool(threads: usize) -> anyhow::Result<ThreadPool> {
 }
 
 /// Measures one thread that records reads and writes, as an executor does, against the plain loop.
-pub(super) fn traced(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
+pub(super) fn measure_tracking(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     // A pool of one: what its one thread does not do is in no figure.
     pool(1)?.install(|| traced_on_one_thread(repeats, report))
 }
@@ -263,16 +264,16 @@ fn speed_up(
     bench: &Bench,
     repeats: usize,
     threads: usize,
-    seeds: &[(usize, Outcome)],
+    outcomes: &[(usize, Outcome)],
 ) -> anyhow::Result<(Spread, String, usize)> {
     let pool = pool(threads)?;
     let [mut plain, mut engine] = [const { Times(Vec::new()) }; 2];
     let mut again = 0;
     for turn in 0..=repeats {
         let one = pool.install(|| bench.plain_block(ClockId::CLOCK_MONOTONIC))?;
-        let seeds = seeds.to_vec();
+        let outcomes = outcomes.to_vec();
         let (other, result) =
-            pool.install(|| bench.engine(seeds, threads, ClockId::CLOCK_MONOTONIC))?;
+            pool.install(|| bench.engine(outcomes, threads, ClockId::CLOCK_MONOTONIC))?;
         ensure!(result.block.receipts == bench.workload.receipts, "the engine differs");
         if turn > 0 {
             plain.0.push(one);
@@ -330,9 +331,9 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
 }
 
 /// Executors never see what the others write, so most of what meets has to run again.
-fn dealt_to_executors(bench: &Bench, repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    let seeds = bench.seeds(&bench.dealt())?;
-    let (spread, detail, _) = speed_up(bench, repeats, 2, &seeds)?;
+fn measure_round_robin(bench: &Bench, repeats: usize, report: &mut Report) -> anyhow::Result<()> {
+    let outcomes = bench.outcomes(&bench.round_robin_shares())?;
+    let (spread, detail, _) = speed_up(bench, repeats, 2, &outcomes)?;
     let name = bench.workload.name;
     let what = format!("{name}, dealt to {EXECUTORS} executors, the leader's wall");
     report.add(what, (spread, "x"), detail, at_least(0.95, 1.0));
@@ -348,11 +349,11 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
         let what = format!("one hot pool, {threads} threads, wall, plain loop over engine");
         report.add(what, (spread, "x"), detail, at_least(0.95, 1.0));
     }
-    dealt_to_executors(&bench, repeats, report)?;
+    measure_round_robin(&bench, repeats, report)?;
     let kinds = [("ERC-20 to one receiver", 1), ("ERC-20, one of 21 to one receiver", 21)];
     for (name, every) in kinds {
         let bench = Bench::new(world.clone().token_deposits(name, every)?);
-        dealt_to_executors(&bench, repeats, report)?;
+        measure_round_robin(&bench, repeats, report)?;
     }
     Ok(())
 }
@@ -361,11 +362,11 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
 /// to the system calls after the transactions, with the memory's setting up and the receipts, less the same
 /// of an empty block. Then what follows of a block however it was run: the net change drawn up and sorted,
 /// and the memory let go; what the roots of receipts take is taken off that.
-pub(super) fn seeds(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    pool(1)?.install(|| seeds_on_one_thread(repeats, report))
+pub(super) fn outcomes(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
+    pool(1)?.install(|| outcomes_on_one_thread(repeats, report))
 }
 
-fn seeds_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
+fn outcomes_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let world = World::new()?;
     let empty = Bench::new(world.clone().empty()?);
     let kinds = [
@@ -376,18 +377,18 @@ fn seeds_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<()
     for (workload, bounds) in kinds {
         let bench = Bench::new(workload);
         let workload = &bench.workload;
-        let seeds = bench.seeds(&bench.dealt())?;
-        let sent = encode_outcomes(&seeds);
+        let outcomes = bench.outcomes(&bench.round_robin_shares())?;
+        let sent = encode_outcomes(&outcomes);
         let [mut merging, mut drawing, mut decoding] = [const { Vec::new() }; 3];
         let [mut all, mut roots, mut system] = [const { Times(Vec::new()) }; 3];
         for turn in 0..=repeats {
-            let (merged, whole) = bench.merged(seeds.clone())?;
+            let (merged, whole) = bench.measure_commit(outcomes.clone())?;
             let receipts: &[Receipt] = &workload.receipts;
             let (hashing, _) = cpu(|| receipts_root_and_bloom(&workload.transactions, receipts));
             // An outcome that is not of the empty block, so that it has a committer, too.
-            let (calls, calls_whole) = empty.merged(seeds[..1].to_vec())?;
+            let (calls, calls_whole) = empty.measure_commit(outcomes[..1].to_vec())?;
             let (read, decoded) = cpu(|| decode_outcomes(&sent));
-            ensure!(decoded?.len() == seeds.len(), "outcomes were lost on the way");
+            ensure!(decoded?.len() == outcomes.len(), "outcomes were lost on the way");
             if turn > 0 {
                 let each = |seconds: f64| seconds * 1e6 / workload.len() as f64;
                 decoding.push(each(read));
@@ -431,8 +432,8 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     report.add("run more than once, 30 % hot mix, 2 threads", spread, detail, at_most(5.0, 2.0));
     let shares = bench.workload.shares(EXECUTORS);
     let largest = shares.iter().map(Vec::len).max().unwrap_or_default();
-    let seeds = bench.seeds(&shares)?;
-    let (_, _, again) = speed_up(&bench, 1, 2, &seeds)?;
+    let outcomes = bench.outcomes(&shares)?;
+    let (_, _, again) = speed_up(&bench, 1, 2, &outcomes)?;
     let what = format!("run more than once, 30 % hot mix, {EXECUTORS} executors by anchor");
     let spread = Spread::of([again as f64 * 100.0 / count]);
     let detail = format!("the largest share is {largest}");

@@ -47,12 +47,12 @@ struct Data {
 /// What the command did.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Written {
+struct ReportFiles {
     page: PathBuf,
     data: PathBuf,
 }
 
-impl fmt::Display for Written {
+impl fmt::Display for ReportFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "wrote {} and {}", self.page.display(), self.data.display())
     }
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: &ReportArgs, format: Format) -> anyhow::Result<boo
         Data { machine: machine(), command: format!("blockraft-bench {command}"), nodes, engine };
     fs::write(&data, serde_json::to_string_pretty(&measured)?)?;
     fs::write(&page, page::html(&measured))?;
-    format.result(&Written { page, data });
+    format.result(&ReportFiles { page, data });
     Ok(measured.nodes.is_clean())
 }
 

@@ -29,11 +29,11 @@ pub(super) fn html(data: &Data) -> String {
 
 fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
     page.push_str(HEAD);
-    writeln!(page, "<p>{}<br><code>{}</code></p>", escaped(&data.machine), escaped(&data.command))?;
+    writeln!(page, "<p>{}<br><code>{}</code></p>", escape(&data.machine), escape(&data.command))?;
     for file in &data.nodes.files {
         let name = file.file.file_stem().unwrap_or_default().to_string_lossy();
         let count = file.anvil.first().map_or(0, |report| report.count);
-        writeln!(page, "<h2>{count} {}</h2>", escaped(&name))?;
+        writeln!(page, "<h2>{count} {}</h2>", escape(&name))?;
         chart(page, "Included a second", &bars(file, rate, 1.0))?;
         chart(page, "CPU for each, µs, all nodes together", &bars(file, cpu, 1e3))?;
         chart(page, "Acknowledged after, ms, 99th percentile", &bars(file, |r| r.ack.p99_ms, 1.0))?;
@@ -48,9 +48,9 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
          <p>Median of the turns, least and greatest. The plain loop keeps its state in memory and computes what a block needs.</p>\n\
          <table><tr><th>measured</th><th>ratio</th><th>plain loop to engine, for each transaction</th></tr>\n",
     );
-    for row in data.engine.promised() {
+    for row in data.engine.rows_with_bounds() {
         let Spread { min, value, max } = row.spread;
-        let (what, unit, detail) = (escaped(&row.what), row.unit, escaped(&row.detail));
+        let (what, unit, detail) = (escape(&row.what), row.unit, escape(&row.detail));
         writeln!(
             page,
             "<tr><td>{what}</td><td>{value:.2}{unit} ({min:.2} to {max:.2})</td><td>{detail}</td></tr>"
@@ -85,7 +85,7 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
     let most = bars.iter().map(|bar| bar.spread.max).fold(f64::MIN_POSITIVE, f64::max);
     let x = |value: f64| 160.0 + value / most * BAR_WIDTH;
     let height = bars.len() * ROW_HEIGHT;
-    let title = escaped(title);
+    let title = escape(title);
     writeln!(
         page,
         "<figure><figcaption>{title}</figcaption><svg viewBox=\"0 0 680 {height}\" role=\"img\" aria-label=\"{title}\">"
@@ -108,7 +108,7 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
             x(*max),
             x(*max) + 8.0,
             number(*value),
-            name = escaped(name),
+            name = escape(name),
         )?;
     }
     page.push_str("</svg></figure>\n");
@@ -124,7 +124,7 @@ fn number(value: f64) -> String {
     }
 }
 
-fn escaped(text: &(impl Display + ?Sized)) -> String {
+fn escape(text: &(impl Display + ?Sized)) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 

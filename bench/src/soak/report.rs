@@ -14,7 +14,7 @@ const MIB: f64 = (1 << 20) as f64;
 /// What one process holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Held {
+pub(crate) struct ResourceUse {
     /// Memory that no file stands behind, bytes.
     memory: u64,
     files: u64,
@@ -27,12 +27,12 @@ pub(crate) struct Held {
 pub(crate) struct Sample {
     seconds: f64,
     /// By member.
-    members: Vec<Held>,
+    members: Vec<ResourceUse>,
     /// Of all data directories, bytes on disk.
     disk: u64,
 }
 
-impl Held {
+impl ResourceUse {
     fn of(pid: u32) -> anyhow::Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let value = |name: &str| -> anyhow::Result<u64> {
@@ -47,7 +47,8 @@ impl Held {
 
 impl Sample {
     pub(super) fn take(time: Duration, pids: &[u32], dir: &Path) -> anyhow::Result<Self> {
-        let members = pids.iter().map(|pid| Held::of(*pid)).collect::<anyhow::Result<_>>()?;
+        let members =
+            pids.iter().map(|pid| ResourceUse::of(*pid)).collect::<anyhow::Result<_>>()?;
         Ok(Self { seconds: time.as_secs_f64(), members, disk: disk_bytes(dir)? })
     }
 }
@@ -71,7 +72,7 @@ impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seconds, members, disk } = self;
         write!(f, "{:6.1} min  disk {:5.0} MiB", seconds / 60.0, *disk as f64 / MIB)?;
-        for (id, Held { memory, files, threads }) in (1..).zip(members) {
+        for (id, ResourceUse { memory, files, threads }) in (1..).zip(members) {
             let memory = *memory as f64 / MIB;
             write!(f, "  node {id}: {memory:4.0} MiB, {files} files, {threads} threads")?;
         }
@@ -90,7 +91,7 @@ struct Growth {
 
 impl Growth {
     fn of(samples: &[Sample], member: usize) -> Self {
-        let grown = |value: fn(&Held) -> u64| {
+        let grown = |value: fn(&ResourceUse) -> u64| {
             let points = samples.iter().map(|s| (s.seconds, value(&s.members[member]) as f64));
             rise(&points.collect::<Vec<_>>())
         };
@@ -181,8 +182,11 @@ mod tests {
     use super::*;
 
     fn samples(memory: impl Fn(u64) -> u64) -> Vec<Sample> {
-        let held =
-            |minute| Held { memory: memory(minute) << 20, files: 90 + minute % 2, threads: 40 };
+        let held = |minute| ResourceUse {
+            memory: memory(minute) << 20,
+            files: 90 + minute % 2,
+            threads: 40,
+        };
         let sample = |minute| Sample {
             seconds: 60.0 * minute as f64,
             members: vec![held(minute)],

@@ -9,7 +9,7 @@ use blockraft_primitives::{
 use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
 use std::{path::Path, sync::Arc};
 
-/// See the module.
+/// A store that gets generated blocks.
 pub(super) struct BenchChain {
     pub(super) store: Store,
     head: Sealed<Header>,

@@ -208,12 +208,12 @@ fn state_file(path: &Path) -> PathBuf {
 /// Writes the state as anvil does.
 async fn save(calls: &MemberCalls, file: &Path) -> anyhow::Result<()> {
     let dump = call(calls, "anvil_dumpState", json!([])).await?;
-    let state = unpacked(&hex::decode(dump.as_str().unwrap_or_default())?)?;
+    let state = decompress(&hex::decode(dump.as_str().unwrap_or_default())?)?;
     fs::write(file, state).with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// A state as it is in a file: nodes hand it out packed.
-fn unpacked(dump: &[u8]) -> anyhow::Result<Vec<u8>> {
+fn decompress(dump: &[u8]) -> anyhow::Result<Vec<u8>> {
     if !dump.starts_with(&[0x1f, 0x8b]) {
         return Ok(dump.to_vec());
     }

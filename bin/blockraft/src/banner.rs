@@ -54,7 +54,7 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
     if !banner.accounts.is_empty() {
         let given = |account: &DevAccount| match account.balance {
             balance if balance.is_zero() => "nothing from the genesis".to_owned(),
-            balance => format!("{} ETH", grouped(balance)),
+            balance => format!("{} ETH", ether_text(balance)),
         };
         let first = given(&banner.accounts[0]);
         let alike = banner.accounts.iter().all(|account| given(account) == first);
@@ -119,7 +119,7 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
 }
 
 /// Ether, its thousands set apart, without zeros that say nothing.
-fn grouped(wei: U256) -> String {
+fn ether_text(wei: U256) -> String {
     let ether = format_ether(wei);
     let (whole, fraction) = ether.split_once('.').unwrap_or((&ether, ""));
     let mut text = String::new();

@@ -35,7 +35,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let genesis = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
-    let genesis = init::chain_there(&datadir, &args.chain, genesis, &mut accounts)?;
+    let genesis = init::existing_genesis(&datadir, &args.chain, genesis, &mut accounts)?;
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
     let node = DevNode {

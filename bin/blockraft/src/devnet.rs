@@ -77,7 +77,7 @@ impl Plan {
         let block_time_ms = args.chain.block_time.map(|t| t.0).or(default);
         let genesis = init::development_genesis(&args.chain, &accounts, block_time_ms)?;
         let first = root.join("node-1");
-        let genesis = init::chain_there(&first, &args.chain, genesis, &mut accounts)?;
+        let genesis = init::existing_genesis(&first, &args.chain, genesis, &mut accounts)?;
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,

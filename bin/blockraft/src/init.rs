@@ -171,7 +171,7 @@ pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> 
 
 /// The genesis of the chain in a data directory; `wanted` if the directory is new or the arguments name a genesis file. Removes the
 /// accounts that the chain has not funded.
-pub(crate) fn chain_there(
+pub(crate) fn existing_genesis(
     datadir: &Path,
     args: &ChainArgs,
     wanted: ClusterGenesis,

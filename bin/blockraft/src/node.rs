@@ -42,7 +42,7 @@ pub(crate) async fn serve(config: NodeConfig, exit_with_parent: bool) -> anyhow:
         match start_and_serve(config.clone(), exit_with_parent).await {
             Ok(code) => return Ok(code),
             Err(error) if matches!(error.downcast_ref(), Some(NodeError::FoundedApart)) => {
-                maintenance::begin_anew(&config.datadir).await?;
+                maintenance::reset_to_genesis(&config.datadir).await?;
             }
             Err(error) => break error,
         }

@@ -72,21 +72,21 @@ pub(crate) fn speed(verb: &str, blocks: u64, gas: u64, took: Duration) -> String
 fn line(verb: &str, blocks: u64, total: Option<u64>, gas: u64, elapsed: Duration) -> String {
     let seconds = elapsed.as_secs_f64().max(1e-3);
     let rate = blocks as f64 / seconds;
-    let mut line = format!("{verb} {}", grouped(blocks));
+    let mut line = format!("{verb} {}", group_digits(blocks));
     let total = total.filter(|total| *total >= blocks && *total > 0);
     if let Some(total) = total {
-        line += &format!("/{}", grouped(total));
+        line += &format!("/{}", group_digits(total));
     }
     line += " blocks";
     if let Some(total) = total {
         line += &format!(" {:.1}%", 100.0 * blocks as f64 / total as f64);
     }
-    line += &format!(" {} blk/s", grouped(rate.round() as u64));
+    line += &format!(" {} blk/s", group_digits(rate.round() as u64));
     if gas > 0 {
         line += &format!(" {}", gas_rate(gas as f64 / seconds));
     }
     if let Some(total) = total.filter(|_| rate > 0.0) {
-        line += &format!(" eta {}", short((total - blocks) as f64 / rate));
+        line += &format!(" eta {}", format_duration((total - blocks) as f64 / rate));
     }
     line
 }
@@ -98,7 +98,7 @@ fn gas_rate(per_second: f64) -> String {
     }
 }
 
-fn short(seconds: f64) -> String {
+fn format_duration(seconds: f64) -> String {
     match seconds.ceil() as u64 {
         seconds @ 0..60 => format!("{seconds}s"),
         seconds @ 60..3600 => format!("{}m", (seconds + 30) / 60),
@@ -106,7 +106,7 @@ fn short(seconds: f64) -> String {
     }
 }
 
-fn grouped(number: u64) -> String {
+fn group_digits(number: u64) -> String {
     let digits = number.to_string();
     let groups = digits.as_bytes().rchunks(3).rev();
     let groups: Vec<_> = groups.map(|group| String::from_utf8_lossy(group)).collect();

@@ -228,8 +228,8 @@ fn numbers(source: &str) -> String {
                 }
                 let is_size = ["bytes", "Bytes", "iB"].iter().any(|word| doc.contains(word));
                 let value = match value {
-                    Some(value) if is_size => readable(value),
-                    Some(value) => grouped(value),
+                    Some(value) if is_size => format_bytes(value),
+                    Some(value) => group_digits(value),
                     None => format!("`{expression}`"),
                 };
                 writeln!(text, "| {} | {value} |", cell(doc.trim_end_matches('.'))).unwrap();
@@ -258,17 +258,17 @@ fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
 }
 
 /// Bytes in the greatest unit that gives a whole number.
-fn readable(value: u64) -> String {
+fn format_bytes(value: u64) -> String {
     for (unit, size) in [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
         if value >= size && value.is_multiple_of(size) {
             return format!("{} {unit}", value / size);
         }
     }
-    grouped(value)
+    group_digits(value)
 }
 
 /// In groups of three digits.
-fn grouped(value: u64) -> String {
+fn group_digits(value: u64) -> String {
     let digits = value.to_string();
     let groups =
         digits.as_bytes().rchunks(3).rev().map(|group| std::str::from_utf8(group).unwrap());

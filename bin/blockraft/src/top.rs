@@ -33,7 +33,7 @@ const PIPE_SIZE: (u16, u16) = (110, 36);
 
 pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
-    let mut watched = Watched::new(&args.rpc);
+    let mut watched = WatchState::new(&args.rpc);
     runtime.block_on(watched.ask()).with_context(|| {
         format!("no report from {}: name a running node with --rpc", watched.rpc)
     })?;
@@ -52,7 +52,7 @@ pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCo
 
 /// What is known of the cluster, and the node that tells it.
 #[derive(Debug)]
-struct Watched {
+struct WatchState {
     rpc: String,
     report: ClusterReport,
     /// Blocks of this and earlier reports, oldest first.
@@ -61,7 +61,7 @@ struct Watched {
     lost: Option<String>,
 }
 
-impl Watched {
+impl WatchState {
     fn new(rpc: &str) -> Self {
         let report = ClusterReport::default();
         Self { rpc: rpc.to_owned(), report, blocks: Vec::new(), lost: None }
@@ -110,7 +110,7 @@ impl Watched {
 /// Draws until a key ends it.
 fn watch(
     terminal: &mut ratatui::DefaultTerminal,
-    watched: &mut Watched,
+    watched: &mut WatchState,
     runtime: &tokio::runtime::Runtime,
 ) -> anyhow::Result<()> {
     let mut asked_at = now();
@@ -138,7 +138,7 @@ fn now() -> Instant {
 }
 
 /// One picture as plain text.
-fn picture(watched: &Watched, (width, height): (u16, u16)) -> anyhow::Result<String> {
+fn picture(watched: &WatchState, (width, height): (u16, u16)) -> anyhow::Result<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| view::draw(frame, watched))?;
     let buffer = terminal.backend().buffer();
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
     use blockraft_rpc::{ElectionReport, MemberReport, NodeReport, StageReport};
 
-    fn watched(silent: &[u64], leader: Option<u64>) -> Watched {
+    fn watched(silent: &[u64], leader: Option<u64>) -> WatchState {
         let member = |id: u64| {
             let mut node = NodeReport { memory_bytes: 200 << 20, ..NodeReport::default() };
             node.status.cluster.node_id = id;
@@ -189,7 +189,11 @@ mod tests {
             elections: vec![election],
             ..ClusterReport::default()
         };
-        Watched { report, blocks: (1..=8).map(block).collect(), ..Watched::new("http://node") }
+        WatchState {
+            report,
+            blocks: (1..=8).map(block).collect(),
+            ..WatchState::new("http://node")
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ const HOMES: [(&str, &[&str]); 6] = [
 const PURE: [&str; 7] =
     ["keccak", "recovery", "primitives", "trie", "execution", "protocol", "sim"];
 
-/// Files that may have unsafe code, each with a decision that says why (0008, 0030).
+/// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];
 
 /// What streams a finished snapshot: a file that storage named, and checks before it installs it.

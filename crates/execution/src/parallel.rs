@@ -90,8 +90,8 @@ pub(crate) fn run_transactions<'s, S: StateReader>(
             break;
         }
         committer.start_workers();
-        let written = state.written()?;
-        let parallel = Parallel::new(parent, committer, state, &written, (missing, workers));
+        let written = state.writes_so_far()?;
+        let parallel = ParallelRun::new(parent, committer, state, &written, (missing, workers));
         rayon::scope(|scope| {
             for worker in 1..workers {
                 let parallel = &parallel;
@@ -130,7 +130,7 @@ fn call_one_account(transactions: &[Transaction]) -> bool {
 }
 
 /// Transactions that run in parallel.
-struct Parallel<'a, 'b, 's, S: StateReader> {
+struct ParallelRun<'a, 'b, 's, S: StateReader> {
     parent: &'a ParentState<'s, S>,
     env: &'b EvmEnv,
     watchdog: Option<Watchdog>,
@@ -152,7 +152,7 @@ struct Commit<'a, 'b, 's, S: StateReader> {
     state: &'a mut CommitState<&'s S>,
 }
 
-impl<'a, 'b, 's, S: StateReader> Parallel<'a, 'b, 's, S> {
+impl<'a, 'b, 's, S: StateReader> ParallelRun<'a, 'b, 's, S> {
     /// Assigns the transactions at these indices to that many workers.
     fn new(
         parent: &'a ParentState<'s, S>,

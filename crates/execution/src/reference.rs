@@ -45,12 +45,12 @@ pub fn execute_block_with_roots<S: StateReader>(
     let mut runner = Runner::begin(spec, env, state, header, options)?;
     for (index, tx) in transactions.iter().enumerate() {
         runner.run(tx).map_err(|refusal| refusal.of_given(index, tx))?;
-        let root = root_of(&runner.touched());
+        let root = root_of(&runner.touched_values());
         runner.set_post_state(root);
     }
     let output = runner.finish(ommers, withdrawals)?;
     let roots = receipts_root_and_bloom(transactions, &output.receipts);
-    serial::checked(spec, header, output, roots)
+    serial::check_result(spec, header, output, roots)
 }
 
 /// Executes one transaction alone, without what a block does before and after its transactions: what the
@@ -62,7 +62,8 @@ pub fn execute_transaction<S: StateReader>(
     tx: &Transaction,
 ) -> Result<(Receipt, StateDiff), ExecutionError> {
     let env = evm_env(spec, header);
-    let mut runner = Runner::bare(spec, env, state, header, RunnerOptions::reference(1));
+    let mut runner =
+        Runner::without_system_calls(spec, env, state, header, RunnerOptions::reference(1));
     runner.run(tx).map_err(|refusal| refusal.of_given(0, tx))?;
     let (mut receipts, diff) = runner.into_parts();
     Ok((receipts.pop().expect("a transaction that ran has a receipt"), diff))

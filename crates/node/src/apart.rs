@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 /// The task that waits to hear of the machine's own cluster.
-pub(crate) struct Apart {
+pub(crate) struct SplitWatcher {
     pub(crate) store: Store,
     /// Blocks come from a consensus client, which knows them.
     pub(crate) is_driven: bool,
@@ -20,7 +20,7 @@ pub(crate) struct Apart {
     pub(crate) failed: oneshot::Sender<NodeError>,
 }
 
-impl Apart {
+impl SplitWatcher {
     /// Runs until the node stops or has to start anew.
     pub(crate) async fn run(mut self) {
         let member = match self.heard_of.wait_for(Option::is_some).await {
@@ -31,7 +31,7 @@ impl Apart {
             "this node lost its log and founded a chain apart from its cluster, which node {member} belongs to"
         );
         // From now on that chain takes no transaction.
-        self.fitness.rule_out(found.clone());
+        self.fitness.forbid_leading(found.clone());
         if !self.is_driven && is_unused(&self.store).unwrap_or(false) {
             tracing::warn!("{found}: no client has used that chain, so it is given up");
             // Where nothing listens, the node stops already.

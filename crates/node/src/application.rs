@@ -70,7 +70,7 @@ impl Application for ChainApplication {
             self.progress.send_replace(index);
         }
         if self.chain.store.backlog().blocks > OVERLAY_BLOCK_COUNT_MAX / 2 {
-            self.persistence.hurry();
+            self.persistence.persist_soon();
         }
         Ok(responses)
     }

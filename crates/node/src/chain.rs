@@ -7,7 +7,7 @@ use crate::{
     clock::Stopwatch,
     error::NodeError,
     own_entries::OwnEntries,
-    reporter::Help,
+    reporter::SharedWorkTotals,
     timeline::{Timelines, TransactionTimes},
     trie_start::TrieOptions,
 };
@@ -51,7 +51,7 @@ pub(crate) struct Chain {
     /// The safe and final blocks that a consensus client named last.
     pub(crate) finality: watch::Sender<Finality>,
     /// Work done for other members.
-    pub(crate) help: Help,
+    pub(crate) help: SharedWorkTotals,
     /// Payloads that a consensus client named, and blocks that it wants, as the log says.
     pub(crate) named: Mutex<NamedPayloads>,
     /// Times of the events in the last blocks.
@@ -78,7 +78,7 @@ pub(crate) fn open(
         options,
         heads: broadcast::channel(1024).0,
         pending: broadcast::channel(16 * 1024).0,
-        help: Help::default(),
+        help: SharedWorkTotals::default(),
         finality: watch::Sender::new(store.finality()),
         named: Mutex::default(),
         timelines: Timelines::new(),
@@ -162,7 +162,7 @@ impl Chain {
         self.store.apply(step);
         let pairs = batch.transactions.iter().zip(&admitted.verdicts);
         let entered = pairs.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| tx);
-        self.timelines.admitted(entered);
+        self.timelines.record_admission(entered);
         if self.pending.receiver_count() > 0 && !admitted.readied.is_empty() {
             // Without a subscriber the message is dropped.
             let _ = self.pending.send(admitted.readied.into());

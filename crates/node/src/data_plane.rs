@@ -13,7 +13,7 @@ use crate::{
     membership::{self, MEMBERSHIP_KIND},
     producer::{ProducerHandle, Verdicts},
     recovery::recover_all,
-    reporter::{Help, REPORT_KIND, Reporter},
+    reporter::{REPORT_KIND, Reporter, SharedWorkTotals},
     settings::{SETTINGS_KIND, SettingsService},
 };
 use alloy_primitives::{Address, B256};
@@ -248,7 +248,7 @@ impl Handler for DataPlane {
                 async move { Ok(executor.work(unit).await.encode().into()) }.boxed()
             }
             Request::Recover(signed) => {
-                Help::add(&self.chain.help.senders, signed.len());
+                SharedWorkTotals::add(&self.chain.help.senders, signed.len());
                 let recovering = tokio::task::spawn_blocking(move || recover_all(&signed));
                 async move {
                     let senders = recovering.await.map_err(|error| Refused(error.to_string()))?;

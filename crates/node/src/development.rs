@@ -36,7 +36,7 @@ enum Answer {
     Unknown,
 }
 
-/// See the module.
+/// Carries out clients' commands for a development chain.
 #[derive(Clone, Debug)]
 pub(crate) struct DevelopmentService {
     pub(crate) chain: Arc<Chain>,

@@ -149,7 +149,7 @@ impl Distributor {
             let running = Stopwatch::start();
             let outcomes = run(&indices);
             let took_ns = running.elapsed_ns();
-            self.0.own_done(job, share, took_ns);
+            self.0.report_own_share(job, share, took_ns);
             match outcomes {
                 Ok(outcomes) => done.push(OwnShare { indices, outcomes, took_ns }),
                 // Building the block will fail in the same way and report it.

@@ -132,9 +132,9 @@ impl Engine {
         let proposal = self.announce(hash, named, deadline);
         let status = match branch {
             None => valid(hash),
-            Some(branch) => {
-                tokio::task::block_in_place(|| self.judge((hash, block, access_list), branch))?
-            }
+            Some(branch) => tokio::task::block_in_place(|| {
+                self.execute_on_branch((hash, block, access_list), branch)
+            })?,
         };
         if status.is_valid() {
             self.confirm(proposal, named, deadline).await?;
@@ -186,7 +186,7 @@ impl Engine {
     }
 
     /// Executes a payload on the end of a branch. Blocks while it does.
-    fn judge(
+    fn execute_on_branch(
         &mut self,
         (hash, block, access_list): GivenPayload<'_>,
         mut branch: Branch,
@@ -236,7 +236,7 @@ impl Engine {
                 Err(error) => return Err(internal(error)),
             }
         }
-        Err(moving())
+        Err(head_moving_error())
     }
 
     fn reject(&mut self, hash: B256, known: InvalidPayload) -> PayloadStatus {
@@ -252,10 +252,10 @@ impl Engine {
         id: PayloadId,
         deadline: Instant,
     ) -> Result<Arc<BuiltPayload>, EngineError> {
-        if !self.begin_as_others(id) {
+        if !self.adopt_build(id) {
             let soon = Instant::now() + Duration::from_millis(ENGINE_BUILD_WAIT_MS);
             self.proposer.catch_up(soon).await?;
-            self.begin_as_others(id);
+            self.adopt_build(id);
         }
         let (parent, request) = match self.builds.get(id) {
             None => return Err(EngineError::UnknownPayload),
@@ -281,7 +281,7 @@ impl Engine {
     }
 
     /// Takes over a build that another member was asked for; whether this one knows it now.
-    fn begin_as_others(&mut self, id: PayloadId) -> bool {
+    fn adopt_build(&mut self, id: PayloadId) -> bool {
         if self.builds.get(id).is_some() {
             return true;
         }
@@ -335,7 +335,7 @@ fn named_payload(
     }
 }
 
-fn moving() -> EngineError {
+fn head_moving_error() -> EngineError {
     EngineError::Unavailable("the head moved again and again".to_owned())
 }
 

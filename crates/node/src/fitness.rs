@@ -107,7 +107,7 @@ impl Fitness {
     }
 
     /// This member does not lead any more.
-    pub(crate) fn rule_out(&self, reason: String) {
+    pub(crate) fn forbid_leading(&self, reason: String) {
         *self.ruled_out.lock() = Some(reason);
     }
 
@@ -137,18 +137,18 @@ impl Fitness {
         loop {
             seconds.tick().await;
             let clock = self.compare_clocks(false).await;
-            self.judge(clock);
+            self.update(clock);
         }
     }
 
     /// Whether this member is fit now: for a new leader, which waits for no more answers than it needs. `None` when too few
     /// voters have told their clocks.
-    pub(crate) async fn look(&self) -> Option<bool> {
+    pub(crate) async fn check_now(&self) -> Option<bool> {
         let clock = self.compare_clocks(true).await;
-        (clock != ClockVerdict::Unknown).then(|| self.judge(clock))
+        (clock != ClockVerdict::Unknown).then(|| self.update(clock))
     }
 
-    fn judge(&self, clock: ClockVerdict) -> bool {
+    fn update(&self, clock: ClockVerdict) -> bool {
         let wrong_clock = match clock {
             ClockVerdict::Right => None,
             ClockVerdict::Wrong { ahead_ms } => Some(Impediment::Clock { ahead_ms }),
@@ -183,7 +183,7 @@ impl Fitness {
         postcard::to_stdvec(&condition).expect("a condition is plain data").into()
     }
 
-    /// Compares this member's clock with those of all voters that answer soon, or only of so many as confirm it. One that
+    /// Compares this member's clock with those of all voters that answer soon, or only until a majority confirms it. One that
     /// is right is the time of blocks from then on.
     async fn compare_clocks(&self, until_confirmed: bool) -> ClockVerdict {
         let reading = self.clock.read();

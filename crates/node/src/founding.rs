@@ -71,7 +71,7 @@ fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
 }
 
 /// A node that has no log yet.
-pub(crate) struct Founding {
+pub(crate) struct FoundingTask {
     pub(crate) raft: RaftNode,
     pub(crate) transport: Transport,
     pub(crate) introducer: Arc<Introducer>,
@@ -92,14 +92,14 @@ enum Plan {
     Wait(String),
 }
 
-impl Founding {
+impl FoundingTask {
     /// Runs until the node has a log.
     pub(crate) async fn run(self) {
         let began = Instant::now();
         let mut told = String::new();
         while self.raft.status().borrow().last_log_index.is_none() {
             let own = self.introducer.own();
-            let others = self.introducer.configured().iter();
+            let others = self.introducer.configured_members().iter();
             let others = others.filter(|(number, _)| **number != node_number(own.id));
             let answers = others.map(async |(number, member)| {
                 (*number, self.introducer.ask(&member.raft_addr).await.map_err(|e| e.to_string()))
@@ -130,7 +130,7 @@ impl Founding {
     }
 
     async fn found(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
-        let configured = self.introducer.configured();
+        let configured = self.introducer.configured_members();
         let members = ids.iter().map(|id| (*id, configured[&node_number(*id)].clone()));
         self.raft.initialize(members.collect()).await
     }

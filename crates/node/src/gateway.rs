@@ -101,7 +101,7 @@ struct DecodedBatch {
 }
 
 /// Raw transactions that break the rules of this node's head.
-struct DoubtfulBatch {
+struct DeferredBatch {
     rules: AdmissionRules,
     transactions: Vec<(Bytes, PoolError, Reply)>,
 }
@@ -109,7 +109,7 @@ struct DoubtfulBatch {
 impl Gateway {
     /// Runs until every sender of submissions is gone.
     pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
-        let mut decoding = FuturesOrdered::<JoinHandle<(DecodedBatch, DoubtfulBatch)>>::new();
+        let mut decoding = FuturesOrdered::<JoinHandle<(DecodedBatch, DeferredBatch)>>::new();
         let mut waiting = None;
         loop {
             tokio::select! {
@@ -139,9 +139,9 @@ impl Gateway {
                     decoding.push_back(self.tracker.spawn(async move {
                         let raw = batch.iter().flat_map(|s| s.raw.iter().cloned()).collect();
                         let results = recovery.decode(raw, rules, turn).await;
-                        let (decoded, doubtful) = sort_out(batch, results);
-                        chain.timelines.received(&decoded.transactions, received);
-                        (decoded, DoubtfulBatch { rules, transactions: doubtful })
+                        let (decoded, doubtful) = answer_refusals(batch, results);
+                        chain.timelines.record_arrival(&decoded.transactions, received);
+                        (decoded, DeferredBatch { rules, transactions: doubtful })
                     }));
                 }
             }
@@ -157,7 +157,7 @@ impl Gateway {
     }
 
     /// Judges transactions again by the rules that hold once this node has caught up.
-    async fn reconsider(self, doubtful: DoubtfulBatch) {
+    async fn reconsider(self, doubtful: DeferredBatch) {
         let deadline = Duration::from_millis(LEADER_WAIT_MS);
         let is_current = tokio::time::timeout(deadline, self.catch_up()).await.is_ok();
         let rules = self.rules();
@@ -337,7 +337,7 @@ fn gather(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submi
 }
 
 /// Answers what is refused for good. What may be taken after a later block comes with the reason.
-fn sort_out(
+fn answer_refusals(
     batch: Vec<Submission>,
     results: Results,
 ) -> (DecodedBatch, Vec<(Bytes, PoolError, Reply)>) {

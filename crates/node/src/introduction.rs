@@ -71,7 +71,7 @@ impl Introducer {
     }
 
     /// What `--members` says.
-    pub(crate) fn configured(&self) -> &BTreeMap<u64, Member> {
+    pub(crate) fn configured_members(&self) -> &BTreeMap<u64, Member> {
         &self.configured
     }
 

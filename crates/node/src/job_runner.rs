@@ -132,7 +132,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     /// Reports that this node has done a share in `own_ns`.
-    pub(crate) fn own_done(self: &Arc<Self>, job: JobId, share: u32, own_ns: u64) {
+    pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, own_ns: u64) {
         let took_us = own_ns / 1000;
         tracing::debug!(job = job.0, share, took_us, "this node has done a share");
         self.event(JobEvent::OwnDone { job, share, took_us });

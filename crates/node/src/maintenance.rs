@@ -12,7 +12,7 @@ mod restore;
 mod scrub;
 mod survivor;
 
-pub use anew::begin_anew;
+pub use anew::reset_to_genesis;
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
 pub(crate) use fetch::{FETCH_KIND, answer as answer_fetch};
 pub use fetch::{SnapshotPeer, fetch_snapshot};

@@ -9,7 +9,7 @@ use blockraft_primitives::{LogEntry, limits::OWN_ENTRY_COUNT_MAX};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// See the module.
+/// Decoded entries that this node has proposed and not applied.
 #[derive(Debug, Default)]
 pub(crate) struct OwnEntries {
     /// In the order in which they were proposed.

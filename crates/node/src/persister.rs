@@ -92,7 +92,7 @@ impl Persistence {
     }
 
     /// Persist soon.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn persist_soon(&self) {
         self.state.lock().hurry = true;
         self.wanted.notify_one();
     }

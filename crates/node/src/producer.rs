@@ -416,7 +416,7 @@ impl Producer {
         self.report(async move {
             loop {
                 match raft.barrier().await {
-                    Ok(_) => match fitness.look().await {
+                    Ok(_) => match fitness.check_now().await {
                         Some(is_fit) => return Input::CaughtUp { term, is_fit },
                         None => tokio::time::sleep(BARRIER_RETRY).await,
                     },
@@ -470,7 +470,7 @@ impl Producer {
             let event = Event::ProposalFailed { build, failure };
             return self.report(std::future::ready(Input::Event(event)));
         };
-        self.chain.timelines.proposed(proposal.block.header.hash(), proposal.stages);
+        self.chain.timelines.record_proposal(proposal.block.header.hash(), proposal.stages);
         self.proposed.push(build, proposal.block);
         let content = LogEntry::Block(proposal.content);
         self.chain.own_entries.keep(proposal.entry.clone(), content);

@@ -43,7 +43,7 @@ pub(crate) type Results = Vec<Result<Transaction, PoolError>>;
 /// A transaction that was decoded, and what its sender is recovered from.
 type DecodedTransaction = Result<(TxEnvelope, SignedHash), PoolError>;
 
-/// See the module.
+/// Decodes transactions and recovers their senders.
 #[derive(Debug)]
 pub(crate) struct Recovery {
     node_id: NodeId,
@@ -57,7 +57,7 @@ pub(crate) struct Recovery {
 }
 
 /// Leave to keep one core busy.
-pub(crate) type Turn = Option<OwnedSemaphorePermit>;
+pub(crate) type CorePermit = Option<OwnedSemaphorePermit>;
 
 impl Recovery {
     pub(crate) fn new(
@@ -74,7 +74,7 @@ impl Recovery {
     }
 
     /// Waits until a core is free for another batch.
-    pub(crate) async fn turn(&self) -> Turn {
+    pub(crate) async fn turn(&self) -> CorePermit {
         self.turns.clone().acquire_owned().await.ok()
     }
 
@@ -83,23 +83,23 @@ impl Recovery {
         &self,
         raw: Vec<Bytes>,
         rules: AdmissionRules,
-        turn: Turn,
+        turn: CorePermit,
     ) -> Results {
         let Some(peer) = self.choose(raw.len()) else {
             return self.work(move || decode_here(&raw, &rules)).await;
         };
         let parsed = self.work(move || parse_all(&raw, &rules)).await;
         drop(turn);
-        let wanted: Vec<SignedHash> = signed(&parsed).collect();
+        let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;
         self.recoverers.lock().done(self.clock.micros(), peer, senders.is_some());
         let place = if senders.is_some() { "peer" } else { "here_after_all" };
         metrics::counter!("blockraft_gateway_recovered_total", "where" => place)
             .increment(parsed.len() as u64);
         let finish = move || {
-            let here = || recover_all(&signed(&parsed).collect::<Vec<_>>());
+            let here = || recover_all(&signed_hashes(&parsed).collect::<Vec<_>>());
             let senders = senders.unwrap_or_else(here);
-            put_together(parsed, senders, &rules)
+            attach_senders(parsed, senders, &rules)
         };
         self.work(finish).await
     }
@@ -129,8 +129,8 @@ fn decode_here(raw: &[Bytes], rules: &AdmissionRules) -> Results {
     let stopwatch = Stopwatch::start();
     let results = on_cores(raw, |raw| {
         let parsed = parse_all(raw, rules);
-        let senders = RECOVERER.addresses(&signed(&parsed).collect::<Vec<_>>());
-        put_together(parsed, senders, rules)
+        let senders = RECOVERER.addresses(&signed_hashes(&parsed).collect::<Vec<_>>());
+        attach_senders(parsed, senders, rules)
     });
     stopwatch.record_stage("recover");
     results
@@ -145,12 +145,12 @@ fn parse_all(raw: &[Bytes], rules: &AdmissionRules) -> Vec<DecodedTransaction> {
     raw.iter().map(parse).collect()
 }
 
-fn signed(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHash> {
+fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHash> {
     parsed.iter().filter_map(|one| one.as_ref().ok()).map(|(_, signed)| *signed)
 }
 
 /// `senders` has one for each that was parsed.
-fn put_together(
+fn attach_senders(
     parsed: Vec<DecodedTransaction>,
     senders: Vec<Option<Address>>,
     rules: &AdmissionRules,

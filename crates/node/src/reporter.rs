@@ -1,4 +1,4 @@
-//! Reports on this member and its cluster, for those who watch: the live page, `blockraft top` and two RPC methods.
+//! Reports on this member and its cluster for the live page, `blockraft top` and two RPC methods.
 //!
 //! The member that is asked asks the others. A report costs something only when it is made, and callers within a fifth of a
 //! second share one.
@@ -44,13 +44,13 @@ const OLDER_MEMBER_PAUSE: Duration = Duration::from_secs(60);
 
 /// Work that this member has done for others since it started.
 #[derive(Debug, Default)]
-pub(crate) struct Help {
+pub(crate) struct SharedWorkTotals {
     pub(crate) transactions: AtomicU64,
     pub(crate) senders: AtomicU64,
     pub(crate) subtries: AtomicU64,
 }
 
-impl Help {
+impl SharedWorkTotals {
     /// Adds to one of the counters.
     pub(crate) fn add(counter: &AtomicU64, count: usize) {
         counter.fetch_add(count as u64, Ordering::Relaxed);
@@ -83,7 +83,7 @@ struct NodeAnswer {
     builds: Vec<(B256, BuildReport)>,
 }
 
-/// See the module.
+/// Makes the reports on this member and its cluster.
 pub(crate) struct Reporter {
     pub(crate) chain: Arc<Chain>,
     pub(crate) raft: RaftNode,
@@ -109,7 +109,7 @@ pub(crate) struct LastReport {
 }
 
 /// What another member answered, and how long it took.
-type Answered = (NodeId, Result<(NodeAnswer, Duration), TransportError>);
+type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), TransportError>);
 
 impl fmt::Debug for Reporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -190,7 +190,7 @@ impl Reporter {
         }
     }
 
-    async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> Answered {
+    async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> TimedAnswer {
         let asked_at = Instant::now();
         let answer = self.ask(peer, Question::Node { blocks_from }).await;
         let read = |bytes: Bytes| {

@@ -74,7 +74,7 @@ impl RootDistributor {
     /// Waits until all members have answered, the time is up, or this node no longer leads. Returns the encoded roots by
     /// partitions. This node's own share took `own_ns`.
     pub(crate) fn wait_for_roots(&self, job: &RootJob, own_ns: u64) -> Vec<(PartitionSet, Bytes)> {
-        self.0.own_done(job.id, job.share, own_ns);
+        self.0.report_own_share(job.id, job.share, own_ns);
         let has_own = self.0.wait(job.id);
         assert!(!has_own, "this node has one share of the hashing");
         let roots = self.0.take_results(job.id);

@@ -40,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often at most: a block that was proposed may never be applied.
 const RETRIES_MAX: usize = 200;
 
-/// See the module.
+/// The task that compares the state on disk with the state trie.
 pub(crate) struct Scrub {
     pub(crate) chain: Arc<Chain>,
     pub(crate) raft: RaftNode,
@@ -73,10 +73,10 @@ impl Scrub {
     pub(crate) async fn run(self) {
         let stop = self.spawner.stop.clone();
         // Stopped or done: either way it ends.
-        let _ = stop.run_until_cancelled(self.watch_over_state()).await;
+        let _ = stop.run_until_cancelled(self.run_scrub()).await;
     }
 
-    async fn watch_over_state(self) {
+    async fn run_scrub(self) {
         metrics::gauge!("blockraft_state_damaged").set(0.0);
         loop {
             sleep(self.pace.round_pause).await;
@@ -142,7 +142,7 @@ impl Scrub {
             "THE STATE ON DISK IS DAMAGED: this node will not lead; stop it and run `blockraft db repair`"
         );
         let fault = format!("the state on disk is damaged: {damage}");
-        self.fitness.rule_out(fault.clone());
+        self.fitness.forbid_leading(fault.clone());
         self.fault.send_replace(Some(fault));
         let mut status = self.raft.status();
         let is_irreplaceable = |now: &RaftStatus| {

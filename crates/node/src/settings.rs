@@ -184,7 +184,9 @@ impl SettingsService {
                 | TransportError::UnknownPeer(_)
                 | TransportError::Rejected { .. },
             ) => Reply::NotLeader,
-            Err(TransportError::Refused { .. }) => Reply::Refused(outdated(node_number(leader))),
+            Err(TransportError::Refused { .. }) => {
+                Reply::Refused(old_release_reason(node_number(leader)))
+            }
             Err(error) => Reply::Refused(error.to_string()),
         }
     }
@@ -200,7 +202,7 @@ impl SettingsService {
         }
         let members = self.members().await;
         if let Some(old) = members.iter().find(|member| member.release == Release::Older) {
-            return Reply::Refused(outdated(old.id));
+            return Reply::Refused(old_release_reason(old.id));
         }
         match timeout(COMMIT_TIMEOUT, self.propose(SettingsContent::Change(change.clone()))).await {
             Ok(Ok(true)) => Reply::Done(Box::new(self.settings(members))),
@@ -284,7 +286,7 @@ impl SettingsService {
 }
 
 /// Why nothing is set while a member is of an earlier release: it would stop at the entry.
-fn outdated(number: u64) -> String {
+fn old_release_reason(number: u64) -> String {
     format!("node {number} runs a release without settings: install a newer one there first")
 }
 

@@ -45,7 +45,7 @@ struct Answer {
 
 /// What follows from the answers so far.
 #[derive(Debug, Default)]
-struct Standing {
+struct SyncState {
     last: Option<Answer>,
     /// The first answer that names something that this member does not have yet.
     ahead: Option<Answer>,
@@ -53,8 +53,8 @@ struct Standing {
     behind: Option<(Position, Position)>,
 }
 
-impl Standing {
-    fn hear(&mut self, answer: Answer, own: Position) {
+impl SyncState {
+    fn add_answer(&mut self, answer: Answer, own: Position) {
         let is_late = |before: Answer| answer.asked_at - before.asked_at > ANSWER_VALID;
         self.ahead = self.ahead.filter(|ahead| own.index < ahead.position.index);
         if self.last.is_none_or(is_late)
@@ -126,7 +126,7 @@ impl StatusTask {
     /// Runs until Raft has stopped.
     pub(crate) async fn run(mut self) {
         let mut raft = self.raft.status();
-        let mut standing = Standing::default();
+        let mut standing = SyncState::default();
         let mut asked: Option<NodeId> = None;
         let mut leader_change = None;
         let mut answer: BoxFuture<'static, Option<Answer>> = pending().boxed();
@@ -135,7 +135,10 @@ impl StatusTask {
             let status = raft.borrow_and_update().clone();
             if leader_change != status.leader_change {
                 leader_change = status.leader_change;
-                status.leader_change.into_iter().for_each(|new| self.chain.timelines.elected(new));
+                status
+                    .leader_change
+                    .into_iter()
+                    .for_each(|new| self.chain.timelines.record_election(new));
             }
             if asked.is_some() && asked != status.leader {
                 (asked, answer, ask_at) = (None, pending().boxed(), Instant::now());
@@ -148,7 +151,7 @@ impl StatusTask {
                 answered = &mut answer => {
                     (asked, answer) = (None, pending().boxed());
                     if let Some(answered) = answered {
-                        standing.hear(answered, self.position());
+                        standing.add_answer(answered, self.position());
                     }
                     record_lag(&status, &standing, self.position());
                 }
@@ -192,7 +195,7 @@ impl StatusTask {
         .boxed()
     }
 
-    fn publish(&self, standing: &Standing, raft: &RaftStatus) {
+    fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
         let mut status = standing.status(raft, Instant::now(), self.position());
         status.fault = self.faults.borrow().clone();
         let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
@@ -217,7 +220,7 @@ fn position(chain: &Chain) -> Position {
 }
 
 /// How far this member is behind its leader, and, if it leads, the others behind it.
-fn record_lag(raft: &RaftStatus, standing: &Standing, own: Position) {
+fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position) {
     let highest = standing.last.map_or(0, |answer| answer.position.block);
     metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
     for member in &raft.members {
@@ -282,7 +285,7 @@ mod tests {
 
     /// What is published of a member at `own`: the leader, and where it began and what it has heard of if it is syncing.
     fn seen(
-        standing: &Standing,
+        standing: &SyncState,
         now: Instant,
         own: Position,
     ) -> (Option<NodeId>, Option<(u64, u64)>) {
@@ -297,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_member_is_in_sync_when_it_has_what_its_leader_had_at_the_first_answer() {
-        let mut standing = Standing::default();
+        let mut standing = SyncState::default();
         let start = Instant::now();
         assert_eq!(seen(&standing, start, at(10, 5)), (None, Some((5, 5))));
 
@@ -306,18 +309,18 @@ mod tests {
             asked_at: start + Duration::from_millis(ms),
             position: at(index, block),
         };
-        standing.hear(answer(0, 500, 249), at(10, 5));
+        standing.add_answer(answer(0, 500, 249), at(10, 5));
         assert_eq!(seen(&standing, start, at(10, 5)), (Some(2), Some((5, 249))));
         // It has all of that, but the chain went on meanwhile.
-        standing.hear(answer(50, 530, 264), at(500, 249));
+        standing.add_answer(answer(50, 530, 264), at(500, 249));
         assert_eq!(seen(&standing, start, at(500, 249)), (Some(2), Some((5, 264))));
-        standing.hear(answer(100, 540, 269), at(530, 264));
+        standing.add_answer(answer(100, 540, 269), at(530, 264));
         assert_eq!(seen(&standing, start, at(530, 264)), (Some(2), None));
     }
 
     #[test]
     fn a_member_in_sync_may_be_behind_by_seconds_but_not_by_more() {
-        let mut standing = Standing::default();
+        let mut standing = SyncState::default();
         let start = Instant::now();
         // Always two seconds behind a chain with a block a second, then slower than that.
         let answer = |second, block| Answer {
@@ -325,30 +328,30 @@ mod tests {
             asked_at: start + Duration::from_secs(second),
             position: at(block, block),
         };
-        standing.hear(answer(0, 10), at(10, 10));
+        standing.add_answer(answer(0, 10), at(10, 10));
         for second in 1..20 {
             let own = at(8 + second, 8 + second);
-            standing.hear(answer(second, 10 + second), own);
+            standing.add_answer(answer(second, 10 + second), own);
             assert_eq!(seen(&standing, start, own), (Some(2), None));
         }
         for second in 20..23 {
-            standing.hear(answer(second, 10 + second), at(27, 27));
+            standing.add_answer(answer(second, 10 + second), at(27, 27));
         }
         assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), None));
-        standing.hear(answer(23, 33), at(27, 27));
+        standing.add_answer(answer(23, 33), at(27, 27));
         assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), Some((27, 33))));
     }
 
     #[test]
     fn an_answer_counts_for_a_while_and_the_next_one_says_what_was_missed() {
-        let mut standing = Standing::default();
+        let mut standing = SyncState::default();
         let start = Instant::now();
         let answer = |seconds, index, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_secs(seconds),
             position: at(index, block),
         };
-        standing.hear(answer(0, 10, 5), at(10, 5));
+        standing.add_answer(answer(0, 10, 5), at(10, 5));
         assert_eq!(seen(&standing, start + ANSWER_VALID, at(10, 5)), (Some(2), None));
         let woken = start + Duration::from_secs(60);
         assert_eq!(seen(&standing, woken, at(10, 5)), (None, Some((5, 5))));
@@ -356,17 +359,17 @@ mod tests {
         let stale = published.at(woken, 5);
         assert_eq!((stale.leader, stale.syncing.is_some()), (None, true));
 
-        standing.hear(answer(60, 900, 244), at(10, 5));
+        standing.add_answer(answer(60, 900, 244), at(10, 5));
         assert_eq!(seen(&standing, woken, at(10, 5)), (Some(2), Some((5, 244))));
-        standing.hear(answer(61, 910, 245), at(910, 245));
+        standing.add_answer(answer(61, 910, 245), at(910, 245));
         assert_eq!(seen(&standing, woken, at(910, 245)), (Some(2), None));
     }
 
     #[test]
     fn another_leader_than_the_one_that_answered_is_not_named() {
-        let mut standing = Standing::default();
+        let mut standing = SyncState::default();
         let asked_at = Instant::now();
-        standing.hear(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
+        standing.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
         assert_eq!(seen(&standing, asked_at, at(10, 5)), (None, None));
         // Nor is this member, before a majority has confirmed it.
         let elected = RaftStatus { role: blockraft_raft::Role::Leader, ..raft(Some(1)) };

@@ -116,7 +116,7 @@ pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
 }
 
 /// Adds samples up for as long as it is polled. Without it only a reader of the page would.
-pub(crate) async fn keep_up(registry: PrometheusHandle) {
+pub(crate) async fn drain_samples(registry: PrometheusHandle) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     loop {
         ticks.tick().await;

@@ -47,7 +47,7 @@ pub(crate) struct TransactionTimes {
     pub(crate) executor: Option<NodeId>,
 }
 
-/// See the module.
+/// The times at which recent blocks and transactions passed each stage.
 #[derive(Debug)]
 pub(crate) struct Timelines {
     clock: MicroClock,
@@ -130,7 +130,7 @@ impl Timelines {
     }
 
     /// A client's transactions came in here.
-    pub(crate) fn received(&self, transactions: &[Transaction], at: Micros) {
+    pub(crate) fn record_arrival(&self, transactions: &[Transaction], at: Micros) {
         let mut arrivals = self.arrivals.lock();
         for tx in transactions {
             // Sent again: the first time counts.
@@ -143,14 +143,14 @@ impl Timelines {
     }
 
     /// Transactions entered the pool.
-    pub(crate) fn admitted<'a>(&self, transactions: impl Iterator<Item = &'a Transaction>) {
+    pub(crate) fn record_admission<'a>(&self, transactions: impl Iterator<Item = &'a Transaction>) {
         let now = self.now();
         let mut arrivals = self.arrivals.lock();
         transactions.for_each(|tx| arrivals.note(tx.tx_hash(), |arrival| arrival.admitted = now));
     }
 
     /// A block of this node is given to Raft.
-    pub(crate) fn proposed(&self, hash: B256, stages: BuildStages) {
+    pub(crate) fn record_proposal(&self, hash: B256, stages: BuildStages) {
         let mut proposed = self.proposed.lock();
         if proposed.len() >= TIMELINE_BLOCK_COUNT_MAX {
             proposed.pop_front();
@@ -164,7 +164,7 @@ impl Timelines {
     }
 
     /// Members have run parts of a block on this parent.
-    pub(crate) fn shared(&self, parent: B256, parts: BlockParts) {
+    pub(crate) fn record_parts(&self, parent: B256, parts: BlockParts) {
         let mut shared = self.shared.lock();
         if shared.len() > PIPELINE_BLOCK_COUNT_MAX {
             shared.pop_front();
@@ -316,8 +316,8 @@ mod tests {
         let timelines = Timelines::new();
         let (own, foreign) =
             (block(1, Some(1), vec![transaction(0)]), block(2, None, vec![transaction(1)]));
-        timelines.received(&own.transactions, timelines.now());
-        timelines.admitted(own.transactions.iter());
+        timelines.record_arrival(&own.transactions, timelines.now());
+        timelines.record_admission(own.transactions.iter());
         let now = || timelines.now();
         let stages = BuildStages {
             begun: now(),
@@ -328,8 +328,8 @@ mod tests {
             proposed: 0,
         };
         // One that was built and came to nothing is forgotten.
-        timelines.proposed(B256::repeat_byte(1), stages);
-        timelines.proposed(own.hash(), stages);
+        timelines.record_proposal(B256::repeat_byte(1), stages);
+        timelines.record_proposal(own.hash(), stages);
         timelines.applied(&own, now());
         timelines.applied(&foreign, now());
 
@@ -365,8 +365,8 @@ mod tests {
         assert_eq!(timelines.find(&block(0, None, Vec::new()).hash(), 0), None);
         assert!(timelines.find(&block(1, None, Vec::new()).hash(), 0).is_some());
         let many: Vec<_> = (0..TIMELINE_TX_COUNT_MAX as u64).map(transaction).collect();
-        timelines.admitted(many.iter());
-        timelines.admitted(many.iter());
+        timelines.record_admission(many.iter());
+        timelines.record_admission(many.iter());
         let arrivals = timelines.arrivals.lock();
         assert!(arrivals.young.len() + arrivals.old.len() <= TIMELINE_TX_COUNT_MAX);
     }

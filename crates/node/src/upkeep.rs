@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The task of every member; it acts while the member leads.
-pub(crate) struct Upkeep {
+pub(crate) struct MembershipTask {
     raft: RaftNode,
     transport: Transport,
     introducer: Arc<Introducer>,
@@ -31,7 +31,7 @@ pub(crate) struct Upkeep {
 
 /// A change of the membership that needs no look at other machines.
 #[derive(Debug, PartialEq, Eq)]
-enum Due {
+enum DueChange {
     /// The second step of a change.
     Completion,
     /// A machine that had lost its log has it again: it votes, and its old ids do not any more.
@@ -49,7 +49,7 @@ enum Verdict {
     Refuse(String),
 }
 
-impl Upkeep {
+impl MembershipTask {
     pub(crate) fn new(raft: RaftNode, transport: Transport, introducer: Arc<Introducer>) -> Self {
         let (settled, told) = Default::default();
         Self { raft, transport, introducer, settled, told }
@@ -64,20 +64,20 @@ impl Upkeep {
                 self.settled.clear();
                 continue;
             }
-            if let Err(error) = self.look(&status).await {
+            if let Err(error) = self.check_members(&status).await {
                 // It leads no more, or the change is on its way: the next look tells.
                 tracing::debug!(%error, "the membership was not changed");
             }
         }
     }
 
-    async fn look(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
-        match due(status) {
-            Some(Due::Completion) => {
+    async fn check_members(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
+        match due_change(status) {
+            Some(DueChange::Completion) => {
                 tracing::info!("a change of the membership was cut off: it is completed");
                 return committed(self.raft.complete_change()).await;
             }
-            Some(Due::Return { id, instead_of }) => {
+            Some(DueChange::Return { id, instead_of }) => {
                 committed(self.raft.promote(id, instead_of)).await?;
                 tracing::info!(node = node_number(id), "it has the log again, and votes");
                 return Ok(());
@@ -92,7 +92,7 @@ impl Upkeep {
 
     /// Looks for a member where `--members` expects it, unless it is where the membership says.
     async fn follow_move(&mut self, member: &MemberStatus) -> Result<(), MembershipChangeError> {
-        let configured = self.introducer.configured().get(&node_number(member.id));
+        let configured = self.introducer.configured_members().get(&node_number(member.id));
         let Some(expected) = configured.filter(|c| c.raft_addr != member.member.raft_addr) else {
             return Ok(());
         };
@@ -128,7 +128,7 @@ impl Upkeep {
         let found = futures::future::join_all(found).await;
         for ((number, place), found) in places.into_iter().zip(found) {
             let Ok(found) = found else { continue };
-            match judge(status, number, &found) {
+            match classify(status, number, &found) {
                 Verdict::Known => {}
                 Verdict::Refuse(reason) => {
                     if self.told.insert(number, reason.clone()).as_ref() != Some(&reason) {
@@ -161,9 +161,9 @@ fn is_missing(member: &MemberStatus) -> bool {
     member.answers == Some(false) || member.matched_index.is_none()
 }
 
-fn due(status: &RaftStatus) -> Option<Due> {
+fn due_change(status: &RaftStatus) -> Option<DueChange> {
     if status.is_changing {
-        return Some(Due::Completion);
+        return Some(DueChange::Completion);
     }
     let learners = status.members.iter().filter(|member| !member.voter);
     learners.filter(|learner| has_caught_up(status, learner)).find_map(|learner| {
@@ -172,7 +172,7 @@ fn due(status: &RaftStatus) -> Option<Due> {
         let before: Vec<_> = status.members.iter().filter(of_machine).collect();
         let are_gone = !before.is_empty() && before.iter().all(|m| m.answers == Some(false));
         let instead_of = before.iter().map(|m| m.id).collect();
-        are_gone.then_some(Due::Return { id: learner.id, instead_of })
+        are_gone.then_some(DueChange::Return { id: learner.id, instead_of })
     })
 }
 
@@ -186,7 +186,7 @@ fn has_caught_up(status: &RaftStatus, learner: &MemberStatus) -> bool {
 }
 
 /// `found` answers where the member with this number should be.
-fn judge(status: &RaftStatus, number: u64, found: &Introduction) -> Verdict {
+fn classify(status: &RaftStatus, number: u64, found: &Introduction) -> Verdict {
     let ids: BTreeSet<NodeId> = status.members.iter().map(|member| member.id).collect();
     if ids.contains(&found.id) {
         return Verdict::Known;
@@ -234,22 +234,26 @@ mod tests {
     #[test]
     fn a_machine_votes_again_when_it_has_the_log_and_its_old_id_is_silent() {
         let new = made(3, 7);
-        let returns = Some(Due::Return { id: new, instead_of: BTreeSet::from([3]) });
-        assert_eq!(due(&cluster(member(new, false, Some(990), true))), returns);
-        assert_eq!(due(&cluster(member(new, false, Some(90), true))), None, "it lags");
-        assert_eq!(due(&cluster(member(new, false, Some(990), false))), None, "it is silent");
+        let returns = Some(DueChange::Return { id: new, instead_of: BTreeSet::from([3]) });
+        assert_eq!(due_change(&cluster(member(new, false, Some(990), true))), returns);
+        assert_eq!(due_change(&cluster(member(new, false, Some(90), true))), None, "it lags");
+        assert_eq!(
+            due_change(&cluster(member(new, false, Some(990), false))),
+            None,
+            "it is silent"
+        );
         let mut twins = cluster(member(new, false, Some(990), true));
         twins.members[2].answers = Some(true);
-        assert_eq!(due(&twins), None, "two machines have one number");
+        assert_eq!(due_change(&twins), None, "two machines have one number");
         let added = cluster(member(made(4, 7), false, Some(990), true));
-        assert_eq!(due(&added), None, "an operator lets new members vote");
+        assert_eq!(due_change(&added), None, "an operator lets new members vote");
     }
 
     #[test]
     fn a_change_that_was_cut_off_comes_first() {
         let returned = member(made(3, 7), false, Some(990), true);
         let status = RaftStatus { is_changing: true, ..cluster(returned) };
-        assert_eq!(due(&status), Some(Due::Completion));
+        assert_eq!(due_change(&status), Some(DueChange::Completion));
     }
 
     #[test]
@@ -259,7 +263,7 @@ mod tests {
         let check = |id, members: &[NodeId], expected| {
             let members = members.iter().map(|id| (*id, String::new())).collect();
             let found = Introduction { id, members, ..Introduction::default() };
-            assert_eq!(judge(&status, 3, &found), expected);
+            assert_eq!(classify(&status, 3, &found), expected);
         };
         let take_in = || Verdict::TakeIn { instead_of: BTreeSet::from([before]) };
         check(made(3, 8), &[], take_in());

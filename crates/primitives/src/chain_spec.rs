@@ -57,7 +57,7 @@ pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
 }
 
 /// The config for any JSON reader: a terminal total difficulty beyond 64 bits, as mainnet's, is text.
-pub(crate) fn portable(config: &ChainConfig) -> ChainConfig {
+pub(crate) fn portable_config(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(terminal) =
         config.terminal_total_difficulty.take_if(|ttd| *ttd > U256::from(u64::MAX))
@@ -104,7 +104,7 @@ impl ChainSpec {
     }
 
     /// The same rules but for those that the chain's options lift.
-    pub(crate) fn exempted_by(&self, options: &ClusterOptions) -> Self {
+    pub(crate) fn with_exemptions(&self, options: &ClusterOptions) -> Self {
         let any_gas_limit = options.development && !options.tx_gas_cap;
         let exemptions = Exemptions { any_sender: options.development, any_gas_limit };
         Self { exemptions, ..self.clone() }
@@ -141,7 +141,7 @@ impl ChainSpec {
         forks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
         blobs: impl Iterator<Item = (&'a String, &'a BlobLimits)>,
     ) -> Result<Self, GenesisError> {
-        let mut config = serde_json::to_value(portable(&self.config))?;
+        let mut config = serde_json::to_value(portable_config(&self.config))?;
         for (key, at) in forks {
             config[key] = (*at).into();
         }
@@ -153,7 +153,7 @@ impl ChainSpec {
 
     /// The height or time at which a fork begins, by its key of a genesis file.
     pub(crate) fn fork_start(&self, key: &str) -> Option<u64> {
-        serde_json::to_value(portable(&self.config)).ok()?.get(key)?.as_u64()
+        serde_json::to_value(portable_config(&self.config)).ok()?.get(key)?.as_u64()
     }
 
     /// The newest fork that a block is of.

@@ -39,7 +39,7 @@ pub struct DevelopmentEntry {
 pub enum DevelopmentCommand {
     /// Change accounts, without a block.
     Edit(Vec<AccountEdit>),
-    /// Change how blocks are made, and who may send transactions.
+    /// Change how blocks are made, and which accounts may send transactions.
     Set(Control),
     /// Make blocks at once.
     Mine {
@@ -158,7 +158,7 @@ pub struct ChainMoment {
 pub struct Development {
     /// Index of the last entry that counted; 0 where there was none. A block that was cut before it does not join the chain.
     pub index: u64,
-    /// How blocks are made, and who may send transactions.
+    /// How blocks are made, and which accounts may send transactions.
     pub controls: Controls,
     /// By the height of the block that they are read on.
     edits: BTreeMap<u64, StateEdits>,
@@ -189,7 +189,7 @@ impl Development {
     }
 
     /// After the entry at `index` has changed accounts on top of the block `head`.
-    pub fn edited(&self, index: u64, head: u64, diff: &StateDiff) -> Self {
+    pub fn with_edits(&self, index: u64, head: u64, diff: &StateDiff) -> Self {
         let before = self.edits_on(head).map(|edits| edits.diff.followed_by(diff));
         let mut edits = self.edits.clone();
         edits.insert(head, StateEdits::new(before.unwrap_or_else(|| diff.clone())));
@@ -200,7 +200,7 @@ impl Development {
     }
 
     /// After the entry at `index` has changed the controls.
-    pub fn controlled(&self, index: u64, controls: Controls) -> Self {
+    pub fn with_controls(&self, index: u64, controls: Controls) -> Self {
         Self { index, controls, ..self.clone() }
     }
 
@@ -238,20 +238,20 @@ impl Development {
     }
 
     /// After the chain has gone back to a moment, which is forgotten, with all later ones. What belongs to a client's session
-    /// stays: how blocks are made, and who may send transactions.
-    pub fn reverted(&self, index: u64, now_ms: u64, id: u64, moment: &ChainMoment) -> Self {
-        let mut development = self.unwound(index, moment.block.0);
+    /// stays: how blocks are made, and which accounts may send transactions.
+    pub fn after_revert(&self, index: u64, now_ms: u64, id: u64, moment: &ChainMoment) -> Self {
+        let mut development = self.after_unwind(index, moment.block.0);
         development.edits.remove(&moment.block.0);
         if let Some(edits) = &moment.edits {
             development.edits.insert(moment.block.0, edits.clone());
         }
         development.moments = self.moments.range(..id).map(|(id, m)| (*id, m.clone())).collect();
-        development.controls = self.controls.reverted_to(&moment.controls, moment.time_ms, now_ms);
+        development.controls = self.controls.after_revert(&moment.controls, moment.time_ms, now_ms);
         development
     }
 
     /// After the blocks above `head` were taken back.
-    pub fn unwound(&self, index: u64, head: u64) -> Self {
+    pub fn after_unwind(&self, index: u64, head: u64) -> Self {
         let edits = self.edits.range(..=head).map(|(number, e)| (*number, e.clone())).collect();
         let is_there = |moment: &ChainMoment| moment.block.0 <= head;
         let moments = self.moments.iter().filter(|(_, moment)| is_there(moment));
@@ -387,7 +387,7 @@ mod tests {
         edits: &[AccountEdit],
     ) -> Development {
         let diff = changes_of(&MemoryState::default(), edits).unwrap();
-        development.edited(index, head, &diff)
+        development.with_edits(index, head, &diff)
     }
 
     #[test]
@@ -429,7 +429,7 @@ mod tests {
         assert_eq!((id, later), (0, 1));
         let on = apply(&apply(&second, 4, 4, &[balance(6)]), 5, 7, &[balance(7)]);
         let moment = on.moment(id).unwrap().clone();
-        let back = on.reverted(6, 60_000, id, &moment);
+        let back = on.after_revert(6, 60_000, id, &moment);
         assert_eq!(back.edits_on(4), edited.edits_on(4));
         assert_eq!(back.edits_on(7), None);
         assert_eq!((back.moment(0), back.moment(1)), (None, None));

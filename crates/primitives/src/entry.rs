@@ -160,18 +160,16 @@ impl LogEntry {
             Self::Block(block) => block.encode_entry(),
             Self::Payload(payload) => {
                 let version = version_of(payload.access_list.as_ref());
-                framed(version, KIND_PAYLOAD, &WirePayload::from(&**payload))
+                frame(version, KIND_PAYLOAD, &WirePayload::from(&**payload))
             }
-            Self::Forkchoice(forkchoice) => framed(FIRST_VERSION, KIND_FORKCHOICE, forkchoice),
+            Self::Forkchoice(forkchoice) => frame(FIRST_VERSION, KIND_FORKCHOICE, forkchoice),
             Self::Settings(settings) => {
                 let json = serde_json::to_vec(settings).expect("settings are plain data");
                 [&[ENTRY_VERSION, KIND_SETTINGS], &json[..]].concat().into()
             }
-            Self::MakeRoom { pool_index } => framed(ENTRY_VERSION, KIND_MAKE_ROOM, pool_index),
-            Self::NamedPayload(payload) => framed(ENTRY_VERSION, KIND_NAMED_PAYLOAD, &**payload),
-            Self::NewHead(head) => {
-                framed(ENTRY_VERSION, KIND_NEW_HEAD, &WireNewHead::from(&**head))
-            }
+            Self::MakeRoom { pool_index } => frame(ENTRY_VERSION, KIND_MAKE_ROOM, pool_index),
+            Self::NamedPayload(payload) => frame(ENTRY_VERSION, KIND_NAMED_PAYLOAD, &**payload),
+            Self::NewHead(head) => frame(ENTRY_VERSION, KIND_NEW_HEAD, &WireNewHead::from(&**head)),
             Self::Development(entry) => {
                 let json = serde_json::to_vec(entry).expect("commands are plain data");
                 [&[ENTRY_VERSION, KIND_DEVELOPMENT], &json[..]].concat().into()
@@ -322,7 +320,7 @@ fn version_of(access_list: Option<&Bytes>) -> u8 {
     if access_list.is_some() { ENTRY_VERSION } else { FIRST_VERSION }
 }
 
-fn framed(version: u8, kind: u8, payload: &impl Encodable) -> Bytes {
+fn frame(version: u8, kind: u8, payload: &impl Encodable) -> Bytes {
     let mut out = Vec::with_capacity(2 + payload.length());
     out.extend([version, kind]);
     payload.encode(&mut out);

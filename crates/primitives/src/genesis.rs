@@ -7,7 +7,7 @@ mod file;
 pub use allocation::Allocation;
 pub use difference::Difference;
 
-use crate::{ChainSpec, StateDiff, TextError, chain_spec::portable};
+use crate::{ChainSpec, StateDiff, TextError, chain_spec::portable_config};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -273,7 +273,7 @@ impl ClusterGenesis {
         let mut genesis = self.genesis.clone();
         let is_read = |ttd| ttd <= U256::from(u64::MAX) || ttd == U256::from(MAINNET_DIFFICULTY);
         if !genesis.config.terminal_total_difficulty.is_none_or(is_read) {
-            genesis.config = portable(&genesis.config);
+            genesis.config = portable_config(&genesis.config);
         }
         const ALLOC: &str = "\n  \"alloc\": {";
         let text = serde_json::to_string_pretty(&genesis)?;

@@ -59,5 +59,5 @@ pub use settings::{
     BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
     SettingsRecord,
 };
-pub use state::{DiffIndex, DiffLayer, MemoryState, StateError, StateReader, WithDiffs};
+pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
 pub use text::{TextError, decode_text};

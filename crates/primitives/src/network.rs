@@ -53,10 +53,10 @@ pub struct UnknownNetwork(String);
 /// # Errors
 /// [`UnknownNetwork`] where the name is neither.
 pub fn network(name: &str, chain_id: u64) -> Result<ChainConfig, UnknownNetwork> {
-    named(name, chain_id).ok_or_else(|| UnknownNetwork(name.to_owned()))
+    config_by_name(name, chain_id).ok_or_else(|| UnknownNetwork(name.to_owned()))
 }
 
-fn named(name: &str, chain_id: u64) -> Option<ChainConfig> {
+fn config_by_name(name: &str, chain_id: u64) -> Option<ChainConfig> {
     let (from, to) = match name.split_once("To") {
         Some((from, rest)) => (from, Some(transition(rest)?)),
         None => (name, None),

@@ -239,7 +239,7 @@ impl Settings {
             }
             None => own,
         };
-        let spec = if base.development { Arc::new(spec.exempted_by(&base)) } else { spec };
+        let spec = if base.development { Arc::new(spec.with_exemptions(&base)) } else { spec };
         Ok(Self { record, base, genesis_spec, spec })
     }
 

@@ -163,20 +163,20 @@ pub struct DiffLayer {
 
 /// A state with more blocks on top: what block b+1 executes on while b is being replicated.
 #[derive(Clone, Debug)]
-pub struct WithDiffs<S> {
+pub struct LayeredState<S> {
     /// The state below.
     pub base: S,
     /// In block order.
     pub layers: Vec<DiffLayer>,
 }
 
-impl<S> WithDiffs<S> {
+impl<S> LayeredState<S> {
     fn newest<T>(&self, read: impl Fn(&DiffIndex) -> Option<T>) -> Option<T> {
         self.layers.iter().rev().find_map(|layer| read(&layer.diff))
     }
 }
 
-impl<S: StateReader> StateReader for WithDiffs<S> {
+impl<S: StateReader> StateReader for LayeredState<S> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         let known = self.newest(|diff| diff.account(&address));
         known.map_or_else(|| self.base.account(address), Ok)

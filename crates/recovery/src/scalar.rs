@@ -49,7 +49,7 @@ impl Halves {
     pub(crate) fn windows(self) -> [[i16; WINDOWS]; 2] {
         [self.a, self.b].map(|half| {
             let first = window(half.as_limbs()[0]);
-            let mut rest = divided(half, first.into(), WINDOW_BITS);
+            let mut rest = divide(half, first.into(), WINDOW_BITS);
             let mut windows = [first; WINDOWS];
             for next in &mut windows[1..WINDOWS - 1] {
                 *next = window(rest as u64);
@@ -68,8 +68,8 @@ impl Halves {
         let first = place(self.a.as_limbs()[0], self.b.as_limbs()[0]);
         let mut places = [first; DIGITS];
         let digit = &DIGIT_TABLE[usize::from(first)];
-        let mut a = divided(self.a, digit.a.into(), 3);
-        let mut b = divided(self.b, digit.b.into(), 3);
+        let mut a = divide(self.a, digit.a.into(), 3);
+        let mut b = divide(self.b, digit.b.into(), 3);
         for next in &mut places[1..] {
             *next = place(a as u64, b as u64);
             let digit = &DIGIT_TABLE[usize::from(*next)];
@@ -96,7 +96,7 @@ fn window(bits: u64) -> i16 {
 }
 
 /// `(half - digit) / 2^bits`: exact, and short enough for 128 bits.
-fn divided(half: U256, digit: i64, bits: usize) -> i128 {
+fn divide(half: U256, digit: i64, bits: usize) -> i128 {
     let size = U256::from(digit.unsigned_abs());
     let rest = if digit < 0 { half.wrapping_add(size) } else { half.wrapping_sub(size) };
     let [low, high, ..] = *(rest >> bits).as_limbs();

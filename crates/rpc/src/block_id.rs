@@ -31,13 +31,13 @@ impl Api {
             BlockNumberOrTag::Number(number) => number,
             BlockNumberOrTag::Earliest => 0,
             BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
-            BlockNumberOrTag::Safe => self.settled(head, |finality| finality.safe),
-            BlockNumberOrTag::Finalized => self.settled(head, |finality| finality.finalized),
+            BlockNumberOrTag::Safe => self.read_stable(head, |finality| finality.safe),
+            BlockNumberOrTag::Finalized => self.read_stable(head, |finality| finality.finalized),
         }
     }
 
     /// The number of a block that a consensus client named; one that no block has before it named any.
-    fn settled(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
+    fn read_stable(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
         let Some(finality) = &self.finality else { return head };
         let hash = hash(&finality.borrow());
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)

@@ -140,7 +140,7 @@ impl RpcModule<Api> {
             if is_short(&api, &args) {
                 let (reader, args) = (api.clone(), args.clone());
                 let read = move || {
-                    let answer = reader.store.if_settled(|| method(&reader, &args));
+                    let answer = reader.store.try_read_stable(|| method(&reader, &args));
                     Ok(answer.map(|answer| json(&answer?, RPC_RESPONSE_BYTES_MAX)))
                 };
                 if let Some(answer) = api.workers.short_read(read).await? {
@@ -149,7 +149,7 @@ impl RpcModule<Api> {
             }
             let reader = api.clone();
             let read = move || {
-                let answer = reader.store.settled(|| method(&reader, &args))?;
+                let answer = reader.store.read_stable(|| method(&reader, &args))?;
                 json(&answer, RPC_RESPONSE_BYTES_MAX)
             };
             api.workers.read(read).await
@@ -181,7 +181,7 @@ impl RpcModule<Api> {
         let call = self.waiting(arg_count_max, move |api, args| async move {
             let caller = api.clone();
             let call = move |cancel: &Cancel| {
-                let answer = caller.store.settled(|| method(&caller, &args, cancel))?;
+                let answer = caller.store.read_stable(|| method(&caller, &args, cancel))?;
                 json(&answer, RPC_RESPONSE_BYTES_MAX)
             };
             api.workers.call(call).await

@@ -9,9 +9,9 @@ use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block, next_header};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis,
-    CommittedBlock, DiffIndex, DiffLayer, DropReason, DroppedTransaction, LogEntry, MemoryState,
-    NodeId, PoolChange, PoolRecord, SealedBlock, Settings, SettingsChange, SettingsContent,
-    SettingsEntry, SettingsRecord, SlotChange, StateDiff, Transaction, WithDiffs,
+    CommittedBlock, DiffIndex, DiffLayer, DropReason, DroppedTransaction, LayeredState, LogEntry,
+    MemoryState, NodeId, PoolChange, PoolRecord, SealedBlock, Settings, SettingsChange,
+    SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff, Transaction,
     limits::BLOCK_TX_COUNT_MAX,
 };
 use blockraft_protocol::{AdmissionRules, Head, InFlight, Pool, PoolError, PrecheckedBatch};
@@ -425,7 +425,7 @@ impl Chain {
             Some(Mutant::StateOfTheHead) => Vec::new(),
             _ => unapplied.iter().map(|block| block.layer()).collect(),
         };
-        let state = WithDiffs { base: &self.state, layers };
+        let state = LayeredState { base: &self.state, layers };
         let spec = &self.genesis.spec;
         let attributes = self.attributes(&parent, order.timestamp, order.term, proposer);
         let base_fee =

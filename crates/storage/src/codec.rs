@@ -37,13 +37,14 @@ pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: 
 
 /// Reads a value of `ACCOUNTS`.
 pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageError> {
-    let (address, mut rest) =
-        bytes.split_at_checked(20).ok_or_else(|| bad("accounts", "value is too short"))?;
+    let (address, mut rest) = bytes
+        .split_at_checked(20)
+        .ok_or_else(|| corrupt_error("accounts", "value is too short"))?;
     let value = match AccountChange::decode(&mut rest) {
         Ok(AccountChange::Set(account)) => Some(account),
         Ok(AccountChange::Deleted) => None,
-        Ok(AccountChange::Unchanged) => return Err(bad("accounts", "not an account")),
-        Err(error) => return Err(bad("accounts", &error.to_string())),
+        Ok(AccountChange::Unchanged) => return Err(corrupt_error("accounts", "not an account")),
+        Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
     Ok(FlatRecord { name: Address::from_slice(address), value, trail: rest })
 }
@@ -62,8 +63,8 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
     match AccountChange::decode(&mut bytes) {
         Ok(AccountChange::Set(account)) if bytes.is_empty() => Ok(Some(account)),
-        Ok(_) => Err(bad("reverse_diffs", "not an account")),
-        Err(error) => Err(bad("reverse_diffs", &error.to_string())),
+        Ok(_) => Err(corrupt_error("reverse_diffs", "not an account")),
+        Err(error) => Err(corrupt_error("reverse_diffs", &error.to_string())),
     }
 }
 
@@ -85,7 +86,7 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     };
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
-    let (name, value) = parts.ok_or_else(|| bad("storage", "not a slot"))?;
+    let (name, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
     Ok(FlatRecord { name, value, trail: rest })
 }
 
@@ -96,12 +97,13 @@ pub(crate) fn put_trimmed(value: U256, out: &mut Vec<u8>) {
 
 /// Reads [`put_trimmed`] back.
 pub(crate) fn decode_previous_slot(bytes: &[u8]) -> Result<U256, StorageError> {
-    number(bytes).ok_or_else(|| bad("reverse_diffs", "not a value"))
+    number(bytes).ok_or_else(|| corrupt_error("reverse_diffs", "not a value"))
 }
 
 /// A big-endian `u64` of exactly eight bytes.
 pub(crate) fn decode_u64(place: &str, bytes: &[u8]) -> Result<u64, StorageError> {
-    let bytes = bytes.try_into().map_err(|_| bad(place, "not a number of eight bytes"))?;
+    let bytes =
+        bytes.try_into().map_err(|_| corrupt_error(place, "not a number of eight bytes"))?;
     Ok(u64::from_be_bytes(bytes))
 }
 
@@ -109,7 +111,7 @@ fn number(bytes: &[u8]) -> Option<U256> {
     U256::try_from_be_slice(bytes)
 }
 
-fn bad(place: &str, problem: &str) -> StorageError {
+fn corrupt_error(place: &str, problem: &str) -> StorageError {
     StorageError::corrupt(place, problem)
 }
 

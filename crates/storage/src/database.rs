@@ -7,7 +7,7 @@ use crate::{
     genesis, log_index,
     overlay::Overlay,
     recent::RecentBlocks,
-    shard::{Change, Marker, Shard, hash_address, shard_of},
+    shard::{Change, Shard, hash_address, shard_of},
     unwind::Unwinds,
 };
 use alloy_consensus::{Header, Sealed};
@@ -111,7 +111,8 @@ impl Database {
             let opened = Shard::open(&generation.shard(index), index, count, options.map_bytes_max);
             let recovered =
                 opened.and_then(|shard| Ok((recover(&shard, index, meta.head)?, shard)));
-            let (oldest_here, shard) = recovered.map_err(|error| damaged(index, error))?;
+            let (oldest_here, shard) =
+                recovered.map_err(|error| damaged_shard_error(index, error))?;
             oldest = oldest.max(oldest_here);
             shards.push(shard);
         }
@@ -373,7 +374,7 @@ pub(crate) fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<
 }
 
 /// Turns the error of an unreadable shard into one that names the repair command.
-fn damaged(shard: usize, error: StorageError) -> StorageError {
+fn damaged_shard_error(shard: usize, error: StorageError) -> StorageError {
     match error {
         StorageError::Corrupt { problem, .. } => StorageError::ShardDamaged { shard, problem },
         error => error,

@@ -18,17 +18,17 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, StorageError> {
     let stat = statvfs(path).map_err(|errno| StorageError::io(path, errno.into()))?;
     let unit = stat.fragment_size();
     Ok(DiskSpace {
-        free: wide(stat.blocks_available()).saturating_mul(unit),
-        total: wide(stat.blocks()).saturating_mul(unit),
+        free: widen(stat.blocks_available()).saturating_mul(unit),
+        total: widen(stat.blocks()).saturating_mul(unit),
     })
 }
 
 /// A number that has 32 or 64 bits, as the system likes it.
-fn wide(number: impl Into<u64>) -> u64 {
+fn widen(number: impl Into<u64>) -> u64 {
     number.into()
 }
 
-/// Fails unless so many bytes are free where `path` lies.
+/// Fails unless `needed` bytes are free where `path` lies.
 pub(crate) fn require(path: &Path, needed: u64) -> Result<(), StorageError> {
     let free = disk_space(path)?.free;
     if free < needed {

@@ -37,7 +37,7 @@ const GROWTH_BYTES: isize = 16 << 20;
 const READERS_MAX: u64 = 2048;
 /// The file in which MDBX lists readers. It is written through a memory map.
 const LOCK_FILE: &str = "mdbx.lck";
-/// No smaller than MDBX makes that file for so many readers.
+/// No smaller than MDBX makes that file for [`READERS_MAX`] readers.
 const LOCK_FILE_BYTES: u64 = 256 << 10;
 /// Idle read transactions kept.
 const IDLE_READERS_MAX: usize = 64;
@@ -368,7 +368,7 @@ impl TableCursor<'_, Rw> {
     }
 }
 
-/// The address space for an environment on a disk of so many bytes.
+/// The address space for an environment on a disk of this size.
 fn map_bytes(disk_bytes: u64) -> usize {
     usize::try_from(disk_bytes).unwrap_or(usize::MAX).max(MDBX_MAP_BYTES_MIN)
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// How often a read runs that each time meets a change: the last result counts.
 const READS_MAX: usize = 4;
 
-/// See the module.
+/// Hides the steps of a change of the head from readers.
 #[derive(Debug, Default)]
 pub(crate) struct HeadChanges {
     /// Changes that began or ended.
@@ -44,9 +44,9 @@ impl HeadChanges {
         }
     }
 
-    pub(crate) fn settled<T>(&self, read: impl Fn() -> T) -> T {
+    pub(crate) fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
         for _ in 1..READS_MAX {
-            if let Some(result) = self.if_settled(&read) {
+            if let Some(result) = self.try_read_stable(&read) {
                 return result;
             }
             let mut before = self.before.lock();
@@ -55,7 +55,7 @@ impl HeadChanges {
         read()
     }
 
-    pub(crate) fn if_settled<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+    pub(crate) fn try_read_stable<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
         let turns = self.turns.load(Ordering::Acquire);
         if turns % 2 == 1 {
             return None;
@@ -75,7 +75,7 @@ mod tests {
         let (changes, reads) = (HeadChanges::default(), Cell::new(0));
         let read = |meets: u32| {
             reads.set(0);
-            changes.settled(|| {
+            changes.read_stable(|| {
                 reads.set(reads.get() + 1);
                 if reads.get() <= meets {
                     drop(changes.begin(1));
@@ -94,7 +94,7 @@ mod tests {
         let change = changes.begin(7);
         assert_eq!(changes.head_before(), Some(7));
         std::thread::scope(|scope| {
-            let read = scope.spawn(|| changes.settled(|| changes.head_before()));
+            let read = scope.spawn(|| changes.read_stable(|| changes.head_before()));
             drop(change);
             assert_eq!(read.join().ok(), Some(None));
         });

@@ -38,7 +38,7 @@ const HEADERS_CHECKED: u64 = 1024;
 /// Bytes of log entries that a check holds at a time.
 const LOG_BYTES_CHECKED: usize = 4 << 20;
 
-/// See the module.
+/// A data directory that is open for checks and repairs.
 #[derive(Debug)]
 pub struct Maintenance {
     dir: DataDir,
@@ -280,7 +280,7 @@ impl Maintenance {
         visit: &mut dyn FnMut(B256, Account, Vec<(B256, U256)>),
         damage: &mut Vec<Damage>,
     ) -> ScanCounts {
-        match self.serving(self.shard_of(partition)) {
+        match self.readable_shard(self.shard_of(partition)) {
             Some(shard) => shard.scan_partition(partition, visit, damage),
             None => ScanCounts::default(),
         }
@@ -288,12 +288,12 @@ impl Maintenance {
 
     /// Checks what of a shard is not flat state; `scanned` is the sum over its partitions.
     pub fn scan_rest(&self, shard: usize, scanned: ScanCounts) -> Vec<Damage> {
-        self.serving(shard).map(|shard| shard.scan_rest(scanned)).unwrap_or_default()
+        self.readable_shard(shard).map(|shard| shard.scan_rest(scanned)).unwrap_or_default()
     }
 
     /// Snapshots of this directory, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, StorageError> {
-        let mut paths = snapshot::finished(&self.dir)?;
+        let mut paths = snapshot::list_finished(&self.dir)?;
         paths.reverse();
         Ok(paths)
     }
@@ -419,7 +419,7 @@ impl Maintenance {
     }
 
     /// The rebuilt shard if there is one, the one in use if it can be read.
-    fn serving(&self, index: usize) -> Option<&Shard> {
+    fn readable_shard(&self, index: usize) -> Option<&Shard> {
         self.rebuilt[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
     }
 }

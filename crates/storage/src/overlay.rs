@@ -14,7 +14,7 @@ use parking_lot::RwLock;
 /// Locks, so that a block's changes going in do not stop all readers.
 const PART_COUNT: usize = 16;
 
-/// See the module.
+/// State changes that are applied and not yet on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Overlay {
     parts: [RwLock<AddressMap<Versions>>; PART_COUNT],

@@ -75,7 +75,7 @@ impl Database {
             point: "persist-chain-written"
         }));
         let persisted = PersistReport { applied: meta.applied.clone(), blocks: blocks.len(), keys };
-        self.let_go(steps, meta, oldest);
+        self.evict_persisted(steps, meta, oldest);
         Ok(persisted)
     }
 
@@ -118,7 +118,7 @@ impl Database {
     }
 
     /// Drops from memory what is on disk now.
-    fn let_go(&self, steps: &[Arc<AppliedStep>], meta: ChainMeta, oldest: u64) {
+    fn evict_persisted(&self, steps: &[Arc<AppliedStep>], meta: ChainMeta, oldest: u64) {
         self.oldest.fetch_max(oldest, Ordering::AcqRel);
         let mut live = self.live.write();
         live.queue.drain(..steps.len());

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Blocks kept although they are on disk: clients ask for the newest ones most.
 const PERSISTED_BLOCKS_KEPT: usize = 128;
 
-/// See the module.
+/// The last blocks, in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RecentBlocks {
     blocks: BTreeMap<u64, Arc<SealedBlock>>,

@@ -46,7 +46,7 @@ const HASH_BYTES: u64 = 32;
 /// See [`crate::Store::write_snapshot`].
 pub(crate) fn write(dir: &DataDir, database: &Database) -> Result<SnapshotFile, StorageError> {
     let writer = database.writer.lock();
-    let meta = stand_still(database)?;
+    let meta = align_environments(database)?;
     if let Some(latest) = latest(dir)?.filter(|latest| latest.applied == meta.applied) {
         return Ok(latest);
     }
@@ -96,7 +96,7 @@ fn bytes_needed(chain: &ReadTx<'_>, shards: &[ReadTx<'_>]) -> Result<u64, Storag
         .and_then(|of_shards| Ok(of_shards + sizes(chain, CHAIN_TABLES)?))
 }
 
-/// Fails unless so many bytes can be written and leave the chain the room that it needs. Where that helps, all
+/// Fails unless this number of bytes can be written and leave the chain the room that it needs. Where that helps, all
 /// snapshots but the newest go.
 fn make_room(dir: &DataDir, bytes: u64) -> Result<(), StorageError> {
     let folder = dir.snapshots();
@@ -109,7 +109,7 @@ fn make_room(dir: &DataDir, bytes: u64) -> Result<(), StorageError> {
 
 /// Makes all environments stand at the position on disk: an earlier call may have failed between
 /// shards and chain.
-fn stand_still(database: &Database) -> Result<ChainMeta, StorageError> {
+fn align_environments(database: &Database) -> Result<ChainMeta, StorageError> {
     let meta = database.durable.read().clone();
     for shard in &database.shards {
         if shard.marker()?.is_none_or(|marker| marker.number != meta.head.0) {
@@ -122,7 +122,7 @@ fn stand_still(database: &Database) -> Result<ChainMeta, StorageError> {
 
 /// See [`crate::Store::latest_snapshot`].
 pub(crate) fn latest(dir: &DataDir) -> Result<Option<SnapshotFile>, StorageError> {
-    for path in finished(dir)?.iter().rev() {
+    for path in list_finished(dir)?.iter().rev() {
         match describe(path) {
             Err(error @ StorageError::Corrupt { .. }) => {
                 tracing::warn!(%error, "a snapshot is passed over");
@@ -240,10 +240,10 @@ pub(crate) fn load_shards(
         let problem = format!("{} state shards, expected {}", meta.shards, expected.1);
         return Err(input.corrupt(&problem));
     }
-    SNAPSHOT_CHAIN_TABLES.iter().try_for_each(|_| input.pass_over())?;
+    SNAPSHOT_CHAIN_TABLES.iter().try_for_each(|_| input.skip_table())?;
     for shard in 0..usize::from(meta.shards) {
         if !wanted.contains(&shard) {
-            SHARD_TABLES.iter().try_for_each(|_| input.pass_over())?;
+            SHARD_TABLES.iter().try_for_each(|_| input.skip_table())?;
             continue;
         }
         let path = folder.shard(shard);
@@ -251,7 +251,7 @@ pub(crate) fn load_shards(
         input.tables(&env, SHARD_TABLES)?;
     }
     if input.has_more()? {
-        input.pass_over()?;
+        input.skip_table()?;
     }
     input.finish()?;
     Ok(meta)
@@ -296,7 +296,7 @@ fn describe(path: &Path) -> Result<SnapshotFile, StorageError> {
 }
 
 /// Finished snapshots, oldest first: names sort by log index.
-pub(crate) fn finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
+pub(crate) fn list_finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
     let folder = dir.snapshots();
     if !folder.exists() {
         return Ok(Vec::new());
@@ -307,7 +307,7 @@ pub(crate) fn finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
 }
 
 fn keep_newest(dir: &DataDir, count: usize) -> Result<(), StorageError> {
-    let paths = finished(dir)?;
+    let paths = list_finished(dir)?;
     let surplus = paths.len().saturating_sub(count);
     paths[..surplus].iter().try_for_each(|path| datadir::remove_dir(path))
 }
@@ -443,7 +443,7 @@ impl<'a> HashingReader<'a> {
     }
 
     /// Reads a table without keeping it.
-    fn pass_over(&mut self) -> Result<(), StorageError> {
+    fn skip_table(&mut self) -> Result<(), StorageError> {
         loop {
             let key_length = self.length(FIELD_BYTES_MAX)?;
             if key_length == 0 {

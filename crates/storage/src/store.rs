@@ -148,7 +148,7 @@ impl Store {
         let genesis = Arc::new(stored_rules(&dir, &current, options)?);
         let log = RaftLog::open(&dir.log(), options.map_bytes_max, lock.clone())?;
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
-        let genesis = knowing_its_merge(genesis, &database)?;
+        let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(Arc::new(database.chain.development()?));
         let database = RwLock::new(Arc::new(database));
@@ -292,20 +292,20 @@ impl Store {
         *self.database().chain.finality.lock() = finality;
     }
 
-    /// Begins a change of the head in several steps, which ends when the guard is dropped: [`Self::settled`] shows none of them.
+    /// Begins a change of the head in several steps, which ends when the guard is dropped: [`Self::read_stable`] shows none of them.
     pub fn begin_head_change(&self) -> HeadChangeGuard<'_> {
         self.inner.head_changes.begin(self.head_number())
     }
 
     /// A read for clients: it waits while the head changes in several steps, and runs again if it began before that. It must
     /// have no effect of its own.
-    pub fn settled<T>(&self, read: impl Fn() -> T) -> T {
-        self.inner.head_changes.settled(read)
+    pub fn read_stable<T>(&self, read: impl Fn() -> T) -> T {
+        self.inner.head_changes.read_stable(read)
     }
 
-    /// The same without waiting: `None` where [`Self::settled`] would wait or run again.
-    pub fn if_settled<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        self.inner.head_changes.if_settled(read)
+    /// The same without waiting: `None` where [`Self::read_stable`] would wait or run again.
+    pub fn try_read_stable<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+        self.inner.head_changes.try_read_stable(read)
     }
 
     /// Height of the last block for clients: while the head changes in several steps, of the one before. It never waits.
@@ -565,7 +565,7 @@ impl Store {
         Ok(fullest)
     }
 
-    /// Whether a snapshot of so many bytes can come in and be installed.
+    /// Whether a snapshot of this size can come in and be installed.
     ///
     /// # Errors
     /// [`StorageError::NoRoom`] if not.
@@ -646,7 +646,7 @@ fn stored_settings(
 }
 
 /// Where proof of work ends at a total difficulty, the chain knows at which height that was.
-fn knowing_its_merge(
+fn with_merge_block(
     genesis: Arc<ClusterGenesis>,
     database: &Database,
 ) -> Result<Arc<ClusterGenesis>, StorageError> {

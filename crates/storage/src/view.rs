@@ -30,12 +30,12 @@ impl StateView {
     }
 
     /// What the edits say, if there are any.
-    fn edited<T>(&self, read: impl FnOnce(&DiffIndex) -> Option<T>) -> Option<T> {
+    fn read_edits<T>(&self, read: impl FnOnce(&DiffIndex) -> Option<T>) -> Option<T> {
         self.edits.as_deref().and_then(read)
     }
 
     /// The value read, or an error if the block was taken back meanwhile.
-    fn checked<T>(&self, read: T) -> Result<T, StateError> {
+    fn check_not_unwound<T>(&self, read: T) -> Result<T, StateError> {
         self.database.unwinds.check(self.unwinds, self.number)?;
         Ok(read)
     }
@@ -54,28 +54,28 @@ impl fmt::Debug for StateView {
 
 impl StateReader for StateView {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        if let Some(account) = self.edited(|edits| edits.account(&address)) {
-            return self.checked(account);
+        if let Some(account) = self.read_edits(|edits| edits.account(&address)) {
+            return self.check_not_unwound(account);
         }
-        self.checked(self.database.account(&address, self.number)?)
+        self.check_not_unwound(self.database.account(&address, self.number)?)
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        if let Some(value) = self.edited(|edits| edits.storage(&address, &slot)) {
-            return self.checked(value);
+        if let Some(value) = self.read_edits(|edits| edits.storage(&address, &slot)) {
+            return self.check_not_unwound(value);
         }
-        self.checked(self.database.storage(&address, slot, self.number)?)
+        self.check_not_unwound(self.database.storage(&address, slot, self.number)?)
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateError> {
-        if let Some(holds) = self.edited(|edits| edits.has_storage(&address)) {
-            return self.checked(holds);
+        if let Some(holds) = self.read_edits(|edits| edits.has_storage(&address)) {
+            return self.check_not_unwound(holds);
         }
-        self.checked(self.database.has_storage(&address, self.number)?)
+        self.check_not_unwound(self.database.has_storage(&address, self.number)?)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        let edited = self.edited(|edits| edits.code(&code_hash).cloned());
+        let edited = self.read_edits(|edits| edits.code(&code_hash).cloned());
         edited.map_or_else(|| self.database.code(&code_hash), Ok)
     }
 
@@ -83,6 +83,6 @@ impl StateReader for StateView {
         if number > self.number {
             return Ok(B256::ZERO);
         }
-        self.checked(self.database.hash(number)?.unwrap_or_default())
+        self.check_not_unwound(self.database.hash(number)?.unwrap_or_default())
     }
 }

@@ -96,7 +96,7 @@ pub(crate) struct Slots<'a> {
     pub(crate) account: B256,
 }
 
-fn there(flat: Option<&dyn FlatState>) -> &dyn FlatState {
+fn expect_flat(flat: Option<&dyn FlatState>) -> &dyn FlatState {
     flat.expect("nothing is dropped without a flat state to read it back from")
 }
 
@@ -109,7 +109,7 @@ impl Source<AccountLeaf> for Accounts<'_> {
         extras: &mut Extras,
     ) -> Result<Vec<AccountLeaf>, TrieError> {
         let mut leaves: Vec<AccountLeaf> = Vec::new();
-        let read = there(self.0).accounts(from, to, &mut |key, account| {
+        let read = expect_flat(self.0).accounts(from, to, &mut |key, account| {
             let mut leaf = AccountLeaf::new(key);
             leaf.set_account(&account, extras);
             if let Ok(at) = kept.binary_search_by_key(&key, |(key, _)| *key) {
@@ -125,7 +125,7 @@ impl Source<AccountLeaf> for Accounts<'_> {
 impl Source<SlotLeaf> for Slots<'_> {
     fn load(&self, from: B256, to: B256, (): &(), (): &mut ()) -> Result<Vec<SlotLeaf>, TrieError> {
         let mut leaves: Vec<SlotLeaf> = Vec::new();
-        let read = there(self.flat).slots(self.account, from, to, &mut |key, value| {
+        let read = expect_flat(self.flat).slots(self.account, from, to, &mut |key, value| {
             leaves.push(SlotLeaf { key, value });
         });
         read.map_err(TrieError::FlatState)?;
@@ -265,7 +265,7 @@ impl<L: Leaf> Subtrie<L> {
         let index = match node.kind() {
             Kind::Empty => return Node::EMPTY,
             Kind::Leaf(index) => {
-                let leaf = self.arena.leaves[index as usize].carry(&mut self.side, side);
+                let leaf = self.arena.leaves[index as usize].move_to(&mut self.side, side);
                 return arena.insert_leaf(leaf);
             }
             Kind::Stub(index) => return arena.insert_stub(self.arena.remove_stub(index)),
@@ -302,7 +302,7 @@ impl<L: Leaf> Subtrie<L> {
             return None;
         }
         let mut kept = L::StubData::default();
-        let leaf_count = self.weigh(node, COLD_LEAVES_MAX, &mut kept)?;
+        let leaf_count = self.count_droppable(node, COLD_LEAVES_MAX, &mut kept)?;
         let key = *self.any_key(node.kind());
         let (from, to) = range(&key, start);
         let pinned = eviction.pinned.range(from..=to).next().is_some();
@@ -310,7 +310,7 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// The leaves below a node, if there is room for them and all can be dropped.
-    fn weigh(&self, node: Node, room: u32, kept: &mut L::StubData) -> Option<u32> {
+    fn count_droppable(&self, node: Node, room: u32, kept: &mut L::StubData) -> Option<u32> {
         let weight = match node.kind() {
             Kind::Empty => 0,
             Kind::Leaf(index) => {
@@ -322,7 +322,7 @@ impl<L: Leaf> Subtrie<L> {
             }
             Kind::Stub(index) => {
                 let stub = &self.arena.stubs[index as usize];
-                L::keep_again(&stub.kept, kept);
+                L::keep_stub_data(&stub.kept, kept);
                 stub.leaf_count
             }
             Kind::Branch(index) => {
@@ -331,7 +331,7 @@ impl<L: Leaf> Subtrie<L> {
                 }
                 let mut sum = 0;
                 for child in self.children_of(index) {
-                    sum += self.weigh(*child, room - sum, kept)?;
+                    sum += self.count_droppable(*child, room - sum, kept)?;
                 }
                 sum
             }
@@ -389,7 +389,7 @@ impl StorageTrie {
 
 /// The keys that begin with the first `nibbles` of `key`.
 fn range(key: &B256, nibbles: usize) -> (B256, B256) {
-    let from = encode::truncated(key, nibbles);
+    let from = encode::truncate_key(key, nibbles);
     let mut to = from;
     to.0[nibbles.div_ceil(2)..].fill(0xff);
     if !nibbles.is_multiple_of(2) {

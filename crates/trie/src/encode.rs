@@ -31,7 +31,7 @@ pub(crate) fn common_prefix(a: &B256, b: &B256) -> usize {
 }
 
 /// `key` with everything behind its first `nibbles` set to zero.
-pub(crate) fn truncated(key: &B256, nibbles: usize) -> B256 {
+pub(crate) fn truncate_key(key: &B256, nibbles: usize) -> B256 {
     let mut out = B256::ZERO;
     out.0[..nibbles.div_ceil(2)].copy_from_slice(&key.0[..nibbles.div_ceil(2)]);
     if !nibbles.is_multiple_of(2) {

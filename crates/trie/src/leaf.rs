@@ -16,13 +16,13 @@ pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     /// Adds what must be kept of this leaf to `kept`. `false` if the leaf cannot be dropped now.
     fn keep(&self, side: &Self::SideTable, kept: &mut Self::StubData) -> bool;
     /// Adds the data of an older stub.
-    fn keep_again(_older: &Self::StubData, _kept: &mut Self::StubData) {}
+    fn keep_stub_data(_older: &Self::StubData, _kept: &mut Self::StubData) {}
     /// Bytes that the data takes beyond its own size.
     fn kept_bytes(_kept: &Self::StubData) -> usize {
         0
     }
     /// Moves the leaf from one subtrie to another.
-    fn carry(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
+    fn move_to(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
         self.clone()
     }
     /// Writes the value as the trie stores it, replacing what `out` holds.
@@ -272,7 +272,7 @@ impl Leaf for AccountLeaf {
         }
     }
 
-    fn keep_again(older: &Self::StubData, kept: &mut Self::StubData) {
+    fn keep_stub_data(older: &Self::StubData, kept: &mut Self::StubData) {
         kept.extend_from_slice(older);
     }
 
@@ -280,7 +280,7 @@ impl Leaf for AccountLeaf {
         kept.capacity() * size_of::<(B256, B256)>()
     }
 
-    fn carry(&self, from: &mut Extras, to: &mut Extras) -> Self {
+    fn move_to(&self, from: &mut Extras, to: &mut Extras) -> Self {
         let mut leaf = self.clone();
         if let Some(extra) = from.get_mut(self.extra) {
             let extra = std::mem::take(extra);

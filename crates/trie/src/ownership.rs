@@ -199,7 +199,7 @@ impl Decodable for SubtrieRoot {
         let top = match (depth, node.len()) {
             (0, 0) => SubtrieTop::Empty,
             (KEY_NIBBLES, 1..) => SubtrieTop::Leaf { key, value: node.to_vec() },
-            (2..KEY_NIBBLES, 32) if encode::truncated(&key, depth) == key => {
+            (2..KEY_NIBBLES, 32) if encode::truncate_key(&key, depth) == key => {
                 SubtrieTop::Branch { key, depth, node: NodeRef::hash(B256::from_slice(&node)) }
             }
             _ => return Err(alloy_rlp::Error::Custom("malformed root of a subtrie")),

@@ -105,7 +105,7 @@ impl<L: Leaf> Forest<L> {
             }
             return Ok(());
         }
-        let (dealt, ends) = deal(keys);
+        let (dealt, ends) = sort_by_first_byte(keys);
         let mut hands = Vec::with_capacity(PARTS);
         let (mut rest, mut start) = (dealt.as_slice(), 0);
         for (part, end) in self.parts.iter_mut().zip(ends) {
@@ -249,7 +249,7 @@ fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
     }
     let mut message = Vec::new();
     encode_join(tops, depth, &mut message);
-    let key = first.key().map_or(B256::ZERO, |key| encode::truncated(key, depth));
+    let key = first.key().map_or(B256::ZERO, |key| encode::truncate_key(key, depth));
     SubtrieTop::Branch { key, depth, node: NodeRef::to(&message) }
 }
 
@@ -290,7 +290,7 @@ fn prove_join(
 }
 
 /// Sorts the indices of keys by the first byte of the key. Returns them and where each byte's end.
-fn deal(keys: &[B256]) -> (Vec<u32>, [usize; PARTS]) {
+fn sort_by_first_byte(keys: &[B256]) -> (Vec<u32>, [usize; PARTS]) {
     let mut ends = [0; PARTS];
     for key in keys {
         ends[usize::from(key.0[0])] += 1;

@@ -18,7 +18,7 @@ const SPLIT_SLOTS: usize = 8192;
 /// Small tries that are hashed together.
 const GROUP: usize = 64;
 
-/// See the module.
+/// The trie of one account's storage.
 #[derive(Clone, Debug)]
 pub(crate) enum StorageTrie {
     Small(Subtrie<SlotLeaf>),

@@ -21,7 +21,7 @@ pub(crate) const LEAVES_THERE: &str = "what is needed was read before";
 /// Nodes that are read ahead together: they must stay in the cache until encoded.
 const WARM_NODES: usize = 64;
 
-/// See the module.
+/// A Merkle-Patricia trie over the keys of one prefix.
 #[derive(Clone, Debug)]
 pub(crate) struct Subtrie<L: Leaf> {
     pub(crate) arena: Arena<L>,
@@ -529,7 +529,7 @@ impl<L: Leaf> Subtrie<L> {
                 Kind::Branch(root) => {
                     part.encode_branch(root, message);
                     let depth = usize::from(part.arena.branches[root as usize].depth);
-                    let key = encode::truncated(part.any_key(Kind::Branch(root)), depth);
+                    let key = encode::truncate_key(part.any_key(Kind::Branch(root)), depth);
                     // A placeholder, unless the root is short.
                     let node = NodeRef::inline(&message[..message.len().min(31)]);
                     tops[index] = SubtrieTop::Branch { key, depth, node };

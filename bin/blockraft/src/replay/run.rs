@@ -55,7 +55,7 @@ impl Set {
             for turn in 0..=self.repeats {
                 let input = input(&self.spec, block, &header);
                 let plain_seconds = plain_run(&input, plain_state.clone(), &serial)?;
-                let (serial_seconds, _) = timed(|| serial_run(&input, block));
+                let (serial_seconds, _) = measure_seconds(|| serial_run(&input, block));
                 let run = self
                     .engine(&input, block)
                     .map_err(|error| self.engine_difference(&input, block, &serial, error))?;
@@ -105,7 +105,7 @@ impl Set {
         let (mut shares, mut answers, mut slowest) = (Vec::new(), Vec::new(), 0.0_f64);
         if self.executors > 1 {
             for (executor, share) in self.shares(block).iter().enumerate() {
-                let (seconds, answer) = timed(|| {
+                let (seconds, answer) = measure_seconds(|| {
                     let outcomes = execute_share(input, &block.state, share, self.options());
                     outcomes.map(|outcomes| encode_outcomes(&outcomes))
                 });
@@ -114,7 +114,7 @@ impl Set {
                 shares.push(Share { executor, transactions: share.len(), seconds });
             }
         }
-        let (seconds, result) = timed(|| {
+        let (seconds, result) = measure_seconds(|| {
             let mut remote_outcomes = Vec::new();
             for answer in &answers {
                 remote_outcomes.extend(decode_outcomes(answer).expect("they were encoded above"));
@@ -158,7 +158,7 @@ impl Set {
         let mut header = input.header.clone();
         for _ in 0..EXECUTED_FIELDS {
             let ExecutionError::Header { mismatch, .. } = &error else { break };
-            believe(&mut header, mismatch);
+            adopt_result(&mut header, mismatch);
             match self.engine(&BlockInput { header: &header, ..*input }, block) {
                 Ok(run) => {
                     let difference = differs(&block.transactions, serial, &run.result.block);
@@ -198,7 +198,7 @@ fn plain_run(
     serial: &ExecutedBlock,
 ) -> Result<f64, Difference> {
     let env = evm_env(input.spec, input.header);
-    let (seconds, result) = timed(|| {
+    let (seconds, result) = measure_seconds(|| {
         let block = state.run_block(&env, input.transactions)?;
         let roots = receipts_root_and_bloom(input.transactions, &block.receipts);
         Ok((block, roots))
@@ -213,7 +213,7 @@ fn plain_run(
 }
 
 /// Writes into the header what execution says.
-fn believe(header: &mut Header, mismatch: &HeaderMismatch) {
+fn adopt_result(header: &mut Header, mismatch: &HeaderMismatch) {
     match mismatch {
         HeaderMismatch::GasUsed { expected, .. } => header.gas_used = *expected,
         HeaderMismatch::ReceiptsRoot { expected, .. } => header.receipts_root = *expected,
@@ -266,7 +266,7 @@ fn receipt_differs(expected: &Receipt, got: &Receipt) -> Option<(&'static str, S
 }
 
 /// Wall seconds that something took.
-fn timed<T>(run: impl FnOnce() -> T) -> (f64, T) {
+fn measure_seconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     let now = || {
         let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the clock exists");
         time.tv_sec() as f64 + time.tv_nsec() as f64 / 1e9

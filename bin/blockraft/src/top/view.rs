@@ -1,6 +1,6 @@
 //! The picture of `blockraft top`.
 
-use super::Watched;
+use super::WatchState;
 use blockraft_primitives::NodeId;
 use blockraft_rpc::{BlockReport, ClusterReport, MemberReport, NodeReport};
 use ratatui::{
@@ -30,7 +30,7 @@ const STAGES: [(&str, &str); 8] = [
     ("apply", "Apply"),
 ];
 
-pub(super) fn draw(frame: &mut Frame<'_>, watched: &Watched) {
+pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
     let members = watched.report.members.len() as u16;
     let areas = Layout::vertical([
         Constraint::Length(3),
@@ -105,8 +105,8 @@ fn colour(id: Option<NodeId>) -> Color {
     id.map_or(Color::Reset, |id| COLOURS[id.saturating_sub(1) as usize % COLOURS.len()])
 }
 
-fn heading(watched: &Watched) -> Paragraph<'static> {
-    let Watched { report, blocks, lost, .. } = watched;
+fn heading(watched: &WatchState) -> Paragraph<'static> {
+    let WatchState { report, blocks, lost, .. } = watched;
     let (text, is_bad) = match lost {
         Some(lost) => (lost.clone(), true),
         None => sentence(report),
@@ -120,8 +120,8 @@ fn heading(watched: &Watched) -> Paragraph<'static> {
     let facts = format!(
         "block {}   {} transactions/s   {} gas/s   chain {}   seen by node {}   q quits",
         blocks.last().map_or(0, |block| block.number),
-        brief(transactions / seconds),
-        brief(gas / seconds),
+        abbreviate(transactions / seconds),
+        abbreviate(gas / seconds),
         report.chain_id,
         report.node_id,
     );
@@ -145,23 +145,23 @@ fn member_table(report: &ClusterReport) -> Table<'static> {
         Row::new([
             Cell::from(name),
             Cell::from(role),
-            right(node.status.block_number.to_string()),
-            right(lag.map_or_else(dash, |lag| lag.to_string())),
-            right(member.heard_ms.map_or_else(dash, |ms| format!("{ms} ms"))),
-            right(format!("{:.1} s", node.cpu_ms as f64 / 1000.0)),
-            right(format!("{} MB", node.memory_bytes >> 20)),
-            right(brief(waiting)),
-            right(brief(helped.transactions + helped.senders)),
+            align_right(node.status.block_number.to_string()),
+            align_right(lag.map_or_else(dash, |lag| lag.to_string())),
+            align_right(member.heard_ms.map_or_else(dash, |ms| format!("{ms} ms"))),
+            align_right(format!("{:.1} s", node.cpu_ms as f64 / 1000.0)),
+            align_right(format!("{} MB", node.memory_bytes >> 20)),
+            align_right(abbreviate(waiting)),
+            align_right(abbreviate(helped.transactions + helped.senders)),
         ])
     };
     let titles = ["", "", "block", "behind", "heard", "CPU time", "memory", "waiting", "helped"];
-    let titles = titles.map(|title| right(title.to_owned()));
+    let titles = titles.map(|title| align_right(title.to_owned()));
     Table::new(report.members.iter().map(row), [10, 10, 9, 7, 8, 10, 8, 8, 8])
         .header(Row::new(titles).dim())
 }
 
 /// A bar for each moment of the last minute. One without a block is empty, so that a gap is seen.
-fn draw_timeline(frame: &mut Frame<'_>, watched: &Watched, area: Rect) {
+fn draw_timeline(frame: &mut Frame<'_>, watched: &WatchState, area: Rect) {
     let width = u64::from(area.width.max(1));
     let start = watched.report.unix_ms.saturating_sub(WINDOW_MS);
     let mut bars: Vec<(u64, Option<NodeId>)> = vec![(0, None); width as usize];
@@ -189,16 +189,20 @@ fn stage_table(report: &ClusterReport) -> Table<'static> {
         let stages = nodes().flat_map(|node| &node.stages).filter(|stage| stage.stage == *key);
         // Clients may send to any member: the busiest one tells.
         let Some(stage) = stages.max_by_key(|stage| stage.count) else {
-            return Row::new([Cell::from(*name), right(dash()), right(dash())]).dim();
+            return Row::new([Cell::from(*name), align_right(dash()), align_right(dash())]).dim();
         };
-        Row::new([Cell::from(*name), right(span(stage.p50_us)), right(span(stage.p99_us))])
+        Row::new([
+            Cell::from(*name),
+            align_right(span(stage.p50_us)),
+            align_right(span(stage.p99_us)),
+        ])
     };
-    let titles = ["stage", "median", "99 %"].map(|title| right(title.to_owned()));
+    let titles = ["stage", "median", "99 %"].map(|title| align_right(title.to_owned()));
     Table::new(STAGES.iter().map(row), [12, 11, 11]).header(Row::new(titles).dim())
 }
 
 /// Changes of the leader, then the latest blocks.
-fn events(watched: &Watched, height: u16) -> Paragraph<'static> {
+fn events(watched: &WatchState, height: u16) -> Paragraph<'static> {
     let mut lines = Vec::new();
     for election in watched.report.elections.iter().rev().take(3) {
         let Some(from) = election.from else { continue };
@@ -232,7 +236,7 @@ fn block_line(block: &BlockReport) -> Line<'static> {
     Line::from(spans)
 }
 
-fn right(text: String) -> Cell<'static> {
+fn align_right(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
 
@@ -240,7 +244,7 @@ fn dash() -> String {
     "-".to_owned()
 }
 
-fn brief(value: u64) -> String {
+fn abbreviate(value: u64) -> String {
     match value {
         0..10_000 => value.to_string(),
         10_000..1_000_000 => format!("{:.1}k", value as f64 / 1e3),

@@ -43,7 +43,7 @@ pub fn execute<S: StateReader>(
     match run(input, &state, None, options)? {
         Some(Run { output, roots, remote_outcomes_kept, executed_again, .. }) => {
             let roots = roots.expect("a given block has all its transactions");
-            let block = serial::checked(input.spec, input.header, output, roots)?;
+            let block = serial::check_result(input.spec, input.header, output, roots)?;
             Ok(BlockResult { block, remote_outcomes_kept, executed_again })
         }
         None => {

@@ -103,7 +103,7 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
             diff: StateDiff::clone(&self.diff),
             access_list: Some(access_list),
         };
-        serial::checked(spec, header, output, roots).ok()
+        serial::check_result(spec, header, output, roots).ok()
     }
 
     /// Makes the system calls before the transactions. Returns how many changes of the list they made.
@@ -141,7 +141,13 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
     fn runner(&self, step: u64) -> Runner<'_, ListedView<'_, S>> {
         let BlockInput { spec, header, .. } = self.input;
         let view = ListedView { state: &self.state, step };
-        Runner::bare(spec, self.env.clone(), view, header, RunnerOptions::reference(0))
+        Runner::without_system_calls(
+            spec,
+            self.env.clone(),
+            view,
+            header,
+            RunnerOptions::reference(0),
+        )
     }
 }
 

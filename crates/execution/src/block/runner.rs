@@ -136,7 +136,7 @@ impl<'a, S: StateReader> Runner<'a, S> {
         header: &Header,
         options: RunnerOptions,
     ) -> Result<Self, ExecutionError> {
-        let mut runner = Self::bare(spec, env, state, header, options);
+        let mut runner = Self::without_system_calls(spec, env, state, header, options);
         let mut evm = EthEvm::new(runner.evm, false);
         let result = before_transactions(spec, &mut evm, header);
         runner.evm = evm.into_inner();
@@ -145,7 +145,7 @@ impl<'a, S: StateReader> Runner<'a, S> {
     }
 
     /// As [`Self::begin`], without changes and calls before the transactions.
-    pub(crate) fn bare(
+    pub(crate) fn without_system_calls(
         spec: &'a ChainSpec,
         env: EvmEnv,
         state: S,
@@ -170,8 +170,8 @@ impl<'a, S: StateReader> Runner<'a, S> {
     }
 
     /// The present values of all accounts and slots that were read or written so far.
-    pub(crate) fn touched(&mut self) -> StateDiff {
-        self.database().state.touched()
+    pub(crate) fn touched_values(&mut self) -> StateDiff {
+        self.database().state.touched_values()
     }
 
     /// Gives the last receipt a state root in place of a status (before EIP-658).
@@ -290,7 +290,7 @@ impl<'a, S: StateReader> Runner<'a, S> {
         // Draining keeps the map's allocation.
         self.database().commit_iter(&mut state.drain());
         if self.shortcuts.is_some() && state.capacity() > 0 {
-            handler::give_back(&mut self.evm, state);
+            handler::recycle_state(&mut self.evm, state);
         }
     }
 

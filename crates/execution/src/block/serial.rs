@@ -49,11 +49,11 @@ pub(crate) fn run<S: StateReader>(
     }
     let output = runner.finish(ommers, withdrawals)?;
     let roots = receipts_root_and_bloom(transactions, &output.receipts);
-    checked(spec, header, output, roots)
+    check_result(spec, header, output, roots)
 }
 
 /// The executed block, if its header agrees with the result. `roots` are the root and bloom of its receipts.
-pub(crate) fn checked(
+pub(crate) fn check_result(
     spec: &ChainSpec,
     header: &Header,
     output: BlockOutput,

@@ -123,7 +123,7 @@ impl AccessListBuilder {
             while let Some(slot) = records.slot() {
                 let history = history.slots.entry(slot.slot()).or_insert_with(|| {
                     *slot_count += 1;
-                    History::new(slot.was())
+                    History::new(slot.old_value())
                 });
                 if let Some(now) = slot.now() {
                     history.set(*step, now);

@@ -86,12 +86,13 @@ impl BalanceReads {
                 account.info.balance = seen.balance;
                 deltas.push(BalanceDelta { address, wei });
             }
-            *read = Read::Shape(address, seen.code_hash, self.needed(address, seen.balance));
+            *read =
+                Read::Shape(address, seen.code_hash, self.balance_needed(address, seen.balance));
         }
     }
 
     /// The least balance before the transaction with which every call can send its ether.
-    fn needed(&self, address: Address, seen: U256) -> U256 {
+    fn balance_needed(&self, address: Address, seen: U256) -> U256 {
         let payments = self.payments.iter().filter(|payments| payments.from == address);
         // Ether that came in before the call need not have been there. A balance on a stale state may be below zero, which is
         // nearly 2^256: the sum must not wrap.
@@ -177,9 +178,9 @@ mod tests {
         let below = U256::from(100).wrapping_neg();
         let mut balances = cleared();
         balances.spend(POOL, U256::from(400), below + U256::from(3));
-        assert_eq!(balances.needed(POOL, below), U256::from(397));
+        assert_eq!(balances.balance_needed(POOL, below), U256::from(397));
         balances.spend(POOL, U256::from(150), U256::from(200));
-        assert!(balances.needed(POOL, below) > U256::from(1_000));
+        assert!(balances.balance_needed(POOL, below) > U256::from(1_000));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// See the module.
+/// An EVM that records the reads and writes of each transaction.
 pub(crate) struct TxExecutor<'a, S: StateSource> {
     state: &'a S,
     env: EvmEnv,
@@ -106,7 +106,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         let EvmResult { success, gas_used, logs, mut state } =
             handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByCaller)?;
         self.collect_writes(tx, gas_used.paid, &mut state, writes);
-        handler::give_back(&mut self.evm, state);
+        handler::recycle_state(&mut self.evm, state);
         Ok(TxResult { success, gas_used, logs })
     }
 

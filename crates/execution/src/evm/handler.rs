@@ -114,7 +114,7 @@ pub(crate) fn transact<DB: BlockDatabase>(
     match result {
         Ok((success, gas_used)) => Ok(EvmResult { success, gas_used, logs, state }),
         Err(error) => {
-            give_back(evm, state);
+            recycle_state(evm, state);
             Err(error)
         }
     }
@@ -132,7 +132,7 @@ fn take_logs<DB: BlockDatabase>(evm: &mut BlockEvm<DB>) -> Vec<Log> {
 }
 
 /// Returns [`EvmResult::state`] to the EVM, which reuses the allocation.
-pub(crate) fn give_back<DB: BlockDatabase>(evm: &mut BlockEvm<DB>, mut state: EvmState) {
+pub(crate) fn recycle_state<DB: BlockDatabase>(evm: &mut BlockEvm<DB>, mut state: EvmState) {
     if state.capacity() <= STATE_CAPACITY_KEPT {
         state.clear();
         evm.ctx.journaled_state.inner.state = state;

@@ -127,14 +127,14 @@ fn self_destruct<DB: BlockDatabase>(mut context: Context<'_, DB>) -> Instruction
 #[inline(always)]
 fn check<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionExecResult {
     if host.journaled_state.database.watch().is_over() {
-        return Err(overdue(host));
+        return Err(halt_on_timeout(host));
     }
     Ok(())
 }
 
 /// Ends the transaction, in a call of any depth.
 #[cold]
-fn overdue<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
+fn halt_on_timeout<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
     host.error = Err(ContextError::Custom(OVERDUE.to_owned()));
     InstructionResult::FatalExternalError
 }

@@ -96,7 +96,7 @@ impl<'a> KeccakPrefetch<'a> {
         let mut predicted = Vec::with_capacity(2 * TOGETHER);
         FUNCTIONS_HERE.with_borrow(|functions| {
             for (index, tx) in self.transactions.iter().enumerate().skip(first).take(TOGETHER) {
-                let Some(function) = Function::called(tx) else { continue };
+                let Some(function) = Function::called_by(tx) else { continue };
                 let known = &functions[function.position()];
                 if known.is(&function) {
                     let keys = known.entries.iter().flatten().filter_map(|entry| entry.key(tx));
@@ -119,7 +119,7 @@ pub(crate) fn learn(tx: &Transaction) {
     drain_misses(|key| {
         let Some(entry) = Entry::find(key, tx) else { return };
         if function.is_none() {
-            function = Function::called(tx);
+            function = Function::called_by(tx);
         }
         let Some(function) = &function else { return };
         FUNCTIONS_HERE
@@ -129,7 +129,7 @@ pub(crate) fn learn(tx: &Transaction) {
 
 impl Function {
     /// The function that a transaction calls, without entries.
-    fn called(tx: &Transaction) -> Option<Self> {
+    fn called_by(tx: &Transaction) -> Option<Self> {
         let (contract, selector) = (tx.to()?, *tx.input().first_chunk()?);
         Some(Self { contract, selector, ..Self::default() })
     }

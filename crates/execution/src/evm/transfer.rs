@@ -107,7 +107,8 @@ impl TransferRules {
         if has_code || self.is_amsterdam && is_missing {
             return Ok(None);
         }
-        let (Some(payee), Some(tipped)) = (credited(payee, value), credited(tipped, tip)) else {
+        let (Some(payee), Some(tipped)) = (add_balance(payee, value), add_balance(tipped, tip))
+        else {
             return Ok(None);
         };
         payer.nonce += 1;
@@ -165,7 +166,7 @@ impl TransferRules {
 
 /// The account with more ether. Returns `None` in rare cases that are left to the EVM: a touched empty account is deleted
 /// (EIP-161), and a balance may overflow.
-fn credited(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
+fn add_balance(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
     if wei.is_zero() {
         return (!account.is_some_and(|account| account.is_empty())).then_some(account);
     }

@@ -68,7 +68,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
     /// Reads an account.
     pub(crate) fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
         let found = self.state.account(address);
-        let (account, is_from_parent) = self.checked(found)?;
+        let (account, is_from_parent) = self.note_failure(found)?;
         self.record(Read::Account(address, account), is_from_parent);
         Ok(account)
     }
@@ -80,7 +80,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         must_exist: bool,
     ) -> Result<bool, DatabaseError> {
         let found = self.state.account(address);
-        let (account, is_from_parent) = self.checked(found)?;
+        let (account, is_from_parent) = self.note_failure(found)?;
         let exists = account.is_some_and(|account| !account.is_empty());
         if account.is_some_and(|account| account.has_code()) || must_exist && !exists {
             return Ok(false);
@@ -98,7 +98,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
 
     fn has_storage(&mut self, address: Address) -> Result<bool, DatabaseError> {
         let has_storage = self.state.has_storage(address);
-        let has_storage = self.checked(has_storage)?;
+        let has_storage = self.note_failure(has_storage)?;
         self.record(Read::HasStorage(address, has_storage), false);
         Ok(has_storage)
     }
@@ -111,7 +111,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         self.reads.push(read);
     }
 
-    fn checked<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
+    fn note_failure<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         if let Err(error) = &result {
             self.failure.get_or_insert_with(|| error.clone());
         }
@@ -141,21 +141,21 @@ impl<S: StateSource> Database for TxDatabase<'_, S> {
             return Ok(code.clone());
         }
         let code = self.state.code(code_hash);
-        let code = self.checked(code)?;
+        let code = self.note_failure(code)?;
         self.codes.insert(code_hash, code.clone());
         Ok(code)
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
         let found = self.state.slot(address, slot);
-        let (value, is_from_parent) = self.checked(found)?;
+        let (value, is_from_parent) = self.note_failure(found)?;
         self.record(Read::Slot(address, slot, value), is_from_parent);
         Ok(value)
     }
 
     fn block_hash(&mut self, number: u64) -> Result<B256, Self::Error> {
         let hash = self.state.block_hash(number);
-        self.checked(hash)
+        self.note_failure(hash)
     }
 }
 

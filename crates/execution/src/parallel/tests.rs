@@ -68,7 +68,7 @@ impl Block {
             *nonce += 1;
         }
         let options = RunnerOptions::reference(transactions.len());
-        let mut runner = Runner::bare(&spec, env.clone(), &state, &header, options);
+        let mut runner = Runner::without_system_calls(&spec, env.clone(), &state, &header, options);
         for tx in &transactions {
             runner.run(tx).unwrap();
         }
@@ -90,9 +90,9 @@ impl Block {
         let mut state = CommitState::new(&self.state, block, None, COINBASE, 0);
         calls_before(&input(spec, header, transactions), env, &state, &mut None).unwrap();
         let mut committer = Committer::new(transactions, env, None, None, remote_outcomes, None);
-        let (indices, written) = (committer.missing(), state.written().unwrap());
+        let (indices, written) = (committer.missing(), state.writes_so_far().unwrap());
         let parallel =
-            Parallel::new(&parent, &mut committer, &mut state, &written, (indices, threads));
+            ParallelRun::new(&parent, &mut committer, &mut state, &written, (indices, threads));
         thread::scope(|scope| {
             let parallel = &parallel;
             for worker in 1..threads {

@@ -45,7 +45,7 @@ pub(crate) struct HashedReceipts {
 impl HashedReceipts {
     /// Hashes consecutive receipts, from the block's receipt `first` on.
     pub(crate) fn new(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
-        let together = together(receipts.len());
+        let together = chunk_len(receipts.len());
         let parts = receipts.par_chunks(together).zip(tx_types.par_chunks(together)).enumerate();
         let hashed = parts.map(|(part, (receipts, tx_types))| {
             Self::on_this_thread(tx_types, first + part * together, receipts)
@@ -237,14 +237,17 @@ const HASHED_TOGETHER: RangeInclusive<usize> = 16..=256;
 /// Bytes before the payload of the longest list.
 const LIST_HEADER_LEN_MAX: usize = 9;
 
-fn together(count: usize) -> usize {
+fn chunk_len(count: usize) -> usize {
     let part = count / (PARTS_PER_THREAD * rayon::current_num_threads());
     part.clamp(*HASHED_TOGETHER.start(), *HASHED_TOGETHER.end())
 }
 
 /// [`hash_all`] with smaller parts for threads.
 fn hash_in_parts<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
-    items.par_chunks(together(items.len())).flat_map_iter(|items| hash_all(items, &bytes)).collect()
+    items
+        .par_chunks(chunk_len(items.len()))
+        .flat_map_iter(|items| hash_all(items, &bytes))
+        .collect()
 }
 
 /// Writes the leaf of an index below its branch. Index zero has no branch, so its leaf is not needed.

@@ -16,7 +16,7 @@ use prefetch_index::prefetch_index;
 pub(crate) use pack::Packer;
 pub(crate) use records::{Record, Records, TouchedAccount, TouchedSlot};
 
-/// See the module.
+/// The reads and writes of one transaction, packed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadWriteSet(Box<[u8]>);
 

@@ -20,7 +20,7 @@ use blockraft_primitives::{
 use revm::state::{Account as EvmAccount, AccountInfo, Bytecode, EvmStorage};
 use std::{cell::RefCell, collections::BTreeMap};
 
-/// See the module.
+/// A cache over the parent state, with one thread's writes.
 pub(crate) struct BlockState<S> {
     reader: S,
     parent: ParentBlock,
@@ -70,7 +70,7 @@ impl<S: StateReader> BlockState<S> {
         load(&self.reader, &mut self.accounts, address)
     }
 
-    fn loaded(&mut self, address: &Address) -> &mut CachedAccount {
+    fn loaded_account(&mut self, address: &Address) -> &mut CachedAccount {
         // revm reads an account through this state before it touches it.
         self.accounts.get_mut(address).expect("an account is read before it is written")
     }
@@ -172,10 +172,10 @@ impl<S: StateReader> BlockState<S> {
     pub(crate) fn write(&mut self, writes: &Writes) {
         self.codes.extend(writes.codes.iter().cloned());
         for write in &writes.accounts {
-            self.loaded(&write.address).write(write);
+            self.loaded_account(&write.address).write(write);
         }
         for BalanceDelta { address, wei } in &writes.deltas {
-            let account = self.loaded(address).now.get_or_insert_default();
+            let account = self.loaded_account(address).now.get_or_insert_default();
             account.balance = account.balance.wrapping_add(*wei);
         }
     }
@@ -196,7 +196,7 @@ impl<S: StateReader> BlockState<S> {
         if !account.is_touched() {
             return;
         }
-        let cached = self.loaded(&address);
+        let cached = self.loaded_account(&address);
         let is_created = account.is_created();
         if account.is_selfdestructed() || (account.is_empty() && !is_created) {
             cached.now = None;
@@ -232,9 +232,12 @@ impl<S: StateReader> BlockState<S> {
 
     /// The present values of everything that was read or written. Applied on top of an earlier result, it also restores old
     /// values.
-    pub(crate) fn touched(&self) -> StateDiff {
-        let mut accounts: Vec<AccountDiff> =
-            self.accounts.iter().map(|(address, account)| account.touched(*address)).collect();
+    pub(crate) fn touched_values(&self) -> StateDiff {
+        let mut accounts: Vec<AccountDiff> = self
+            .accounts
+            .iter()
+            .map(|(address, account)| account.touched_values(*address))
+            .collect();
         accounts.sort_unstable_by_key(|account| account.address);
         StateDiff { accounts, codes: Vec::new() }
     }
@@ -340,7 +343,7 @@ impl CachedAccount {
         (!is_known).then_some(now.code_hash)
     }
 
-    fn touched(&self, address: Address) -> AccountDiff {
+    fn touched_values(&self, address: Address) -> AccountDiff {
         let change = self.now.map_or(AccountChange::Deleted, AccountChange::Set);
         let mut storage = Vec::new();
         if self.now.is_some() {

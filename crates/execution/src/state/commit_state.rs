@@ -22,7 +22,7 @@ use changes::Changes;
 use revm::state::Bytecode;
 use std::cell::{Cell, RefCell};
 
-/// See the module.
+/// The parent state with the writes of all committed transactions.
 pub(crate) struct CommitState<S> {
     reader: S,
     parent: ParentBlock,
@@ -69,7 +69,7 @@ impl<S: StateReader> CommitState<S> {
     }
 
     /// Everything that the block has written so far, for a worker that starts now.
-    pub(crate) fn written(&self) -> Result<Writes, DatabaseError> {
+    pub(crate) fn writes_so_far(&self) -> Result<Writes, DatabaseError> {
         let changes = &mut *self.changes.borrow_mut();
         self.settle_tips(changes)?;
         let codes = changes.codes.iter().map(|(hash, code)| (*hash, code.clone())).collect();

@@ -86,7 +86,7 @@ pub(crate) fn json_of<T: DeserializeOwned + Send + 'static>(
     Some(files.into_iter())
 }
 
-/// Sends every file whose name fits, until nobody takes them any more. `names` has at most one `*`
+/// Sends every file whose name fits, until the receiver is dropped. `names` has at most one `*`
 /// within, which stands for anything.
 fn unpack<T: DeserializeOwned>(pack: &Path, names: &str, files: &SyncSender<T>) {
     let stream = zstd::Decoder::new(File::open(pack).expect("the pack opens")).expect("zstd");

@@ -68,7 +68,7 @@ pub(crate) fn share<S: StateReader>(
     state: S,
     indices: &[usize],
 ) -> Vec<(usize, Outcome)> {
-    execute_share(input, state, indices, ExecutionOptions::default()).unwrap()
+    execute_share(input, &state, indices, ExecutionOptions::default()).unwrap()
 }
 
 /// Options with outcomes of other members.
@@ -226,7 +226,7 @@ fn chain_of(seed: u64, pool: &rayon::ThreadPool, stats: &mut Stats) {
     }
 }
 
-/// Makes the chain's next block from so many candidates of a family, and checks it.
+/// Makes the chain's next block from a number of candidates of a family, and checks it.
 fn check_next(
     rng: &mut SmallRng,
     chain: &mut Chain,

@@ -407,7 +407,7 @@ impl BlockBuilder {
         let parts = std::mem::take(&mut outcomes.parts);
         if !parts.is_empty() {
             let parts = BlockParts { candidate_count: input.transactions.len(), parts };
-            self.chain.timelines.shared(input.header.parent_hash, parts);
+            self.chain.timelines.record_parts(input.header.parent_hash, parts);
         }
         self.workers.install(|| outcomes.decode())
     }

@@ -51,7 +51,7 @@ impl Chain {
     ) -> Result<DevelopmentOutcome, NodeError> {
         let (head, before) = (self.store.head(), self.store.development());
         let control = |controls: Controls| {
-            self.move_to(applied.clone(), before.controlled(index, controls), Vec::new());
+            self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
         };
         match command {
             DevelopmentCommand::Edit(edits) => {
@@ -60,7 +60,7 @@ impl Chain {
                 let changes = pool.follow(index, &diff);
                 self.store.apply(AppliedStep {
                     pool: changes,
-                    development: Some(Arc::new(before.edited(index, head.number, &diff))),
+                    development: Some(Arc::new(before.with_edits(index, head.number, &diff))),
                     ..AppliedStep::blank(applied)
                 });
             }
@@ -69,7 +69,7 @@ impl Chain {
                 Err(reason) => return Ok(self.refuse(applied, reason)),
             },
             DevelopmentCommand::Mine { blocks, interval } => {
-                let controls = before.controls.owing(blocks, interval);
+                let controls = before.controls.with_owed_blocks(blocks, interval);
                 let owed = controls.owed.map_or(0, |owed| owed.count);
                 if owed > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
                     let reason = format!(
@@ -92,7 +92,7 @@ impl Chain {
                     self.apply_blank(applied);
                     return Ok(DevelopmentOutcome::NoSnapshot);
                 };
-                let after = before.reverted(index, now_ms, id, &moment);
+                let after = before.after_revert(index, now_ms, id, &moment);
                 return self.go_back(applied, index, moment.block.0, after, &moment.transactions);
             }
             DevelopmentCommand::Rollback { depth } => {
@@ -101,10 +101,10 @@ impl Chain {
                         format!("the chain has {} blocks, not {depth}, to take back", head.number);
                     return Ok(self.refuse(applied, reason));
                 };
-                return self.go_back(applied, index, to, before.unwound(index, to), &[]);
+                return self.go_back(applied, index, to, before.after_unwind(index, to), &[]);
             }
             DevelopmentCommand::Reset => {
-                let after = Development::default().controlled(index, Controls::default());
+                let after = Development::default().with_controls(index, Controls::default());
                 return self.go_back(applied, index, 0, after, &[]);
             }
             DevelopmentCommand::DropTransaction(hash) => {
@@ -149,7 +149,7 @@ impl Chain {
         let change = self.store.begin_head_change();
         let gone = self.unwind(applied, index, &target, Some(destination))?;
         drop(change);
-        self.tell_removed(gone);
+        self.publish_removed(gone);
         Ok(DevelopmentOutcome::Done)
     }
 
@@ -162,7 +162,7 @@ impl Chain {
         let mut pool = self.pool.write();
         let (dropped, changes) = pool.drop_transactions(index, is_wanted);
         let before = self.store.development();
-        let development = before.controlled(index, before.controls.clone());
+        let development = before.with_controls(index, before.controls.clone());
         self.store.apply(AppliedStep {
             pool: changes,
             development: Some(Arc::new(development)),

@@ -17,8 +17,8 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, DiffIndex, DiffLayer, PartitionSet, SlotChange, StateDiff,
-    StateError, StateReader, WithDiffs, limits::TRIE_LAG_KEY_COUNT_MAX,
+    AccountChange, AccountDiff, DiffIndex, DiffLayer, LayeredState, PartitionSet, SlotChange,
+    StateDiff, StateError, StateReader, limits::TRIE_LAG_KEY_COUNT_MAX,
 };
 use blockraft_storage::Store;
 use blockraft_trie::{StateTrie, SubtrieRoot};
@@ -46,7 +46,7 @@ pub(crate) struct HeadTrie {
 pub(super) struct TrieSlot {
     content: SlotContent,
     /// Changes in the trie on top of the head, in order.
-    ahead: VecDeque<ChangesAhead>,
+    ahead: VecDeque<PendingChanges>,
     lag: SubtrieLag,
     /// Of the block that is being applied: the subtries that have its changes, if not all do, and the roots of all.
     partial: Option<(PartitionSet, SubtrieRoots)>,
@@ -66,7 +66,7 @@ const FOREIGN_BLOCK: B256 = B256::ZERO;
 
 /// One block's changes on top of the head.
 #[derive(Debug)]
-struct ChangesAhead {
+struct PendingChanges {
     /// Hash of the block, or [`FOREIGN_BLOCK`].
     hash: B256,
     changes: BlockChanges,
@@ -99,7 +99,7 @@ impl TrieSlot {
 
     /// Notes changes that were written into the trie: those of a block on top.
     pub(super) fn note_ahead(&mut self, hash: B256, diff: Arc<StateDiff>) {
-        self.ahead.push_back(ChangesAhead { hash, changes: BlockChanges::in_all(diff) });
+        self.ahead.push_back(PendingChanges { hash, changes: BlockChanges::in_all_subtries(diff) });
     }
 
     /// Notes that the store has the block that the trie was moved to.
@@ -111,7 +111,7 @@ impl TrieSlot {
 
     /// The subtries that have all applied blocks.
     #[cfg(test)]
-    pub(super) fn up_to_date(&self) -> PartitionSet {
+    pub(super) fn current_subtries(&self) -> PartitionSet {
         self.lag.up_to_date
     }
 
@@ -134,8 +134,8 @@ impl TrieSlot {
     }
 
     /// How many of `blocks` are in the trie, from the first one on.
-    fn common(&self, blocks: &[Arc<UnappliedBlock>]) -> usize {
-        let same = |(ahead, block): &(&ChangesAhead, &Arc<UnappliedBlock>)| {
+    fn common_prefix_len(&self, blocks: &[Arc<UnappliedBlock>]) -> usize {
+        let same = |(ahead, block): &(&PendingChanges, &Arc<UnappliedBlock>)| {
             ahead.hash == block.header.hash()
         };
         self.ahead.iter().zip(blocks).take_while(same).count()
@@ -150,7 +150,7 @@ pub(super) struct TrieLease<'a> {
     current: PartitionSet,
     known: Option<SubtrieRoots>,
     /// Changes written since the lease began.
-    written: Option<ChangesAhead>,
+    written: Option<PendingChanges>,
     /// The trie's content is what the slot will say.
     is_consistent: bool,
 }
@@ -197,7 +197,7 @@ impl TrieLease<'_> {
 
     /// Returns the trie with the changes of a block.
     pub(super) fn keep(mut self, hash: B256, changes: BlockChanges) {
-        self.written = Some(ChangesAhead { hash, changes });
+        self.written = Some(PendingChanges { hash, changes });
         self.is_consistent = true;
     }
 
@@ -380,7 +380,7 @@ impl HeadTrie {
             slot.invalidate();
         }
         let changes = BlockChanges { diff: Arc::new(diff), partitions: *partitions, roots: None };
-        slot.ahead.push_back(ChangesAhead { hash: FOREIGN_BLOCK, changes });
+        slot.ahead.push_back(PendingChanges { hash: FOREIGN_BLOCK, changes });
         written.map(Some)
     }
 
@@ -408,7 +408,7 @@ impl HeadTrie {
     ) -> Result<TrieLease<'_>, NodeError> {
         let mut slot = self.lock();
         let blocks = above_head(blocks, &self.store.head(), parent)?;
-        let common = slot.common(blocks);
+        let common = slot.common_prefix_len(blocks);
         self.take_back_to(&mut slot, common)?;
         // `ahead` is empty if the trie had to be rebuilt.
         let missing = &blocks[slot.ahead.len()..];
@@ -509,14 +509,14 @@ impl HeadTrie {
     }
 
     /// Undoes changes on top of those in `ahead`.
-    fn undo(&self, slot: &mut TrieSlot, gone: &VecDeque<ChangesAhead>) -> Result<(), NodeError> {
+    fn undo(&self, slot: &mut TrieSlot, gone: &VecDeque<PendingChanges>) -> Result<(), NodeError> {
         let head = self.store.head().number;
-        let layer = |(at, ahead): (usize, &ChangesAhead)| DiffLayer {
+        let layer = |(at, ahead): (usize, &PendingChanges)| DiffLayer {
             diff: Arc::new(DiffIndex::new(&ahead.changes.diff)),
             block: (head + 1 + at as u64, ahead.hash),
         };
         let layers = slot.ahead.iter().enumerate().map(layer).collect();
-        let state = WithDiffs { base: self.store.view_with(head, None)?, layers };
+        let state = LayeredState { base: self.store.view_with(head, None)?, layers };
         for BlockChanges { diff, partitions, .. } in gone.iter().map(|ahead| &ahead.changes) {
             if removes_unnamed_storage(&state, diff)? {
                 return self.persist_and_rebuild(slot);

@@ -24,7 +24,7 @@ pub(super) struct BlockChanges {
 
 impl BlockChanges {
     /// Changes that all subtries have.
-    pub(super) const fn in_all(diff: Arc<StateDiff>) -> Self {
+    pub(super) const fn in_all_subtries(diff: Arc<StateDiff>) -> Self {
         Self { diff, partitions: PartitionSet::ALL, roots: None }
     }
 }

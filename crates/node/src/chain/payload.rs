@@ -102,7 +102,7 @@ impl Chain {
             let change = self.store.begin_head_change();
             let gone = self.leave(applied, index, head.number, &target)?;
             drop(change);
-            self.tell_removed(gone);
+            self.publish_removed(gone);
         } else {
             self.apply_blank(applied);
         }
@@ -129,7 +129,7 @@ impl Chain {
             true => self.block_of_chain(number, ancestor)?,
             false => None,
         };
-        let Some(target) = target.filter(|target| follow_each_other(target, &hashes, &payloads))
+        let Some(target) = target.filter(|target| are_consecutive(target, &hashes, &payloads))
         else {
             tracing::debug!(%from, head = %head.hash(), "new head left out: it does not name the head");
             self.apply_blank(applied);
@@ -162,7 +162,7 @@ impl Chain {
         }
         self.finality.send_replace(finality);
         drop(change);
-        self.tell_removed(gone);
+        self.publish_removed(gone);
         for block in added {
             // Without a subscriber the message is dropped.
             let _ = self.heads.send(HeadChange::Added(block));
@@ -198,7 +198,7 @@ impl Chain {
         Ok(self.store.header(number)?.filter(|header| header.hash() == hash))
     }
 
-    pub(super) fn tell_removed(&self, gone: Vec<Arc<SealedBlock>>) {
+    pub(super) fn publish_removed(&self, gone: Vec<Arc<SealedBlock>>) {
         for block in gone.into_iter().rev() {
             // Without a subscriber the message is dropped.
             let _ = self.heads.send(HeadChange::Removed(block));
@@ -220,7 +220,7 @@ impl Chain {
 }
 
 /// Whether payloads lead on from a block, one after the other.
-fn follow_each_other(
+fn are_consecutive(
     ancestor: &Sealed<Header>,
     hashes: &[B256],
     payloads: &[Arc<PayloadEntry>],

@@ -3,7 +3,7 @@
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
-use blockraft_primitives::{DiffIndex, DiffLayer, StateDiff, Transaction, WithDiffs};
+use blockraft_primitives::{DiffIndex, DiffLayer, LayeredState, StateDiff, Transaction};
 use blockraft_storage::StateView;
 use std::sync::{Arc, OnceLock};
 
@@ -65,6 +65,9 @@ pub(super) fn above_head<'a>(
 }
 
 /// The state after `blocks`, the first of which stands on the view's block.
-pub(super) fn state_after(base: StateView, blocks: &[Arc<UnappliedBlock>]) -> WithDiffs<StateView> {
-    WithDiffs { base, layers: blocks.iter().map(|block| block.layer()).collect() }
+pub(super) fn state_after(
+    base: StateView,
+    blocks: &[Arc<UnappliedBlock>],
+) -> LayeredState<StateView> {
+    LayeredState { base, layers: blocks.iter().map(|block| block.layer()).collect() }
 }

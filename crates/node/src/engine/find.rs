@@ -44,7 +44,7 @@ impl Engine {
             let (block, access_list) = decode(&payload)?;
             let Some(branch) = self.branch(payload.parent)? else { return Ok(None) };
             let judged = tokio::task::block_in_place(|| {
-                self.judge((payload.hash, &block, access_list.as_ref()), branch)
+                self.execute_on_branch((payload.hash, &block, access_list.as_ref()), branch)
             });
             if !judged?.is_valid() {
                 return Ok(None);

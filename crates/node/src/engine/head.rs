@@ -1,6 +1,8 @@
 //! Forkchoice: the head goes where the consensus client says, in one entry of the log.
 
-use super::{Engine, branch::tip_header, internal, invalid, moving, not_terminal, valid};
+use super::{
+    Engine, branch::tip_header, head_moving_error, internal, invalid, not_terminal, valid,
+};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
@@ -88,12 +90,12 @@ impl Engine {
                 self.client_head = head;
                 return match (build, request) {
                     (Some(build), _) => Ok(updated.with_payload_id(self.builds.begin(build))),
-                    (None, Some(request)) => Err(too_early(&request, &parent)),
+                    (None, Some(request)) => Err(timestamp_error(&request, &parent)),
                     (None, None) => Ok(updated),
                 };
             }
         }
-        Err(moving())
+        Err(head_moving_error())
     }
 
     /// Says once that a head is unknown: clients name it again and again.
@@ -233,7 +235,7 @@ impl Engine {
     }
 }
 
-fn too_early(request: &PayloadRequest, parent: &Header) -> EngineError {
+fn timestamp_error(request: &PayloadRequest, parent: &Header) -> EngineError {
     EngineError::InvalidAttributes(format!(
         "timestamp {} is not above the head's {}",
         request.timestamp, parent.timestamp

@@ -25,7 +25,7 @@ use blockraft_storage::{AppliedStep, StorageError, Store};
 use blockraft_trie::StateTrie;
 use std::sync::Arc;
 
-/// See the module.
+/// The chain of a data directory during an import.
 #[derive(Debug)]
 pub struct StoredChain {
     store: Store,

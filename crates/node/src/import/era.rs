@@ -52,7 +52,7 @@ impl Era1 {
                     Err(SourceError::Truncated { offset: bytes.offset })
                 };
             };
-            let problem = |problem: &str| wrong(record.offset, problem);
+            let problem = |problem: &str| format_error(record.offset, problem);
             match record.kind {
                 // Several of them may follow one another in one file.
                 VERSION if self.indexed || !self.begun => {
@@ -76,25 +76,25 @@ impl Era1 {
         header: &Record,
     ) -> Result<RawBlock, SourceError> {
         if self.records.len() == BLOCK_COUNT_MAX {
-            return Err(wrong(header.offset, "more than 8192 blocks"));
+            return Err(format_error(header.offset, "more than 8192 blocks"));
         }
         let body = expect(bytes, BODY)?;
         let receipts = expect(bytes, RECEIPTS)?;
         let difficulty = expect(bytes, TOTAL_DIFFICULTY)?;
-        let header_rlp = unpacked(header)?;
+        let header_rlp = decompress(header)?;
         // They follow from execution; that they are whole is checked here.
-        unpacked(&receipts)?;
+        decompress(&receipts)?;
         let total: [u8; 32] = difficulty
             .data
             .as_slice()
             .try_into()
-            .map_err(|_| wrong(difficulty.offset, "a total difficulty is 32 bytes"))?;
+            .map_err(|_| format_error(difficulty.offset, "a total difficulty is 32 bytes"))?;
         let leaf = Sha256::new().chain_update(keccak256(&header_rlp)).chain_update(total);
         self.records.push(B256::from_slice(&leaf.finalize()));
         self.offsets.push(header.offset);
         Ok(RawBlock {
             offset: header.offset,
-            bytes: join(header_rlp, &unpacked(&body)?, body.offset)?,
+            bytes: join(header_rlp, &decompress(&body)?, body.offset)?,
             total_difficulty: Some(U256::from_le_bytes(total)),
         })
     }
@@ -104,7 +104,7 @@ impl Era1 {
         if record.data != expected.as_slice() {
             let got = alloy_primitives::hex::encode_prefixed(&record.data);
             let problem = format!("the accumulator is {got}, of these blocks it is {expected}");
-            return Err(wrong(record.offset, problem));
+            return Err(format_error(record.offset, problem));
         }
         self.accumulated = true;
         Ok(())
@@ -121,14 +121,14 @@ impl Era1 {
             && words.last() == Some(&(self.offsets.len() as i64))
             && places.eq(words[1..=self.offsets.len()].iter().copied());
         if !whole || !fits {
-            return Err(wrong(record.offset, "the block index does not fit the blocks"));
+            return Err(format_error(record.offset, "the block index does not fit the blocks"));
         }
         self.indexed = true;
         Ok(())
     }
 }
 
-fn wrong(offset: u64, problem: impl Into<String>) -> SourceError {
+fn format_error(offset: u64, problem: impl Into<String>) -> SourceError {
     SourceError::Era { offset, problem: problem.into() }
 }
 
@@ -140,7 +140,7 @@ fn record(bytes: &mut CountingReader<impl BufRead>) -> Result<Option<Record>, So
     let mut head = Vec::with_capacity(8);
     bytes.append(8, &mut head, offset)?;
     if head[6..] != [0, 0] {
-        return Err(wrong(offset, "reserved bytes of a record are not zero"));
+        return Err(format_error(offset, "reserved bytes of a record are not zero"));
     }
     let kind = u16::from_le_bytes([head[0], head[1]]);
     let length = u32::from_le_bytes([head[2], head[3], head[4], head[5]]);
@@ -155,18 +155,18 @@ fn expect(bytes: &mut CountingReader<impl BufRead>, kind: u16) -> Result<Record,
     let record = record(bytes)?.ok_or(SourceError::Truncated { offset })?;
     if record.kind != kind {
         let problem = format!("record of type {:#x}, expected {kind:#x}", record.kind);
-        return Err(wrong(offset, problem));
+        return Err(format_error(offset, problem));
     }
     Ok(record)
 }
 
 /// The content of a snappy-framed record, whose checksums are right.
-fn unpacked(record: &Record) -> Result<Vec<u8>, SourceError> {
+fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
     let mut content = Vec::new();
     snap::read::FrameDecoder::new(record.data.as_slice())
         .take(IMPORT_BLOCK_BYTES_MAX as u64 + 1)
         .read_to_end(&mut content)
-        .map_err(|error| wrong(record.offset, format!("snappy: {error}")))?;
+        .map_err(|error| format_error(record.offset, format!("snappy: {error}")))?;
     check_length(record.offset, content.len() as u64)?;
     Ok(content)
 }
@@ -175,7 +175,7 @@ fn unpacked(record: &Record) -> Result<Vec<u8>, SourceError> {
 fn join(header: Vec<u8>, mut body: &[u8], offset: u64) -> Result<Vec<u8>, SourceError> {
     let list = alloy_rlp::Header::decode(&mut body).ok();
     if list.is_none_or(|list| !list.list || list.payload_length != body.len()) {
-        return Err(wrong(offset, "a body is not one RLP list"));
+        return Err(format_error(offset, "a body is not one RLP list"));
     }
     let payload_length = header.len() + body.len();
     let mut block = Vec::with_capacity(payload_length + 9);

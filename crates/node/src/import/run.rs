@@ -124,7 +124,7 @@ pub fn import_chain<R: Read + Send>(
         let ahead = reader.join().unwrap_or_else(|panic| resume_unwind(panic));
         Ok::<_, ImportError>((failure, ahead))
     })?;
-    let stages = ImportStages { write: writes.busy(), ..ahead.and(chain.stages()) };
+    let stages = ImportStages { write: writes.busy_time(), ..ahead.and(chain.stages()) };
     let failure = match writes.result() {
         Ok(()) => failure,
         Err(error) => Some(ImportFailure { block: FailedBlock::None, error: error.into() }),

@@ -79,7 +79,7 @@ impl WriteBehind {
     }
 
     /// The time spent writing so far.
-    pub(super) fn busy(&self) -> Duration {
+    pub(super) fn busy_time(&self) -> Duration {
         self.state.lock().busy
     }
 

@@ -73,11 +73,13 @@ pub async fn heal(config: &NodeConfig) -> Result<RepairReport, NodeError> {
 }
 
 fn open(datadir: &Path) -> Result<Maintenance, NodeError> {
-    Ok(patiently(|| Maintenance::open(datadir, StoreOptions::default()))?)
+    Ok(retry_while_locked(|| Maintenance::open(datadir, StoreOptions::default()))?)
 }
 
 /// Opens a directory once the node that has just stopped has let go of it.
-pub(super) fn patiently<T>(open: impl Fn() -> Result<T, StorageError>) -> Result<T, StorageError> {
+pub(super) fn retry_while_locked<T>(
+    open: impl Fn() -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
     for _ in 0..LOCK_RETRIES_MAX {
         match open() {
             Err(StorageError::Locked { .. }) => thread::sleep(LOCK_RETRY_PAUSE),

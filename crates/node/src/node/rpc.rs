@@ -47,7 +47,7 @@ pub(super) async fn start(
         start_engine(Engine::new(builder.clone(), proposer), api, spawner)
     });
     let driven = is_driven(config, &chain.store);
-    spawner.spawn_critical("upkeep of metrics", telemetry::keep_up(metrics.clone()));
+    spawner.spawn_critical("upkeep of metrics", telemetry::drain_samples(metrics.clone()));
     let store = chain.store.clone();
     let rpc_config = RpcConfig {
         cors_origins: config.cors_domains.clone(),

@@ -3,7 +3,7 @@
 use super::{is_driven, raft::Consensus};
 use crate::{
     NodeConfig,
-    apart::Apart,
+    apart::SplitWatcher,
     chain::{BlockBuilder, Chain},
     cluster_watcher::ClusterWatcher,
     data_plane::{DataPlane, Peers},
@@ -12,7 +12,7 @@ use crate::{
     error::NodeError,
     executor::{Executor, ExecutorHandle},
     fitness::Fitness,
-    founding::Founding,
+    founding::FoundingTask,
     gateway::Gateway,
     introduction::Introducer,
     members::Members,
@@ -26,7 +26,7 @@ use crate::{
     scrub::{Pace, Scrub},
     settings::SettingsService,
     status::StatusTask,
-    upkeep::Upkeep,
+    upkeep::MembershipTask,
 };
 use blockraft_execution::Watchdog;
 use blockraft_primitives::{NodeId, limits::SUBMISSION_QUEUE_LEN_MAX};
@@ -139,7 +139,7 @@ impl Tasks {
             members: members.clone(),
         };
         let (raft, transport, progress) = consensus.serve(Arc::new(data_plane))?;
-        share_blocks_out(builder, &raft, &progress, &transport, spawner, config);
+        start_work_sharing(builder, &raft, &progress, &transport, spawner, config);
         spawner.spawn_critical("comparison of clocks", fitness.clone().watch());
         let task = Producer::new(
             builder.clone(),
@@ -162,7 +162,7 @@ impl Tasks {
             AdminContext { raft: raft_clone, transport: transport.clone(), store, settings };
         let operators = operator::serve(config.datadir.clone(), context);
         spawner.tasks.spawn(until_stopped(operators, spawner.clone()));
-        let founding = Founding {
+        let founding = FoundingTask {
             raft: raft.clone(),
             transport: transport.clone(),
             introducer: introducer.clone(),
@@ -170,7 +170,7 @@ impl Tasks {
             is_unknown: config.is_unknown || read_only,
         };
         spawner.tasks.spawn(until_stopped(founding.run(), spawner.clone()));
-        let upkeep = Upkeep::new(raft.clone(), transport.clone(), introducer);
+        let upkeep = MembershipTask::new(raft.clone(), transport.clone(), introducer);
         spawner.tasks.spawn(until_stopped(upkeep.run(), spawner.clone()));
         let peers = Peers { transport };
         let submissions = if read_only {
@@ -183,7 +183,7 @@ impl Tasks {
         };
         reporter.submissions.get_or_init(|| submissions.downgrade());
         let (failed, founded_apart) = oneshot::channel();
-        let apart = Apart {
+        let apart = SplitWatcher {
             store: chain.store.clone(),
             is_driven: driven,
             heard_of,
@@ -230,7 +230,7 @@ fn start_executor(
 }
 
 /// Lets other members run and hash parts of the blocks that this node builds.
-fn share_blocks_out(
+fn start_work_sharing(
     builder: &Arc<BlockBuilder>,
     raft: &RaftNode,
     progress: &watch::Receiver<u64>,

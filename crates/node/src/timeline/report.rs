@@ -1,4 +1,4 @@
-//! What is told of the last blocks to people who watch: how long stages took, which members ran what, and how long the chain stood still
+//! The report on the last blocks: how long stages took, which members ran what, and how long the chain stood still
 //! when its leader changed.
 
 use super::{Arrival, BlockTimes, Micros, Timelines};
@@ -87,7 +87,7 @@ impl Elections {
 
 impl Timelines {
     /// The leader has changed.
-    pub(crate) fn elected(&self, change: LeaderChange) {
+    pub(crate) fn record_election(&self, change: LeaderChange) {
         let (at, blocks) = (self.now(), self.blocks.lock());
         let mut elections = self.elections.lock();
         if elections.0.len() >= ELECTION_COUNT_MAX {
@@ -212,9 +212,9 @@ mod tests {
         let apply = |number, term| {
             timelines.applied(&block(number, Some(term), Vec::new()), timelines.now());
         };
-        timelines.elected(change(1, None, 1));
+        timelines.record_election(change(1, None, 1));
         (1..=3).for_each(|number| apply(number, 1));
-        timelines.elected(change(2, Some(1), 3));
+        timelines.record_election(change(2, Some(1), 3));
         // The last one of the old leader may be applied late.
         apply(4, 1);
         let told = timelines.elections();

@@ -1,4 +1,4 @@
-//! How a development chain's next blocks are made, and who may send transactions.
+//! How a development chain's next blocks are made, and which accounts may send transactions.
 
 use crate::ClusterOptions;
 use alloy_consensus::Header;
@@ -154,7 +154,7 @@ impl Controls {
     }
 
     /// Adds blocks to those that are made at once.
-    pub fn owing(&self, blocks: u64, interval: Option<u64>) -> Self {
+    pub fn with_owed_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
         let before = self.owed.map_or(0, |owed| owed.count);
         let count = before.saturating_add(blocks);
         let owed = (count > 0).then_some(OwedBlocks { count, interval, is_first: true });
@@ -214,7 +214,7 @@ impl Controls {
     }
 
     /// The controls after the chain went back to a moment when they were `then` and its clock was at `time_ms`.
-    pub(super) fn reverted_to(&self, then: &Self, time_ms: i64, now_ms: u64) -> Self {
+    pub(super) fn after_revert(&self, then: &Self, time_ms: i64, now_ms: u64) -> Self {
         Self {
             time_offset_ms: time_ms.saturating_sub(clock_ms(now_ms)),
             fee_recipient: then.fee_recipient,
@@ -276,8 +276,11 @@ mod tests {
                 vec![9000, 9005, 9006],
             ),
             (with(&[Control::TimestampInterval(Some(40))]), vec![940, 980, 1020]),
-            (with(&[]).owing(2, Some(12)), vec![1000, 1012, 1013]),
-            (with(&[Control::IncreaseTime(12)]).owing(3, Some(12)), vec![1012, 1024, 1036]),
+            (with(&[]).with_owed_blocks(2, Some(12)), vec![1000, 1012, 1013]),
+            (
+                with(&[Control::IncreaseTime(12)]).with_owed_blocks(3, Some(12)),
+                vec![1012, 1024, 1036],
+            ),
         ];
         for (controls, expected) in rows {
             assert_eq!(times(controls.clone(), 900, 3), expected, "{controls:?}");
@@ -286,12 +289,13 @@ mod tests {
         let text = "timestamp 899 is lower than previous block's timestamp 900";
         assert_eq!(late, Err(text.to_owned()));
         // No number is too large.
-        with(&[Control::IncreaseTime(u64::MAX), Control::Time(u64::MAX)]).owing(u64::MAX, None);
+        with(&[Control::IncreaseTime(u64::MAX), Control::Time(u64::MAX)])
+            .with_owed_blocks(u64::MAX, None);
     }
 
     #[test]
     fn owed_blocks_are_counted_down() {
-        let mut controls = Controls::default().owing(2, None);
+        let mut controls = Controls::default().with_owed_blocks(2, None);
         controls = controls.after_block();
         assert_eq!(controls.owed.map(|owed| owed.count), Some(1));
         assert_eq!(controls.after_block(), Controls::default());

@@ -1,7 +1,7 @@
 //! What two genesis files say differently, key by key.
 
 use super::ClusterGenesis;
-use crate::chain_spec::portable;
+use crate::chain_spec::portable_config;
 use alloy_genesis::Genesis;
 use serde_json::Value;
 use std::fmt;
@@ -28,8 +28,10 @@ impl ClusterGenesis {
     /// The differences to `other` beside those of accounts, in the order of the keys.
     pub fn differences(&self, other: &Self) -> Vec<Difference> {
         let json = |genesis: &Self| {
-            let genesis =
-                Genesis { config: portable(&genesis.genesis.config), ..genesis.genesis.clone() };
+            let genesis = Genesis {
+                config: portable_config(&genesis.genesis.config),
+                ..genesis.genesis.clone()
+            };
             let mut genesis = serde_json::to_value(genesis).expect("plain data");
             if let Some(config) = genesis.get_mut("config").and_then(Value::as_object_mut) {
                 config.remove("blockraft");

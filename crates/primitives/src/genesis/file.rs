@@ -227,11 +227,11 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
     let path = format!("alloc.{address}.");
     let invalid = |key: &str, raw: &RawValue| GenesisError::Value {
         key: format!("{path}{key}"),
-        got: shortened(raw.get()),
+        got: shorten(raw.get()),
     };
-    let bytes = hex::decode(unprefixed(address));
+    let bytes = hex::decode(strip_0x(address));
     let parsed = bytes.ok().and_then(|bytes| Address::try_from(bytes.as_slice()).ok());
-    let parsed = parsed.ok_or_else(|| GenesisError::Address { got: shortened(address) })?;
+    let parsed = parsed.ok_or_else(|| GenesisError::Address { got: shorten(address) })?;
     let mut account = GenesisAccount::default();
     for (key, raw) in fields(raw.get(), &path, &[ACCOUNT])? {
         let named = || format!("{path}{key}");
@@ -262,23 +262,23 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
 
 /// Up to 32 bytes in hexadecimal, with or without `0x`.
 fn word(text: &str) -> Option<B256> {
-    let digits = unprefixed(text);
+    let digits = strip_0x(text);
     let word = U256::from_str_radix(digits, 16).ok()?;
     (digits.len() <= 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| word.into())
 }
 
-fn unprefixed(text: &str) -> &str {
+fn strip_0x(text: &str) -> &str {
     text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text)
 }
 
 /// A number: as such or as text, decimal or with `0x`.
 fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
-    let invalid = || GenesisError::Value { key: key(), got: shortened(raw.get()) };
+    let invalid = || GenesisError::Value { key: key(), got: shorten(raw.get()) };
     let text: String = match raw.get().as_bytes().first() {
         Some(b'"') => serde_json::from_str(raw.get())?,
         _ => raw.get().to_owned(),
     };
-    let digits = unprefixed(&text);
+    let digits = strip_0x(&text);
     let radix = if digits.len() < text.len() { 16 } else { 10 };
     if text.is_empty() {
         return Ok(U256::ZERO);
@@ -289,7 +289,7 @@ fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError
     U256::from_str_radix(digits, u64::from(radix)).map_err(|_| invalid())
 }
 
-fn shortened(text: &str) -> String {
+fn shorten(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),

@@ -72,7 +72,7 @@ pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outco
 /// The points whose x the tasks give, and whether they exist. Where one does not, the generator is in its place.
 #[target_feature(enable = "avx2")]
 fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
-    let minus_seven = Element::all(U256::from(7)).negated();
+    let minus_seven = Element::all(U256::from(7)).negate();
     let generator = GENERATOR.map(|number| Element::all(number));
     let (mut x, mut squares) = (Vec::new(), Vec::new());
     for group in groups {
@@ -87,7 +87,7 @@ fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
         let remainders = y.times_minus(y, &squares[index]).to_numbers();
         let numbers = y.to_numbers();
         let is_wrong = std::array::from_fn(|lane| numbers[lane].bit(0) != group[lane].is_odd);
-        let y = y.or(&y.negated(), mask(is_wrong));
+        let y = y.or(&y.negate(), mask(is_wrong));
         let missing = mask(remainders.map(|remainder| !remainder.is_zero()));
         points.push(Affine { x: x.or(&generator[0], missing), y: y.or(&generator[1], missing) });
         are_on_curve.extend(remainders.map(|remainder| remainder.is_zero()));
@@ -111,7 +111,7 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
     for point in points {
         let mut multiples = [*point; STORED.len() + 1];
         let x = point.x.times(&beta).times(&beta);
-        multiples[HELPER] = Affine { x, y: point.y.negated() };
+        multiples[HELPER] = Affine { x, y: point.y.negate() };
         all.push(multiples);
     }
     for round in ROUNDS {
@@ -120,13 +120,13 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
             for [_, p, q] in round {
                 let (first, second) = (&multiples[*p], &multiples[*q]);
                 let difference = || second.x.minus(&first.x);
-                denominators.push(if p == q { first.y.doubled() } else { difference() });
+                denominators.push(if p == q { first.y.double() } else { difference() });
             }
         }
         invert_all(&mut denominators)?;
         for (multiples, inverses) in all.iter_mut().zip(denominators.chunks(round.len())) {
             for ([to, p, q], inverse) in round.iter().zip(inverses) {
-                multiples[*to] = added(&multiples[*p], &multiples[*q], p == q, inverse);
+                multiples[*to] = add_affine(&multiples[*p], &multiples[*q], p == q, inverse);
             }
         }
     }
@@ -135,7 +135,7 @@ fn multiples(points: &[Affine]) -> Option<Vec<Multiples>> {
 
 /// `p + q`, by the inverse of `x(q) - x(p)`, or of `2 y(p)` where they are equal.
 #[target_feature(enable = "avx2")]
-fn added(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Affine {
+fn add_affine(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Affine {
     let mut slope = q.y.minus(&p.y);
     if are_equal {
         slope.set_thrice_square(&p.x);
@@ -153,8 +153,8 @@ fn fill(table: &mut Table, multiples: &Multiples) {
     for (place, point) in multiples[..HELPER].iter().enumerate() {
         let turned = point.x.times(&beta);
         // One, BETA and its square add up to zero.
-        let turned_twice = point.x.plus(&turned).negated();
-        let coordinates = [point.y.doubled(), point.x, turned, turned_twice];
+        let turned_twice = point.x.plus(&turned).negate();
+        let coordinates = [point.y.double(), point.x, turned, turned_twice];
         Entry::write(table.each_mut().map(|lane| &mut lane[place]), &coordinates);
     }
 }
@@ -235,7 +235,7 @@ fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
         let square = inverse.times(inverse);
         let x = sum.x.times(&square).to_numbers();
         let y = sum.y.times(&square.times(inverse)).to_numbers();
-        keys.extend(x.into_iter().zip(y).map(|(x, y)| Outcome::Key(x, halved(y))));
+        keys.extend(x.into_iter().zip(y).map(|(x, y)| Outcome::Key(x, halve(y))));
     }
     let keys = keys.into_iter().zip(are_exceptional);
     Some(
@@ -245,7 +245,7 @@ fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
 }
 
 /// `number / 2` modulo p.
-fn halved(number: U256) -> U256 {
+fn halve(number: U256) -> U256 {
     let half = number >> 1;
     if number.bit(0) { half + (PRIME >> 1) + U256::ONE } else { half }
 }

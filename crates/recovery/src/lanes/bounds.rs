@@ -83,7 +83,7 @@ fn minus(a: Limbs, b: Limbs) -> Limbs {
     each(a, b, Range::sub)
 }
 
-fn doubled(a: Limbs) -> Limbs {
+fn double_limbs(a: Limbs) -> Limbs {
     plus(a, a)
 }
 
@@ -101,7 +101,7 @@ fn columns(a: Limbs, b: Limbs) -> [Range; 17] {
 }
 
 fn square_columns(a: Limbs) -> [Range; 17] {
-    let d = doubled(a);
+    let d = double_limbs(a);
     std::array::from_fn(|k| {
         let pairs = (k.saturating_sub(8)..k.div_ceil(2)).map(|i| d[i].times_positive(a[k - i]));
         let middle = (k % 2 == 0).then(|| a[k / 2].times_positive(a[k / 2]));
@@ -122,7 +122,7 @@ fn digits(mut x: Limbs, last_bits: i32) -> (Limbs, Range) {
     (x, rest)
 }
 
-fn folded(t: [Range; 17]) -> Limbs {
+fn fold(t: [Range; 17]) -> Limbs {
     let (h, rest) = digits(std::array::from_fn(|k| t[8 + k]), LIMB_BITS);
     let factor = only(31_264);
     std::array::from_fn(|k| match k {
@@ -133,7 +133,7 @@ fn folded(t: [Range; 17]) -> Limbs {
     })
 }
 
-fn reduced(u: Limbs) -> Limbs {
+fn reduce(u: Limbs) -> Limbs {
     let (mut limbs, rest) = digits(u, TOP_BITS);
     limbs[0] = limbs[0] + rest * only(977);
     limbs[1] = limbs[1] + rest * only(8);
@@ -141,52 +141,53 @@ fn reduced(u: Limbs) -> Limbs {
 }
 
 fn times(a: Limbs, b: Limbs) -> Limbs {
-    reduced(folded(columns(a, b)))
+    reduce(fold(columns(a, b)))
 }
 
 fn times_minus(a: Limbs, b: Limbs, c: Limbs) -> Limbs {
     let columns = columns(a, b);
     let lifted = std::array::from_fn(|k| columns[k] + only(HUGE_ZERO[k].into()));
-    reduced(minus(folded(lifted), c))
+    reduce(minus(fold(lifted), c))
 }
 
 fn square(a: Limbs) -> Limbs {
-    reduced(folded(square_columns(a)))
+    reduce(fold(square_columns(a)))
 }
 
 fn thrice_square(a: Limbs) -> Limbs {
-    let once = folded(square_columns(a));
-    reduced(plus(doubled(once), once))
+    let once = fold(square_columns(a));
+    reduce(plus(double_limbs(once), once))
 }
 
 fn square_minus(a: Limbs, c: Limbs) -> Limbs {
-    let lifted = plus(folded(square_columns(a)), LARGE_ZERO.map(|limb| only(limb.into())));
-    reduced(minus(lifted, c))
+    let lifted = plus(fold(square_columns(a)), LARGE_ZERO.map(|limb| only(limb.into())));
+    reduce(minus(lifted, c))
 }
 
 /// `Sum::double`, from a point of reduced numbers.
 fn double(r: Limbs) -> [Limbs; 3] {
     let (e, b, z) = (thrice_square(r), square(r), times(r, r));
     let d = times(r, b);
-    let x = square_minus(e, doubled(d));
-    [x, times_minus(doubled(e), minus(d, x), square(b)), z]
+    let x = square_minus(e, double_limbs(d));
+    [x, times_minus(double_limbs(e), minus(d, x), square(b)), z]
 }
 
 /// `Sum::add`, to a point of reduced numbers.
 fn add(r: Limbs, x: Limbs, y: Limbs) -> [Limbs; 3] {
     let zz = square(r);
     let (h, slope) = (times_minus(x, zz, r), times_minus(y, times(r, zz), r));
-    let i = square(doubled(h));
+    let i = square(double_limbs(h));
     let (j, v) = (times(h, i), times(r, i));
-    let x = square_minus(slope, plus(j, doubled(v)));
-    let y = times_minus(doubled(slope), minus(v, x), times(r, doubled(j)));
-    [x, y, times(r, doubled(h))]
+    let x = square_minus(slope, plus(j, double_limbs(v)));
+    let y = times_minus(double_limbs(slope), minus(v, x), times(r, double_limbs(j)));
+    [x, y, times(r, double_limbs(h))]
 }
 
 /// Affine points of a table: their y may have been negated.
 fn table(r: Limbs) -> Vec<Limbs> {
     let (zero, y) = ([only(0); 9], either_sign(r));
-    let inverted = [doubled(y), minus(r, r)].map(|denominator| times_minus(r, denominator, zero));
+    let inverted =
+        [double_limbs(y), minus(r, r)].map(|denominator| times_minus(r, denominator, zero));
     let slopes = [minus(y, y), thrice_square(r)].map(|numerator| times_minus(numerator, r, zero));
     let points = slopes.into_iter().flat_map(|slope| {
         let x = square_minus(slope, plus(r, r));
@@ -201,8 +202,8 @@ fn no_number_leaves_its_word() {
     let mut class = [limb(LIMB_BITS); 9];
     class[8] = limb(TOP_BITS);
     loop {
-        let stored_x = each(class, minus([only(0); 9], doubled(class)), Range::or);
-        let stored_y = either_sign(doubled(class));
+        let stored_x = each(class, minus([only(0); 9], double_limbs(class)), Range::or);
+        let stored_y = either_sign(double_limbs(class));
         let minus_seven =
             [only(-7), only(0), only(0), only(0), only(0), only(0), only(0), only(0), only(0)];
         let mut results = vec![

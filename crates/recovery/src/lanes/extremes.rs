@@ -57,18 +57,18 @@ pub(super) fn products_are_right() {
         let product = each(x, y, times);
         assert_eq!(a.times(&b).to_numbers(), product);
         assert_eq!(a.times_minus(&b, &c).to_numbers(), each(product, z, minus));
-        let difference = a.minus(&b).doubled();
+        let difference = a.minus(&b).double();
         let expected = each(each(x, y, minus), z, |d, z| times(times(d, z), U256::from(2)));
         assert_eq!(difference.times_minus(&c, &a).to_numbers(), each(expected, x, minus));
         assert_eq!(c.times_minus(&difference, &a).to_numbers(), each(expected, x, minus));
         let square = each(x, x, times);
         result.set_square(&a);
         assert_eq!(result.to_numbers(), square);
-        result.set_square(&a.doubled());
+        result.set_square(&a.double());
         assert_eq!(result.to_numbers(), square.map(|s| times(s, U256::from(4))));
         result.set_thrice_square(&a);
         assert_eq!(result.to_numbers(), square.map(|s| times(s, U256::from(3))));
-        result.set_square_minus(&a, &b.plus(&c.doubled()));
+        result.set_square_minus(&a, &b.plus(&c.double()));
         let subtrahend = each(y, z, |y, z| y.add_mod(z, PRIME).add_mod(z, PRIME));
         assert_eq!(result.to_numbers(), each(square, subtrahend, minus));
     }

@@ -64,37 +64,37 @@ impl Element {
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_times(&mut self, a: &Self, b: &Self) {
-        *self = reduced(folded(columns::<false>(a, b)));
+        *self = reduce(fold(columns::<false>(a, b)));
     }
 
     /// Becomes `a b - c`. Limbs may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_times_minus(&mut self, a: &Self, b: &Self, c: &Self) {
-        *self = reduced(difference(folded(columns::<true>(a, b)), &c.0));
+        *self = reduce(difference(fold(columns::<true>(a, b)), &c.0));
     }
 
     /// Becomes `a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square(&mut self, a: &Self) {
-        *self = reduced(folded(square_columns(a)));
+        *self = reduce(fold(square_columns(a)));
     }
 
     /// Becomes `3 a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_thrice_square(&mut self, a: &Self) {
-        let once = folded(square_columns(a));
-        *self = reduced(sum(sum(once, &once), &once));
+        let once = fold(square_columns(a));
+        *self = reduce(sum(sum(once, &once), &once));
     }
 
     /// Becomes `a^2 - c`. No limb of `a` may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square_minus(&mut self, a: &Self, c: &Self) {
-        let columns = sum(folded(square_columns(a)), &constants(&LARGE_ZERO));
-        *self = reduced(difference(columns, &c.0));
+        let columns = sum(fold(square_columns(a)), &constants(&LARGE_ZERO));
+        *self = reduce(difference(columns, &c.0));
     }
 
     /// `a b`, for numbers without negative limbs.
@@ -130,14 +130,14 @@ impl Element {
     /// `2 a`
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn doubled(&self) -> Self {
+    pub(super) fn double(&self) -> Self {
         self.plus(self)
     }
 
     /// `-a`
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn negated(&self) -> Self {
+    pub(super) fn negate(&self) -> Self {
         Self([_mm256_setzero_si256(); 9]).minus(self)
     }
 
@@ -189,7 +189,7 @@ fn powers(numbers: &[Element], count: usize, factors: &[Element]) -> Vec<Element
 fn square_all(numbers: &mut [Element], count: usize) {
     for _ in 0..count {
         for number in &mut *numbers {
-            *number = reduced(folded(square_columns(number)));
+            *number = reduce(fold(square_columns(number)));
         }
     }
 }
@@ -297,7 +297,7 @@ fn square_columns(Element(a): &Element) -> [__m256i; 17] {
 /// 17 columns to nine, by `2^261 = 2^37 + 31264` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn folded(t: [__m256i; 17]) -> [__m256i; 9] {
+fn fold(t: [__m256i; 17]) -> [__m256i; 9] {
     // Without a variable that has to be aligned, the compiler spills registers to places that straddle cache lines: the product
     // then takes half as long again.
     black_box(&MaybeUninit::<__m256i>::uninit());
@@ -320,7 +320,7 @@ fn folded(t: [__m256i; 17]) -> [__m256i; 9] {
 /// Nine columns to a reduced number, by `2^256 = 2^32 + 977` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn reduced(columns: [__m256i; 9]) -> Element {
+fn reduce(columns: [__m256i; 9]) -> Element {
     let (mut limbs, rest) = digits::<TOP_BITS>(columns);
     let low = _mm256_mul_epi32(rest, _mm256_set1_epi64x(977));
     limbs[0] = _mm256_add_epi64(limbs[0], low);
@@ -328,7 +328,7 @@ fn reduced(columns: [__m256i; 9]) -> Element {
     Element(limbs)
 }
 
-/// Carries through nine columns: their digits, the last one of so many bits, and what is left over.
+/// Carries through nine columns: their digits, the last one of the given number of bits, and what is left over.
 ///
 /// Each step waits for the one before, so columns 0 to 4 and 5 to 8 are done side by side. Digit 6 may get one bit too many.
 #[inline]

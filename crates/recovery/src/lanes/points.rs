@@ -40,8 +40,8 @@ impl Sum {
         to.z.set_times(&from.y, &from.z);
         d.set_times(&from.x, b);
         bb.set_square(b);
-        to.x.set_square_minus(e, &d.doubled());
-        to.y.set_times_minus(&e.doubled(), &d.minus(&to.x), bb);
+        to.x.set_square_minus(e, &d.double());
+        to.y.set_times_minus(&e.double(), &d.minus(&to.x), bb);
     }
 
     /// Adds the point `(x, y / 2)`, whose limbs may be of either sign.
@@ -52,15 +52,15 @@ impl Sum {
         zzz.set_times(&from.z, zz);
         h.set_times_minus(x, zz, &from.x);
         r.set_times_minus(y, zzz, &from.y);
-        let twice_h = h.doubled();
+        let twice_h = h.double();
         i.set_square(&twice_h);
         to.z.set_times(&from.z, &twice_h);
         j.set_times(h, i);
         v.set_times(&from.x, i);
-        to.x.set_square_minus(r, &j.plus(&v.doubled()));
+        to.x.set_square_minus(r, &j.plus(&v.double()));
         let yj = zz;
-        yj.set_times(&from.y, &j.doubled());
-        to.y.set_times_minus(&r.doubled(), &v.minus(&to.x), yj);
+        yj.set_times(&from.y, &j.double());
+        to.y.set_times_minus(&r.double(), &v.minus(&to.x), yj);
     }
 
     /// Takes the last step back in the lanes of which the mask has all bits.

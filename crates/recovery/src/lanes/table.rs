@@ -41,7 +41,7 @@ impl<const COORDINATES: usize> Entry<COORDINATES> {
                 pair(words[4], words[5]),
                 pair(words[6], words[7]),
             ];
-            let lanes = transposed(pairs);
+            let lanes = transpose(pairs);
             let mut tops = [0; 8];
             store(&mut tops, words[8]);
             for lane in 0..4 {
@@ -67,7 +67,7 @@ pub(super) fn read<const COORDINATES: usize>(
     [i, j, k, l]: [usize; 4],
 ) -> Element {
     let rows = [load(&a.limbs[i]), load(&b.limbs[j]), load(&c.limbs[k]), load(&d.limbs[l])];
-    let [p, q, r, s] = transposed(rows);
+    let [p, q, r, s] = transpose(rows);
     let tops = [a.tops[i], b.tops[j], c.tops[k], d.tops[l]].map(i64::from);
     let top = _mm256_set_epi64x(tops[3], tops[2], tops[1], tops[0]);
     let odd = [
@@ -93,7 +93,7 @@ pub(super) fn with_signs(Element(mut words): Element, [a, b, c, d]: [i64; 4]) ->
 /// Rows of 64-bit words to columns.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn transposed([a, b, c, d]: [__m256i; 4]) -> [__m256i; 4] {
+fn transpose([a, b, c, d]: [__m256i; 4]) -> [__m256i; 4] {
     let (ab, cd) = (_mm256_unpacklo_epi64(a, b), _mm256_unpacklo_epi64(c, d));
     let (ab_next, cd_next) = (_mm256_unpackhi_epi64(a, b), _mm256_unpackhi_epi64(c, d));
     [

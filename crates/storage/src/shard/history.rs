@@ -128,7 +128,8 @@ fn unwind_account(
     oldest: u64,
 ) -> Result<(), StorageError> {
     let (hashed, _) = previous.key;
-    let stored = table.get(hashed.as_slice())?.ok_or_else(|| unknown(number, &hashed))?;
+    let stored =
+        table.get(hashed.as_slice())?.ok_or_else(|| missing_history_error(number, &hashed))?;
     let flat = decode_account(&stored)?;
     let trail = trail_before(flat.trail, number, previous, oldest)?;
     let account = decode_previous_account(previous.value)?;
@@ -149,7 +150,7 @@ fn unwind_slot(
 ) -> Result<(), StorageError> {
     let (account, slot) = previous.key;
     let key = slot_key(&account, &slot.unwrap_or_default());
-    let stored = table.get(&key)?.ok_or_else(|| unknown(number, &account))?;
+    let stored = table.get(&key)?.ok_or_else(|| missing_history_error(number, &account))?;
     let flat = decode_slot(&stored)?;
     let trail = trail_before(flat.trail, number, previous, oldest)?;
     let held = decode_previous_slot(previous.value)?;
@@ -175,7 +176,7 @@ fn trail_before(
     Ok(trail)
 }
 
-fn unknown(number: u64, hashed: &B256) -> StorageError {
+fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
     let place = format!("reverse diff of block {number}");
     StorageError::corrupt(place, format!("speaks of {hashed}, of which there is no record"))
 }
@@ -241,7 +242,7 @@ pub(super) fn block_before(tx: &ReadTx<'_>, number: u64) -> Result<StateDiff, St
         }
         let mut records = Records::checked(number, &chunk)?;
         while let Some(PreviousValue { key: (hashed, slot), value, .. }) = records.next()? {
-            let missing = || unknown(number, &hashed);
+            let missing = || missing_history_error(number, &hashed);
             if last != Some(hashed) {
                 let flat = accounts.get(hashed.as_slice())?.ok_or_else(missing)?;
                 let (address, change) = (decode_account(&flat)?.name, AccountChange::Unchanged);

@@ -105,43 +105,45 @@ impl Shard {
         (key, value): &Record<'_>,
         damage: &mut Vec<Damage>,
     ) -> Option<(B256, Option<Account>)> {
-        let mut bad = |problem: String| {
+        let mut report_damage = |problem: String| {
             damage.push(Damage::at_key(self.index, ACCOUNTS.name, key, problem));
             None
         };
         let Ok(hashed) = B256::try_from(&key[..]) else {
-            return bad("the key has a wrong length".to_owned());
+            return report_damage("the key has a wrong length".to_owned());
         };
         match decode_account(value) {
-            Ok(flat) if keccak256(flat.name) != hashed => {
-                bad(format!("the key is not the hash of the address {} beside it", flat.name))
-            }
+            Ok(flat) if keccak256(flat.name) != hashed => report_damage(format!(
+                "the key is not the hash of the address {} beside it",
+                flat.name
+            )),
             Ok(flat) if flat.value.is_none() && flat.trail.is_empty() => {
-                bad("there is neither an account nor a history of one".to_owned())
+                report_damage("there is neither an account nor a history of one".to_owned())
             }
             Ok(flat) => Some((hashed, flat.value)),
-            Err(error) => bad(error.to_string()),
+            Err(error) => report_damage(error.to_string()),
         }
     }
 
     fn slot(&self, (key, value): &Record<'_>, damage: &mut Vec<Damage>) -> ScannedSlot {
-        let mut bad = |problem: String| {
+        let mut report_damage = |problem: String| {
             damage.push(Damage::at_key(self.index, STORAGE.name, key, problem));
             None
         };
         if key.len() != 64 {
-            return bad("the key has a wrong length".to_owned());
+            return report_damage("the key has a wrong length".to_owned());
         }
         let hashed = B256::from_slice(&key[32..]);
         match decode_slot(value) {
-            Ok(flat) if hash_slot(flat.name) != hashed => {
-                bad(format!("the key is not the hash of the slot {:#x} beside it", flat.name))
-            }
+            Ok(flat) if hash_slot(flat.name) != hashed => report_damage(format!(
+                "the key is not the hash of the slot {:#x} beside it",
+                flat.name
+            )),
             Ok(flat) if flat.value.is_zero() && flat.trail.is_empty() => {
-                bad("there is neither a value nor a history of one".to_owned())
+                report_damage("there is neither a value nor a history of one".to_owned())
             }
             Ok(flat) => Some((B256::from_slice(&key[..32]), hashed, flat.value)),
-            Err(error) => bad(error.to_string()),
+            Err(error) => report_damage(error.to_string()),
         }
     }
 
@@ -222,7 +224,7 @@ impl Shard {
         while let Some((key, _)) = next {
             let block = block_of(&key)?;
             if block <= oldest || block > head {
-                scan.bad(REMOVALS, block, &key[8..], OUTSIDE);
+                scan.report_damage(REMOVALS, block, &key[8..], OUTSIDE);
             }
             next = removals.next()?;
         }
@@ -302,7 +304,7 @@ struct HistoryScan<'a, 'tx> {
 }
 
 impl<'tx> HistoryScan<'_, 'tx> {
-    fn bad(&mut self, table: Table, block: u64, key: &[u8], problem: impl Into<String>) {
+    fn report_damage(&mut self, table: Table, block: u64, key: &[u8], problem: impl Into<String>) {
         if self.damage.len() < DAMAGE_LISTED_MAX {
             let at_key = Damage::at_key(self.shard, table.name, key, problem);
             self.damage.push(Damage { block: Some(block), ..at_key });
@@ -312,13 +314,13 @@ impl<'tx> HistoryScan<'_, 'tx> {
     fn chunk(&mut self, key: &[u8], chunk: &[u8]) {
         let block = match block_of(key) {
             Ok(block) => block,
-            Err(error) => return self.bad(REVERSE_DIFFS, 0, &[], error.to_string()),
+            Err(error) => return self.report_damage(REVERSE_DIFFS, 0, &[], error.to_string()),
         };
         if block <= self.within.0 || block > self.within.1 {
-            return self.bad(REVERSE_DIFFS, block, &[], OUTSIDE);
+            return self.report_damage(REVERSE_DIFFS, block, &[], OUTSIDE);
         }
         if let Err(error) = self.records(block, chunk) {
-            self.bad(REVERSE_DIFFS, block, &key[8..], error.to_string());
+            self.report_damage(REVERSE_DIFFS, block, &key[8..], error.to_string());
         }
     }
 
@@ -327,12 +329,22 @@ impl<'tx> HistoryScan<'_, 'tx> {
         while let Some(previous) = records.next()? {
             let key = flat_key(&previous.key);
             let Some(flat) = self.flat_value(&previous.key, &key)? else {
-                self.bad(REVERSE_DIFFS, block, &key, "speaks of a key that has no record");
+                self.report_damage(
+                    REVERSE_DIFFS,
+                    block,
+                    &key,
+                    "speaks of a key that has no record",
+                );
                 continue;
             };
             self.history.go_to(block - 1);
             if self.history.first_change(&previous.key, trail_of(&key, &flat)?)? != Some(block) {
-                self.bad(REVERSE_DIFFS, block, &key, "the trail of the key does not lead here");
+                self.report_damage(
+                    REVERSE_DIFFS,
+                    block,
+                    &key,
+                    "the trail of the key does not lead here",
+                );
             }
         }
         Ok(())
@@ -365,7 +377,7 @@ impl<'tx> HistoryScan<'_, 'tx> {
         self.history.go_to(newest - 1);
         let found = self.history.first_change(&(B256::from_slice(account), slot), trail);
         if let Err(error) = found {
-            self.bad(REVERSE_DIFFS, newest, key, error.to_string());
+            self.report_damage(REVERSE_DIFFS, newest, key, error.to_string());
         }
     }
 }

@@ -240,7 +240,7 @@ impl<S: StateReader> ListedState<S> {
         &self.reader
     }
 
-    fn listed(&self, address: &Address) -> Option<&ListedAccount> {
+    fn find(&self, address: &Address) -> Option<&ListedAccount> {
         self.positions.get(address).map(|at| &self.accounts[*at as usize])
     }
 
@@ -264,7 +264,7 @@ impl<S: StateReader> ListedState<S> {
         address: Address,
         step: u64,
     ) -> Result<Option<Account>, DatabaseError> {
-        match self.listed(&address) {
+        match self.find(&address) {
             Some(account) => Ok(account.at(step)),
             None => Ok(self.reader.account(address)?),
         }
@@ -276,7 +276,7 @@ impl<S: StateReader> ListedState<S> {
         slot: U256,
         step: u64,
     ) -> Result<U256, DatabaseError> {
-        let listed = self.listed(&address).and_then(|account| account.slots.get(&slot));
+        let listed = self.find(&address).and_then(|account| account.slots.get(&slot));
         match listed {
             Some(listed) => Ok(listed.values.at(step)),
             None => Ok(self.reader.storage(address, slot)?),
@@ -298,7 +298,7 @@ impl<S: StateReader> ListedState<S> {
     ) -> bool {
         let changes = accounts
             .iter()
-            .map(|(address, now)| self.listed(address)?.confirm(step, &now.unwrap_or_default()));
+            .map(|(address, now)| self.find(address)?.confirm(step, &now.unwrap_or_default()));
         self.count_changes(changes)
     }
 
@@ -320,7 +320,7 @@ impl<S: StateReader> ListedState<S> {
     }
 
     fn confirm_account(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
-        let listed = self.listed(address)?;
+        let listed = self.find(address)?;
         let is_gone = left.is_selfdestructed();
         let now = if is_gone { Account::default() } else { account_of(&left.info) };
         let mut changes = listed.confirm(step, &now)?;
@@ -338,7 +338,7 @@ impl<S: StateReader> ListedState<S> {
     pub(super) fn confirm_list(&self, own: &BlockAccessList) -> Option<usize> {
         let mut changes = 0;
         for account in own {
-            let listed = self.listed(&account.address)?;
+            let listed = self.find(&account.address)?;
             listed.is_loaded.store(true, Ordering::Relaxed);
             for change in &account.balance_changes {
                 let step = change.block_access_index.get();
@@ -367,7 +367,7 @@ impl<S: StateReader> ListedState<S> {
         Some(changes)
     }
 
-    /// Whether everything in the list was loaded, and every change made: by transactions, and so many beside them.
+    /// Whether everything in the list was loaded, and every change made: by transactions, or as one of the `beside` changes of system calls.
     pub(super) fn is_confirmed(&self, beside: usize) -> bool {
         let is_loaded = |account: &ListedAccount| {
             let slots = account.slots.values();
@@ -381,14 +381,14 @@ impl<S: StateReader> ListedState<S> {
 
 impl<S: StateReader> StateReader for ListedView<'_, S> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        match self.state.listed(&address) {
+        match self.state.find(&address) {
             Some(account) => Ok(account.at(self.step)),
             None => self.state.reader.account(address),
         }
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let account = self.state.listed(&address);
+        let account = self.state.find(&address);
         match account.and_then(|account| account.slots.get(&slot)) {
             Some(listed) => Ok(listed.values.at(self.step)),
             None => self.state.reader.storage(address, slot),

@@ -87,7 +87,7 @@ impl<'a, S: StateReader> StepRunner<'a, S> {
         let result = handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByEvm).ok()?;
         let EvmResult { success, gas_used, logs, state: left } = result;
         let is_confirmed = state.confirm(step, left.iter());
-        handler::give_back(&mut self.evm, left);
+        handler::recycle_state(&mut self.evm, left);
         is_confirmed.then_some(StepResult { success, gas_used, logs })
     }
 }

@@ -23,7 +23,7 @@ use revm::{
 };
 use std::fmt;
 
-/// See the module.
+/// revm's database for a block that runs serially.
 pub(super) struct RunnerDatabase<S> {
     pub(super) state: BlockState<S>,
     pub(super) watch: Watch,
@@ -79,11 +79,11 @@ impl<S: StateReader> RunnerDatabase<S> {
 
     fn account(&mut self, address: Address) -> Result<Option<Account>, DatabaseError> {
         let account = self.state.load(address).map(|account| account.now);
-        self.noted(account)
+        self.note_failure(account)
     }
 
     /// Notes the first failure.
-    fn noted<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
+    fn note_failure<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         if let Err(error) = &result {
             self.failure.get_or_insert_with(|| error.clone());
         }
@@ -106,24 +106,24 @@ impl<S: StateReader> Database for RunnerDatabase<S> {
         let Some(account) = self.account(address)? else { return Ok(None) };
         let is_taken = self.guards_storage && collision::is_open(&account) && {
             let has_storage = self.state.has_storage(address);
-            self.noted(has_storage)?
+            self.note_failure(has_storage)?
         };
         Ok(Some(account_info(account, is_taken)))
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
         let code = self.state.code(code_hash);
-        self.noted(code)
+        self.note_failure(code)
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
         let value = self.state.slot(address, slot).map(|(value, _)| value);
-        self.noted(value)
+        self.note_failure(value)
     }
 
     fn block_hash(&mut self, number: u64) -> Result<B256, Self::Error> {
         let hash = self.state.block_hash(number);
-        self.noted(hash)
+        self.note_failure(hash)
     }
 }
 

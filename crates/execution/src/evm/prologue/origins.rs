@@ -48,7 +48,7 @@ impl Origins {
             }
             ISZERO | NOT => self.expect_same(1)?,
             ADD..=SMOD | SIGNEXTEND | LT..=EQ | AND..=XOR | BYTE..=SAR => {
-                let origin = self.combined(opcode, interpreter)?;
+                let origin = self.result_origin(opcode, interpreter)?;
                 self.replace(2, origin);
             }
             JUMP | JUMPI => {
@@ -95,7 +95,7 @@ impl Origins {
 
     /// The origin of an operation's result on the top two values: compilers extract the selector from the first word of the
     /// input, and check that arguments are addresses.
-    fn combined(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<Origin> {
+    fn result_origin(&mut self, opcode: u8, interpreter: &Interpreter) -> Option<Origin> {
         let (top, under) = (self.peek(0)?, self.peek(1)?);
         let [.., under_value, top_value] = interpreter.stack.data()[..] else { return None };
         let mut masked = |mask: U256, origin, value: U256| {

@@ -62,7 +62,7 @@ impl<'a> TouchedAccount<'a> {
 
     /// The values that were read and those that were written.
     #[inline]
-    fn was_and_now(&self) -> (&'a [u8], &'a [u8]) {
+    fn old_and_new_values(&self) -> (&'a [u8], &'a [u8]) {
         self.values.split_at(read_len(self.read_kind()))
     }
 
@@ -91,11 +91,11 @@ impl<'a> TouchedAccount<'a> {
 
     #[cold]
     fn needs_serial_decoded(&self) -> bool {
-        needs_serial(self.was())
+        needs_serial(self.old_value())
     }
 
     #[inline]
-    fn was(&self) -> Account {
+    fn old_value(&self) -> Account {
         account(self.values, self.read_kind(), self.read_kind() & read_kind::CODE != 0)
     }
 
@@ -110,14 +110,14 @@ impl<'a> TouchedAccount<'a> {
         let address = *self.address();
         Some(match self.read_kind() & read_kind::KIND {
             read_kind::ABSENT => Read::Account(address, None),
-            read_kind::ACCOUNT => Read::Account(address, Some(self.was())),
+            read_kind::ACCOUNT => Read::Account(address, Some(self.old_value())),
             read_kind::SHAPE => {
-                let was = self.was_and_now().0;
+                let was = self.old_and_new_values().0;
                 let (at_least, code_hash) = was.split_at(number_len(self.read_kind()));
                 Read::Shape(address, hash_of_code(code_hash), number(at_least))
             }
             read_kind::CODELESS => Read::Codeless(address, None),
-            read_kind::CODELESS_ACCOUNT => Read::Codeless(address, Some(self.was())),
+            read_kind::CODELESS_ACCOUNT => Read::Codeless(address, Some(self.old_value())),
             read_kind::NO_STORAGE => Read::HasStorage(address, false),
             read_kind::STORAGE => Read::HasStorage(address, true),
             _ => return None,
@@ -133,7 +133,7 @@ impl<'a> TouchedAccount<'a> {
     /// The account of the parent state, if it comes along for a balance delta.
     #[inline]
     pub(crate) fn parent_account(&self) -> Option<Account> {
-        self.has_parent_account().then(|| self.was())
+        self.has_parent_account().then(|| self.old_value())
     }
 
     /// Whether there is a final value.
@@ -167,7 +167,7 @@ impl<'a> TouchedAccount<'a> {
         let kind = self.write_kind();
         if kind & write_kind::SET != 0 {
             let has_code = kind & write_kind::CODE != 0;
-            AccountChange::Set(account(self.was_and_now().1, self.read_kind(), has_code))
+            AccountChange::Set(account(self.old_and_new_values().1, self.read_kind(), has_code))
         } else if kind & write_kind::DELETED != 0 {
             AccountChange::Deleted
         } else {
@@ -197,7 +197,7 @@ impl TouchedSlot<'_> {
 
     /// The value that was read.
     #[inline]
-    pub(crate) fn was(&self) -> U256 {
+    pub(crate) fn old_value(&self) -> U256 {
         number(&self.values[..number_len(self.read_kind)])
     }
 

@@ -51,7 +51,7 @@ fn writes_are_packed_with_the_reads_of_their_location() {
             (*account.address(), account.read(), account.is_block_read(), Ok(became))
         }
         Record::Slot(slot) => {
-            let read = Read::Slot(TOKEN, slot.slot(), slot.was());
+            let read = Read::Slot(TOKEN, slot.slot(), slot.old_value());
             (TOKEN, Some(read), slot.is_block_read(), Err(slot.now()))
         }
     });

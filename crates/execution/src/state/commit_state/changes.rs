@@ -20,7 +20,7 @@ const SLOTS_UNINDEXED: usize = 8;
 /// Factor by which a full list of slots grows: every transaction may write the same account.
 const GROWTH: usize = 4;
 
-/// See the module.
+/// The accounts and slots that the block has changed so far.
 #[derive(Debug)]
 pub(super) struct Changes {
     /// In the order of their first write, as are their slots.

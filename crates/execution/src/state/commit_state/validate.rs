@@ -198,6 +198,6 @@ impl<S: StateReader> CommitState<S> {
             Some(value) => value,
             None => self.parent_slot(*address, touched.slot())?,
         };
-        Ok(value == touched.was())
+        Ok(value == touched.old_value())
     }
 }

@@ -221,7 +221,7 @@ fn a_member_whose_own_subtrie_differs_stops_before_the_block_is_visible() {
     }
     let victim = cluster.others.remove(0);
     let before = victim.store.head();
-    let kept = victim.trie.lock().up_to_date();
+    let kept = victim.trie.lock().current_subtries();
     assert!(kept != PartitionSet::ALL && !kept.is_empty());
     corrupt(&victim, |partition| kept.contains(partition));
     // This one is not asked: it writes what it owns when the block comes.
@@ -252,7 +252,7 @@ fn a_member_whose_other_subtries_differ_stops_when_it_catches_up() {
         cluster.apply(&entry);
     }
     let victim = &cluster.others[0];
-    let kept = victim.trie.lock().up_to_date();
+    let kept = victim.trie.lock().current_subtries();
     corrupt(victim, |partition| !kept.contains(partition));
     let address = cluster.world.keys[0].address();
     let error = victim.prove(victim.store.head().number, address, &[]).unwrap_err();
@@ -278,5 +278,10 @@ fn roots_of_an_entry_that_do_not_give_the_headers_are_not_believed() {
     entry.subtrie_roots = swapped.into();
     // Each hashes everything itself, and finds that the header is right.
     cluster.apply(&entry);
-    assert!(cluster.others.iter().all(|chain| chain.trie.lock().up_to_date() == PartitionSet::ALL));
+    assert!(
+        cluster
+            .others
+            .iter()
+            .all(|chain| chain.trie.lock().current_subtries() == PartitionSet::ALL)
+    );
 }
