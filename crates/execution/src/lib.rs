@@ -9,6 +9,9 @@
 //! reverting transaction is a receipt, never an error; only a state that cannot be read, or a block that breaks a rule, is an
 //! `Err`.
 //!
+//! The parent state is a `&dyn StateReader`: it is read behind a cache, and a type parameter would compile revm again for each kind
+//! of state.
+//!
 //! **Terms**: *attributes* are the proposer's choices for a block; *candidates* are transactions that it may contain; a candidate
 //! is *included*, *skipped* (stays in the pool) or *dropped* (leaves it); an *outcome* is the receipt, reads and writes of a
 //! transaction that ran on a worker; a *diff* is the net change of a block.

@@ -63,9 +63,8 @@ const CHAIN_LEN_GROWTH: usize = 4;
 const CHAIN_EARLY_PART: usize = 8;
 
 /// What the transactions of a block run on.
-#[derive(Clone, Debug)]
-pub(crate) struct ParentState<'a, S> {
-    pub(crate) state: &'a S,
+pub(crate) struct ParentState<'a> {
+    pub(crate) state: &'a dyn StateReader,
     pub(crate) block: ParentBlock,
     pub(crate) code_cache: Option<CodeCache>,
 }
@@ -75,10 +74,10 @@ pub(crate) struct ParentState<'a, S> {
 ///
 /// Returns `false` if the block should run serially from its start: nearly all of it calls one account, and a committer is a
 /// little slower than serial execution.
-pub(crate) fn run_transactions<'s, S: StateReader>(
-    parent: &ParentState<'s, S>,
+pub(crate) fn run_transactions<'s>(
+    parent: &ParentState<'s>,
     committer: &mut Committer<'_>,
-    state: &mut CommitState<&'s S>,
+    state: &mut CommitState<'s>,
     threads: usize,
 ) -> Result<bool, DatabaseError> {
     committer.commit(state, MissingOutcome::Wait);
@@ -130,8 +129,8 @@ fn call_one_account(transactions: &[Transaction]) -> bool {
 }
 
 /// Transactions that run in parallel.
-struct ParallelRun<'a, 'b, 's, S: StateReader> {
-    parent: &'a ParentState<'s, S>,
+struct ParallelRun<'a, 'b, 's> {
+    parent: &'a ParentState<'s>,
     env: &'b EvmEnv,
     watchdog: Option<Watchdog>,
     /// What the block had written when the workers started.
@@ -141,23 +140,23 @@ struct ParallelRun<'a, 'b, 's, S: StateReader> {
     assigner: Mutex<Assigner<'b>>,
     /// Outcomes that are not validated.
     finished: Mutex<Vec<(usize, Option<Outcome>)>>,
-    commit: Mutex<Commit<'a, 'b, 's, S>>,
+    commit: Mutex<Commit<'a, 'b, 's>>,
     hashed: Mutex<Vec<ReceiptChunk>>,
     is_over: AtomicBool,
 }
 
 /// What the committing thread needs.
-struct Commit<'a, 'b, 's, S: StateReader> {
+struct Commit<'a, 'b, 's> {
     committer: &'a mut Committer<'b>,
-    state: &'a mut CommitState<&'s S>,
+    state: &'a mut CommitState<'s>,
 }
 
-impl<'a, 'b, 's, S: StateReader> ParallelRun<'a, 'b, 's, S> {
+impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
     /// Assigns the transactions at these indices to that many workers.
     fn new(
-        parent: &'a ParentState<'s, S>,
+        parent: &'a ParentState<'s>,
         committer: &'a mut Committer<'b>,
-        state: &'a mut CommitState<&'s S>,
+        state: &'a mut CommitState<'s>,
         written: &'a Writes,
         (indices, workers): (Vec<usize>, usize),
     ) -> Self {
@@ -202,7 +201,7 @@ impl<'a, 'b, 's, S: StateReader> ParallelRun<'a, 'b, 's, S> {
         }
     }
 
-    fn worker_state(&self) -> Result<RefCell<BlockState<&'s S>>, ExecutionError> {
+    fn worker_state(&self) -> Result<RefCell<BlockState<'s>>, ExecutionError> {
         let ParentState { state, block, code_cache } = self.parent;
         let mut state = BlockState::new(*state, *block, code_cache.clone(), self.account_count);
         state.load(self.env.block_env.beneficiary)?;
@@ -230,7 +229,7 @@ impl<'a, 'b, 's, S: StateReader> ParallelRun<'a, 'b, 's, S> {
 
     /// Hashes committed receipts, if their transactions used at least `gas_min`.
     fn hash_receipts(&self, gas_min: u64) {
-        let next_chunk = |mut commit: MutexGuard<'_, Commit<'_, '_, '_, S>>| {
+        let next_chunk = |mut commit: MutexGuard<'_, Commit<'_, '_, '_>>| {
             let Committer { transactions, progress, .. } = &mut *commit.committer;
             progress.next_chunk(transactions, gas_min)
         };

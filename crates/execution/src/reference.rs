@@ -19,9 +19,9 @@ use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transacti
 /// Amsterdam; the rules between a header and its parent's are not looked at.
 ///
 /// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the fork has none.
-pub fn execute_block<S: StateReader>(
+pub fn execute_block(
     spec: &ChainSpec,
-    state: S,
+    state: &dyn StateReader,
     header: &Header,
     transactions: &[Transaction],
     ommers: &[Header],
@@ -34,9 +34,9 @@ pub fn execute_block<S: StateReader>(
 /// [`execute_block`] for blocks before Byzantium, whose receipts carry the state root after their
 /// transaction: `root_of` gives the root of the parent state under a diff. Each diff it gets covers those
 /// before it, so they may be applied one upon the other.
-pub fn execute_block_with_roots<S: StateReader>(
+pub fn execute_block_with_roots(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     root_of: &mut dyn FnMut(&StateDiff) -> B256,
 ) -> Result<ExecutedBlock, ExecutionError> {
     let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;
@@ -55,9 +55,9 @@ pub fn execute_block_with_roots<S: StateReader>(
 
 /// Executes one transaction alone, without what a block does before and after its transactions: what the
 /// public state tests ask for.
-pub fn execute_transaction<S: StateReader>(
+pub fn execute_transaction(
     spec: &ChainSpec,
-    state: S,
+    state: &dyn StateReader,
     header: &Header,
     tx: &Transaction,
 ) -> Result<(Receipt, StateDiff), ExecutionError> {

@@ -92,9 +92,9 @@ impl BuiltBlock {
 /// cannot run in this block is skipped, and with it all later ones of its sender; one that can never run,
 /// or that makes the EVM panic, is dropped, and the block goes on as if it had not been there. An empty
 /// block is a block. Errors only when the state cannot be read or the attributes fit no block.
-pub fn build_block<S: StateReader>(
+pub fn build_block(
     spec: &ChainSpec,
-    state: S,
+    state: &dyn StateReader,
     parent: &Sealed<Header>,
     attributes: &BlockAttributes,
     candidates: &[Transaction],
@@ -105,14 +105,14 @@ pub fn build_block<S: StateReader>(
 }
 
 /// Builds a block on this thread.
-pub(crate) fn run<S: StateReader>(
+pub(crate) fn run(
     input: &BuildInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     options: RunnerOptions,
 ) -> Result<BuiltBlock, ExecutionError> {
     let mut count = input.candidates.len();
     loop {
-        match try_to_run(input, count, &state, options.clone()) {
+        match try_to_run(input, count, state, options.clone()) {
             // The access list is too long for the block's gas limit: try again with half of the candidates.
             Err(ExecutionError::AccessListSize { .. }) if count > 0 => count /= 2,
             result => return result,
@@ -121,10 +121,10 @@ pub(crate) fn run<S: StateReader>(
 }
 
 /// Builds a block of the first `count` candidates; the others are skipped.
-fn try_to_run<S: StateReader>(
+fn try_to_run(
     input: &BuildInput<'_>,
     count: usize,
-    state: S,
+    state: &dyn StateReader,
     options: RunnerOptions,
 ) -> Result<BuiltBlock, ExecutionError> {
     let BuildInput { spec, parent, attributes, candidates } = *input;

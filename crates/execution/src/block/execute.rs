@@ -34,29 +34,29 @@ pub struct BlockResult<B> {
 }
 
 /// Executes a given block and checks its header as [`execute_block`](crate::execute_block) does.
-pub fn execute<S: StateReader>(
+pub fn execute(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     options: ExecutionOptions,
 ) -> Result<BlockResult<ExecutedBlock>, ExecutionError> {
     let runner_options = RunnerOptions::fast(input.transactions.len(), &options);
-    match run(input, &state, None, options)? {
+    match run(input, state, None, options)? {
         Some(Run { output, roots, remote_outcomes_kept, executed_again, .. }) => {
             let roots = roots.expect("a given block has all its transactions");
             let block = serial::check_result(input.spec, input.header, output, roots)?;
             Ok(BlockResult { block, remote_outcomes_kept, executed_again })
         }
         None => {
-            let block = serial::run(input, &state, runner_options)?;
+            let block = serial::run(input, state, runner_options)?;
             Ok(BlockResult { block, remote_outcomes_kept: 0, executed_again: 0 })
         }
     }
 }
 
 /// Builds a block as [`build_block`](crate::build_block) does. Remote outcomes are those of the candidates.
-pub fn build<S: StateReader>(
+pub fn build(
     input: &BuildInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     options: ExecutionOptions,
 ) -> Result<BlockResult<BuiltBlock>, ExecutionError> {
     let BuildInput { spec, parent, attributes, candidates } = *input;
@@ -71,7 +71,7 @@ pub fn build<S: StateReader>(
         withdrawals: &attributes.withdrawals,
     };
     let selection = Selection::new(spec, &header, attributes, candidates.len());
-    let run = match run(&block, &state, Some(selection), options) {
+    let run = match run(&block, state, Some(selection), options) {
         // Building serially tries again with fewer candidates.
         Err(ExecutionError::AccessListSize { .. }) => None,
         run => run?,
@@ -83,7 +83,7 @@ pub fn build<S: StateReader>(
             Ok(BlockResult { block, remote_outcomes_kept, executed_again })
         }
         None => {
-            let block = build::run(input, &state, runner_options)?;
+            let block = build::run(input, state, runner_options)?;
             Ok(BlockResult { block, remote_outcomes_kept: 0, executed_again: 0 })
         }
     }
@@ -100,9 +100,9 @@ struct Run {
 }
 
 /// Runs a block with workers and a committer. Returns `None` if the block has to run serially, or runs as fast that way.
-fn run<S: StateReader>(
+fn run(
     input: &BlockInput<'_>,
-    state: &S,
+    state: &dyn StateReader,
     selection: Option<Selection>,
     options: ExecutionOptions,
 ) -> Result<Option<Run>, ExecutionError> {

@@ -13,7 +13,7 @@ use crate::{
 use alloy_eips::eip7685::Requests;
 use alloy_evm::{EvmEnv, block::BlockExecutionError};
 use alloy_primitives::{B256, Bloom, Bytes, Sealed};
-use blockraft_primitives::{Receipt, StateDiff, StateReader};
+use blockraft_primitives::{Receipt, StateDiff};
 use std::mem::take;
 
 /// Receipts root and bloom.
@@ -21,10 +21,10 @@ pub(super) type ReceiptRoots = (B256, Bloom);
 
 /// Ends a block whose transactions are committed. Returns the roots of a given block, too: in one that is built, the
 /// transactions are known only now. `None` if the state [needs serial execution](CommitState::needs_serial).
-pub(super) fn finish<S: StateReader + Send>(
+pub(super) fn finish(
     input: &BlockInput<'_>,
     env: &EvmEnv,
-    state: CommitState<S>,
+    state: CommitState<'_>,
     progress: &mut Progress,
     access_list: Option<AccessListBuilder>,
     threads: usize,
@@ -55,10 +55,10 @@ struct BlockEnd {
 }
 
 impl BlockEnd {
-    fn new<S: StateReader + Send>(
+    fn new(
         input: &BlockInput<'_>,
         env: &EvmEnv,
-        state: CommitState<S>,
+        state: CommitState<'_>,
         mut access_list: Option<AccessListBuilder>,
         tx_count: usize,
     ) -> Result<Option<Self>, ExecutionError> {

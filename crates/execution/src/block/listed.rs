@@ -41,15 +41,15 @@ const RUN_TOGETHER: usize = 4 * TOGETHER;
 
 /// A block with its access list, and the values of the parent state that the list names.
 #[derive(Debug)]
-pub struct ListedBlock<'a, S> {
+pub struct ListedBlock<'a> {
     input: BlockInput<'a>,
     list: &'a BlockAccessList,
     env: EvmEnv,
-    state: ListedState<S>,
+    state: ListedState<'a>,
     diff: Arc<StateDiff>,
 }
 
-impl<'a, S: StateReader> ListedBlock<'a, S> {
+impl<'a> ListedBlock<'a> {
     /// Reads the values that the list names, on all threads of the current rayon pool. Returns `None` if the list cannot be
     /// correct, or if the block may change more than a list can hold.
     ///
@@ -58,7 +58,7 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
     pub fn read(
         input: BlockInput<'a>,
         list: &'a BlockAccessList,
-        state: S,
+        state: &'a dyn StateReader,
         codes: Option<CodeCache>,
     ) -> Result<Option<Self>, DatabaseError> {
         let env = evm_env(input.spec, input.header);
@@ -87,7 +87,9 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
         let (before, (receipts, gas_used)) = (before?, transactions?);
         let BlockInput { spec, header, transactions, ommers, withdrawals } = self.input;
         let roots = receipts_root_and_bloom(transactions, &receipts);
-        let runner = self.runner(transactions.len() as u64 + 1);
+        let view = ListedView { state: &self.state, step: transactions.len() as u64 + 1 };
+        let options = RunnerOptions::reference(0);
+        let runner = Runner::without_system_calls(spec, self.env.clone(), &view, header, options);
         let (runner, requests) = runner.end(&receipts, ommers, withdrawals).ok()?;
         let after = self.state.confirm_list(&runner.into_access_list()?)?;
         if !self.state.is_confirmed(before + after) {
@@ -111,7 +113,7 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
         let BlockInput { spec, header, .. } = self.input;
         let view = ListedView { state: &self.state, step: 0 };
         let options = RunnerOptions::reference(0);
-        let runner = Runner::begin(spec, self.env.clone(), view, header, options).ok()?;
+        let runner = Runner::begin(spec, self.env.clone(), &view, header, options).ok()?;
         self.state.confirm_list(&runner.into_access_list()?)
     }
 
@@ -137,25 +139,13 @@ impl<'a, S: StateReader> ListedBlock<'a, S> {
         }
         Some((receipts, gas.used))
     }
-
-    fn runner(&self, step: u64) -> Runner<'_, ListedView<'_, S>> {
-        let BlockInput { spec, header, .. } = self.input;
-        let view = ListedView { state: &self.state, step };
-        Runner::without_system_calls(
-            spec,
-            self.env.clone(),
-            view,
-            header,
-            RunnerOptions::reference(0),
-        )
-    }
 }
 
 /// Executes a block with its access list. Returns `None` if [`execute_block`](crate::execute_block) has to: the list or the block
 /// is wrong.
-pub fn execute_listed<S: StateReader>(
+pub fn execute_listed(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     list: &BlockAccessList,
     codes: Option<CodeCache>,
 ) -> Result<Option<ExecutedBlock>, ExecutionError> {

@@ -40,8 +40,8 @@ use std::{
 };
 
 /// A block between its pre-execution system calls and its end.
-pub(crate) struct Runner<'a, S: StateReader> {
-    evm: BlockEvm<RunnerDatabase<S>>,
+pub(crate) struct Runner<'a> {
+    evm: BlockEvm<RunnerDatabase<'a>>,
     spec: &'a ChainSpec,
     shortcuts: Option<Shortcuts>,
     progress: Progress,
@@ -126,13 +126,13 @@ impl Shortcuts {
     }
 }
 
-impl<'a, S: StateReader> Runner<'a, S> {
+impl<'a> Runner<'a> {
     /// Starts a block: irregular changes (DAO) and the system calls before the transactions (EIP-2935,
     /// EIP-4788). `header` needs only the fields that are known before execution.
     pub(crate) fn begin(
         spec: &'a ChainSpec,
         env: EvmEnv,
-        state: S,
+        state: &'a dyn StateReader,
         header: &Header,
         options: RunnerOptions,
     ) -> Result<Self, ExecutionError> {
@@ -148,7 +148,7 @@ impl<'a, S: StateReader> Runner<'a, S> {
     pub(crate) fn without_system_calls(
         spec: &'a ChainSpec,
         env: EvmEnv,
-        state: S,
+        state: &'a dyn StateReader,
         header: &Header,
         RunnerOptions { handler, tx_count, watchdog, code_cache }: RunnerOptions,
     ) -> Self {
@@ -165,7 +165,7 @@ impl<'a, S: StateReader> Runner<'a, S> {
         Self { evm: new_evm(database, env).into_inner(), spec, shortcuts, progress }
     }
 
-    fn database(&mut self) -> &mut RunnerDatabase<S> {
+    fn database(&mut self) -> &mut RunnerDatabase<'a> {
         self.evm.ctx.db_mut()
     }
 

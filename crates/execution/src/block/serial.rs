@@ -31,9 +31,9 @@ pub struct ExecutedBlock {
 }
 
 /// Executes a given block on this thread.
-pub(crate) fn run<S: StateReader>(
+pub(crate) fn run(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     options: RunnerOptions,
 ) -> Result<ExecutedBlock, ExecutionError> {
     let BlockInput { spec, header, transactions, ommers, withdrawals } = *input;

@@ -18,9 +18,9 @@ use std::{cell::RefCell, slice};
 
 /// As [`execute_transaction`](crate::execute_transaction), but a worker runs the transaction, and its outcome is encoded, decoded
 /// and committed. Returns `None` if the transaction was refused or has to run serially.
-pub fn execute_transaction_shared<S: StateReader>(
+pub fn execute_transaction_shared(
     spec: &ChainSpec,
-    state: S,
+    state: &dyn StateReader,
     header: &Header,
     tx: &Transaction,
 ) -> Result<Option<(Receipt, StateDiff)>, ExecutionError> {
@@ -29,7 +29,7 @@ pub fn execute_transaction_shared<S: StateReader>(
         return Ok(None);
     }
     let (parent, transactions) = (ParentBlock::of(header), slice::from_ref(tx));
-    let worker_state = RefCell::new(BlockState::new(&state, parent, None, 2));
+    let worker_state = RefCell::new(BlockState::new(state, parent, None, 2));
     worker_state.account(header.beneficiary)?;
     let executor = TxExecutor::new(&worker_state, env.clone(), None);
     let mut outcomes = Vec::new();
@@ -38,7 +38,7 @@ pub fn execute_transaction_shared<S: StateReader>(
     let sent = encode_outcomes(&[(0, outcome)]);
     let received = decode_outcomes(&sent).expect("bytes that were just encoded");
 
-    let commit_state = CommitState::new(&state, parent, None, header.beneficiary, 2);
+    let commit_state = CommitState::new(state, parent, None, header.beneficiary, 2);
     commit_state.account(header.beneficiary)?;
     let mut committer = Committer::new(transactions, &env, None, None, received, None);
     committer.commit(&commit_state, MissingOutcome::Wait);

@@ -88,7 +88,7 @@ impl AccessListBuilder {
         &mut self,
         rwset: &ReadWriteSet,
         fee_recipient: Address,
-        parent: &impl StateReader,
+        parent: &dyn StateReader,
         state: &impl StateSource,
     ) -> Result<(), DatabaseError> {
         let Self { step, accounts, slot_count, codes } = self;

@@ -51,9 +51,9 @@ impl CodeCache {
 }
 
 /// Analysed code by hash, from the cache if there is one, else from the state.
-pub(crate) fn code_of<S: StateReader>(
+pub(crate) fn code_of(
     cache: Option<&CodeCache>,
-    reader: &S,
+    reader: &dyn StateReader,
     code_hash: B256,
 ) -> Result<Bytecode, DatabaseError> {
     if let Some(code) = cache.and_then(|cache| cache.get(&code_hash)) {

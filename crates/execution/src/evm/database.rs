@@ -43,7 +43,7 @@ impl ParentBlock {
     /// The hash of this block or, from `reader`, of an older one.
     pub(crate) fn block_hash(
         self,
-        reader: &impl StateReader,
+        reader: &dyn StateReader,
         number: u64,
     ) -> Result<B256, DatabaseError> {
         if number == self.number { Ok(self.hash) } else { Ok(reader.block_hash(number)?) }

@@ -19,7 +19,7 @@ use crate::{
 use alloy_consensus::Transaction as _;
 use alloy_evm::EvmEnv;
 use alloy_primitives::{Address, map::AddressMap};
-use blockraft_primitives::{StateReader, Transaction};
+use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
 use std::{iter::repeat_with, mem::take, slice};
 
@@ -162,11 +162,7 @@ impl<'a> Committer<'a> {
     }
 
     /// Commits up to the end of the block, or as far as `missing` says.
-    pub(crate) fn commit<S: StateReader>(
-        &mut self,
-        state: &CommitState<S>,
-        missing: MissingOutcome,
-    ) {
+    pub(crate) fn commit(&mut self, state: &CommitState<'_>, missing: MissingOutcome) {
         let mut rerun = None;
         loop {
             if let Err(error) = self.commit_valid(state) {
@@ -194,10 +190,7 @@ impl<'a> Committer<'a> {
     }
 
     /// Commits outcomes up to the first that is stale or missing.
-    fn commit_valid<S: StateReader>(
-        &mut self,
-        state: &CommitState<S>,
-    ) -> Result<(), DatabaseError> {
+    fn commit_valid(&mut self, state: &CommitState<'_>) -> Result<(), DatabaseError> {
         let Self { transactions, progress, outcomes, .. } = self;
         // The transactions of a given block are not read here: each is in its own allocation, and the outcome has its gas
         // reservation.
@@ -236,7 +229,7 @@ impl<'a> Committer<'a> {
     }
 
     /// Runs the next transaction on the committed state and commits it.
-    fn run<S: StateReader>(&mut self, rerun: &mut Rerun<'_, S>) -> Result<(), Refusal> {
+    fn run(&mut self, rerun: &mut Rerun<'_>) -> Result<(), Refusal> {
         let tx = &self.transactions[self.progress.index];
         let room = self.progress.gas.check_room(tx.gas_limit());
         room.map_err(|available| Refusal::Gas { available })?;
@@ -245,10 +238,7 @@ impl<'a> Committer<'a> {
     }
 
     /// Commits a transaction that ran on the committed state.
-    fn commit_run<S: StateReader>(
-        &mut self,
-        rerun: &mut Rerun<'_, S>,
-    ) -> Result<(), DatabaseError> {
+    fn commit_run(&mut self, rerun: &mut Rerun<'_>) -> Result<(), DatabaseError> {
         let Rerun { executor, output, packer } = rerun;
         let (state, blob_gas) = (executor.state(), output.reservation.blob_gas);
         state.apply(&output.writes)?;
@@ -265,26 +255,26 @@ impl<'a> Committer<'a> {
 }
 
 /// Adds the accounts and slots of a committed transaction to the block access list.
-fn list_accesses<S: StateReader>(
+fn list_accesses(
     list: &mut AccessListBuilder,
     step: usize,
     rwset: &ReadWriteSet,
     env: &EvmEnv,
-    state: &CommitState<S>,
+    state: &CommitState<'_>,
 ) -> Result<(), DatabaseError> {
     list.begin_step(step as u64);
     list.add_committed(rwset, env.block_env.beneficiary, state.parent(), state)
 }
 
 /// Runs transactions on the committed state.
-struct Rerun<'a, S: StateReader> {
-    executor: TxExecutor<'a, CommitState<S>>,
+struct Rerun<'a> {
+    executor: TxExecutor<'a, CommitState<'a>>,
     output: TxOutput,
     packer: Packer,
 }
 
-impl<'a, S: StateReader> Rerun<'a, S> {
-    fn new(state: &'a CommitState<S>, committer: &Committer<'_>) -> Self {
+impl<'a> Rerun<'a> {
+    fn new(state: &'a CommitState<'a>, committer: &Committer<'_>) -> Self {
         let (env, watchdog) = (committer.env.clone(), committer.watchdog.clone());
         let executor = TxExecutor::new(state, env, watchdog);
         let packer = Packer::new(executor.fee_recipient());

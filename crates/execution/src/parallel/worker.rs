@@ -29,9 +29,9 @@ use std::{
 /// that makes the block: see [`ExecutionOptions::remote_outcomes`]. A refused transaction has none.
 ///
 /// Of the options, the watchdog and the code cache count.
-pub fn execute_share<S: StateReader>(
+pub fn execute_share(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     indices: &[usize],
     options: ExecutionOptions,
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
@@ -41,7 +41,7 @@ pub fn execute_share<S: StateReader>(
     }
     let parent = ParentBlock::of(input.header);
     let account_count = account_count(indices.iter().map(|index| &input.transactions[*index]));
-    let state = BlockState::new(&state, parent, options.code_cache, account_count);
+    let state = BlockState::new(state, parent, options.code_cache, account_count);
     let state = RefCell::new(state);
     calls_before(input, &env, &state, &mut None)?;
     let executor = TxExecutor::new(&state, env, options.watchdog);
@@ -53,17 +53,17 @@ pub fn execute_share<S: StateReader>(
 
 /// See the module. Transactions run in groups, and the outcomes of a group are packed together: the instructions for the one
 /// and the other do not fit into a processor's innermost cache.
-pub(crate) struct Worker<'a, S: StateReader> {
+pub(crate) struct Worker<'a, 's> {
     transactions: &'a [Transaction],
-    executor: TxExecutor<'a, RefCell<BlockState<S>>>,
+    executor: TxExecutor<'a, RefCell<BlockState<'s>>>,
     outputs: [TxOutput; TOGETHER],
     packer: Packer,
 }
 
-impl<'a, S: StateReader> Worker<'a, S> {
+impl<'a, 's> Worker<'a, 's> {
     pub(crate) fn new(
         transactions: &'a [Transaction],
-        executor: TxExecutor<'a, RefCell<BlockState<S>>>,
+        executor: TxExecutor<'a, RefCell<BlockState<'s>>>,
     ) -> Self {
         let packer = Packer::new(executor.fee_recipient());
         Self { transactions, executor, outputs: Default::default(), packer }

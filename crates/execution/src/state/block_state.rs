@@ -21,8 +21,8 @@ use revm::state::{Account as EvmAccount, AccountInfo, Bytecode, EvmStorage};
 use std::{cell::RefCell, collections::BTreeMap};
 
 /// A cache over the parent state, with one thread's writes.
-pub(crate) struct BlockState<S> {
-    reader: S,
+pub(crate) struct BlockState<'a> {
+    reader: &'a dyn StateReader,
     parent: ParentBlock,
     code_cache: Option<CodeCache>,
     /// Accounts and slots are lists with an index: a hash table with such large entries soon exceeds the processor's cache.
@@ -53,10 +53,10 @@ struct CachedSlot {
     now: U256,
 }
 
-impl<S: StateReader> BlockState<S> {
+impl<'a> BlockState<'a> {
     /// `account_count` is an estimate of how many accounts the thread will read.
     pub(crate) fn new(
-        reader: S,
+        reader: &'a dyn StateReader,
         parent: ParentBlock,
         code_cache: Option<CodeCache>,
         account_count: usize,
@@ -67,7 +67,7 @@ impl<S: StateReader> BlockState<S> {
 
     /// The cached account, after reading it from the parent state if it was not cached.
     pub(crate) fn load(&mut self, address: Address) -> Result<&mut CachedAccount, DatabaseError> {
-        load(&self.reader, &mut self.accounts, address)
+        load(self.reader, &mut self.accounts, address)
     }
 
     fn loaded_account(&mut self, address: &Address) -> &mut CachedAccount {
@@ -81,7 +81,7 @@ impl<S: StateReader> BlockState<S> {
         address: Address,
         slot: U256,
     ) -> Result<(U256, bool), DatabaseError> {
-        let account = load(&self.reader, &mut self.accounts, address)?;
+        let account = load(self.reader, &mut self.accounts, address)?;
         let is_empty = account.starts_empty();
         match account.slots.entry(slot) {
             IndexEntry::Occupied(entry) => {
@@ -99,7 +99,7 @@ impl<S: StateReader> BlockState<S> {
 
     /// Whether an account without nonce and code has storage (EIP-7610).
     pub(crate) fn has_storage(&mut self, address: Address) -> Result<bool, DatabaseError> {
-        let account = load(&self.reader, &mut self.accounts, address)?;
+        let account = load(self.reader, &mut self.accounts, address)?;
         if account.slots.values().any(|slot| !slot.now.is_zero()) {
             return Ok(true);
         }
@@ -118,14 +118,14 @@ impl<S: StateReader> BlockState<S> {
         match self.codes.entry(code_hash) {
             Entry::Occupied(entry) => Ok(entry.get().clone()),
             Entry::Vacant(entry) => {
-                let code = code_of(self.code_cache.as_ref(), &self.reader, code_hash)?;
+                let code = code_of(self.code_cache.as_ref(), self.reader, code_hash)?;
                 Ok(entry.insert(code).clone())
             }
         }
     }
 
     pub(crate) fn block_hash(&self, number: u64) -> Result<B256, DatabaseError> {
-        self.parent.block_hash(&self.reader, number)
+        self.parent.block_hash(self.reader, number)
     }
 
     /// Caches what transactions will probably read. A read that fails is skipped: the transaction that needs the value
@@ -243,8 +243,8 @@ impl<S: StateReader> BlockState<S> {
     }
 }
 
-fn load<'a, S: StateReader>(
-    reader: &S,
+fn load<'a>(
+    reader: &dyn StateReader,
     accounts: &'a mut AddressIndexMap<CachedAccount>,
     address: Address,
 ) -> Result<&'a mut CachedAccount, DatabaseError> {
@@ -255,7 +255,7 @@ fn load<'a, S: StateReader>(
 }
 
 /// A worker's state: its EVM and its prefetching share it.
-impl<S: StateReader> StateSource for RefCell<BlockState<S>> {
+impl StateSource for RefCell<BlockState<'_>> {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError> {
         let mut state = self.borrow_mut();
         let CachedAccount { before, now, .. } = state.load(address)?;

@@ -23,8 +23,8 @@ use revm::state::Bytecode;
 use std::cell::{Cell, RefCell};
 
 /// The parent state with the writes of all committed transactions.
-pub(crate) struct CommitState<S> {
-    reader: S,
+pub(crate) struct CommitState<'a> {
+    reader: &'a dyn StateReader,
     parent: ParentBlock,
     changes: RefCell<Changes>,
     code_cache: Option<CodeCache>,
@@ -35,10 +35,10 @@ pub(crate) struct CommitState<S> {
 /// and added when the balance is read.
 const FEE_RECIPIENT: usize = 0;
 
-impl<S: StateReader> CommitState<S> {
+impl<'a> CommitState<'a> {
     /// `account_count` is an estimate of how many accounts the block will write.
     pub(crate) fn new(
-        reader: S,
+        reader: &'a dyn StateReader,
         parent: ParentBlock,
         code_cache: Option<CodeCache>,
         fee_recipient: Address,
@@ -51,8 +51,8 @@ impl<S: StateReader> CommitState<S> {
     }
 
     /// The parent state.
-    pub(crate) fn parent(&self) -> &S {
-        &self.reader
+    pub(crate) fn parent(&self) -> &'a dyn StateReader {
+        self.reader
     }
 
     /// Whether an account was read that [needs serial execution](needs_serial).
@@ -111,7 +111,7 @@ impl<S: StateReader> CommitState<S> {
 
     /// The parent's value of a slot. Without an account there is no storage to read.
     fn parent_slot(&self, address: Address, slot: U256) -> Result<U256, DatabaseError> {
-        parent_slot(&self.reader, address, slot)
+        parent_slot(self.reader, address, slot)
     }
 
     #[inline]
@@ -163,7 +163,7 @@ impl<S: StateReader> CommitState<S> {
 }
 
 fn parent_slot(
-    reader: &impl StateReader,
+    reader: &dyn StateReader,
     address: Address,
     slot: U256,
 ) -> Result<U256, DatabaseError> {
@@ -171,7 +171,7 @@ fn parent_slot(
     Ok(if exists { reader.storage(address, slot)? } else { U256::ZERO })
 }
 
-impl<S: StateReader> StateSource for CommitState<S> {
+impl StateSource for CommitState<'_> {
     fn account(&self, address: Address) -> Result<(Option<Account>, bool), DatabaseError> {
         self.account_now(&mut self.changes.borrow_mut(), address)
     }
@@ -191,11 +191,11 @@ impl<S: StateReader> StateSource for CommitState<S> {
         if let Some(code) = self.changes.borrow().codes.get(&code_hash) {
             return Ok(code.clone());
         }
-        code_of(self.code_cache.as_ref(), &self.reader, code_hash)
+        code_of(self.code_cache.as_ref(), self.reader, code_hash)
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, DatabaseError> {
-        self.parent.block_hash(&self.reader, number)
+        self.parent.block_hash(self.reader, number)
     }
 
     /// Writes final values; [`CommitState::apply`] takes balance deltas, too.

@@ -68,7 +68,7 @@ impl BlockBuilder {
         let run = |spec: &ChainSpec, header: &Header, transactions: &[Transaction]| {
             let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
             let all: Vec<usize> = (0..transactions.len()).collect();
-            let outcomes = execute_share(&input, view, &all, self.code_options());
+            let outcomes = execute_share(&input, &view, &all, self.code_options());
             let outcomes = outcomes.map_err(|e| failed(&e))?;
             Ok(encode_outcomes(&outcomes))
         };

@@ -31,7 +31,7 @@ pub fn execute_alone<S: StateReader>(
     };
     let (receipt, diff) = match shared {
         Some(result) => result,
-        None => execute_transaction(spec, state, header, &tx)?,
+        None => execute_transaction(spec, &state, header, &tx)?,
     };
     trie.update(&diff);
     Ok((receipt, trie.root()))

@@ -23,9 +23,9 @@ pub struct Workers {
 
 /// Executes a block and checks its header as [`execute_block`] does, which one executor with one thread is. Several go by
 /// the block's access list, if there is one.
-pub(super) fn execute<S: StateReader>(
+pub(super) fn execute(
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     workers: Workers,
     list: Option<&BlockAccessList>,
 ) -> Result<ExecutedBlock, ExecutionError> {
@@ -34,20 +34,20 @@ pub(super) fn execute<S: StateReader>(
         return execute_block(spec, state, header, transactions, ommers, withdrawals);
     }
     if let Some(list) = list
-        && let Some(block) = execute_listed(input, &state, list, None)?
+        && let Some(block) = execute_listed(input, state, list, None)?
     {
         return Ok(block);
     }
-    let remote_outcomes = remote_outcomes(input, &state, workers.executors)?;
+    let remote_outcomes = remote_outcomes(input, state, workers.executors)?;
     let options =
         ExecutionOptions { remote_outcomes, ..ExecutionOptions::threads(workers.threads) };
     Ok(execute_parallel(input, state, options)?.block)
 }
 
 /// The executors' outcomes for their shares.
-fn remote_outcomes<S: StateReader>(
+fn remote_outcomes(
     input: &BlockInput<'_>,
-    state: &S,
+    state: &dyn StateReader,
     executors: usize,
 ) -> Result<Vec<(usize, Outcome)>, ExecutionError> {
     if executors < 2 {

@@ -54,7 +54,7 @@ pub(super) fn verify<S: StateReader>(
         withdrawals,
     };
     let executing = Stopwatch::start();
-    let executed = run(&spec, &input, state, trie, (workers, block.access_list.as_ref()))?;
+    let executed = run(&spec, &input, &state, trie, (workers, block.access_list.as_ref()))?;
     let execute = executing.elapsed();
     let hashing = Stopwatch::start();
     if rules.system_contracts {
@@ -69,10 +69,10 @@ pub(super) fn verify<S: StateReader>(
     Ok(VerifiedBlock { header: header.clone(), transactions, executed, stages })
 }
 
-fn run<S: StateReader>(
+fn run(
     spec: &ChainSpec,
     input: &BlockInput<'_>,
-    state: S,
+    state: &dyn StateReader,
     trie: &mut StateTrie,
     (workers, list): (Workers, Option<&BlockAccessList>),
 ) -> Result<ExecutedBlock, ImportError> {

@@ -324,7 +324,7 @@ impl Node {
         };
         let view = self.store.view(head.number).expect("the head has a state");
         let built =
-            build_block(&genesis.spec, view, &head, &attributes, transactions).expect("a block");
+            build_block(&genesis.spec, &view, &head, &attributes, transactions).expect("a block");
         assert_eq!(built.included.len(), transactions.len(), "all fit: {:?}", built.dropped);
         // Nothing here looks at the root.
         let committed = built.seal(keccak256(head.number.to_be_bytes()));

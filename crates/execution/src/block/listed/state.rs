@@ -24,8 +24,8 @@ use std::{
 };
 
 /// The values of the parent state that the list names, and their changes by step.
-pub(super) struct ListedState<S> {
-    reader: S,
+pub(super) struct ListedState<'a> {
+    reader: &'a dyn StateReader,
     /// In the order of the list.
     accounts: Vec<ListedAccount>,
     /// Positions in `accounts`.
@@ -63,12 +63,12 @@ struct ListedSlot {
 
 /// The state before one step.
 #[derive(Debug)]
-pub(super) struct ListedView<'a, S> {
-    pub(super) state: &'a ListedState<S>,
+pub(super) struct ListedView<'a> {
+    pub(super) state: &'a ListedState<'a>,
     pub(super) step: u64,
 }
 
-impl<S> fmt::Debug for ListedState<S> {
+impl fmt::Debug for ListedState<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ListedState")
             .field("accounts", &self.accounts.len())
@@ -107,8 +107,8 @@ impl<T: Copy + PartialEq> Values<T> {
 }
 
 impl ListedAccount {
-    fn read<S: StateReader>(
-        reader: &S,
+    fn read(
+        reader: &dyn StateReader,
         account: &AccountChanges,
     ) -> Result<Option<Self>, StateError> {
         let address = account.address;
@@ -212,14 +212,14 @@ impl ListedAccount {
     }
 }
 
-impl<S: StateReader> ListedState<S> {
+impl<'a> ListedState<'a> {
     /// `None` where the list names a change that is none, or does not say all.
     pub(super) fn read(
-        reader: S,
+        reader: &'a dyn StateReader,
         list: &BlockAccessList,
         code_cache: Option<CodeCache>,
     ) -> Result<Option<Self>, DatabaseError> {
-        let read = |account| ListedAccount::read(&reader, account);
+        let read = |account| ListedAccount::read(reader, account);
         let (accounts, positions) = rayon::join(
             || list.par_iter().map(read).collect::<Result<Option<Vec<_>>, StateError>>(),
             || list.iter().zip(0..).map(|(account, at)| (account.address, at)).collect(),
@@ -236,8 +236,8 @@ impl<S: StateReader> ListedState<S> {
     }
 
     /// The parent state.
-    pub(super) fn reader(&self) -> &S {
-        &self.reader
+    pub(super) fn reader(&self) -> &'a dyn StateReader {
+        self.reader
     }
 
     fn find(&self, address: &Address) -> Option<&ListedAccount> {
@@ -286,7 +286,7 @@ impl<S: StateReader> ListedState<S> {
     pub(super) fn bytecode(&self, code_hash: B256) -> Result<Bytecode, DatabaseError> {
         match self.codes.get(&code_hash) {
             Some((_, code)) => Ok(code.clone()),
-            None => code_of(self.code_cache.as_ref(), &self.reader, code_hash),
+            None => code_of(self.code_cache.as_ref(), self.reader, code_hash),
         }
     }
 
@@ -379,7 +379,7 @@ impl<S: StateReader> ListedState<S> {
     }
 }
 
-impl<S: StateReader> StateReader for ListedView<'_, S> {
+impl StateReader for ListedView<'_> {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
         match self.state.find(&address) {
             Some(account) => Ok(account.at(self.step)),

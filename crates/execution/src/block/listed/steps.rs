@@ -16,7 +16,7 @@ use crate::{
 use alloy_consensus::Header;
 use alloy_evm::EvmEnv;
 use alloy_primitives::{Address, B256, Log, U256};
-use blockraft_primitives::{StateReader, Transaction};
+use blockraft_primitives::Transaction;
 use revm::{
     database_interface::Database,
     state::{AccountInfo, Bytecode},
@@ -34,22 +34,22 @@ pub(super) struct StepResult {
 }
 
 /// Runs transactions in any order, with the shortcuts of a worker.
-pub(super) struct StepRunner<'a, S: StateReader> {
-    evm: BlockEvm<StepState<'a, S>>,
+pub(super) struct StepRunner<'a> {
+    evm: BlockEvm<StepState<'a>>,
     transfers: TransferRules,
     prices: CallPrices,
 }
 
 /// The state before a step, as revm reads it.
-struct StepState<'a, S> {
-    state: &'a ListedState<S>,
+struct StepState<'a> {
+    state: &'a ListedState<'a>,
     parent: ParentBlock,
     step: u64,
     watch: Watch,
 }
 
-impl<'a, S: StateReader> StepRunner<'a, S> {
-    pub(super) fn new(state: &'a ListedState<S>, env: &EvmEnv, header: &Header) -> Self {
+impl<'a> StepRunner<'a> {
+    pub(super) fn new(state: &'a ListedState<'a>, env: &EvmEnv, header: &Header) -> Self {
         let state =
             StepState { state, parent: ParentBlock::of(header), step: 0, watch: Watch::default() };
         Self {
@@ -92,13 +92,13 @@ impl<'a, S: StateReader> StepRunner<'a, S> {
     }
 }
 
-impl<S> fmt::Debug for StepState<'_, S> {
+impl fmt::Debug for StepState<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StepState").field("step", &self.step).finish_non_exhaustive()
     }
 }
 
-impl<S: StateReader> Database for StepState<'_, S> {
+impl Database for StepState<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
@@ -119,7 +119,7 @@ impl<S: StateReader> Database for StepState<'_, S> {
     }
 }
 
-impl<S: StateReader> BlockDatabase for StepState<'_, S> {
+impl BlockDatabase for StepState<'_> {
     fn watch(&self) -> &Watch {
         &self.watch
     }

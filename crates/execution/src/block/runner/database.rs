@@ -14,7 +14,7 @@ use crate::{
 };
 use alloy_consensus::{TxEnvelope, transaction::Recovered};
 use alloy_primitives::{Address, B256, Log, U256, map::AddressMap};
-use blockraft_primitives::{Account, StateReader};
+use blockraft_primitives::Account;
 use revm::{
     DatabaseCommit,
     database_interface::Database,
@@ -24,8 +24,8 @@ use revm::{
 use std::fmt;
 
 /// revm's database for a block that runs serially.
-pub(super) struct RunnerDatabase<S> {
-    pub(super) state: BlockState<S>,
+pub(super) struct RunnerDatabase<'a> {
+    pub(super) state: BlockState<'a>,
     pub(super) watch: Watch,
     /// `None` before Amsterdam.
     pub(super) access_list: Option<AccessListBuilder>,
@@ -36,15 +36,15 @@ pub(super) struct RunnerDatabase<S> {
 }
 
 /// alloy-evm requires it; the reader has none.
-impl<S> fmt::Debug for RunnerDatabase<S> {
+impl fmt::Debug for RunnerDatabase<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RunnerDatabase").field("failure", &self.failure).finish_non_exhaustive()
     }
 }
 
-impl<S: StateReader> RunnerDatabase<S> {
+impl<'a> RunnerDatabase<'a> {
     /// For an EVM of this fork.
-    pub(super) fn new(state: BlockState<S>, fork: SpecId, watch: Watch) -> Self {
+    pub(super) fn new(state: BlockState<'a>, fork: SpecId, watch: Watch) -> Self {
         let access_list = (fork >= SpecId::AMSTERDAM).then(AccessListBuilder::default);
         let guards_storage = guards_storage(fork);
         Self { state, watch, access_list, failure: None, guards_storage }
@@ -99,7 +99,7 @@ impl<S: StateReader> RunnerDatabase<S> {
     }
 }
 
-impl<S: StateReader> Database for RunnerDatabase<S> {
+impl Database for RunnerDatabase<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
@@ -127,7 +127,7 @@ impl<S: StateReader> Database for RunnerDatabase<S> {
     }
 }
 
-impl<S: StateReader> BlockDatabase for RunnerDatabase<S> {
+impl BlockDatabase for RunnerDatabase<'_> {
     fn watch(&self) -> &Watch {
         &self.watch
     }
@@ -137,7 +137,7 @@ impl<S: StateReader> BlockDatabase for RunnerDatabase<S> {
     }
 }
 
-impl<S: StateReader> DatabaseCommit for RunnerDatabase<S> {
+impl DatabaseCommit for RunnerDatabase<'_> {
     fn commit(&mut self, changes: AddressMap<EvmAccount>) {
         self.commit_iter(&mut changes.into_iter());
     }

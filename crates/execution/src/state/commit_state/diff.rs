@@ -8,20 +8,20 @@ use blockraft_primitives::{
 };
 use std::{cmp::Ordering, collections::BTreeMap};
 
-impl<S: StateReader> CommitState<S> {
+impl CommitState<'_> {
     /// The net change of the block, sorted.
     pub(crate) fn into_diff(self) -> Result<StateDiff, DatabaseError> {
         self.settle_tips(&mut self.changes.borrow_mut())?;
         let Self { reader, changes, code_cache, .. } = self;
         let mut changes = changes.into_inner();
-        let new_codes = remove_unchanged(&mut changes, &reader)?;
+        let new_codes = remove_unchanged(&mut changes, reader)?;
         let Changes { mut accounts, codes, .. } = changes;
         sort(&mut accounts);
         let code = |hash| {
             let code = match codes.get(&hash) {
                 Some(code) => code.clone(),
                 // The code is an old one, or a faulty member did not send it.
-                None => code_of(code_cache.as_ref(), &reader, hash)?,
+                None => code_of(code_cache.as_ref(), reader, hash)?,
             };
             Ok((hash, code.original_bytes()))
         };
@@ -34,7 +34,7 @@ impl<S: StateReader> CommitState<S> {
 /// Removes what has the parent's value again. Returns the hashes of codes that accounts have now and had not before.
 fn remove_unchanged(
     changes: &mut Changes,
-    reader: &impl StateReader,
+    reader: &dyn StateReader,
 ) -> Result<Vec<B256>, DatabaseError> {
     let Changes { accounts, notes, rewritten_slots, .. } = changes;
     // From the back, so that the last slot can take the place of a removed one.
@@ -58,7 +58,7 @@ fn remove_unchanged(
 fn remove_unchanged_slot(
     AccountDiff { address, storage_wiped, storage, .. }: &mut AccountDiff,
     at: usize,
-    reader: &impl StateReader,
+    reader: &dyn StateReader,
 ) -> Result<(), DatabaseError> {
     // In cleared storage every value but zero is a change. The position may be from before that.
     let Some(change) = storage.get(at).filter(|_| !*storage_wiped) else { return Ok(()) };

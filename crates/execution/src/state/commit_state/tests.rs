@@ -20,7 +20,7 @@ const BOB: Address = Address::repeat_byte(0xb0);
 /// One of the accounts that random writes touch.
 const MINER: Address = Address::repeat_byte(7);
 
-type TestState<'a> = CommitState<&'a MemoryState>;
+type TestState<'a> = CommitState<'a>;
 
 fn account(nonce: u64, balance: u64) -> Account {
     Account { nonce, balance: U256::from(balance), ..Default::default() }

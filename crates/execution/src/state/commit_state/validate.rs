@@ -10,9 +10,9 @@ use crate::{
     },
 };
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::{Account, SlotChange, StateReader};
+use blockraft_primitives::{Account, SlotChange};
 
-impl<S: StateReader> CommitState<S> {
+impl CommitState<'_> {
     /// Commits a transaction that ran elsewhere, if each of its reads would return the same value now. Returns whether it did;
     /// a stale transaction leaves the state as it was.
     ///
