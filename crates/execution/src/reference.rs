@@ -50,7 +50,7 @@ pub fn execute_block_with_roots(
     }
     let output = runner.finish(ommers, withdrawals)?;
     let roots = receipts_root_and_bloom(transactions, &output.receipts);
-    serial::check_result(spec, header, output, roots)
+    serial::check_result(spec, header, output, roots, None)
 }
 
 /// Executes one transaction alone, without what a block does before and after its transactions: what the

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     evm::{
+        access_list::AccessListBuilder,
         env::{BlockAttributes, evm_env, next_header},
         error::ExecutionError,
         input::{BuildInput, ExecutionOptions},
@@ -167,12 +168,17 @@ pub(crate) fn assemble(
     let transactions = selection.transactions;
     let hashed = std::mem::take(&mut output.hashed);
     let envelopes: Vec<&Recovered<TxEnvelope>> = transactions.iter().map(|tx| &**tx).collect();
-    let (transactions_root, receipts) = rayon::join(
-        || transactions_root(&envelopes),
-        || hashed.root_and_bloom(&transactions, &output.receipts),
-    );
+    let roots = || {
+        rayon::join(
+            || transactions_root(&envelopes),
+            || hashed.root_and_bloom(&transactions, &output.receipts),
+        )
+    };
+    let (list, (transactions_root, receipts)) =
+        AccessListBuilder::seal_beside(output.access_list.take(), roots);
+    let (access_list, list_hash) = list.map(Sealed::into_parts).unzip();
     header.transactions_root = transactions_root;
-    Commitments::new(spec, header.timestamp, &output, receipts).write(&mut header);
+    Commitments::new(spec, header.timestamp, &output, receipts, list_hash).write(&mut header);
     BuiltBlock {
         withdrawals: header.withdrawals_root.map(|_| Withdrawals::new(withdrawals.to_vec())),
         header,
@@ -184,7 +190,7 @@ pub(crate) fn assemble(
         diff: output.diff,
         gas_used: output.gas_used,
         requests: output.requests,
-        access_list: output.access_list.map(Sealed::into_inner),
+        access_list,
     }
 }
 

@@ -41,9 +41,10 @@ pub fn execute(
 ) -> Result<BlockResult<ExecutedBlock>, ExecutionError> {
     let runner_options = RunnerOptions::fast(input.transactions.len(), &options);
     match run(input, state, None, options)? {
-        Some(Run { output, roots, remote_outcomes_kept, executed_again, .. }) => {
+        Some(Run { mut output, roots, remote_outcomes_kept, executed_again, .. }) => {
             let roots = roots.expect("a given block has all its transactions");
-            let block = serial::check_result(input.spec, input.header, output, roots)?;
+            let list = output.access_list.take().map(AccessListBuilder::seal);
+            let block = serial::check_result(input.spec, input.header, output, roots, list)?;
             Ok(BlockResult { block, remote_outcomes_kept, executed_again })
         }
         None => {
@@ -123,7 +124,7 @@ fn run(
         account_count,
     );
     let is_listed = env.cfg_env.spec >= SpecId::AMSTERDAM;
-    let mut access_list = is_listed.then(AccessListBuilder::default);
+    let mut access_list = is_listed.then(|| AccessListBuilder::with_capacity(transactions.len()));
     calls_before(input, &env, &state, &mut access_list)?;
     let mut committer =
         Committer::new(transactions, &env, watchdog, selection, remote_outcomes, access_list);

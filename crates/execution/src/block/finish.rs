@@ -12,7 +12,7 @@ use crate::{
 };
 use alloy_eips::eip7685::Requests;
 use alloy_evm::{EvmEnv, block::BlockExecutionError};
-use alloy_primitives::{B256, Bloom, Bytes, Sealed};
+use alloy_primitives::{B256, Bloom};
 use blockraft_primitives::{Receipt, StateDiff};
 use std::mem::take;
 
@@ -51,7 +51,7 @@ pub(super) fn finish(
 struct BlockEnd {
     requests: Requests,
     diff: StateDiff,
-    access_list: Option<Sealed<Bytes>>,
+    access_list: Option<AccessListBuilder>,
 }
 
 impl BlockEnd {
@@ -69,12 +69,8 @@ impl BlockEnd {
         if state.needs_serial() {
             return Ok(None);
         }
-        let Some(list) = access_list else {
-            return Ok(Some(Self { requests, diff: state.into_diff()?, access_list: None }));
-        };
-        let gas_limit = env.block_env.gas_limit;
-        let (diff, list) = rayon::join(|| state.into_diff(), || list.seal(gas_limit));
-        Ok(Some(Self { requests, diff: diff?, access_list: Some(list?) }))
+        access_list.iter().try_for_each(|list| list.check_len(env.block_env.gas_limit))?;
+        Ok(Some(Self { requests, diff: state.into_diff()?, access_list }))
     }
 }
 

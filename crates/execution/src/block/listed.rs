@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     evm::{
-        access_list::seal_list, codes::CodeCache, database::DatabaseError, env::evm_env,
+        access_list::seal_rlp, codes::CodeCache, database::DatabaseError, env::evm_env,
         error::ExecutionError, input::BlockInput, prefetch::TOGETHER,
     },
     rules::{
@@ -81,7 +81,7 @@ impl<'a> ListedBlock<'a> {
     /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is wrong.
     pub fn execute(&self) -> Option<ExecutedBlock> {
         let ((before, access_list), transactions) = rayon::join(
-            || rayon::join(|| self.run_before(), || seal_list(self.list)),
+            || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
             || self.run_transactions(),
         );
         let (before, (receipts, gas_used)) = (before?, transactions?);
@@ -103,9 +103,9 @@ impl<'a> ListedBlock<'a> {
             gas_used: gas_used.in_header(),
             blob_gas_used: blob_gas.sum(),
             diff: StateDiff::clone(&self.diff),
-            access_list: Some(access_list),
+            access_list: None,
         };
-        serial::check_result(spec, header, output, roots).ok()
+        serial::check_result(spec, header, output, roots, Some(access_list)).ok()
     }
 
     /// Makes the system calls before the transactions. Returns how many changes of the list they made.

@@ -5,6 +5,7 @@ mod database;
 
 use crate::{
     evm::{
+        access_list::AccessListBuilder,
         codes::CodeCache,
         database::{DatabaseError, ParentBlock},
         error::ExecutionError,
@@ -25,7 +26,7 @@ use crate::{
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope};
 use alloy_eips::{eip4895::Withdrawal, eip7685::Requests, eip7928::BlockAccessList};
 use alloy_evm::{EthEvm, Evm, EvmEnv, ToTxEnv, block::BlockExecutionError};
-use alloy_primitives::{B256, Bytes, Log, Sealed};
+use alloy_primitives::{B256, Log};
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use database::RunnerDatabase;
 use revm::{
@@ -113,8 +114,8 @@ pub(crate) struct BlockOutput {
     pub(crate) gas_used: u64,
     pub(crate) blob_gas_used: u64,
     pub(crate) diff: StateDiff,
-    /// RLP of the block access list (EIP-7928) with its hash; `None` before Amsterdam.
-    pub(crate) access_list: Option<Sealed<Bytes>>,
+    /// `None` before Amsterdam. It is not encoded and hashed yet: that runs beside the roots.
+    pub(crate) access_list: Option<AccessListBuilder>,
 }
 
 impl Shortcuts {
@@ -157,7 +158,7 @@ impl<'a> Runner<'a> {
         let accounts = tx_count + tx_count / 2;
         let (fork, watch) = (env.cfg_env.spec, Watch::new(watchdog));
         let state = BlockState::new(state, parent, code_cache, accounts);
-        let database = RunnerDatabase::new(state, fork, watch);
+        let database = RunnerDatabase::new(state, fork, watch, tx_count);
         let is_fast = handler == HandlerKind::Fast && PARALLEL_FORKS.contains(&fork);
         let shortcuts = is_fast.then(|| Shortcuts::new(&env));
         let receipts = Vec::with_capacity(tx_count);
@@ -250,6 +251,7 @@ impl<'a> Runner<'a> {
         let Progress { gas, blob_gas_used, .. } = progress;
         let gas_limit = evm.ctx.block.gas_limit;
         let RunnerDatabase { state, access_list, .. } = evm.ctx.journaled_state.database;
+        access_list.iter().try_for_each(|list| list.check_len(gas_limit))?;
         Ok(BlockOutput {
             receipts,
             hashed: HashedReceipts::default(),
@@ -257,7 +259,7 @@ impl<'a> Runner<'a> {
             gas_used: gas.used.in_header(),
             blob_gas_used,
             diff: state.into_diff(),
-            access_list: access_list.map(|list| list.seal(gas_limit)).transpose()?,
+            access_list,
         })
     }
 

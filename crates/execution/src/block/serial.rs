@@ -5,7 +5,10 @@ use super::{
     validate::Commitments,
 };
 use crate::{
-    evm::{env::evm_env, error::ExecutionError, input::BlockInput, prefetch::KeccakPrefetch},
+    evm::{
+        access_list::AccessListBuilder, env::evm_env, error::ExecutionError, input::BlockInput,
+        prefetch::KeccakPrefetch,
+    },
     rules::roots::receipts_root_and_bloom,
 };
 use alloy_consensus::Header;
@@ -47,9 +50,10 @@ pub(crate) fn run(
         }
         runner.run(tx).map_err(|refusal| refusal.of_given(index, tx))?;
     }
-    let output = runner.finish(ommers, withdrawals)?;
-    let roots = receipts_root_and_bloom(transactions, &output.receipts);
-    check_result(spec, header, output, roots)
+    let mut output = runner.finish(ommers, withdrawals)?;
+    let roots = || receipts_root_and_bloom(transactions, &output.receipts);
+    let (list, roots) = AccessListBuilder::seal_beside(output.access_list.take(), roots);
+    check_result(spec, header, output, roots, list)
 }
 
 /// The executed block, if its header agrees with the result. `roots` are the root and bloom of its receipts.
@@ -58,14 +62,16 @@ pub(crate) fn check_result(
     header: &Header,
     output: BlockOutput,
     roots: (B256, Bloom),
+    access_list: Option<Sealed<Bytes>>,
 ) -> Result<ExecutedBlock, ExecutionError> {
-    Commitments::new(spec, header.timestamp, &output, roots).check(spec, header)?;
+    let (access_list, list_hash) = access_list.map(Sealed::into_parts).unzip();
+    Commitments::new(spec, header.timestamp, &output, roots, list_hash).check(spec, header)?;
     Ok(ExecutedBlock {
         receipts: output.receipts,
         diff: output.diff,
         gas_used: output.gas_used,
         blob_gas_used: output.blob_gas_used,
         requests: output.requests,
-        access_list: output.access_list.map(Sealed::into_inner),
+        access_list,
     })
 }

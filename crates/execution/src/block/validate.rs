@@ -27,6 +27,7 @@ impl Commitments {
         timestamp: u64,
         output: &BlockOutput,
         (receipts_root, logs_bloom): (B256, Bloom),
+        access_list_hash: Option<B256>,
     ) -> Self {
         let cancun = spec.is_cancun_active_at_timestamp(timestamp);
         let prague = spec.is_prague_active_at_timestamp(timestamp);
@@ -38,7 +39,7 @@ impl Commitments {
             logs_bloom,
             blob_gas_used: cancun.then_some(output.blob_gas_used),
             requests_hash: prague.then(|| output.requests.requests_hash()),
-            access_list_hash: output.access_list.as_ref().map(|list| list.seal()),
+            access_list_hash,
         }
     }
 

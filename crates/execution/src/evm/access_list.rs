@@ -3,6 +3,8 @@
 //! Step 0 has the system calls before the transactions, step `n` the n-th transaction, and the last step the end of the
 //! block. A value that is the same before and after a step is no change.
 
+mod rlp;
+
 use super::{
     database::{DatabaseError, account_of},
     error::ExecutionError,
@@ -10,23 +12,26 @@ use super::{
 };
 use crate::rwset::{Read, packed::ReadWriteSet};
 use alloy_consensus::Sealed;
-use alloy_eips::eip7928::{
-    AccountChanges, BalanceChange, BlockAccessIndex, BlockAccessList, CodeChange, NonceChange,
-    SlotChanges, StorageChange, constants::ITEM_COST,
-};
+use alloy_eips::eip7928::{BlockAccessList, constants::ITEM_COST};
 use alloy_primitives::{
     Address, B256, Bytes, U256, keccak256,
     map::{AddressMap, B256Map, Entry, U256Map},
 };
 use blockraft_primitives::{Account, AccountChange, StateReader};
 use revm::state::Account as EvmAccount;
+use rlp::ReverseRlp;
+use std::{cmp::Reverse, convert::Infallible};
 
-/// The list in the making.
+/// About the bytes that an account, a slot or a change takes in the RLP.
+const ITEM_BYTES: usize = 32;
+
+/// The accounts and slots that a block has loaded so far, with their changes.
 #[derive(Debug, Default)]
 pub struct AccessListBuilder {
-    step: u64,
-    accounts: AddressMap<AccountHistory>,
-    slot_count: usize,
+    /// Positions in `accounts`.
+    positions: AddressMap<u32>,
+    accounts: Vec<AccountHistory>,
+    changes: ChangeLog,
     /// New codes of accounts.
     codes: B256Map<Bytes>,
 }
@@ -34,52 +39,73 @@ pub struct AccessListBuilder {
 /// The values that one account had.
 #[derive(Debug)]
 struct AccountHistory {
-    balance: History<U256>,
-    nonce: History<u64>,
-    code_hash: History<B256>,
-    slots: U256Map<History<U256>>,
+    address: Address,
+    balance: History,
+    nonce: History,
+    code_hash: History,
+    slots: U256Map<History>,
 }
 
-/// A value before the block, and after each step that changed it.
+/// A value before the block, and the position of its last change in the [`ChangeLog`].
 #[derive(Debug)]
-struct History<T> {
-    before: T,
-    changes: Vec<(u64, T)>,
+struct History {
+    before: U256,
+    last: Option<u32>,
+}
+
+/// The changes of all values in one list, so that a value needs no allocation of its own.
+#[derive(Debug, Default)]
+struct ChangeLog {
+    step: u64,
+    changes: Vec<Change>,
+}
+
+#[derive(Debug)]
+struct Change {
+    step: u64,
+    value: U256,
+    /// The position of the same value's change before this one.
+    previous: Option<u32>,
 }
 
 impl AccessListBuilder {
+    /// Creates a builder with room for a block of this many plain transfers.
+    pub(crate) fn with_capacity(tx_count: usize) -> Self {
+        // The system calls add a few.
+        let (mut list, tx_count) = (Self::default(), tx_count + 8);
+        list.positions.reserve(2 * tx_count);
+        list.accounts.reserve(2 * tx_count);
+        list.changes.changes.reserve(5 * tx_count);
+        list
+    }
+
     /// Starts a step.
     pub fn begin_step(&mut self, step: u64) {
-        self.step = step;
+        self.changes.step = step;
     }
 
     /// Adds an account that a transaction or call loaded, as revm leaves it.
     pub fn add(&mut self, address: Address, left: &EvmAccount) {
         let is_gone = left.is_selfdestructed();
         let now = if is_gone { Account::default() } else { account_of(&left.info) };
-        let history = self
-            .accounts
-            .entry(address)
-            .or_insert_with(|| AccountHistory::new(account_of(&left.original_info())));
+        let before = || Ok::<_, Infallible>(Some(account_of(&left.original_info())));
+        let Ok(at) = self.position(address, before);
         // revm gives new code along with the account.
-        if history.set(self.step, &now)
+        if self.set_account(at, &now)
             && let Some(code) = &left.info.code
         {
             self.codes.entry(now.code_hash).or_insert_with(|| code.original_bytes());
         }
         for (slot, value) in &left.storage {
-            let history = history.slots.entry(*slot).or_insert_with(|| {
-                self.slot_count += 1;
-                History::new(value.original_value)
-            });
-            history.set(self.step, if is_gone { U256::ZERO } else { value.present_value });
+            let history = self.accounts[at].slot(*slot, value.original_value);
+            self.changes.set(history, if is_gone { U256::ZERO } else { value.present_value });
         }
     }
 
     /// Adds an account that a plain transfer loaded. `before` is its value before the block.
     pub(crate) fn add_transfer(&mut self, address: Address, before: Account, now: &Account) {
-        let history = self.accounts.entry(address);
-        history.or_insert_with(|| AccountHistory::new(before)).set(self.step, now);
+        let Ok(at) = self.position(address, || Ok::<_, Infallible>(Some(before)));
+        self.set_account(at, now);
     }
 
     /// Adds what a transaction read and wrote, after it was committed to `state`. The fee recipient is loaded even if it gets
@@ -91,150 +117,198 @@ impl AccessListBuilder {
         parent: &dyn StateReader,
         state: &impl StateSource,
     ) -> Result<(), DatabaseError> {
-        let Self { step, accounts, slot_count, codes } = self;
         let mut records = rwset.records();
         while let Some(account) = records.account() {
-            let history = match accounts.entry(*account.address()) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    let before = match account.read() {
-                        Some(Read::Account(_, account)) => account,
-                        Some(Read::Codeless(_, Some(account))) => Some(account),
-                        // Nothing before this step changed the account.
-                        _ => parent.account(*account.address())?,
-                    };
-                    entry.insert(AccountHistory::new(before.unwrap_or_default()))
-                }
-            };
+            let at = self.position(*account.address(), || match account.read() {
+                Some(Read::Account(_, account)) => Ok(account),
+                Some(Read::Codeless(_, Some(account))) => Ok(Some(account)),
+                // Nothing before this step changed the account.
+                _ => parent.account(*account.address()),
+            })?;
             let now = match account.change() {
                 AccountChange::Unchanged => None,
                 AccountChange::Deleted => Some(Account::default()),
                 AccountChange::Set(now) => Some(now),
             };
             if let Some(now) = now
-                && history.set(*step, &now)
+                && self.set_account(at, &now)
                 && now.has_code()
             {
-                codes.insert(now.code_hash, state.code(now.code_hash)?.original_bytes());
+                self.codes.insert(now.code_hash, state.code(now.code_hash)?.original_bytes());
             }
             if let Some(wei) = account.delta() {
-                history.credit(*step, wei);
+                self.credit(at, wei);
             }
             while let Some(slot) = records.slot() {
-                let history = history.slots.entry(slot.slot()).or_insert_with(|| {
-                    *slot_count += 1;
-                    History::new(slot.old_value())
-                });
+                let history = self.accounts[at].slot(slot.slot(), slot.old_value());
                 if let Some(now) = slot.now() {
-                    history.set(*step, now);
+                    self.changes.set(history, now);
                 }
             }
         }
-        let history = match accounts.entry(fee_recipient) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                let before = parent.account(fee_recipient)?.unwrap_or_default();
-                entry.insert(AccountHistory::new(before))
-            }
-        };
-        history.credit(*step, U256::from(rwset.tip()));
+        let at = self.position(fee_recipient, || parent.account(fee_recipient))?;
+        self.credit(at, U256::from(rwset.tip()));
         Ok(())
     }
 
-    /// The list in the order that EIP-7928 prescribes.
+    /// Returns the list in the order that EIP-7928 prescribes.
     pub fn into_list(self) -> BlockAccessList {
-        let index = BlockAccessIndex::new;
-        let code_of = |hash: &B256| self.codes.get(hash).cloned().unwrap_or_default();
-        let mut list = Vec::with_capacity(self.accounts.len());
-        for (address, account) in self.accounts {
-            let AccountHistory { balance, nonce, code_hash, slots } = account;
-            let balances = balance.changes.into_iter();
-            let nonces = nonce.changes.into_iter();
-            let codes = code_hash.changes.iter();
-            let mut changes = AccountChanges {
-                balance_changes: balances.map(|(s, v)| BalanceChange::new(index(s), v)).collect(),
-                nonce_changes: nonces.map(|(s, v)| NonceChange::new(index(s), v)).collect(),
-                code_changes: codes.map(|(s, v)| CodeChange::new(index(*s), code_of(v))).collect(),
-                ..AccountChanges::new(address)
-            };
-            for (slot, history) in slots {
-                if history.changes.is_empty() {
-                    changes.storage_reads.push(slot);
-                    continue;
-                }
-                let values = history.changes.into_iter();
-                let values = values.map(|(step, value)| StorageChange::new(index(step), value));
-                changes.storage_changes.push(SlotChanges::new(slot, values.collect()));
-            }
-            changes.storage_reads.sort_unstable();
-            changes.storage_changes.sort_unstable_by_key(|changes| changes.slot);
-            list.push(changes);
-        }
-        list.sort_unstable_by_key(|account: &AccountChanges| account.address);
-        list
+        alloy_rlp::decode_exact(self.encode()).expect("it was just encoded")
     }
 
-    /// The list's RLP with its hash, which is in the header.
-    ///
-    /// # Errors
-    /// The list is longer than the block's gas limit allows.
-    pub(crate) fn seal(self, gas_limit: u64) -> Result<Sealed<Bytes>, ExecutionError> {
-        let got = (self.accounts.len() + self.slot_count) as u64;
-        let limit = gas_limit / ITEM_COST as u64;
-        if got > limit {
-            return Err(ExecutionError::AccessListSize { got, limit });
+    /// Fails if the list is longer than the block's gas limit allows.
+    pub(crate) fn check_len(&self, gas_limit: u64) -> Result<(), ExecutionError> {
+        let (got, limit) = (self.item_count() as u64, gas_limit / ITEM_COST as u64);
+        if got > limit { Err(ExecutionError::AccessListSize { got, limit }) } else { Ok(()) }
+    }
+
+    /// Returns the list's RLP with its hash, which is in the header.
+    pub(crate) fn seal(self) -> Sealed<Bytes> {
+        seal_rlp(self.encode())
+    }
+
+    /// Seals a list while other threads do `other`: its hash is one long computation that no second thread can share.
+    pub(crate) fn seal_beside<T: Send>(
+        list: Option<Self>,
+        other: impl FnOnce() -> T + Send,
+    ) -> (Option<Sealed<Bytes>>, T) {
+        match list {
+            Some(list) => rayon::join(|| Some(list.seal()), other),
+            None => (None, other()),
         }
-        Ok(seal_list(&self.into_list()))
+    }
+
+    fn item_count(&self) -> usize {
+        self.accounts.iter().map(|account| 1 + account.slots.len()).sum()
+    }
+
+    /// Returns an account's position. One that is new to the list starts with its value `before` the block.
+    fn position<E>(
+        &mut self,
+        address: Address,
+        before: impl FnOnce() -> Result<Option<Account>, E>,
+    ) -> Result<usize, E> {
+        let at = match self.positions.entry(address) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => {
+                self.accounts.push(AccountHistory::new(address, before()?.unwrap_or_default()));
+                *entry.insert(self.accounts.len() as u32 - 1)
+            }
+        };
+        Ok(at as usize)
+    }
+
+    /// Sets an account after the step, without its slots. Returns whether the step changed its code.
+    fn set_account(&mut self, at: usize, now: &Account) -> bool {
+        let account = &mut self.accounts[at];
+        self.changes.set(&mut account.balance, now.balance);
+        self.changes.set(&mut account.nonce, U256::from(now.nonce));
+        self.changes.set(&mut account.code_hash, now.code_hash.into())
+    }
+
+    /// Adds to a balance, modulo 2^256.
+    fn credit(&mut self, at: usize, wei: U256) {
+        let balance = &mut self.accounts[at].balance;
+        self.changes.set(balance, self.changes.value(balance).wrapping_add(wei));
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let key = |account: &AccountHistory| U256::from_be_bytes(account.address.into_word().0);
+        let mut accounts: Vec<_> = self.accounts.iter().map(|a| (key(a), a)).collect();
+        accounts.sort_unstable_by_key(|(key, _)| Reverse(*key));
+        let mut out = ReverseRlp::with_capacity(
+            ITEM_BYTES * (self.item_count() + self.changes.changes.len()),
+        );
+        out.list(|out| {
+            for (_, account) in accounts {
+                out.list(|out| self.encode_account(account, out));
+            }
+        });
+        out.finish()
+    }
+
+    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, last first.
+    fn encode_account(&self, account: &AccountHistory, out: &mut ReverseRlp) {
+        let code = |hash: U256| self.codes.get(&B256::from(hash)).map_or(&[][..], |code| &code[..]);
+        self.changes.encode(&account.code_hash, out, |out, hash| out.bytes(code(hash)));
+        self.changes.encode(&account.nonce, out, ReverseRlp::number);
+        self.changes.encode(&account.balance, out, ReverseRlp::number);
+        let mut slots: Vec<_> = account.slots.iter().collect();
+        slots.sort_unstable_by_key(|(slot, _)| Reverse(*slot));
+        out.list(|out| {
+            for (slot, _) in slots.iter().filter(|(_, history)| history.last.is_none()) {
+                out.number(**slot);
+            }
+        });
+        out.list(|out| {
+            for (slot, history) in slots.iter().filter(|(_, history)| history.last.is_some()) {
+                out.list(|out| {
+                    self.changes.encode(history, out, ReverseRlp::number);
+                    out.number(**slot);
+                });
+            }
+        });
+        out.bytes(account.address.as_slice());
     }
 }
 
-/// The RLP of a list with its hash.
-pub(crate) fn seal_list(list: &BlockAccessList) -> Sealed<Bytes> {
-    let rlp = Bytes::from(alloy_rlp::encode(list));
+/// Returns the RLP of a list with its hash.
+pub(crate) fn seal_rlp(rlp: Vec<u8>) -> Sealed<Bytes> {
     let hash = keccak256(&rlp);
-    Sealed::new_unchecked(rlp, hash)
+    Sealed::new_unchecked(rlp.into_boxed_slice().into(), hash)
 }
 
 impl AccountHistory {
-    fn new(before: Account) -> Self {
-        Self {
-            balance: History::new(before.balance),
-            nonce: History::new(before.nonce),
-            code_hash: History::new(before.code_hash),
-            slots: U256Map::default(),
-        }
+    fn new(address: Address, before: Account) -> Self {
+        let [balance, nonce, code_hash] =
+            [before.balance, U256::from(before.nonce), before.code_hash.into()]
+                .map(|before| History { before, last: None });
+        Self { address, balance, nonce, code_hash, slots: U256Map::default() }
     }
 
-    /// Sets the account after a step, without its slots. Returns whether the step changed its code.
-    fn set(&mut self, step: u64, now: &Account) -> bool {
-        self.balance.set(step, now.balance);
-        self.nonce.set(step, now.nonce);
-        self.code_hash.set(step, now.code_hash)
-    }
-
-    /// Adds to the balance, modulo 2^256.
-    fn credit(&mut self, step: u64, wei: U256) {
-        self.balance.set(step, self.balance.now().wrapping_add(wei));
+    fn slot(&mut self, slot: U256, before: U256) -> &mut History {
+        self.slots.entry(slot).or_insert(History { before, last: None })
     }
 }
 
-impl<T: Copy + PartialEq> History<T> {
-    fn new(before: T) -> Self {
-        Self { before, changes: Vec::new() }
+impl ChangeLog {
+    /// Returns the changes of a value, last first.
+    fn of(&self, history: &History) -> impl Iterator<Item = &Change> + use<'_> {
+        let mut next = history.last;
+        std::iter::from_fn(move || {
+            let change = &self.changes[next? as usize];
+            next = change.previous;
+            Some(change)
+        })
     }
 
-    fn now(&self) -> T {
-        self.changes.last().map_or(self.before, |(_, value)| *value)
+    fn value(&self, history: &History) -> U256 {
+        self.of(history).next().map_or(history.before, |change| change.value)
     }
 
-    /// Whether the value has changed in this step, which may have several commits.
-    fn set(&mut self, step: u64, value: T) -> bool {
-        self.changes.pop_if(|(last, _)| *last == step);
-        let is_changed = value != self.now();
+    /// Sets a value. Returns whether it has changed in this step, which may have several commits.
+    fn set(&mut self, history: &mut History, value: U256) -> bool {
+        if let Some(change) = self.of(history).next().filter(|change| change.step == self.step) {
+            history.last = change.previous;
+        }
+        let is_changed = value != self.value(history);
         if is_changed {
-            self.changes.push((step, value));
+            let previous = history.last.replace(self.changes.len() as u32);
+            self.changes.push(Change { step: self.step, value, previous });
         }
         is_changed
+    }
+
+    /// Writes the changes of a value as a list of `step, value`.
+    fn encode(&self, history: &History, out: &mut ReverseRlp, put: impl Fn(&mut ReverseRlp, U256)) {
+        out.list(|out| {
+            for change in self.of(history) {
+                out.list(|out| {
+                    put(out, change.value);
+                    out.number(U256::from(change.step));
+                });
+            }
+        });
     }
 }
 
@@ -244,10 +318,13 @@ mod tests {
 
     #[test]
     fn a_change_counts_against_the_value_before_its_step() {
-        let mut history = History::new(5);
+        let mut log = ChangeLog::default();
+        let mut history = History { before: U256::from(5), last: None };
         for (step, value) in [(0, 6), (0, 5), (1, 5), (2, 7), (2, 8), (3, 8), (4, 5), (4, 9)] {
-            history.set(step, value);
+            log.step = step;
+            log.set(&mut history, U256::from(value));
         }
-        assert_eq!(history.changes, [(2, 8), (4, 9)]);
+        let changes: Vec<_> = log.of(&history).map(|c| (c.step, c.value.to::<u8>())).collect();
+        assert_eq!(changes, [(4, 9), (2, 8)]);
     }
 }

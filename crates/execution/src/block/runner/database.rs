@@ -44,8 +44,9 @@ impl fmt::Debug for RunnerDatabase<'_> {
 
 impl<'a> RunnerDatabase<'a> {
     /// For an EVM of this fork.
-    pub(super) fn new(state: BlockState<'a>, fork: SpecId, watch: Watch) -> Self {
-        let access_list = (fork >= SpecId::AMSTERDAM).then(AccessListBuilder::default);
+    pub(super) fn new(state: BlockState<'a>, fork: SpecId, watch: Watch, tx_count: usize) -> Self {
+        let access_list =
+            (fork >= SpecId::AMSTERDAM).then(|| AccessListBuilder::with_capacity(tx_count));
         let guards_storage = guards_storage(fork);
         Self { state, watch, access_list, failure: None, guards_storage }
     }

@@ -1,0 +1,76 @@
+//! Writes RLP from its end to its start. A list's header then follows its items, so no length is computed ahead.
+
+use alloy_primitives::U256;
+use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
+
+/// Payloads from this length on have the length behind the first byte of the header.
+const LONG_LEN_MIN: usize = 56;
+
+/// An encoding in reverse order. Items are written last first.
+pub(super) struct ReverseRlp(Vec<u8>);
+
+impl ReverseRlp {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
+    pub(super) fn number(&mut self, number: U256) {
+        let start = self.0.len();
+        self.0.extend_from_slice(&number.to_le_bytes::<32>());
+        self.0.truncate(start + number.byte_len());
+        self.end_string(start);
+    }
+
+    pub(super) fn bytes(&mut self, bytes: &[u8]) {
+        let start = self.0.len();
+        self.0.extend(bytes.iter().rev());
+        self.end_string(start);
+    }
+
+    pub(super) fn list(&mut self, write_items: impl FnOnce(&mut Self)) {
+        let start = self.0.len();
+        write_items(self);
+        self.header(EMPTY_LIST_CODE, start);
+    }
+
+    pub(super) fn finish(mut self) -> Vec<u8> {
+        self.0.reverse();
+        self.0
+    }
+
+    fn end_string(&mut self, start: usize) {
+        if !matches!(self.0[start..], [0..EMPTY_STRING_CODE]) {
+            self.header(EMPTY_STRING_CODE, start);
+        }
+    }
+
+    fn header(&mut self, code: u8, start: usize) {
+        let len = self.0.len() - start;
+        if len < LONG_LEN_MIN {
+            return self.0.push(code + len as u8);
+        }
+        let len_bytes = len.ilog2() as usize / 8 + 1;
+        self.0.extend_from_slice(&len.to_le_bytes()[..len_bytes]);
+        self.0.push(code + (LONG_LEN_MIN - 1 + len_bytes) as u8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_rlp::Encodable;
+
+    #[test]
+    fn the_bytes_are_alloys() {
+        for len in (0..300).chain([65_535, 65_536]) {
+            let (number, bytes) = (U256::MAX >> len, vec![len as u8; len]);
+            let mut out = ReverseRlp::with_capacity(0);
+            out.list(|out| {
+                out.bytes(&bytes);
+                out.number(number);
+            });
+            let items: Vec<Box<dyn Encodable>> = vec![Box::new(number), Box::new(&bytes[..])];
+            assert_eq!(out.finish(), alloy_rlp::encode(items), "{len}");
+        }
+    }
+}
