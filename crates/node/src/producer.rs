@@ -378,7 +378,7 @@ impl Producer {
         }
     }
 
-    /// Sends verdicts. A refusal costs no log entry, so it counts only while no other node can have been elected: one that
+    /// Sends verdicts. A refusal costs no log entry, so it counts only once a majority confirms this leader: one that
     /// was paused, or cut off, does not know what the log has by now.
     fn answer(&self, reply: oneshot::Sender<Verdicts>, verdicts: Vec<Result<(), PoolError>>) {
         if verdicts.iter().all(Result::is_ok) {
@@ -388,7 +388,7 @@ impl Producer {
         }
         let raft = self.raft.clone();
         self.spawner.tasks.spawn(async move {
-            let leads = raft.lease_barrier().await;
+            let leads = raft.barrier().await;
             // As above.
             let _ = reply.send(match leads {
                 Ok(_) => Ok(verdicts),

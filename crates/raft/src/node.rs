@@ -1,5 +1,6 @@
 //! The door: one member's Raft.
 
+mod failover;
 mod failure;
 mod membership;
 mod propose;
@@ -18,6 +19,7 @@ use crate::{
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
+use failover::Failover;
 use openraft::{
     Instant as _, Raft,
     async_runtime::watch::WatchReceiver,
@@ -80,6 +82,13 @@ impl RaftNode {
         // Answered when openraft has published the state that it starts with: the first status is a true one.
         raft.is_initialized().await.map_err(|error| failure.or(error))?;
         let contact = Arc::new(Contact::new());
+        let failover = Failover {
+            raft: raft.clone(),
+            transport: transport.clone(),
+            contact: Arc::clone(&contact),
+            config: config.clone(),
+        };
+        spawner.spawn_critical("failover task", failover.run());
         let (heard, election_min) =
             (Arc::clone(&contact), Duration::from_millis(config.election_min_ms));
         let status = watch::spawn(&raft, transport, heard, failure.clone(), election_min, &spawner);

@@ -15,13 +15,20 @@ struct Heard {
     at: Instant,
     /// How long no leader wrote before this one did.
     silence_before: Duration,
+    /// The last term whose leader was found to be gone.
+    ended_term: Option<u64>,
 }
 
 impl Contact {
     /// Starts as if a leader had just written.
     pub(crate) fn new() -> Self {
         let silence_before = Duration::ZERO;
-        Self(Mutex::new(Heard { leader: None, at: Instant::now(), silence_before }))
+        Self(Mutex::new(Heard {
+            leader: None,
+            at: Instant::now(),
+            silence_before,
+            ended_term: None,
+        }))
     }
 
     /// `leader` has written, and this node has followed.
@@ -37,6 +44,16 @@ impl Contact {
     /// This node has just begun to follow: the leader has not had time to write.
     pub(crate) fn expect(&self) {
         self.0.lock().at = Instant::now();
+    }
+
+    /// Notes that the leader of `term` is gone.
+    pub(crate) fn end_term(&self, term: u64) {
+        self.0.lock().ended_term = Some(term);
+    }
+
+    /// Whether the leader of `term` was found to be gone.
+    pub(crate) fn has_ended(&self, term: u64) -> bool {
+        self.0.lock().ended_term == Some(term)
     }
 
     /// How long ago a leader wrote.

@@ -81,17 +81,7 @@ impl RaftNode {
     /// was committed before the call. Answers the index that was reached. A new leader calls it
     /// before it builds on its state.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
-        self.read_barrier(ReadPolicy::ReadIndex).await
-    }
-
-    /// The same without a message: by the clock, for as long as the last answer of a quorum keeps others from being
-    /// elected.
-    pub async fn lease_barrier(&self) -> Result<u64, BarrierError> {
-        self.read_barrier(ReadPolicy::LeaseRead).await
-    }
-
-    async fn read_barrier(&self, policy: ReadPolicy) -> Result<u64, BarrierError> {
-        match self.raft.ensure_linearizable(policy).await {
+        match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
             Err(OpenraftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(BarrierError::NotLeader { leader: forward.leader_id })

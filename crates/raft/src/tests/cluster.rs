@@ -64,6 +64,24 @@ async fn leader_dies_and_comes_back_and_all_members_are_equal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leader_whose_process_ends_is_replaced_without_an_election_timeout() {
+    let config = RaftConfig {
+        election_min_ms: 600_000,
+        election_max_ms: 1_200_000,
+        heartbeat_ms: 500,
+        ..config()
+    };
+    let mut nodes = cluster(3, config).await;
+    let first = leader(&nodes).await;
+    propose_all(&nodes[&first], 0..10).await;
+    applied(&nodes, nodes[&first].raft.barrier().await.unwrap()).await;
+
+    nodes.remove(&first).unwrap().crash().await;
+    let second = leader(&nodes).await;
+    assert_eq!(nodes[&second].application.items(), items(0..10));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn who_is_left_of_a_lost_majority_goes_on_alone_and_takes_others_in() {
     let mut nodes = cluster(3, config()).await;
     let members = members(&nodes);

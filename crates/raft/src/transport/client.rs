@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
-    sync::{mpsc, oneshot},
+    sync::{broadcast, mpsc, oneshot},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -237,6 +237,11 @@ impl Transport {
     /// How long it is since another node of this cluster dialled this one; only those for which `counts` holds.
     pub fn silence_of_callers(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
         self.inner.callers.silence(counts)
+    }
+
+    /// The members whose control connection to this node ends from now on.
+    pub(crate) fn hang_ups(&self) -> broadcast::Receiver<NodeId> {
+        self.inner.callers.hang_ups.subscribe()
     }
 
     /// Asks `peer`. Requests of one caller to one peer and plane are written in the order of the

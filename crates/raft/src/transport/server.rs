@@ -21,7 +21,7 @@ use std::{
 use tokio::{
     io::{AsyncWriteExt, BufWriter, split},
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, mpsc},
+    sync::{Semaphore, broadcast, mpsc},
     task::coop::unconstrained,
     time::{Instant, sleep, timeout},
 };
@@ -55,12 +55,22 @@ pub trait Handler: Send + Sync + 'static {
 pub struct Refused(pub String);
 
 /// Other members of the cluster that have dialled this node, and when each did last.
-#[derive(Debug, Default)]
-pub(super) struct Callers(Mutex<BTreeMap<NodeId, Instant>>);
+#[derive(Debug)]
+pub(super) struct Callers {
+    last_calls: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Gets a member's id when a control connection from it has ended.
+    pub(super) hang_ups: broadcast::Sender<NodeId>,
+}
+
+impl Default for Callers {
+    fn default() -> Self {
+        Self { last_calls: Mutex::default(), hang_ups: broadcast::Sender::new(CALLER_COUNT_MAX) }
+    }
+}
 
 impl Callers {
     fn note(&self, id: NodeId) {
-        let mut callers = self.0.lock();
+        let mut callers = self.last_calls.lock();
         if callers.len() >= CALLER_COUNT_MAX && !callers.contains_key(&id) {
             callers.pop_first();
         }
@@ -69,7 +79,7 @@ impl Callers {
 
     /// How long it is since a member called for which `counts` holds.
     pub(super) fn silence(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
-        let callers = self.0.lock();
+        let callers = self.last_calls.lock();
         callers.iter().filter(|(id, _)| counts(**id)).map(|(_, at)| at.elapsed()).min()
     }
 }
@@ -141,6 +151,10 @@ impl Server {
             }
         };
         let served = self.converse(stream, peer, plane).await;
+        if plane == Plane::Control {
+            // A transport without Raft has no receiver.
+            let _ = self.callers.hang_ups.send(peer);
+        }
         let peer = node_number(peer);
         match served {
             Ok(()) => tracing::debug!(peer, %plane, "connection closed"),

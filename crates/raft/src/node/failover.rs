@@ -1,0 +1,93 @@
+//! An election at once when the leader's process has ended.
+//!
+//! A silent leader may only be busy, so openraft waits for its lease and an election timeout. A leader that has closed its
+//! control connection and takes no new one is gone: each follower that finds so drops the lease, and they stand in turns.
+//! They stand by a pre-vote, so the suspicion of a minority changes no term. No read relies on the lease.
+
+use crate::{
+    RaftConfig, Transport,
+    network::Contact,
+    state_machine::StateMachine,
+    types::{TypeConfig, Vote},
+};
+use blockraft_primitives::NodeId;
+use openraft::{
+    Raft, async_runtime::watch::WatchReceiver, errors::Fatal, raft::TransferLeaderRequest,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// The task that watches the leader's connection.
+pub(super) struct Failover {
+    pub(super) raft: Raft<TypeConfig, StateMachine>,
+    pub(super) transport: Transport,
+    pub(super) contact: Arc<Contact>,
+    pub(super) config: RaftConfig,
+}
+
+/// The leader that this node follows.
+struct Leader {
+    id: NodeId,
+    vote: Vote,
+    address: String,
+    /// The other voters, in the order in which they stand.
+    successors: Vec<NodeId>,
+}
+
+impl Failover {
+    /// Runs until it is dropped.
+    pub(super) async fn run(self) {
+        let mut hang_ups = self.transport.hang_ups();
+        loop {
+            // The leader's may be among those that were missed.
+            let peer = hang_ups.recv().await.ok();
+            if let Some(leader) = self.leader()
+                && peer.is_none_or(|peer| peer == leader.id)
+                && self.is_gone(&leader).await
+            {
+                // The status task reports a Raft that has stopped.
+                let _ = self.replace(&leader).await;
+            }
+        }
+    }
+
+    fn leader(&self) -> Option<Leader> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let id = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
+        let membership = metrics.membership_config.membership();
+        let address = membership.get_node(&id)?.raft_addr.clone();
+        let successors = membership.voter_ids().filter(|voter| *voter != id).collect();
+        Some(Leader { id, vote: metrics.vote, address, successors })
+    }
+
+    async fn is_gone(&self, leader: &Leader) -> bool {
+        let wait = Duration::from_millis(self.config.election_min_ms);
+        match timeout(wait, self.transport.identify(&leader.address)).await {
+            Ok(found) => found.ok() != Some(leader.id),
+            // The address of a container ends with its process, and refuses nothing.
+            Err(_) => self.contact.silence() > wait / 2,
+        }
+    }
+
+    async fn replace(&self, leader: &Leader) -> Result<(), Fatal<TypeConfig>> {
+        self.contact.end_term(leader.vote.leader_id().term);
+        // A transfer to another node than this one only drops the lease of that vote, and is never refused.
+        let release = TransferLeaderRequest::new(leader.vote, leader.id, None);
+        let _ = self.raft.handle_transfer_leader(release).await?;
+        // Turns keep the votes from being split, and pass over a voter that is down or lacks entries. They go on beyond the
+        // lease, which members of the first release wait for.
+        let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = self.config;
+        let turn_count = (election_max_ms + election_min_ms) / heartbeat_ms.max(1);
+        for successor in leader.successors.iter().cycle().take(turn_count as usize) {
+            sleep(Duration::from_millis(heartbeat_ms)).await;
+            if self.raft.metrics().borrow_watched().vote != leader.vote {
+                break;
+            }
+            if *successor == self.transport.identity().node_id {
+                self.raft.trigger().elect(true).await?;
+            }
+        }
+        Ok(())
+    }
+}
