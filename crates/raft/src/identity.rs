@@ -1,12 +1,12 @@
 //! A Raft id belongs to one log: what it has acknowledged or voted for is in that log, or it must not be asked again.
 
-use crate::log::{LogDevice, read_tail};
+use crate::log::{LogDevice, open_cache};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::StorageError;
 
 /// Whether the member with this log needs a new id before it starts, because the log is new or has lost entries.
 pub fn needs_new_id(log: &dyn LogDevice, id: NodeId) -> Result<bool, StorageError> {
-    let Some(last) = read_tail(log)?.last() else { return Ok(true) };
+    let Some(last) = open_cache(log)?.last() else { return Ok(true) };
     // The first release kept the id of a member that had lost its log, and noted what it had to get again. Every member
     // wrote the first entry by itself, so that one alone says nothing.
     let is_of_first_release = node_number(id) == id;

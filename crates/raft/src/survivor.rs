@@ -5,7 +5,7 @@ use crate::{
     Member,
     codec::{decode, decode_entry, encode, encode_entry},
     config::APPLY_BYTES_MAX,
-    log::{LogDevice, corrupt, read_tail},
+    log::{LogDevice, corrupt, open_cache},
     types::{Entry, EntryPayload, StoredMembership, Vote, log_id, position},
 };
 use blockraft_primitives::{Applied, LogPosition, NodeId};
@@ -24,7 +24,7 @@ pub struct Survivor {
 /// Looks at the log of a member that is stopped. `applied` is how far its state machine has come.
 pub fn survey(log: &dyn LogDevice, applied: &Applied) -> Result<Survivor, StorageError> {
     // A snapshot may have been installed, and the log not yet been cut.
-    let last = read_tail(log)?.last().as_ref().map(position).max(applied.position);
+    let last = open_cache(log)?.last().as_ref().map(position).max(applied.position);
     let mut membership = StoredMembership::default();
     if !applied.membership.is_empty() {
         let read = decode(&applied.membership);
@@ -89,14 +89,14 @@ pub fn go_alone(
     id: NodeId,
     member: Member,
 ) -> Result<(), StorageError> {
-    let tail = read_tail(log)?;
-    let logged = tail.last().as_ref().map(position);
+    let cache = open_cache(log)?;
+    let logged = cache.last().as_ref().map(position);
     let last = logged.max(applied.position);
     if let Some(installed) = last.filter(|_| last > logged) {
         // From a snapshot: the log goes on behind it.
         log.purge_to(installed.index, &encode(&log_id(&installed)))?;
     }
-    let voted = tail.vote.map_or(0, |vote| vote.leader_id.term);
+    let voted = cache.vote.map_or(0, |vote| vote.leader_id.term);
     let term = voted.max(last.map_or(0, |last| last.term)) + 1;
     // As if it had been elected and had proposed to leave the others out.
     log.save_vote(&encode(&Vote::new(term, id)))?;

@@ -8,7 +8,7 @@ mod client;
 mod frame;
 mod hello;
 mod link;
-mod reach;
+mod outages;
 mod secure;
 mod server;
 

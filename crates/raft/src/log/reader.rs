@@ -1,6 +1,6 @@
 //! What replication and apply read.
 
-use super::{device::LogDevice, store::corrupt, tail::Tail};
+use super::{cache::LogCache, device::LogDevice, store::corrupt};
 use crate::{
     Spawner,
     codec::decode_entry,
@@ -23,7 +23,7 @@ use std::{
 #[derive(Clone)]
 pub(crate) struct LogReader {
     device: Arc<dyn LogDevice>,
-    tail: Arc<Mutex<Tail>>,
+    cache: Arc<Mutex<LogCache>>,
     spawner: Spawner,
 }
 
@@ -36,15 +36,15 @@ impl fmt::Debug for LogReader {
 impl LogReader {
     pub(super) fn new(
         device: Arc<dyn LogDevice>,
-        tail: Arc<Mutex<Tail>>,
+        cache: Arc<Mutex<LogCache>>,
         spawner: Spawner,
     ) -> Self {
-        Self { device, tail, spawner }
+        Self { device, cache, spawner }
     }
 
     /// The entries of `range` that the log holds, in order, up to about `bytes_max`.
     async fn read(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let read = self.tail.lock().read(range, bytes_max);
+        let read = self.cache.lock().read(range, bytes_max);
         if read.on_disk.is_empty() {
             return Ok(read.cached);
         }
@@ -109,7 +109,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.tail.lock().vote)
+        Ok(self.cache.lock().vote)
     }
 
     async fn limited_get_log_entries(

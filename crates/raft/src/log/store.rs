@@ -1,9 +1,9 @@
 //! What openraft's core writes to.
 
 use super::{
+    cache::{LogCache, next_index},
     device::LogDevice,
     reader::LogReader,
-    tail::{Tail, next_index},
     writer::{Job, Writer},
 };
 use crate::{
@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 #[derive(Debug)]
 pub(crate) struct LogStore {
     reader: LogReader,
-    tail: Arc<Mutex<Tail>>,
+    cache: Arc<Mutex<LogCache>>,
     jobs: mpsc::Sender<Job>,
 }
 
@@ -37,14 +37,14 @@ impl LogStore {
         spawner: Spawner,
         failure: Failure,
     ) -> Result<Self, StorageError> {
-        let tail = Arc::new(Mutex::new(read_tail(&*device)?));
+        let cache = Arc::new(Mutex::new(open_cache(&*device)?));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
         let stop = spawner.stop.clone();
         let writer =
-            Writer { device: Arc::clone(&device), tail: Arc::clone(&tail), failure, jobs, stop };
+            Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, jobs, stop };
         spawner.tasks.spawn_blocking(move || writer.run());
-        let reader = LogReader::new(device, Arc::clone(&tail), spawner);
-        Ok(Self { reader, tail, jobs: sender })
+        let reader = LogReader::new(device, Arc::clone(&cache), spawner);
+        Ok(Self { reader, cache, jobs: sender })
     }
 
     async fn enqueue(&self, job: Job) -> io::Result<()> {
@@ -62,7 +62,7 @@ fn stopped() -> io::Error {
 }
 
 /// Reads the bounds and the vote of the log.
-pub(crate) fn read_tail(device: &dyn LogDevice) -> Result<Tail, StorageError> {
+pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
     let purged: Option<LogId> = read_mark("purge mark", device.purged())?;
     let vote: Option<Vote> = read_mark("vote", device.read_vote())?;
     let committed: Option<LogId> = read_mark("commit mark", device.read_committed())?;
@@ -74,7 +74,7 @@ pub(crate) fn read_tail(device: &dyn LogDevice) -> Result<Tail, StorageError> {
     // The commit mark follows the entries to disk; one beyond them speaks of a log that was lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
-    Ok(Tail::opened(bounds.first, last, purged, vote, committed))
+    Ok(LogCache::opened(bounds.first, last, purged, vote, committed))
 }
 
 fn read_mark<T: serde::de::DeserializeOwned>(
@@ -102,8 +102,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let tail = self.tail.lock();
-        Ok(LogState { last_purged_log_id: tail.purged(), last_log_id: tail.last() })
+        let cache = self.cache.lock();
+        Ok(LogState { last_purged_log_id: cache.purged(), last_log_id: cache.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -113,18 +113,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
         self.perform(Job::Vote { vote: encode(vote), done }, saved).await?;
-        self.tail.lock().vote = Some(*vote);
+        self.cache.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
-        self.tail.lock().committed = Some(committed);
+        self.cache.lock().committed = Some(committed);
         self.enqueue(Job::Committed { mark: encode(&committed) }).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.tail.lock().committed)
+        Ok(self.cache.lock().committed)
     }
 
     async fn append<I>(
@@ -137,12 +137,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let records = {
-            let mut tail = self.tail.lock();
+            let mut cache = self.cache.lock();
             let mut records = Vec::new();
             for entry in entries {
                 let bytes = encode_entry(&entry);
                 records.push(LogRecord { index: entry.log_id.index, bytes });
-                tail.push(entry);
+                cache.push(entry);
             }
             records
         };
@@ -151,16 +151,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = next_index(&last_log_id);
-        self.tail.lock().truncate_after(last_log_id);
+        self.cache.lock().truncate_after(last_log_id);
         let (done, cut) = oneshot::channel();
         self.perform(Job::Truncate { from, done }, cut).await?;
         // Appends that were on their way have reported since: what they said is cut off again.
-        self.tail.lock().truncate_after(last_log_id);
+        self.cache.lock().truncate_after(last_log_id);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        if !self.tail.lock().purge(log_id) {
+        if !self.cache.lock().purge(log_id) {
             return Ok(());
         }
         self.enqueue(Job::Purge { index: log_id.index, mark: encode(&log_id) }).await

@@ -1,6 +1,6 @@
 //! The thread that writes the log: group commit, in order.
 
-use super::{device::LogDevice, tail::Tail};
+use super::{cache::LogCache, device::LogDevice};
 use crate::{
     config::LOG_WRITE_BYTES_MAX, error::RaftError, metric, node::Failure, types::TypeConfig,
 };
@@ -34,7 +34,7 @@ pub(super) enum Job {
 /// Runs until the store is dropped.
 pub(super) struct Writer {
     pub(super) device: Arc<dyn LogDevice>,
-    pub(super) tail: Arc<Mutex<Tail>>,
+    pub(super) cache: Arc<Mutex<LogCache>>,
     pub(super) failure: Failure,
     pub(super) jobs: mpsc::Receiver<Job>,
     /// Cancelled when the node stops.
@@ -105,7 +105,7 @@ impl Writer {
             let started = Instant::now();
             self.write(|log| log.append(&group.records))?;
             metric::log_append(started.elapsed(), group.records.len(), group.bytes);
-            self.tail.lock().set_durable(next);
+            self.cache.lock().set_durable(next);
         }
         group.records.clear();
         group.bytes = 0;

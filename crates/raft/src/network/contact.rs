@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Contact(Mutex<Heard>);
+pub(crate) struct Contact(Mutex<ContactState>);
 
 #[derive(Debug)]
-struct Heard {
+struct ContactState {
     leader: Option<NodeId>,
     at: Instant,
     /// How long no leader wrote before this one did.
@@ -23,7 +23,7 @@ impl Contact {
     /// Starts as if a leader had just written.
     pub(crate) fn new() -> Self {
         let silence_before = Duration::ZERO;
-        Self(Mutex::new(Heard {
+        Self(Mutex::new(ContactState {
             leader: None,
             at: Instant::now(),
             silence_before,
@@ -33,12 +33,12 @@ impl Contact {
 
     /// `leader` has written, and this node has followed.
     pub(crate) fn hear(&self, leader: NodeId) {
-        let mut heard = self.0.lock();
-        if heard.leader != Some(leader) {
-            heard.silence_before = heard.at.elapsed();
-            heard.leader = Some(leader);
+        let mut state = self.0.lock();
+        if state.leader != Some(leader) {
+            state.silence_before = state.at.elapsed();
+            state.leader = Some(leader);
         }
-        heard.at = Instant::now();
+        state.at = Instant::now();
     }
 
     /// This node has just begun to follow: the leader has not had time to write.
@@ -63,10 +63,10 @@ impl Contact {
 
     /// How long no other leader was heard when `leader` began to lead. `None` while it has not written, unless it `is_own`.
     pub(crate) fn silence_before(&self, leader: NodeId, is_own: bool) -> Option<Duration> {
-        let heard = self.0.lock();
-        match heard.leader == Some(leader) {
-            true => Some(heard.silence_before),
-            false => is_own.then(|| heard.at.elapsed()),
+        let state = self.0.lock();
+        match state.leader == Some(leader) {
+            true => Some(state.silence_before),
+            false => is_own.then(|| state.at.elapsed()),
         }
     }
 }

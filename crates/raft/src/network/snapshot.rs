@@ -93,12 +93,12 @@ pub(crate) struct Receiver {
     spawner: Spawner,
     /// An async lock, held while a chunk is written: chunks of one snapshot come one by one, and
     /// those of two senders must not mix.
-    incoming: Mutex<Option<Incoming>>,
+    download: Mutex<Option<Download>>,
     /// One permit: the right to write to the path that the application gives.
     arrivals: Arc<Semaphore>,
 }
 
-struct Incoming {
+struct Download {
     begin: SnapshotBegin,
     path: PathBuf,
     file: File,
@@ -114,15 +114,15 @@ impl Receiver {
         Self {
             application,
             spawner,
-            incoming: Mutex::default(),
+            download: Mutex::default(),
             arrivals: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// Answers from where to go on.
     pub(super) async fn begin(&self, begin: SnapshotBegin) -> Result<u64, ReceiveError> {
-        let mut incoming = self.incoming.lock().await;
-        if let Some(known) = incoming.as_mut()
+        let mut download = self.download.lock().await;
+        if let Some(known) = download.as_mut()
             && (known.begin.hash, known.begin.bytes) == (begin.hash, begin.bytes)
         {
             // The same snapshot after a lost connection, perhaps from a new leader.
@@ -130,7 +130,7 @@ impl Receiver {
             return Ok(known.written);
         }
         // Closes the file of the one before.
-        *incoming = None;
+        *download = None;
         let arrival = Arc::clone(&self.arrivals);
         let arrival = arrival.try_acquire_owned().map_err(|_| ReceiveError::Installing)?;
         let (application, bytes) = (Arc::clone(&self.application), begin.bytes);
@@ -143,42 +143,42 @@ impl Receiver {
         let file = File::create(&path).await?;
         tracing::info!(bytes = begin.bytes, position = ?begin.meta.last_log_id, "a snapshot is coming in");
         let (hasher, trailer) = (Keccak256::new(), Vec::new());
-        *incoming = Some(Incoming { begin, path, file, written: 0, hasher, trailer, arrival });
+        *download = Some(Download { begin, path, file, written: 0, hasher, trailer, arrival });
         Ok(0)
     }
 
     pub(super) async fn chunk(&self, chunk: SnapshotChunk) -> Result<(), ReceiveError> {
-        let mut slot = self.incoming.lock().await;
-        let incoming = slot
+        let mut slot = self.download.lock().await;
+        let download = slot
             .as_mut()
-            .filter(|incoming| incoming.begin.hash == chunk.hash.0)
+            .filter(|download| download.begin.hash == chunk.hash.0)
             .ok_or(ReceiveError::NoTransfer)?;
-        let (got, expected) = (chunk.offset, incoming.written);
+        let (got, expected) = (chunk.offset, download.written);
         if got != expected {
             return Err(ReceiveError::Offset { got, expected });
         }
         let after = expected + chunk.data.len() as u64;
-        if after > incoming.begin.bytes {
-            let expected = incoming.begin.bytes;
+        if after > download.begin.bytes {
+            let expected = download.begin.bytes;
             return Err(ReceiveError::Length { got: after, expected });
         }
-        if let Err(error) = incoming.file.write_all(&chunk.data).await {
+        if let Err(error) = download.file.write_all(&chunk.data).await {
             // How much of it arrived is not known: begin anew.
             *slot = None;
             return Err(error.into());
         }
-        let body_left = incoming.begin.bytes.saturating_sub(HASH_BYTES).saturating_sub(expected);
+        let body_left = download.begin.bytes.saturating_sub(HASH_BYTES).saturating_sub(expected);
         let split = chunk.data.len().min(usize::try_from(body_left).unwrap_or(usize::MAX));
-        incoming.hasher.update(&chunk.data[..split]);
-        incoming.trailer.extend_from_slice(&chunk.data[split..]);
-        incoming.written = after;
+        download.hasher.update(&chunk.data[..split]);
+        download.trailer.extend_from_slice(&chunk.data[split..]);
+        download.written = after;
         Ok(())
     }
 
     /// Closes the transfer and hands the file over.
     pub(super) async fn end(&self) -> Result<(Vote, Snapshot), ReceiveError> {
-        let incoming = self.incoming.lock().await.take().ok_or(ReceiveError::NoTransfer)?;
-        let Incoming { begin, path, mut file, written, hasher, trailer, arrival } = incoming;
+        let download = self.download.lock().await.take().ok_or(ReceiveError::NoTransfer)?;
+        let Download { begin, path, mut file, written, hasher, trailer, arrival } = download;
         if written != begin.bytes {
             return Err(ReceiveError::Length { got: written, expected: begin.bytes });
         }

@@ -106,7 +106,7 @@ impl TestNode {
     }
 
     /// Stops as if the power went: nothing is handed over, what was not written behind is lost.
-    pub(super) async fn crash(self) -> Crashed {
+    pub(super) async fn crash(self) -> StoppedNode {
         self.spawner.stop.cancel();
         self.raft.shutdown().await.unwrap();
         let Self { id, address, application, raft, transport, spawner, config, dir } = self;
@@ -114,7 +114,7 @@ impl TestNode {
         spawner.tasks.close();
         timeout(PATIENCE, spawner.tasks.wait()).await.expect("all tasks end");
         let application = Arc::new(application.restarted());
-        Crashed { id, address, application, config, dir }
+        StoppedNode { id, address, application, config, dir }
     }
 
     pub(super) fn member(&self) -> Member {
@@ -131,7 +131,7 @@ impl TestNode {
 }
 
 /// A member that is down.
-pub(super) struct Crashed {
+pub(super) struct StoppedNode {
     pub(super) id: NodeId,
     address: String,
     application: Arc<MemoryApplication>,
@@ -139,7 +139,7 @@ pub(super) struct Crashed {
     dir: TempDir,
 }
 
-impl Crashed {
+impl StoppedNode {
     /// The machine with another disk: nothing is left of what it knew, and so its id is another one.
     pub(super) fn without_disk(self) -> Self {
         let application = Arc::new(MemoryApplication::new());

@@ -29,9 +29,9 @@ async fn ask(transport: &Transport, peer: NodeId, text: &str) -> Result<Bytes, T
 }
 
 /// Answers a request when the test lets it.
-struct Gated(Arc<Semaphore>);
+struct Gate(Arc<Semaphore>);
 
-impl Handler for Gated {
+impl Handler for Gate {
     fn handle(
         &self,
         _peer: NodeId,
@@ -54,7 +54,7 @@ impl Handler for Gated {
 async fn quick_answers_overtake_slow_ones_on_one_connection() {
     let (server, _spawner) = transport(CLUSTER, 1);
     let gate = Arc::new(Semaphore::new(0));
-    let address = serve(&server, Arc::new(Gated(Arc::clone(&gate)))).await;
+    let address = serve(&server, Arc::new(Gate(Arc::clone(&gate)))).await;
     let (client, _spawner) = transport(CLUSTER, 2);
     client.set_address(1, &address);
     let slow = tokio_util::task::TaskTracker::new().spawn({
@@ -74,7 +74,7 @@ async fn quick_answers_overtake_slow_ones_on_one_connection() {
 async fn failures_are_told_apart() {
     let (server, _spawner) = transport(CLUSTER, 1);
     let gate = Arc::new(Semaphore::new(0));
-    let gated = serve(&server, Arc::new(Gated(gate))).await;
+    let gated = serve(&server, Arc::new(Gate(gate))).await;
     let echo = serve(&server, Arc::new(Echo)).await;
     let (client, _spawner) = transport(CLUSTER, 2);
 

@@ -4,8 +4,8 @@ use super::{
     Handler, Plane, Rejection, Spawner,
     frame::PAYLOAD_BYTES_MAX,
     hello::{self, HandshakeError},
-    link::{self, Ask},
-    reach::Reach,
+    link::{self, Request},
+    outages::Outages,
     secure::Security,
     server::{self, Callers},
 };
@@ -117,16 +117,16 @@ pub enum TransportError {
 /// The transport of one node; cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
-    inner: Arc<Inner>,
+    inner: Arc<TransportState>,
 }
 
-struct Inner {
+struct TransportState {
     identity: Identity,
     config: TransportConfig,
     spawner: Spawner,
     peers: Mutex<Peers>,
     callers: Arc<Callers>,
-    reach: Arc<Reach>,
+    outages: Arc<Outages>,
 }
 
 #[derive(Default)]
@@ -141,7 +141,7 @@ struct Peers {
 #[derive(Clone)]
 struct Link {
     addresses: Vec<String>,
-    asks: mpsc::Sender<Ask>,
+    requests: mpsc::Sender<Request>,
 }
 
 impl Peers {
@@ -164,8 +164,8 @@ impl Transport {
     /// A transport without peers. Nothing is opened yet.
     pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
         config.security.report();
-        let (peers, callers, reach) = (Mutex::default(), Arc::default(), Arc::default());
-        let inner = Inner { identity, config, spawner, peers, callers, reach };
+        let (peers, callers, outages) = (Mutex::default(), Arc::default(), Arc::default());
+        let inner = TransportState { identity, config, spawner, peers, callers, outages };
         Self { inner: Arc::new(inner) }
     }
 
@@ -186,7 +186,7 @@ impl Transport {
         handler: Arc<dyn Handler>,
     ) -> io::Result<SocketAddr> {
         let address = listener.local_addr()?;
-        let Inner { identity, config, spawner, callers, .. } = &*self.inner;
+        let TransportState { identity, config, spawner, callers, .. } = &*self.inner;
         server::spawn(
             listener,
             *identity,
@@ -219,7 +219,7 @@ impl Transport {
     /// # Errors
     /// No member of this cluster listens there; the text says what does.
     pub async fn identify(&self, address: &str) -> io::Result<NodeId> {
-        let Inner { identity, config, .. } = &*self.inner;
+        let TransportState { identity, config, .. } = &*self.inner;
         let dial = async {
             let greeted = async {
                 let mut stream = config.security.dial(address).await?;
@@ -257,12 +257,12 @@ impl Transport {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(TransportError::TooLong { got: payload.len(), max: PAYLOAD_BYTES_MAX });
         }
-        let asks = self.link(peer, plane)?;
+        let requests = self.link(peer, plane)?;
         let started = Instant::now();
         let until = started + deadline;
         let (answer, answered) = oneshot::channel();
-        let ask = Ask { kind, payload, until, answer };
-        match timeout_at(until, asks.send(ask)).await {
+        let request = Request { kind, payload, until, answer };
+        match timeout_at(until, requests.send(request)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(TransportError::Stopped),
             Err(_) => return Err(TransportError::Timeout { peer, after: deadline }),
@@ -278,8 +278,8 @@ impl Transport {
     }
 
     /// The queue of the link, which is started when there is none.
-    fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Ask>, TransportError> {
-        let Inner { identity, config, spawner, peers, reach, .. } = &*self.inner;
+    fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Request>, TransportError> {
+        let TransportState { identity, config, spawner, peers, outages, .. } = &*self.inner;
         if spawner.stop.is_cancelled() {
             return Err(TransportError::Stopped);
         }
@@ -291,16 +291,16 @@ impl Transport {
         if let Some(link) = peers.links.get(&(peer, plane))
             && link.addresses == addresses
         {
-            return Ok(link.asks.clone());
+            return Ok(link.requests.clone());
         }
-        let (asks, queue) = mpsc::channel(LINK_QUEUE_LEN_MAX);
+        let (requests, queue) = mpsc::channel(LINK_QUEUE_LEN_MAX);
         let task = link::Link {
             identity: *identity,
             peer,
             plane,
             addresses: addresses.clone(),
             config: config.clone(),
-            reach: Arc::clone(reach),
+            outages: Arc::clone(outages),
             stop: spawner.stop.clone(),
         };
         let guard = spawner.guard("connection to another node");
@@ -308,8 +308,8 @@ impl Transport {
             let _guard = guard;
             task.run(queue).await;
         });
-        peers.links.insert((peer, plane), Link { addresses, asks: asks.clone() });
-        Ok(asks)
+        peers.links.insert((peer, plane), Link { addresses, requests: requests.clone() });
+        Ok(requests)
     }
 }
 

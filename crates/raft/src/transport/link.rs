@@ -5,7 +5,7 @@ use super::{
     Plane, Rejection, TransportConfig, TransportError,
     frame::{Frame, Outcome, frames, write_frame},
     hello::{self, HandshakeError},
-    reach::Reach,
+    outages::Outages,
     secure,
 };
 use blockraft_primitives::{NodeId, node_number};
@@ -22,7 +22,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// A request on its way.
-pub(super) struct Ask {
+pub(super) struct Request {
     pub(super) kind: u8,
     pub(super) payload: Bytes,
     pub(super) until: Instant,
@@ -37,13 +37,13 @@ pub(super) struct Link {
     /// Where the peer may listen, the likeliest first.
     pub(super) addresses: Vec<String>,
     pub(super) config: TransportConfig,
-    pub(super) reach: Arc<Reach>,
+    pub(super) outages: Arc<Outages>,
     pub(super) stop: CancellationToken,
 }
 
 /// Requests that were written and not answered.
-struct Waiting {
-    asks: BTreeMap<u64, Waiter>,
+struct PendingRequests {
+    requests: BTreeMap<u64, Waiter>,
     heard_at: Instant,
 }
 
@@ -54,23 +54,23 @@ struct Waiter {
 
 impl Link {
     /// The task's body.
-    pub(super) async fn run(self, mut queue: mpsc::Receiver<Ask>) {
+    pub(super) async fn run(self, mut queue: mpsc::Receiver<Request>) {
         let stop = self.stop.clone();
         // The remaining callers see their sender dropped.
         let _ = stop.run_until_cancelled(self.serve(&mut queue)).await;
     }
 
-    async fn serve(&self, queue: &mut mpsc::Receiver<Ask>) {
+    async fn serve(&self, queue: &mut mpsc::Receiver<Request>) {
         let mut backoff = self.config.backoff_min;
         while let Some(first) = queue.recv().await {
             match self.connect().await {
                 Ok(stream) => {
-                    self.reach.reached(self.peer);
+                    self.outages.reached(self.peer);
                     backoff = self.config.backoff_min;
                     self.converse(stream, first, queue).await;
                 }
                 Err(error) => {
-                    self.reach.failed(self.peer, &self.addresses[0], &error);
+                    self.outages.failed(self.peer, &self.addresses[0], &error);
                     // The caller may have dropped its receiver.
                     let _ = first.answer.send(Err(error.clone()));
                     self.refuse_for(backoff, &error, queue).await;
@@ -124,12 +124,12 @@ impl Link {
         &self,
         pause: Duration,
         error: &TransportError,
-        queue: &mut mpsc::Receiver<Ask>,
+        queue: &mut mpsc::Receiver<Request>,
     ) {
         let refuse = async {
-            while let Some(ask) = queue.recv().await {
+            while let Some(request) = queue.recv().await {
                 // As above.
-                let _ = ask.answer.send(Err(error.clone()));
+                let _ = request.answer.send(Err(error.clone()));
             }
         };
         // Ending by the clock is the normal case.
@@ -137,17 +137,23 @@ impl Link {
     }
 
     /// One connection, from its hello to its end.
-    async fn converse(&self, stream: secure::Channel, first: Ask, queue: &mut mpsc::Receiver<Ask>) {
-        let waiting = Mutex::new(Waiting { asks: BTreeMap::new(), heard_at: Instant::now() });
+    async fn converse(
+        &self,
+        stream: secure::Channel,
+        first: Request,
+        queue: &mut mpsc::Receiver<Request>,
+    ) {
+        let pending =
+            Mutex::new(PendingRequests { requests: BTreeMap::new(), heard_at: Instant::now() });
         let (read, write) = split(stream);
         let ended = tokio::select! {
-            result = self.write_requests(BufWriter::new(write), first, queue, &waiting) => result,
-            result = self.read_answers(read, &waiting) => result,
-            result = self.watch(&waiting) => result,
+            result = self.write_requests(BufWriter::new(write), first, queue, &pending) => result,
+            result = self.read_answers(read, &pending) => result,
+            result = self.watch(&pending) => result,
         };
-        let lost = std::mem::take(&mut waiting.lock().asks);
+        let lost = std::mem::take(&mut pending.lock().requests);
         if let Err(error) = ended {
-            tracing::debug!(peer = node_number(self.peer), plane = %self.plane, %error, waiting = lost.len(), "connection ended");
+            tracing::debug!(peer = node_number(self.peer), plane = %self.plane, %error, pending = lost.len(), "connection ended");
         }
         for waiter in lost.into_values() {
             // As above.
@@ -158,23 +164,26 @@ impl Link {
     async fn write_requests<W: tokio::io::AsyncWrite + Unpin>(
         &self,
         mut write: W,
-        first: Ask,
-        queue: &mut mpsc::Receiver<Ask>,
-        waiting: &Mutex<Waiting>,
+        first: Request,
+        queue: &mut mpsc::Receiver<Request>,
+        pending: &Mutex<PendingRequests>,
     ) -> io::Result<()> {
         let mut id = 0;
         let mut next = Some(first);
-        while let Some(ask) = next {
+        while let Some(request) = next {
             // A request whose caller has gone is not sent.
-            if !ask.answer.is_closed() {
+            if !request.answer.is_closed() {
                 id += 1;
-                let waiter = Waiter { until: ask.until, answer: ask.answer };
-                waiting.lock().asks.insert(id, waiter);
-                write_frame(&mut write, &Frame { id, kind: ask.kind, payload: ask.payload })
-                    .await?;
+                let waiter = Waiter { until: request.until, answer: request.answer };
+                pending.lock().requests.insert(id, waiter);
+                write_frame(
+                    &mut write,
+                    &Frame { id, kind: request.kind, payload: request.payload },
+                )
+                .await?;
             }
             next = match queue.try_recv() {
-                Ok(ask) => Some(ask),
+                Ok(request) => Some(request),
                 Err(_) => {
                     write.flush().await?;
                     queue.recv().await
@@ -187,15 +196,15 @@ impl Link {
     async fn read_answers<R: tokio::io::AsyncRead + Unpin>(
         &self,
         read: R,
-        waiting: &Mutex<Waiting>,
+        pending: &Mutex<PendingRequests>,
     ) -> io::Result<()> {
         let mut answers = std::pin::pin!(frames(read));
         while let Some(answer) = answers.next().await {
             let Frame { id, kind, payload } = answer?;
             let waiter = {
-                let mut waiting = waiting.lock();
-                waiting.heard_at = Instant::now();
-                waiting.asks.remove(&id)
+                let mut pending = pending.lock();
+                pending.heard_at = Instant::now();
+                pending.requests.remove(&id)
             };
             // An answer that came too late.
             let Some(waiter) = waiter else { continue };
@@ -213,19 +222,19 @@ impl Link {
 
     /// Forgets requests that ran out of time. When the peer has been silent meanwhile, the
     /// connection may be half open: ends it, so that the next request dials anew.
-    async fn watch(&self, waiting: &Mutex<Waiting>) -> io::Result<()> {
+    async fn watch(&self, pending: &Mutex<PendingRequests>) -> io::Result<()> {
         let mut ticks = interval(self.config.silence_max / 4);
         loop {
             ticks.tick().await;
             let now = Instant::now();
-            let mut waiting = waiting.lock();
-            let before = waiting.asks.len();
-            waiting.asks.retain(|_, waiter| waiter.until > now);
-            let overdue = waiting.asks.len() < before;
-            if overdue && now.duration_since(waiting.heard_at) > self.config.silence_max {
+            let mut pending = pending.lock();
+            let before = pending.requests.len();
+            pending.requests.retain(|_, waiter| waiter.until > now);
+            let overdue = pending.requests.len() < before;
+            if overdue && now.duration_since(pending.heard_at) > self.config.silence_max {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("nothing heard for {:?}", now.duration_since(waiting.heard_at)),
+                    format!("nothing heard for {:?}", now.duration_since(pending.heard_at)),
                 ));
             }
         }

@@ -13,35 +13,35 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The members that could not be reached at the last attempt.
 #[derive(Debug, Default)]
-pub(super) struct Reach(Mutex<BTreeMap<NodeId, Lost>>);
+pub(super) struct Outages(Mutex<BTreeMap<NodeId, Outage>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Lost {
+struct Outage {
     since: Instant,
     said: Option<Instant>,
 }
 
-impl Reach {
+impl Outages {
     /// An attempt to connect has failed.
     pub(super) fn failed(&self, peer: NodeId, address: &str, error: &TransportError) {
         let now = Instant::now();
-        let mut lost = self.0.lock();
-        let lost = lost.entry(peer).or_insert(Lost { since: now, said: None });
+        let mut outages = self.0.lock();
+        let outage = outages.entry(peer).or_insert(Outage { since: now, said: None });
         // Time does not mend what does not fit.
-        let is_due = match lost.said {
+        let is_due = match outage.said {
             Some(said) => now - said >= REMINDER_INTERVAL,
-            None => matches!(error, TransportError::Rejected { .. }) || now - lost.since >= GRACE,
+            None => matches!(error, TransportError::Rejected { .. }) || now - outage.since >= GRACE,
         };
         if is_due {
-            lost.said = Some(now);
-            tracing::warn!(peer = node_number(peer), address, seconds = (now - lost.since).as_secs(), %error, "a member is not reached");
+            outage.said = Some(now);
+            tracing::warn!(peer = node_number(peer), address, seconds = (now - outage.since).as_secs(), %error, "a member is not reached");
         }
     }
 
     /// A connection stands.
     pub(super) fn reached(&self, peer: NodeId) {
-        let lost = self.0.lock().remove(&peer);
-        if let Some(Lost { since, said: Some(_) }) = lost {
+        let outage = self.0.lock().remove(&peer);
+        if let Some(Outage { since, said: Some(_) }) = outage {
             tracing::info!(
                 peer = node_number(peer),
                 seconds = since.elapsed().as_secs(),

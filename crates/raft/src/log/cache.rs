@@ -10,7 +10,7 @@ use std::{collections::VecDeque, ops::Range};
 
 /// Shared by the store (which writes), its writer (which says what is durable) and the readers.
 #[derive(Debug, Default)]
-pub(crate) struct Tail {
+pub(crate) struct LogCache {
     /// Contiguous up to `last`.
     entries: VecDeque<Entry>,
     /// What `entries` weigh.
@@ -29,7 +29,7 @@ pub(crate) struct Tail {
     pub(super) committed: Option<LogId>,
 }
 
-impl Tail {
+impl LogCache {
     /// The state of a log that was just opened: nothing in memory.
     pub(super) fn opened(
         first: Option<u64>,
@@ -128,7 +128,7 @@ impl Tail {
 
     /// What is in memory of `range`, up to `bytes_max` (at least one entry), and the part of the
     /// range below it that has to come from disk.
-    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> TailRead {
+    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> CacheRead {
         let start = range.start.max(self.first);
         let end = range.end.min(next_index(&self.last));
         let first_cached = self.first_cached();
@@ -145,13 +145,13 @@ impl Tail {
                 entries.push(entry.clone());
             }
         }
-        TailRead { on_disk, cached: entries }
+        CacheRead { on_disk, cached: entries }
     }
 }
 
 /// The two parts of a read.
 #[derive(Debug, PartialEq)]
-pub(crate) struct TailRead {
+pub(crate) struct CacheRead {
     /// To be read from disk; may be empty.
     pub(super) on_disk: Range<u64>,
     /// What follows it.
@@ -177,17 +177,23 @@ mod tests {
         Entry { log_id: id(index), payload }
     }
 
-    fn tail(range: Range<u64>) -> Tail {
-        let mut tail = Tail::opened(None, None, None, None, None);
+    fn cache(range: Range<u64>) -> LogCache {
+        let mut cache = LogCache::opened(None, None, None, None, None);
         for index in range {
-            tail.push(entry(index, 10));
+            cache.push(entry(index, 10));
         }
-        tail
+        cache
     }
 
     #[track_caller]
-    fn check(tail: &Tail, range: Range<u64>, bytes_max: usize, disk: Range<u64>, mem: Range<u64>) {
-        let read = tail.read(range, bytes_max);
+    fn check(
+        cache: &LogCache,
+        range: Range<u64>,
+        bytes_max: usize,
+        disk: Range<u64>,
+        mem: Range<u64>,
+    ) {
+        let read = cache.read(range, bytes_max);
         let cached: Vec<u64> = read.cached.iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(cached, mem.collect::<Vec<u64>>());
         assert_eq!(read.on_disk.is_empty(), disk.is_empty());
@@ -196,53 +202,53 @@ mod tests {
 
     #[test]
     fn read_is_cut_to_what_the_log_holds_and_to_the_byte_limit() {
-        let tail = tail(3..10);
-        check(&tail, 0..100, usize::MAX, 0..0, 3..10);
-        check(&tail, 5..7, usize::MAX, 0..0, 5..7);
-        check(&tail, 5..9, 45, 0..0, 5..7);
-        check(&tail, 5..9, 1, 0..0, 5..6);
-        check(&tail, 10..20, 1, 0..0, 0..0);
+        let cache = cache(3..10);
+        check(&cache, 0..100, usize::MAX, 0..0, 3..10);
+        check(&cache, 5..7, usize::MAX, 0..0, 5..7);
+        check(&cache, 5..9, 45, 0..0, 5..7);
+        check(&cache, 5..9, 1, 0..0, 5..6);
+        check(&cache, 10..20, 1, 0..0, 0..0);
     }
 
     #[test]
     fn what_was_there_before_the_start_comes_from_disk() {
-        let mut tail = Tail::opened(Some(2), Some(id(5)), Some(id(1)), None, None);
-        check(&tail, 0..100, usize::MAX, 2..6, 0..0);
-        tail.push(entry(6, 10));
-        check(&tail, 0..100, usize::MAX, 2..6, 6..7);
-        check(&tail, 6..7, usize::MAX, 0..0, 6..7);
+        let mut cache = LogCache::opened(Some(2), Some(id(5)), Some(id(1)), None, None);
+        check(&cache, 0..100, usize::MAX, 2..6, 0..0);
+        cache.push(entry(6, 10));
+        check(&cache, 0..100, usize::MAX, 2..6, 6..7);
+        check(&cache, 6..7, usize::MAX, 0..0, 6..7);
     }
 
     #[test]
     fn truncation_and_purge_move_the_ends() {
-        let mut tail = tail(0..10);
-        tail.truncate_after(Some(id(6)));
-        assert_eq!(tail.last(), Some(id(6)));
-        assert!(tail.purge(id(3)));
-        assert!(!tail.purge(id(3)), "done before");
-        check(&tail, 0..100, usize::MAX, 0..0, 4..7);
+        let mut cache = cache(0..10);
+        cache.truncate_after(Some(id(6)));
+        assert_eq!(cache.last(), Some(id(6)));
+        assert!(cache.purge(id(3)));
+        assert!(!cache.purge(id(3)), "done before");
+        check(&cache, 0..100, usize::MAX, 0..0, 4..7);
         // A snapshot beyond the log: the log goes on behind it.
-        assert!(tail.purge(id(20)));
-        assert_eq!((tail.last(), tail.purged()), (Some(id(20)), Some(id(20))));
-        tail.push(entry(21, 10));
-        check(&tail, 0..100, usize::MAX, 0..0, 21..22);
-        tail.truncate_after(Some(id(30)));
-        assert_eq!(tail.last(), Some(id(21)));
-        tail.truncate_after(None);
-        assert_eq!(tail.last(), Some(id(20)));
+        assert!(cache.purge(id(20)));
+        assert_eq!((cache.last(), cache.purged()), (Some(id(20)), Some(id(20))));
+        cache.push(entry(21, 10));
+        check(&cache, 0..100, usize::MAX, 0..0, 21..22);
+        cache.truncate_after(Some(id(30)));
+        assert_eq!(cache.last(), Some(id(21)));
+        cache.truncate_after(None);
+        assert_eq!(cache.last(), Some(id(20)));
     }
 
     #[test]
     fn only_durable_entries_leave_memory() {
         let third = LOG_CACHE_BYTES_MAX / 3;
-        let mut tail = Tail::opened(None, None, None, None, None);
+        let mut cache = LogCache::opened(None, None, None, None, None);
         for index in 0..6 {
-            tail.push(entry(index, third));
+            cache.push(entry(index, third));
         }
-        check(&tail, 0..6, usize::MAX, 0..0, 0..6);
-        tail.set_durable(2);
-        check(&tail, 0..6, usize::MAX, 0..2, 2..6);
-        tail.set_durable(6);
-        check(&tail, 0..6, usize::MAX, 0..4, 4..6);
+        check(&cache, 0..6, usize::MAX, 0..0, 0..6);
+        cache.set_durable(2);
+        check(&cache, 0..6, usize::MAX, 0..2, 2..6);
+        cache.set_durable(6);
+        check(&cache, 0..6, usize::MAX, 0..4, 4..6);
     }
 }
