@@ -23,7 +23,9 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::{NodeStatus, Refusal, Request, Response};
-use blockraft_raft::{BarrierError, Handler, Plane, RaftNode, Refused, Transport, TransportError};
+use blockraft_raft::{
+    BarrierError, Handler, HandlerError, Plane, RaftNode, Transport, TransportError,
+};
 use blockraft_recovery::SignedHash;
 use blockraft_rpc::ClusterStatus;
 use bytes::Bytes;
@@ -185,11 +187,11 @@ impl Handler for DataPlane {
         _plane: Plane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         if kind == FETCH_KIND {
             let store = self.chain.store.clone();
             let answer = tokio::task::spawn_blocking(move || answer_fetch(&store, &payload));
-            return async move { answer.await.unwrap_or_else(|e| Err(Refused(e.to_string()))) }
+            return async move { answer.await.unwrap_or_else(|e| Err(HandlerError(e.to_string()))) }
                 .boxed();
         }
         if kind == MEMBERSHIP_KIND {
@@ -224,7 +226,7 @@ impl Handler for DataPlane {
             Ok(request) => request,
             Err(error) => {
                 tracing::warn!(peer = node_number(peer), %error, "malformed request");
-                return futures::future::ready(Err(Refused(error.to_string()))).boxed();
+                return futures::future::ready(Err(HandlerError(error.to_string()))).boxed();
             }
         };
         match request {
@@ -251,7 +253,8 @@ impl Handler for DataPlane {
                 SharedWorkTotals::add(&self.chain.help.senders, signed.len());
                 let recovering = tokio::task::spawn_blocking(move || recover_all(&signed));
                 async move {
-                    let senders = recovering.await.map_err(|error| Refused(error.to_string()))?;
+                    let senders =
+                        recovering.await.map_err(|error| HandlerError(error.to_string()))?;
                     Ok(Response::Recovered(senders).encode().into())
                 }
                 .boxed()

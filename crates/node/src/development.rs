@@ -7,7 +7,7 @@ use blockraft_primitives::{
     limits::LEADER_WAIT_MS,
 };
 use blockraft_raft::{
-    ApplyResponse, Plane, ProposeError, RaftNode, Refused, Transport, TransportError,
+    ApplyResponse, HandlerError, Plane, ProposeError, RaftNode, Transport, TransportError,
 };
 use blockraft_rpc::DevelopmentError;
 use bytes::Bytes;
@@ -77,8 +77,8 @@ impl DevelopmentService {
     }
 
     /// Answers another member.
-    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, Refused> {
-        let command = serde_json::from_slice(request).map_err(|e| Refused(e.to_string()))?;
+    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let command = serde_json::from_slice(request).map_err(|e| HandlerError(e.to_string()))?;
         let answer = self.propose(command).await;
         Ok(serde_json::to_vec(&answer).expect("an answer is plain data").into())
     }

@@ -2,7 +2,7 @@
 //! that have lost their log, and the leader that takes those in.
 
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
-use blockraft_raft::{Member, Plane, RaftNode, Refused, Transport};
+use blockraft_raft::{HandlerError, Member, Plane, RaftNode, Transport};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -109,9 +109,9 @@ impl Introducer {
     }
 
     /// Answers a node that introduces itself.
-    pub(crate) fn answer(&self, request: &[u8]) -> Result<Bytes, Refused> {
+    pub(crate) fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         let visitor: Introduction =
-            serde_json::from_slice(request).map_err(|error| Refused(error.to_string()))?;
+            serde_json::from_slice(request).map_err(|error| HandlerError(error.to_string()))?;
         let own = self.own();
         if own.is_apart_from(&visitor) {
             self.apart_from.send_replace(Some(visitor.id));

@@ -6,7 +6,7 @@ use blockraft_primitives::{
     limits::{PEER_ANSWER_WAIT_MS, RPC_READ_TIMEOUT_MS},
     node_number,
 };
-use blockraft_raft::{BarrierError, Plane, RaftNode, Refused, Transport};
+use blockraft_raft::{BarrierError, HandlerError, Plane, RaftNode, Transport};
 use blockraft_rpc::MemberCalls;
 use bytes::Bytes;
 use std::{
@@ -50,8 +50,8 @@ impl Members {
     }
 
     /// Answers what [`Self::barrier`] asks.
-    pub(crate) async fn answer_committed(self) -> Result<Bytes, Refused> {
-        let index = self.raft.barrier().await.map_err(|error| Refused(error.to_string()))?;
+    pub(crate) async fn answer_committed(self) -> Result<Bytes, HandlerError> {
+        let index = self.raft.barrier().await.map_err(|error| HandlerError(error.to_string()))?;
         Ok(index.to_be_bytes().to_vec().into())
     }
 
@@ -73,8 +73,8 @@ impl Members {
     }
 
     /// Answers what [`Self::call`] asks.
-    pub(crate) async fn answer_call(self, request: Bytes) -> Result<Bytes, Refused> {
-        let refuse = || Refused("no call for another member".to_owned());
+    pub(crate) async fn answer_call(self, request: Bytes) -> Result<Bytes, HandlerError> {
+        let refuse = || HandlerError("no call for another member".to_owned());
         let request = std::str::from_utf8(&request).map_err(|_| refuse())?;
         let calls = self.calls.get().ok_or_else(refuse)?;
         calls.answer(request).await.map(Bytes::from).ok_or_else(refuse)

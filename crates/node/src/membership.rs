@@ -10,7 +10,7 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_raft::{
-    Member, MemberStatus, MembershipChangeError, Plane, RaftNode, RaftStatus, Refused,
+    HandlerError, Member, MemberStatus, MembershipChangeError, Plane, RaftNode, RaftStatus,
     TransferError, Transport, TransportError,
 };
 use blockraft_rpc::ClusterStatus;
@@ -108,8 +108,9 @@ async fn relay(transport: &Transport, leader: NodeId, command: &Command) -> Repl
 }
 
 /// Answers a command that an operator gave another member.
-pub(crate) async fn answer(raft: &RaftNode, request: &[u8]) -> Result<Bytes, Refused> {
-    let command = serde_json::from_slice(request).map_err(|error| Refused(error.to_string()))?;
+pub(crate) async fn answer(raft: &RaftNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let command =
+        serde_json::from_slice(request).map_err(|error| HandlerError(error.to_string()))?;
     let reply = lead(raft, &command).await;
     Ok(serde_json::to_vec(&reply).expect("a reply is plain data").into())
 }

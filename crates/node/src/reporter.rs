@@ -10,7 +10,7 @@ use blockraft_primitives::{
     limits::{PEER_REPORT_WAIT_MS, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
-use blockraft_raft::{Plane, RaftNode, RaftStatus, Refused, Transport, TransportError};
+use blockraft_raft::{HandlerError, Plane, RaftNode, RaftStatus, Transport, TransportError};
 use blockraft_rpc::{
     BlockReport, BuildReport, ClusterReport, ClusterStatus, HelpReport, MemberReport, NodeReport,
     NodeStatus, QueueReport, Submission, TxTimeline,
@@ -182,11 +182,11 @@ impl Reporter {
     }
 
     /// Answers another member.
-    pub(crate) async fn answer(&self, question: &[u8]) -> Result<Bytes, Refused> {
+    pub(crate) async fn answer(&self, question: &[u8]) -> Result<Bytes, HandlerError> {
         match postcard::from_bytes(question) {
             Ok(Question::Node { blocks_from }) => Ok(json(&self.own_answer(blocks_from))),
             Ok(Question::Transaction(hash)) => self.own_timeline(hash).await,
-            Err(error) => Err(Refused(error.to_string())),
+            Err(error) => Err(HandlerError(error.to_string())),
         }
     }
 
@@ -208,14 +208,14 @@ impl Reporter {
         self.transport.request(peer, Plane::Data, REPORT_KIND, question.into(), wait).await
     }
 
-    async fn own_timeline(&self, transaction: B256) -> Result<Bytes, Refused> {
+    async fn own_timeline(&self, transaction: B256) -> Result<Bytes, HandlerError> {
         let chain = self.chain.clone();
         let number = node_number(chain.store.identity().node_id);
         let reading = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
         match reading.await {
             Ok(Ok(timeline)) => Ok(json(&timeline)),
-            Ok(Err(error)) => Err(Refused(error.to_string())),
-            Err(error) => Err(Refused(error.to_string())),
+            Ok(Err(error)) => Err(HandlerError(error.to_string())),
+            Err(error) => Err(HandlerError(error.to_string())),
         }
     }
 

@@ -8,7 +8,7 @@ use blockraft_primitives::{
     limits::LEADER_WAIT_MS, node_number, runs_fork,
 };
 use blockraft_raft::{
-    ApplyResponse, Plane, ProposeError, RaftNode, Refused, Transport, TransportError,
+    ApplyResponse, HandlerError, Plane, ProposeError, RaftNode, Transport, TransportError,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -143,8 +143,8 @@ impl SettingsService {
     }
 
     /// Answers another member.
-    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, Refused> {
-        let request = serde_json::from_slice(request).map_err(|e| Refused(e.to_string()))?;
+    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let request = serde_json::from_slice(request).map_err(|e| HandlerError(e.to_string()))?;
         let answer = match request {
             Request::Forks => json(&own_forks()),
             Request::Set(change) => json(&self.set(&change).await),

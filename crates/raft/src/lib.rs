@@ -55,8 +55,8 @@ pub use node::{Proposal, RaftNode};
 pub use status::{LeaderChange, MemberStatus, RaftStatus, Role};
 pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
 pub use transport::{
-    Guard, Handler, PROTOCOL_VERSION, Plane, Refused, Rejection, Security, Spawner, TlsOptions,
-    Transport, TransportConfig, TransportError,
+    Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Security, Spawner,
+    TlsOptions, Transport, TransportConfig, TransportError,
 };
 pub use types::Member;
 

@@ -15,7 +15,7 @@ mod server;
 pub use client::{Transport, TransportConfig, TransportError};
 pub use hello::{PROTOCOL_VERSION, Plane, Rejection};
 pub use secure::{Security, TlsOptions};
-pub use server::{Handler, Refused};
+pub use server::{Handler, HandlerError};
 
 use std::{future::Future, sync::Arc};
 use tokio::sync::watch;

@@ -4,7 +4,7 @@
 use super::Maintenance;
 use crate::error::NodeError;
 use blockraft_primitives::{limits::SNAPSHOT_CHUNK_BYTES, node_number};
-use blockraft_raft::{Plane, Refused, Security, Spawner, Transport, TransportConfig};
+use blockraft_raft::{HandlerError, Plane, Security, Spawner, Transport, TransportConfig};
 use blockraft_storage::Store;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -42,8 +42,8 @@ struct SnapshotInfo {
 }
 
 /// Answers a fetch. Blocks: for a worker thread.
-pub(crate) fn answer(store: &Store, request: &[u8]) -> Result<Bytes, Refused> {
-    let refused = |error: &dyn std::fmt::Display| Refused(error.to_string());
+pub(crate) fn answer(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let refused = |error: &dyn std::fmt::Display| HandlerError(error.to_string());
     match postcard::from_bytes(request).map_err(|e| refused(&e))? {
         Fetch::Begin => {
             store.persist().map_err(|e| refused(&e))?;

@@ -9,7 +9,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{MemoryState, NodeId, StateReader};
 use blockraft_raft::{
-    Handler, Member, Plane, Refused, Security, Spawner, Transport, TransportConfig,
+    Handler, HandlerError, Member, Plane, Security, Spawner, Transport, TransportConfig,
 };
 use blockraft_storage::{Identity, Store};
 use bytes::Bytes;
@@ -248,7 +248,7 @@ impl Handler for Peer {
         plane: Plane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         assert_eq!((plane, kind), (Plane::Data, FETCH_KIND));
         std::future::ready(answer_fetch(&self.0, &payload)).boxed()
     }

@@ -9,7 +9,7 @@ use super::{
     snapshot::Receiver,
 };
 use crate::{
-    Handler, Plane, Refused,
+    Handler, HandlerError, Plane,
     codec::{decode, encode},
     state_machine::StateMachine,
     types::TypeConfig,
@@ -36,7 +36,7 @@ impl Handler for RaftHandler {
         plane: Plane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         match plane {
             Plane::Data | Plane::Execution => self.data.handle(peer, plane, kind, payload),
             Plane::Control | Plane::Replication => {
@@ -55,7 +55,7 @@ async fn raft_request(
     contact: Arc<Contact>,
     kind: u8,
     payload: Bytes,
-) -> Result<Bytes, Refused> {
+) -> Result<Bytes, HandlerError> {
     match kind {
         APPEND => {
             let request = decode_append(payload).map_err(refused)?;
@@ -69,7 +69,7 @@ async fn raft_request(
         VOTE => answer(raft.vote(decode(&payload).map_err(refused)?).await),
         PRE_VOTE => answer(raft.pre_vote(decode(&payload).map_err(refused)?).await),
         TRANSFER => answer(raft.handle_transfer_leader(decode(&payload).map_err(refused)?).await),
-        unknown => Err(Refused(format!("unknown raft message {unknown}"))),
+        unknown => Err(HandlerError(format!("unknown raft message {unknown}"))),
     }
 }
 
@@ -78,7 +78,7 @@ async fn snapshot_request(
     receiver: Arc<Receiver>,
     kind: u8,
     payload: Bytes,
-) -> Result<Bytes, Refused> {
+) -> Result<Bytes, HandlerError> {
     match kind {
         SNAPSHOT_BEGIN => answer(receiver.begin(decode(&payload).map_err(refused)?).await),
         SNAPSHOT_CHUNK => answer(receiver.chunk(decode_chunk(payload).map_err(refused)?).await),
@@ -86,14 +86,14 @@ async fn snapshot_request(
             let (vote, snapshot) = receiver.end().await.map_err(refused)?;
             answer(raft.install_full_snapshot(vote, snapshot).await)
         }
-        unknown => Err(Refused(format!("unknown snapshot message {unknown}"))),
+        unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
     }
 }
 
-fn answer<T: Serialize, E: Display>(result: Result<T, E>) -> Result<Bytes, Refused> {
+fn answer<T: Serialize, E: Display>(result: Result<T, E>) -> Result<Bytes, HandlerError> {
     result.map(|value| encode(&value).into()).map_err(refused)
 }
 
-fn refused(error: impl Display) -> Refused {
-    Refused(error.to_string())
+fn refused(error: impl Display) -> HandlerError {
+    HandlerError(error.to_string())
 }

@@ -2,8 +2,8 @@
 
 use super::memory::MemoryApplication;
 use crate::{
-    Application as _, Handler, Member, Plane, RaftConfig, RaftNode, RaftStatus, Refused, Spawner,
-    Survivor, Transport, TransportConfig, go_alone, survey,
+    Application as _, Handler, HandlerError, Member, Plane, RaftConfig, RaftNode, RaftStatus,
+    Spawner, Survivor, Transport, TransportConfig, go_alone, survey,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
@@ -51,9 +51,10 @@ impl Handler for Echo {
         _plane: Plane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         let refused = kind == 0;
-        async move { if refused { Err(Refused("no".to_owned())) } else { Ok(payload) } }.boxed()
+        async move { if refused { Err(HandlerError("no".to_owned())) } else { Ok(payload) } }
+            .boxed()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::harness::{CLUSTER, Echo, PATIENCE};
 use crate::{
-    Handler, Plane, Refused, Rejection, Spawner, Transport, TransportConfig, TransportError,
+    Handler, HandlerError, Plane, Rejection, Spawner, Transport, TransportConfig, TransportError,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
@@ -38,7 +38,7 @@ impl Handler for Gate {
         _plane: Plane,
         _kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>> {
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         let gate = Arc::clone(&self.0);
         async move {
             if payload == "slow" {

@@ -46,13 +46,13 @@ pub trait Handler: Send + Sync + 'static {
         plane: Plane,
         kind: u8,
         payload: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, Refused>>;
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>>;
 }
 
 /// A request that is not answered; the asker gets the text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(pub String);
+pub struct HandlerError(pub String);
 
 /// Other members of the cluster that have dialled this node, and when each did last.
 #[derive(Debug)]
@@ -242,14 +242,14 @@ impl Server {
     }
 }
 
-fn answer_frame(id: u64, result: Result<Bytes, Refused>) -> Frame {
+fn answer_frame(id: u64, result: Result<Bytes, HandlerError>) -> Frame {
     let (outcome, payload) = match result {
         Ok(payload) if payload.len() <= PAYLOAD_BYTES_MAX => (Outcome::Done, payload),
         Ok(payload) => {
             let text = format!("the answer of {} bytes does not fit into a frame", payload.len());
             (Outcome::Refused, Bytes::from(text))
         }
-        Err(Refused(message)) => (Outcome::Refused, Bytes::from(message)),
+        Err(HandlerError(message)) => (Outcome::Refused, Bytes::from(message)),
     };
     Frame { id, kind: outcome as u8, payload }
 }
