@@ -127,7 +127,7 @@ impl StatusTask {
     pub(crate) async fn run(mut self) {
         let mut raft = self.raft.status();
         let mut standing = SyncState::default();
-        let mut asked: Option<NodeId> = None;
+        let (mut leader, mut is_asking) = (None, false);
         let mut leader_change = None;
         let mut answer: BoxFuture<'static, Option<Answer>> = pending().boxed();
         let mut ask_at = Instant::now();
@@ -140,8 +140,10 @@ impl StatusTask {
                     .into_iter()
                     .for_each(|new| self.chain.timelines.record_election(new));
             }
-            if asked.is_some() && asked != status.leader {
-                (asked, answer, ask_at) = (None, pending().boxed(), Instant::now());
+            // A new leader is asked at once: the member is not ready before its answer.
+            if leader != status.leader {
+                leader = status.leader;
+                (is_asking, answer, ask_at) = (false, pending().boxed(), Instant::now());
             }
             self.publish(&standing, &status);
             tokio::select! {
@@ -149,18 +151,18 @@ impl StatusTask {
                 // Without a sender nothing can be wrong any more.
                 Ok(()) = self.faults.changed() => {}
                 answered = &mut answer => {
-                    (asked, answer) = (None, pending().boxed());
+                    (is_asking, answer) = (false, pending().boxed());
                     if let Some(answered) = answered {
                         standing.add_answer(answered, self.position());
                     }
                     record_lag(&status, &standing, self.position());
                 }
-                () = sleep_until(ask_at), if asked.is_none() => {
+                () = sleep_until(ask_at), if !is_asking => {
                     let is_settled = self.published.borrow().unready_reasons().is_empty();
                     let pause = if is_settled { ASK_INTERVAL } else { ASK_INTERVAL_SYNCING };
                     ask_at = Instant::now() + pause;
                     if let Some(leader) = status.leader {
-                        (asked, answer) = (Some(leader), self.ask(leader, status.id));
+                        (is_asking, answer) = (true, self.ask(leader, status.id));
                     }
                 }
             }
