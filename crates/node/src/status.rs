@@ -8,7 +8,7 @@
 use crate::{chain::Chain, data_plane::Peers};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, RaftStatus};
-use blockraft_rpc::{ClusterStatus, MemberStatus, Role, Syncing};
+use blockraft_rpc::{ClusterStatus, MemberStatus, Role, SyncRange};
 use futures::future::{BoxFuture, FutureExt, pending};
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -79,14 +79,14 @@ impl SyncState {
         self.last.filter(|answer| now - answer.asked_at <= ANSWER_VALID)
     }
 
-    fn syncing(&self, now: Instant, own: Position) -> Option<Syncing> {
+    fn syncing(&self, now: Instant, own: Position) -> Option<SyncRange> {
         let started = match (self.behind, self.valid(now)) {
             (Some((started, _)), _) => started,
             (None, None) => own,
             (None, Some(_)) => return None,
         };
         let highest = self.last.map_or(0, |answer| answer.position.block);
-        Some(Syncing { starting_block: started.block, highest_block: highest.max(own.block) })
+        Some(SyncRange { starting_block: started.block, highest_block: highest.max(own.block) })
     }
 
     fn status(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
@@ -119,7 +119,7 @@ pub(crate) struct StatusTask {
 impl StatusTask {
     /// The status before any member was asked: no leader is known, and blocks may be missing.
     pub(crate) fn channel() -> (watch::Sender<ClusterStatus>, watch::Receiver<ClusterStatus>) {
-        let syncing = Some(Syncing::default());
+        let syncing = Some(SyncRange::default());
         watch::channel(ClusterStatus { syncing, ..ClusterStatus::default() })
     }
 

@@ -8,7 +8,7 @@ pub(crate) use console::ConsoleLogs;
 
 use crate::{
     HeadChange, api::Api, errors::RpcResult, eth::evm::halt_text, trace::watch_block,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use abi::{function_name, revert_reason};
 use alloy_consensus::Transaction as _;
@@ -55,7 +55,7 @@ impl Api {
 }
 
 /// The lines of a block.
-fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &Cancel) -> RpcResult<Vec<String>> {
+fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &CancelToken) -> RpcResult<Vec<String>> {
     let (count, mut lines) = (block.transactions.len(), Vec::new());
     let is_call = |index: usize| {
         let tx = &block.transactions[index];
@@ -99,7 +99,7 @@ fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionRes
 }
 
 /// Text from a chain without what would change the terminal or the direction of reading.
-fn harmless(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let is_harmful = |c: char| {
         c.is_control()
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
@@ -121,8 +121,8 @@ mod tests {
 
     #[test]
     fn text_cannot_move_the_cursor_or_turn_the_line() {
-        assert_eq!(harmless("héllo 漢"), "héllo 漢");
-        assert_eq!(harmless("a\u{1b}[2Jb\r\nc\u{202e}d"), "a\\u{1b}[2Jb\\r\\nc\\u{202e}d");
-        assert_eq!(harmless(&"x".repeat(2_000)).chars().count(), TEXT_LEN_MAX + 1);
+        assert_eq!(sanitize("héllo 漢"), "héllo 漢");
+        assert_eq!(sanitize("a\u{1b}[2Jb\r\nc\u{202e}d"), "a\\u{1b}[2Jb\\r\\nc\\u{202e}d");
+        assert_eq!(sanitize(&"x".repeat(2_000)).chars().count(), TEXT_LEN_MAX + 1);
     }
 }

@@ -58,9 +58,9 @@ impl Args {
     fn optional_slots<T: DeserializeOwned>(&self, index: usize) -> RpcResult<Option<T>> {
         match self.0.get(index).map(|value| value.get()) {
             None | Some("null") => Ok(None),
-            Some(text) => serde_json::from_str(text)
-                .map(Some)
-                .map_err(|error| RpcError::invalid_argument(index, plain(&error))),
+            Some(text) => serde_json::from_str(text).map(Some).map_err(|error| {
+                RpcError::invalid_argument(index, message_without_position(&error))
+            }),
         }
     }
 
@@ -109,7 +109,7 @@ fn lacks_prefix(json: &str) -> bool {
 }
 
 /// serde_json's text without the place, which speaks of a fragment that the client never saw alone.
-fn plain(error: &serde_json::Error) -> String {
+fn message_without_position(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.rfind(" at line ") {
         Some(end) => text[..end].to_owned(),

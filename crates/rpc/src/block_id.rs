@@ -18,7 +18,7 @@ use std::sync::Arc;
 const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
 
 /// The state at a block, and the block's header.
-pub(crate) struct StateAt {
+pub(crate) struct BlockState {
     pub(crate) header: Sealed<Header>,
     pub(crate) view: StateView,
 }
@@ -31,13 +31,15 @@ impl Api {
             BlockNumberOrTag::Number(number) => number,
             BlockNumberOrTag::Earliest => 0,
             BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
-            BlockNumberOrTag::Safe => self.read_stable(head, |finality| finality.safe),
-            BlockNumberOrTag::Finalized => self.read_stable(head, |finality| finality.finalized),
+            BlockNumberOrTag::Safe => self.finality_number(head, |finality| finality.safe),
+            BlockNumberOrTag::Finalized => {
+                self.finality_number(head, |finality| finality.finalized)
+            }
         }
     }
 
     /// The number of a block that a consensus client named; one that no block has before it named any.
-    fn read_stable(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
+    fn finality_number(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
         let Some(finality) = &self.finality else { return head };
         let hash = hash(&finality.borrow());
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
@@ -78,7 +80,7 @@ impl Api {
     }
 
     /// The state that a call names; geth's texts where there is none.
-    pub(crate) fn state(&self, id: BlockId) -> RpcResult<StateAt> {
+    pub(crate) fn state(&self, id: BlockId) -> RpcResult<BlockState> {
         let Some(header) = self.header(id)? else {
             return Err(match id {
                 BlockId::Hash(_) => RpcError::server("header for hash not found"),
@@ -89,6 +91,6 @@ impl Api {
             StateError::Pruned { .. } => RpcError::pruned_state(&header.state_root),
             error => error.into(),
         })?;
-        Ok(StateAt { header, view })
+        Ok(BlockState { header, view })
     }
 }

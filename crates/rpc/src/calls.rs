@@ -129,7 +129,7 @@ impl Calls {
         let mut elements = Elements::default();
         let read = elements.read(text);
         if elements.0.len() > RPC_BATCH_LEN_MAX as usize {
-            return Some(too_many(&elements.0));
+            return Some(batch_limit_error(&elements.0));
         }
         if read.is_err() {
             return Some(parse_error());
@@ -185,7 +185,7 @@ impl<'a> Entry<'a> {
         struct Fields<'a> {
             #[serde(borrow)]
             jsonrpc: Cow<'a, str>,
-            #[serde(borrow, default, deserialize_with = "present")]
+            #[serde(borrow, default, deserialize_with = "deserialize_some")]
             id: Option<&'a RawValue>,
             #[serde(borrow)]
             method: Cow<'a, str>,
@@ -234,7 +234,9 @@ impl<'a> Entry<'a> {
 }
 
 /// An id that is `null` is one.
-fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
+fn deserialize_some<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
@@ -326,7 +328,7 @@ fn parse_error() -> String {
 }
 
 /// geth's answer to a batch that is too long: one error, with the id of the first call.
-fn too_many(elements: &[&RawValue]) -> String {
+fn batch_limit_error(elements: &[&RawValue]) -> String {
     let call = elements.iter().find_map(|element| match Entry::of(element) {
         Entry::Call(call) => Some(call.id),
         _ => None,

@@ -246,7 +246,7 @@ pub struct ClusterStatus {
     pub fault: Option<String>,
     /// The blocks that this node may lack; `None` while it has what its leader has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub syncing: Option<Syncing>,
+    pub syncing: Option<SyncRange>,
     /// When the leader's last word is too old: from then on no leader is known, and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
@@ -255,7 +255,7 @@ pub struct ClusterStatus {
 /// A node on its way to its leader's head.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Syncing {
+pub struct SyncRange {
     /// The block that it was at when it began.
     pub starting_block: u64,
     /// The last block that it has heard of.
@@ -274,7 +274,7 @@ impl ClusterStatus {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {
             status.leader = None;
-            status.syncing.get_or_insert(Syncing { starting_block: block, highest_block: block });
+            status.syncing.get_or_insert(SyncRange { starting_block: block, highest_block: block });
         }
         status
     }
@@ -285,7 +285,7 @@ impl ClusterStatus {
         if self.leader.is_none() {
             reasons.push("no leader is known".to_owned());
         }
-        if let Some(Syncing { highest_block, .. }) = self.syncing {
+        if let Some(SyncRange { highest_block, .. }) = self.syncing {
             reasons.push(format!(
                 "blocks may be missing here: the last one heard of is {highest_block}"
             ));

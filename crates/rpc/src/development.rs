@@ -32,8 +32,12 @@ pub(crate) fn register(registry: &mut Registry) {
 }
 
 /// One method under several names.
-fn each<T, F, Fut>(registry: &mut Registry, names: &[&'static str], arg_count_max: usize, method: F)
-where
+fn register_aliases<T, F, Fut>(
+    registry: &mut Registry,
+    names: &[&'static str],
+    arg_count_max: usize,
+    method: F,
+) where
     T: serde::Serialize,
     F: Fn(Arc<Api>, Args) -> Fut + Copy + Send + Sync + 'static,
     Fut: Future<Output = RpcResult<T>> + Send + 'static,
@@ -44,7 +48,7 @@ where
 }
 
 fn register_accounts(registry: &mut Registry) {
-    each(
+    register_aliases(
         registry,
         &["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance", "tenderly_setBalance"],
         2,
@@ -54,7 +58,7 @@ fn register_accounts(registry: &mut Registry) {
             api.edit(addresses(&args, 0)?.into_iter().map(edit).collect()).await
         },
     );
-    each(
+    register_aliases(
         registry,
         &["anvil_addBalance", "hardhat_addBalance", "tenderly_addBalance"],
         2,
@@ -65,18 +69,18 @@ fn register_accounts(registry: &mut Registry) {
         },
     );
     let nonce = &["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
-    each(registry, nonce, 2, |api, args| async move {
+    register_aliases(registry, nonce, 2, |api, args| async move {
         let (address, nonce) = (args.required(0)?, Some(args.quantity(1)?));
         api.edit(vec![AccountEdit { address, nonce, ..AccountEdit::default() }]).await
     });
     let code = &["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
-    each(registry, code, 2, |api, args| async move {
+    register_aliases(registry, code, 2, |api, args| async move {
         let text: String = args.required(1)?;
         let code = text.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
         let (address, code) = (args.required(0)?, Some(code));
         api.edit(vec![AccountEdit { address, code, ..AccountEdit::default() }]).await
     });
-    each(
+    register_aliases(
         registry,
         &[
             "anvil_setStorageAt",
@@ -93,29 +97,29 @@ fn register_accounts(registry: &mut Registry) {
         },
     );
     let start = &["anvil_impersonateAccount", "hardhat_impersonateAccount"];
-    each(registry, start, 1, |api, args| async move {
+    register_aliases(registry, start, 1, |api, args| async move {
         api.set(Control::Impersonation(args.required(0)?, true)).await
     });
     let stop = &["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
-    each(registry, stop, 1, |api, args| async move {
+    register_aliases(registry, stop, 1, |api, args| async move {
         api.set(Control::Impersonation(args.required(0)?, false)).await
     });
     registry.wait("eth_sendUnsignedTransaction", 1, |api, args| async move {
         api.send(args, true).await
     });
     let all = &["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
-    each(registry, all, 1, |api, args| async move {
+    register_aliases(registry, all, 1, |api, args| async move {
         api.set(Control::ImpersonateAll(args.required(0)?)).await
     });
 }
 
 fn register_blocks(registry: &mut Registry) {
-    each(registry, &["evm_mine"], 1, |api, args| async move {
+    register_aliases(registry, &["evm_mine"], 1, |api, args| async move {
         api.mine_with(&args).await?;
         Ok("0x0")
     });
     let detailed = &["anvil_mine_detailed", "evm_mine_detailed"];
-    each(registry, detailed, 1, |api, args| async move {
+    register_aliases(registry, detailed, 1, |api, args| async move {
         let numbers = api.mine_with(&args).await?;
         let reader = api.clone();
         api.workers
@@ -142,32 +146,40 @@ fn register_blocks(registry: &mut Registry) {
         let blocks = args.optional_quantity(0)?.unwrap_or(1);
         api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
     });
-    each(registry, &["evm_snapshot", "anvil_snapshot"], 0, |api, _| async move {
+    register_aliases(registry, &["evm_snapshot", "anvil_snapshot"], 0, |api, _| async move {
         match api.develop(Command::Snapshot).await? {
             Outcome::Snapshot(id) => Ok(U64::from(id)),
-            other => Err(unexpected(&other)),
+            other => Err(outcome_error(&other)),
         }
     });
-    each(registry, &["evm_revert", "anvil_revert"], 1, |api, args| async move {
+    register_aliases(registry, &["evm_revert", "anvil_revert"], 1, |api, args| async move {
         let id = args.quantity(0)?;
         Ok(api.develop(Command::Revert(id)).await? != Outcome::NoSnapshot)
     });
-    each(registry, &["anvil_rollback", "hardhat_rollback"], 1, |api, args| async move {
-        let depth = args.optional_quantity(0)?.unwrap_or(1);
-        api.develop(Command::Rollback { depth }).await.map(drop)
-    });
-    each(registry, &["anvil_reorg", "hardhat_reorg"], 2, reorganise);
-    each(registry, &["anvil_reset", "hardhat_reset"], 1, |api, args| async move {
+    register_aliases(
+        registry,
+        &["anvil_rollback", "hardhat_rollback"],
+        1,
+        |api, args| async move {
+            let depth = args.optional_quantity(0)?.unwrap_or(1);
+            api.develop(Command::Rollback { depth }).await.map(drop)
+        },
+    );
+    register_aliases(registry, &["anvil_reorg", "hardhat_reorg"], 2, reorganise);
+    register_aliases(registry, &["anvil_reset", "hardhat_reset"], 1, |api, args| async move {
         if asks_for_fork(&args.optional(0)?.unwrap_or_default()) {
-            return Err(no_fork());
+            return Err(fork_error());
         }
         api.develop(Command::Reset).await.map(drop)
     });
-    each(registry, &["evm_setAutomine", "anvil_setAutomine"], 1, |api, args| async move {
-        api.set(Control::Automine(args.required(0)?)).await
-    });
+    register_aliases(
+        registry,
+        &["evm_setAutomine", "anvil_setAutomine"],
+        1,
+        |api, args| async move { api.set(Control::Automine(args.required(0)?)).await },
+    );
     let interval = &["evm_setIntervalMining", "anvil_setIntervalMining"];
-    each(registry, interval, 1, |api, args| async move {
+    register_aliases(registry, interval, 1, |api, args| async move {
         api.set(Control::BlockTimeMs(interval_ms(args.required(0)?)?)).await
     });
     for name in ["anvil_getAutomine", "hardhat_getAutomine"] {
@@ -180,21 +192,24 @@ fn register_blocks(registry: &mut Registry) {
         });
     }
     let base_fee = &["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
-    each(registry, base_fee, 1, |api, args| async move {
+    register_aliases(registry, base_fee, 1, |api, args| async move {
         api.set(Control::NextBaseFee(args.quantity(0)?)).await
     });
     let randao = &["hardhat_setPrevRandao", "anvil_setPrevRandao", "anvil_setNextBlockPrevRandao"];
-    each(registry, randao, 1, |api, args| async move {
+    register_aliases(registry, randao, 1, |api, args| async move {
         let value = parse_slot(&args.required::<String>(0)?)?;
         api.set(Control::NextPrevRandao(value.into())).await
     });
     registry.wait("anvil_setNextBlockParentBeaconBlockRoot", 1, |api, args| async move {
         api.set(Control::NextBeaconRoot(args.required(0)?)).await
     });
-    each(registry, &["anvil_setCoinbase", "hardhat_setCoinbase"], 1, |api, args| async move {
-        api.set(Control::FeeRecipient(args.required(0)?)).await
-    });
-    each(
+    register_aliases(
+        registry,
+        &["anvil_setCoinbase", "hardhat_setCoinbase"],
+        1,
+        |api, args| async move { api.set(Control::FeeRecipient(args.required(0)?)).await },
+    );
+    register_aliases(
         registry,
         &["evm_setBlockGasLimit", "anvil_setBlockGasLimit"],
         1,
@@ -206,15 +221,20 @@ fn register_blocks(registry: &mut Registry) {
 }
 
 fn register_time(registry: &mut Registry) {
-    each(registry, &["evm_increaseTime", "anvil_increaseTime"], 1, |api, args| async move {
-        api.set(Control::IncreaseTime(args.quantity(0)?)).await?;
-        Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
-    });
+    register_aliases(
+        registry,
+        &["evm_increaseTime", "anvil_increaseTime"],
+        1,
+        |api, args| async move {
+            api.set(Control::IncreaseTime(args.quantity(0)?)).await?;
+            Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
+        },
+    );
     let next = &["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
-    each(registry, next, 1, |api, args| async move {
+    register_aliases(registry, next, 1, |api, args| async move {
         api.set(Control::NextTimestamp(args.quantity(0)?)).await
     });
-    each(registry, &["evm_setTime", "anvil_setTime"], 1, |api, args| async move {
+    register_aliases(registry, &["evm_setTime", "anvil_setTime"], 1, |api, args| async move {
         /// A later time is in milliseconds, as Ganache has it.
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = args.quantity(0)?;
@@ -245,11 +265,11 @@ fn register_pool(registry: &mut Registry) {
         Ok(!dropped.is_empty())
     });
     let all = &["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
-    each(registry, all, 0, |api, _| async move {
+    register_aliases(registry, all, 0, |api, _| async move {
         api.drop_pooled(Command::DropTransactions(None)).await.map(|_| ())
     });
     let of_sender = &["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
-    each(registry, of_sender, 1, |api, args| async move {
+    register_aliases(registry, of_sender, 1, |api, args| async move {
         api.drop_pooled(Command::DropTransactions(Some(args.required(0)?))).await.map(|_| ())
     });
 }
@@ -310,7 +330,7 @@ fn register_node(registry: &mut Registry) {
         });
     }
     for name in ["anvil_setRpcUrl", "hardhat_setRpcUrl"] {
-        registry.quick(name, 1, |_, _| -> RpcResult<()> { Err(no_fork()) });
+        registry.quick(name, 1, |_, _| -> RpcResult<()> { Err(fork_error()) });
     }
 }
 
@@ -344,7 +364,7 @@ impl Api {
         }
         match self.develop(Command::Mine { blocks, interval }).await? {
             Outcome::Mining { until } => Ok((until + 1).saturating_sub(blocks)..until + 1),
-            other => Err(unexpected(&other)),
+            other => Err(outcome_error(&other)),
         }
     }
 
@@ -368,7 +388,7 @@ impl Api {
     async fn drop_pooled(&self, command: Command) -> RpcResult<Vec<B256>> {
         match self.develop(command).await? {
             Outcome::Dropped(hashes) => Ok(hashes),
-            other => Err(unexpected(&other)),
+            other => Err(outcome_error(&other)),
         }
     }
 
@@ -476,11 +496,11 @@ fn asks_for_fork(options: &Value) -> bool {
     is_named("jsonRpcUrl") || is_named("blockNumber")
 }
 
-fn no_fork() -> RpcError {
+fn fork_error() -> RpcError {
     RpcError::invalid_params("this node has a chain of its own: it cannot fork another one")
 }
 
-fn unexpected(outcome: &Outcome) -> RpcError {
+fn outcome_error(outcome: &Outcome) -> RpcError {
     RpcError::new(INTERNAL, format!("unexpected outcome: {outcome:?}"))
 }
 

@@ -43,7 +43,7 @@ struct Probe {
 
 impl Probes {
     /// Notes a probe.
-    pub(crate) fn asked(&self, at: Instant) {
+    pub(crate) fn record_probe(&self, at: Instant) {
         let mut last = self.last.lock();
         let interval = last.map_or(INTERVAL_MAX, |before| {
             let since = at.duration_since(before.at);
@@ -85,7 +85,7 @@ mod tests {
     fn drained(asked_ms: &[u64], now_ms: u64) -> u128 {
         let (start, probes) = (Instant::now(), Probes::default());
         let at = |ms| start + Duration::from_millis(ms);
-        asked_ms.iter().for_each(|ms| probes.asked(at(*ms)));
+        asked_ms.iter().for_each(|ms| probes.record_probe(at(*ms)));
         let time = probes.begin_drain(Drain::Noticed, at(now_ms));
         assert!(probes.is_stopping());
         time.as_millis()

@@ -9,7 +9,7 @@ use crate::{
     eth::logs::LogFilter,
     members::ask_member,
     registry::{Registry, raw_json},
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_primitives::{B128, B256, U128};
 use alloy_rpc_types_eth::{FilterBlockOption, Log, Transaction as RpcTransaction};
@@ -46,17 +46,17 @@ pub(crate) fn register(registry: &mut Registry) {
         api.install(Kind::Pending { arrivals: api.pending.subscribe(), full })
     });
     registry.wait("eth_uninstallFilter", 1, |api, args| {
-        at_its_member(api, args, "eth_uninstallFilter", |api, id, _| {
+        route_to_owner(api, args, "eth_uninstallFilter", |api, id, _| {
             raw_json(&api.filters.0.lock().remove(&id).is_some())
         })
     });
     registry.wait("eth_getFilterChanges", 1, |api, args| {
-        at_its_member(api, args, "eth_getFilterChanges", |api, id, cancel| {
+        route_to_owner(api, args, "eth_getFilterChanges", |api, id, cancel| {
             raw_json(&changes(api, id, cancel)?)
         })
     });
     registry.wait("eth_getFilterLogs", 1, |api, args| {
-        at_its_member(api, args, "eth_getFilterLogs", |api, id, cancel| {
+        route_to_owner(api, args, "eth_getFilterLogs", |api, id, cancel| {
             let filter = api.filter(id)?;
             let filter = filter.lock();
             let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
@@ -66,11 +66,11 @@ pub(crate) fn register(registry: &mut Registry) {
 }
 
 /// Answers a call about a filter, or has the member answer it that has the filter.
-async fn at_its_member(
+async fn route_to_owner(
     api: Arc<Api>,
     args: Args,
     method: &'static str,
-    answer: fn(&Api, U128, &Cancel) -> RpcResult<Box<RawValue>>,
+    answer: fn(&Api, U128, &CancelToken) -> RpcResult<Box<RawValue>>,
 ) -> RpcResult<Box<RawValue>> {
     let id: U128 = args.required(0)?;
     let member = (id & U128::from(u16::MAX)).to::<u64>();
@@ -147,7 +147,7 @@ impl Api {
     }
 }
 
-fn changes(api: &Api, id: U128, cancel: &Cancel) -> RpcResult<Changes> {
+fn changes(api: &Api, id: U128, cancel: &CancelToken) -> RpcResult<Changes> {
     let filter = api.filter(id)?;
     let mut filter = filter.lock();
     let InstalledFilter { kind, progress, .. } = &mut *filter;
@@ -184,7 +184,7 @@ struct ReportedBlock {
 impl Progress {
     /// New logs, as many as fit into an answer: the next poll goes on behind them. Before them the logs of blocks that were
     /// taken back, as removed.
-    fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &Cancel) -> RpcResult<Vec<Log>> {
+    fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         let mut logs = self.take_back(api)?;
         let head = api.store.head_number();
         self.check_history(api, head)?;

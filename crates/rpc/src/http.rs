@@ -69,7 +69,7 @@ impl Gate {
             "/" if !is_upgrade_request(request) => Some(page(StatusCode::OK, "text/plain", "")),
             "/livez" => Some(page(StatusCode::OK, "application/json", r#"{"live":true}"#)),
             "/readyz" => {
-                self.api.probes.asked(Instant::now());
+                self.api.probes.record_probe(Instant::now());
                 let health = health::check(&self.api);
                 let status = match health.ready {
                     true => StatusCode::OK,

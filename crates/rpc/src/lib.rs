@@ -51,7 +51,7 @@ pub use config::{MetricsSource, RpcConfig};
 pub use context::{
     ClusterStatus, DevelopmentCall, DevelopmentError, DevelopmentSource, HeadChange, MemberStatus,
     NodeStatus, ProofError, ProofSource, Role, RootSource, RpcContext, Submission, SubmitError,
-    Syncing, Verdict,
+    SyncRange, Verdict,
 };
 pub use drain::Drain;
 pub use engine::{

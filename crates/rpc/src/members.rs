@@ -103,7 +103,7 @@ pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("x-blockraft-
 
 impl Freshness {
     /// What a request asks for; the error names a header that cannot be read.
-    pub(crate) fn wanted(headers: &HeaderMap) -> Result<Self, String> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, String> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("?").trim().to_owned();
         let min_block = match headers.get(MIN_BLOCK).map(text) {
             None => None,
@@ -153,6 +153,6 @@ fn number(text: &str) -> Option<u64> {
 }
 
 /// The answer to a request that asks for a newer state than there is here.
-pub(crate) fn not_fresh(reason: &str) -> RpcError {
+pub(crate) fn stale_state_error(reason: &str) -> RpcError {
     RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
 }

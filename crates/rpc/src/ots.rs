@@ -8,7 +8,7 @@ use crate::{
     eth::evm::RunError,
     registry::Registry,
     trace::{calls_of_block, calls_of_transaction, rewards, run_again},
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -73,7 +73,7 @@ fn has_code(api: &Api, args: &Args) -> RpcResult<bool> {
 fn internal_operations(
     api: &Api,
     args: &Args,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<InternalOperation>>> {
     let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
     Ok(calls.map(|calls| calls.iter().filter_map(|call| operation(&call.trace)).collect()))
@@ -104,7 +104,7 @@ fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
 }
 
 /// What a reverted transaction returned; nothing of one that succeeded.
-fn transaction_error(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Option<Bytes>> {
+fn transaction_error(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Option<Bytes>> {
     let Some((block, index)) = api.locate(&args.required(0)?)? else { return Ok(None) };
     if block.receipts[index].status.coerce_status() {
         return Ok(Some(Bytes::new()));
@@ -122,7 +122,7 @@ fn transaction_error(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Optio
 fn trace_transaction(
     api: &Api,
     args: &Args,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceEntry>>> {
     let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
     Ok(calls.map(|calls| calls.into_iter().filter_map(|call| entry(call.trace)).collect()))
@@ -222,7 +222,7 @@ struct FoundTransactions {
 }
 
 /// Those below a block; below none that is there, where it is 0.
-fn search_before(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<FoundTransactions> {
+fn search_before(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
     let (address, size) = (args.required(0)?, page_size(args)?);
     let (below, next) = (args.quantity(1)?, api.store.head_number() + 1);
     let first_page = below == 0 || below >= next;
@@ -232,7 +232,7 @@ fn search_before(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<FoundTran
 }
 
 /// Those above a block; all, where it is 0.
-fn search_after(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<FoundTransactions> {
+fn search_after(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
     let (address, size) = (args.required(0)?, page_size(args)?);
     let above = args.quantity(1)?;
     let (mut found, all) = search(api, address, above + 1..=api.store.head_number(), size, cancel)?;
@@ -245,7 +245,7 @@ fn page_size(args: &Args) -> RpcResult<usize> {
     Ok(size.min(RPC_TRACE_FILTER_COUNT_MAX))
 }
 
-type Located = (Arc<SealedBlock>, BTreeSet<usize>);
+type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
 
 /// Looks through blocks until there are enough transactions; whole blocks, so there may be a few more. Also returns
 /// whether all blocks were looked through.
@@ -254,8 +254,8 @@ fn search(
     address: Address,
     blocks: impl Iterator<Item = u64>,
     enough: usize,
-    cancel: &Cancel,
-) -> RpcResult<(Vec<Located>, bool)> {
+    cancel: &CancelToken,
+) -> RpcResult<(Vec<BlockMatches>, bool)> {
     let (mut found, mut count) = (Vec::new(), 0);
     for number in blocks {
         if count >= enough {
@@ -279,7 +279,7 @@ fn search(
 
 fn page(
     api: &Api,
-    found: Vec<Located>,
+    found: Vec<BlockMatches>,
     (first_page, last_page): (bool, bool),
 ) -> RpcResult<FoundTransactions> {
     let (mut txs, mut receipts) = (Vec::new(), Vec::new());
@@ -293,7 +293,11 @@ fn page(
 }
 
 /// The transaction that gave an account its code; `None` without code, and of a contract of the genesis file.
-fn contract_creator(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Option<ContractCreator>> {
+fn contract_creator(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<ContractCreator>> {
     let address: Address = args.required(0)?;
     let has_code =
         |view: &StateView| Ok(view.account(address)?.is_some_and(|account| account.has_code()));

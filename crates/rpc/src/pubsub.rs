@@ -135,14 +135,14 @@ async fn tell_of_head(
             subscriber.notify(PLAIN_BYTES, || text(&convert::header(&block.header))).await
         }
         (Some(filter), HeadChange::Added(block)) => {
-            for log in filter.matching(block) {
+            for log in filter.matching_logs(block) {
                 tell_of_log(subscriber, &log).await?;
             }
             Ok(())
         }
         // The last one first.
         (Some(filter), HeadChange::Removed(block)) => {
-            let removed: Vec<Log> = filter.matching(block).collect();
+            let removed: Vec<Log> = filter.matching_logs(block).collect();
             for log in removed.into_iter().rev() {
                 tell_of_log(subscriber, &Log { removed: true, ..log }).await?;
             }
@@ -186,13 +186,13 @@ async fn follow_sync(
         if progress.is_some() != was_syncing {
             was_syncing = progress.is_some();
             let told = || match progress {
-                Some(status) => text(&SyncStarted { syncing: true, status }),
+                Some(status) => text(&SyncNotification { syncing: true, status }),
                 None => text(&false),
             };
             subscriber.notify(PLAIN_BYTES, told).await?;
         }
         tokio::select! {
-            () = subscriber.gone() => return Err(EndReason::Gone),
+            () = subscriber.wait_for_close() => return Err(EndReason::Gone),
             changed = cluster.changed() => changed.map_err(|_| EndReason::Gone)?,
         }
     }
@@ -200,7 +200,7 @@ async fn follow_sync(
 
 /// As geth tells that it begins.
 #[derive(Serialize)]
-struct SyncStarted {
+struct SyncNotification {
     syncing: bool,
     status: SyncProgress,
 }
@@ -211,7 +211,7 @@ async fn next<T: Clone>(
     messages: &mut broadcast::Receiver<T>,
 ) -> Result<T, EndReason> {
     tokio::select! {
-        () = subscriber.gone() => Err(EndReason::Gone),
+        () = subscriber.wait_for_close() => Err(EndReason::Gone),
         message = messages.recv() => message.map_err(|error| match error {
             RecvError::Lagged(_) => EndReason::TooSlow,
             RecvError::Closed => EndReason::Gone,

@@ -4,7 +4,7 @@ use crate::{
     api::Api,
     args::Args,
     errors::{INTERNAL, RESPONSE_TOO_LARGE, RpcError, RpcResult},
-    workers::Cancel,
+    workers::CancelToken,
 };
 use blockraft_primitives::limits::{ENGINE_RESPONSE_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};
 use futures::{FutureExt, future::BoxFuture};
@@ -16,18 +16,18 @@ use std::{collections::BTreeMap, future::Future, io, sync::Arc};
 pub(crate) type Answer = RpcResult<String>;
 
 /// A method that answers at once.
-type Quick = dyn Fn(Option<&RawValue>) -> Answer + Send + Sync;
+type SyncHandler = dyn Fn(Option<&RawValue>) -> Answer + Send + Sync;
 /// A method that answers later.
-type Waiting = dyn Fn(Option<&RawValue>) -> BoxFuture<'static, Answer> + Send + Sync;
+type AsyncHandler = dyn Fn(Option<&RawValue>) -> BoxFuture<'static, Answer> + Send + Sync;
 
 /// A method as it is called, with the `params` of the call.
 pub(crate) enum Method {
     /// Answers from memory, at once.
-    Quick(Box<Quick>),
+    Quick(Box<SyncHandler>),
     /// Reads on a worker thread; the answer may be long.
-    Read(Box<Waiting>),
+    Read(Box<AsyncHandler>),
     /// Waits for something.
-    Wait(Box<Waiting>),
+    Wait(Box<AsyncHandler>),
     /// `eth_subscribe`, which the connection answers.
     Subscribe,
     /// `eth_unsubscribe`, likewise.
@@ -61,7 +61,7 @@ impl<C: Send + Sync + 'static> RpcModule<C> {
     }
 
     /// A method as [`Method::Read`] and [`Method::Wait`] have it.
-    fn waiting<F, Fut>(&self, arg_count_max: usize, method: F) -> Box<Waiting>
+    fn async_handler<F, Fut>(&self, arg_count_max: usize, method: F) -> Box<AsyncHandler>
     where
         F: Fn(Arc<C>, Args) -> Fut + Copy + Send + Sync + 'static,
         Fut: Future<Output = Answer> + Send + 'static,
@@ -96,7 +96,7 @@ impl RpcModule<Api> {
         T: Serialize,
         F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let read = self.reading(arg_count_max, |_, _| true, method);
+        let read = self.read_handler(arg_count_max, |_, _| true, method);
         self.insert(name, Method::Wait(read));
     }
 
@@ -111,7 +111,7 @@ impl RpcModule<Api> {
         T: Serialize,
         F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let read = self.reading(arg_count_max, is_short, method);
+        let read = self.read_handler(arg_count_max, is_short, method);
         self.insert(name, Method::Read(read));
     }
 
@@ -125,17 +125,17 @@ impl RpcModule<Api> {
     }
 
     /// A read that runs again if the head changes meanwhile in several steps; only a worker thread waits for the end of that.
-    fn reading<T, F>(
+    fn read_handler<T, F>(
         &self,
         arg_count_max: usize,
         is_short: fn(&Api, &Args) -> bool,
         method: F,
-    ) -> Box<Waiting>
+    ) -> Box<AsyncHandler>
     where
         T: Serialize,
         F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        self.waiting(arg_count_max, move |api, args| async move {
+        self.async_handler(arg_count_max, move |api, args| async move {
             let args = Arc::new(args);
             if is_short(&api, &args) {
                 let (reader, args) = (api.clone(), args.clone());
@@ -160,11 +160,11 @@ impl RpcModule<Api> {
     pub(crate) fn long_read<T, F>(&mut self, name: &'static str, arg_count_max: usize, method: F)
     where
         T: Serialize,
-        F: Fn(&Api, &Args, &Cancel) -> RpcResult<T> + Copy + Send + Sync + 'static,
+        F: Fn(&Api, &Args, &CancelToken) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let read = self.waiting(arg_count_max, move |api, args| async move {
+        let read = self.async_handler(arg_count_max, move |api, args| async move {
             let reader = api.clone();
-            let read = move |cancel: &Cancel| {
+            let read = move |cancel: &CancelToken| {
                 json(&method(&reader, &args, cancel)?, RPC_RESPONSE_BYTES_MAX)
             };
             api.workers.long_read(read).await
@@ -176,11 +176,11 @@ impl RpcModule<Api> {
     pub(crate) fn call<T, F>(&mut self, name: &'static str, arg_count_max: usize, method: F)
     where
         T: Serialize,
-        F: Fn(&Api, &Args, &Cancel) -> RpcResult<T> + Copy + Send + Sync + 'static,
+        F: Fn(&Api, &Args, &CancelToken) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let call = self.waiting(arg_count_max, move |api, args| async move {
+        let call = self.async_handler(arg_count_max, move |api, args| async move {
             let caller = api.clone();
-            let call = move |cancel: &Cancel| {
+            let call = move |cancel: &CancelToken| {
                 let answer = caller.store.read_stable(|| method(&caller, &args, cancel))?;
                 json(&answer, RPC_RESPONSE_BYTES_MAX)
             };
@@ -196,7 +196,7 @@ impl RpcModule<Api> {
         F: Fn(Arc<Api>, Args) -> Fut + Copy + Send + Sync + 'static,
         Fut: Future<Output = RpcResult<T>> + Send + 'static,
     {
-        let wait = self.waiting(arg_count_max, move |api, args| async move {
+        let wait = self.async_handler(arg_count_max, move |api, args| async move {
             json(&method(api, args).await?, RPC_RESPONSE_BYTES_MAX)
         });
         self.insert(name, Method::Wait(wait));
@@ -215,7 +215,7 @@ pub(crate) fn add<C, T, F, Fut>(
     F: Fn(Arc<C>, Args) -> Fut + Copy + Send + Sync + 'static,
     Fut: Future<Output = RpcResult<T>> + Send + 'static,
 {
-    let wait = module.waiting(arg_count_max, move |context, args| async move {
+    let wait = module.async_handler(arg_count_max, move |context, args| async move {
         json(&method(context, args).await?, ENGINE_RESPONSE_BYTES_MAX)
     });
     module.insert(name, Method::Wait(wait));
@@ -261,13 +261,14 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_too_long_is_given_up_while_it_is_made() {
-        struct Endless;
-        impl Serialize for Endless {
+        struct InfiniteSequence;
+        impl Serialize for InfiniteSequence {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 serializer.collect_seq(std::iter::repeat("0x00"))
             }
         }
-        let error = serde_json::to_value(json(&Endless, 1000).expect_err("too long")).unwrap();
+        let error =
+            serde_json::to_value(json(&InfiniteSequence, 1000).expect_err("too long")).unwrap();
         assert_eq!(error, serde_json::json!({"code": -32003, "message": "response too large"}));
         assert_eq!(json(&["0x00"], 8).unwrap(), r#"["0x00"]"#);
     }

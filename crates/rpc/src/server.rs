@@ -28,7 +28,7 @@ use crate::{
 use blockraft_primitives::limits;
 use connections::Connections;
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
-use port::{Port, Stop, answer_calls};
+use port::{Port, ShutdownTokens, answer_calls};
 use std::{collections::BTreeSet, convert::Infallible, fmt, io, net::SocketAddr, sync::Arc};
 use tls::Tls;
 use tokio::{net::TcpListener, time::Instant};
@@ -91,7 +91,7 @@ impl RpcServer {
             cors: Some(cors),
             auth: None,
             tls,
-            methods: chosen(&methods, &api),
+            methods: served_methods(&methods, &api),
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX,
             answer_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
             connection_count_max: config.connection_count_max,
@@ -124,7 +124,7 @@ impl RpcServer {
 }
 
 /// The methods of the namespaces that this node serves.
-fn chosen(methods: &Methods, api: &Api) -> Methods {
+fn served_methods(methods: &Methods, api: &Api) -> Methods {
     let there: BTreeSet<&str> = methods.keys().map(|name| namespace(name)).collect();
     for unknown in api.namespaces.iter().filter(|name| !there.contains(name.as_str())) {
         tracing::warn!(%unknown, ?there, "no methods in this namespace");
@@ -157,7 +157,7 @@ struct PortServer {
     calls: MemberCalls,
     method_names: BTreeSet<&'static str>,
     tasks: TaskTracker,
-    stop: Stop,
+    stop: ShutdownTokens,
 }
 
 impl PortServer {
@@ -170,7 +170,7 @@ impl PortServer {
         let listener = TcpListener::bind(addr).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.methods.keys().copied().collect();
-        let (tasks, stop) = (TaskTracker::new(), Stop::new());
+        let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
         let calls = Arc::new(Calls {
             api: config.gate.api.clone(),
             methods: config.methods,

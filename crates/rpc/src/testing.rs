@@ -6,7 +6,7 @@ use crate::{
     engine::newest_answer,
     errors::{INTERNAL, RpcError, RpcResult},
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_consensus::{Block, BlockBody, Typed2718};
 use alloy_primitives::{B256, Bytes};
@@ -20,7 +20,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.call("testing_buildBlockV1", 4, build);
 }
 
-fn build(api: &Api, args: &Args, _: &Cancel) -> RpcResult<Box<RawValue>> {
+fn build(api: &Api, args: &Args, _: &CancelToken) -> RpcResult<Box<RawValue>> {
     let parent = api.state(args.required::<B256>(0)?.into())?;
     let wanted: PayloadAttributes = args.required(1)?;
     let given: Option<Vec<Bytes>> = args.optional(2)?;
@@ -40,7 +40,7 @@ fn build(api: &Api, args: &Args, _: &Cancel) -> RpcResult<Box<RawValue>> {
     let (spec, withdrawals) = (api.spec(), &attributes.withdrawals);
     let candidates = match &given {
         Some(raw) => raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?,
-        None => pooled(api),
+        None => pool_candidates(api),
     };
     let failed = |error: &dyn std::fmt::Display| RpcError::server(error.to_string());
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
@@ -68,7 +68,7 @@ fn build(api: &Api, args: &Args, _: &Cancel) -> RpcResult<Box<RawValue>> {
 }
 
 /// The pool's transactions for the next block, without blob transactions.
-fn pooled(api: &Api) -> Vec<Transaction> {
+fn pool_candidates(api: &Api) -> Vec<Transaction> {
     let content = api.pool.read().content();
     let executable = content.into_values().flat_map(|sender| sender.executable);
     executable.filter(|tx| !tx.is_eip4844()).collect()

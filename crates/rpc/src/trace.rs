@@ -18,7 +18,7 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::evm::{CallState, RunError, Simulation},
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::BlockId;
 use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
@@ -47,7 +47,11 @@ pub(crate) fn register(registry: &mut Registry) {
 }
 
 /// The state that a block's transactions began with, under the block's own rules.
-fn before<'a>(api: &Api, block: &SealedBlock, cancel: &'a Cancel) -> RpcResult<Simulation<'a>> {
+fn state_before_block<'a>(
+    api: &Api,
+    block: &SealedBlock,
+    cancel: &'a CancelToken,
+) -> RpcResult<Simulation<'a>> {
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
     let mut simulation = Simulation::at(api, parent.into(), (None, None), cancel)?;
@@ -61,28 +65,28 @@ fn before<'a>(api: &Api, block: &SealedBlock, cancel: &'a Cancel) -> RpcResult<S
 }
 
 /// The state that one of a block's transactions ran on.
-fn before_transaction<'a>(
+fn state_before_transaction<'a>(
     api: &Api,
     block: &SealedBlock,
     index: usize,
-    cancel: &'a Cancel,
+    cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
-    let mut simulation = before(api, block, cancel)?;
+    let mut simulation = state_before_block(api, block, cancel)?;
     for earlier in &block.transactions[..index] {
         let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(earlier), &mut stopper).map_err(failed)?;
+        let ran = simulation.run_with(env_of(earlier), &mut stopper).map_err(replay_error)?;
         simulation.state.commit(ran.state);
     }
     Ok(simulation)
 }
 
 /// The state inside a block, before its transaction at `index`, for a call that is in no block.
-pub(crate) fn inside_block<'a>(
+pub(crate) fn state_inside_block<'a>(
     api: &Api,
     id: BlockId,
     index: usize,
     (state, block): (Option<StateOverride>, Option<BlockOverrides>),
-    cancel: &'a Cancel,
+    cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
     let found = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let count = found.transactions.len();
@@ -90,8 +94,8 @@ pub(crate) fn inside_block<'a>(
         let text = format!("transaction index {index} out of range: the block has {count}");
         return Err(RpcError::server(text));
     }
-    let mut simulation = before_transaction(api, &found, index, cancel)?;
-    simulation.be_lenient();
+    let mut simulation = state_before_transaction(api, &found, index, cancel)?;
+    simulation.relax_checks();
     simulation.override_block(block);
     simulation.override_state(state.unwrap_or_default())?;
     Ok(simulation)
@@ -101,14 +105,14 @@ pub(crate) fn inside_block<'a>(
 pub(crate) fn watch_block<I>(
     api: &Api,
     block: &SealedBlock,
-    cancel: &Cancel,
+    cancel: &CancelToken,
     tracer: impl Fn() -> I,
     mut after_each: impl FnMut(I, &ExecutionResult),
 ) -> RpcResult<()>
 where
     I: for<'s> Inspector<<EthEvmFactory as EvmFactory>::Context<&'s mut CallState>>,
 {
-    let mut simulation = before(api, block, cancel)?;
+    let mut simulation = state_before_block(api, block, cancel)?;
     for tx in &block.transactions {
         let (tracer, ran) = watch(&mut simulation, &env_of(tx), tracer(), None)?;
         after_each(tracer, &ran.result);
@@ -122,9 +126,9 @@ pub(crate) fn run_again(
     api: &Api,
     block: &SealedBlock,
     index: usize,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> Result<ExecutionResult, RunError> {
-    let simulation = before_transaction(api, block, index, cancel);
+    let simulation = state_before_transaction(api, block, index, cancel);
     simulation.map_err(RunError::Other)?.run(env_of(&block.transactions[index]))
 }
 
@@ -133,7 +137,7 @@ fn env_of(tx: &Transaction) -> TxEnv {
 }
 
 /// Of a transaction that is in a block.
-fn failed(error: RunError) -> RpcError {
+fn replay_error(error: RunError) -> RpcError {
     match error {
         RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
         RunError::Other(error) => error,

@@ -22,7 +22,7 @@ pub(crate) fn register(registry: &mut Registry) {
         Ok(WholePool { content, show: summary })
     });
     registry.read("txpool_contentFrom", 1, |api, args| {
-        Ok(OfSender(api.pool.read().content_from(args.required(0)?)))
+        Ok(SenderTransactions(api.pool.read().content_from(args.required(0)?)))
     });
 }
 
@@ -34,33 +34,34 @@ struct TxPoolContent<T> {
 }
 
 /// One half of the pool.
-type Half = fn(&SenderContent) -> &[Transaction];
+type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
 /// Transactions of a half by checksummed address and nonce, as geth writes them. Each is shown when its turn to be
 /// written comes: a whole pool takes several times the memory of an answer.
-struct BySender<'a, T> {
+struct SenderMap<'a, T> {
     content: &'a BTreeMap<Address, SenderContent>,
-    half: Half,
+    subpool: SubpoolSelector,
     show: fn(&Transaction) -> T,
 }
 
 /// Transactions of one sender by nonce.
-struct ByNonce<'a, T> {
+struct NonceMap<'a, T> {
     transactions: &'a [Transaction],
     show: fn(&Transaction) -> T,
 }
 
-impl<T: Serialize> Serialize for BySender<'_, T> {
+impl<T: Serialize> Serialize for SenderMap<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let senders = self.content.iter().filter(|(_, content)| !(self.half)(content).is_empty());
+        let senders =
+            self.content.iter().filter(|(_, content)| !(self.subpool)(content).is_empty());
         serializer.collect_map(senders.map(|(sender, content)| {
-            let transactions = (self.half)(content);
-            (sender.to_checksum(None), ByNonce { transactions, show: self.show })
+            let transactions = (self.subpool)(content);
+            (sender.to_checksum(None), NonceMap { transactions, show: self.show })
         }))
     }
 }
 
-impl<T: Serialize> Serialize for ByNonce<'_, T> {
+impl<T: Serialize> Serialize for NonceMap<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.transactions.iter().map(|tx| (tx.nonce(), (self.show)(tx))))
     }
@@ -74,21 +75,23 @@ struct WholePool<T> {
 
 impl<T: Serialize> Serialize for WholePool<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let half = |half| BySender { content: &self.content, half, show: self.show };
-        TxPoolContent { pending: half(executable), queued: half(queued) }.serialize(serializer)
+        let subpool = |subpool| SenderMap { content: &self.content, subpool, show: self.show };
+        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+            .serialize(serializer)
     }
 }
 
 /// The transactions of one sender.
-struct OfSender(SenderContent);
+struct SenderTransactions(SenderContent);
 
-impl Serialize for OfSender {
+impl Serialize for SenderTransactions {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let half = |half: Half| ByNonce {
-            transactions: half(&self.0),
+        let subpool = |subpool: SubpoolSelector| NonceMap {
+            transactions: subpool(&self.0),
             show: convert::pending_transaction,
         };
-        TxPoolContent { pending: half(executable), queued: half(queued) }.serialize(serializer)
+        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+            .serialize(serializer)
     }
 }
 

@@ -38,11 +38,11 @@ struct File {
     path: &'static str,
     content_type: &'static str,
     content: &'static [u8],
-    packed: OnceLock<Packed>,
+    packed: OnceLock<CompressedFile>,
 }
 
 /// What is made of a file when it is first asked for.
-struct Packed {
+struct CompressedFile {
     gzip: Bytes,
     etag: HeaderValue,
 }
@@ -72,18 +72,18 @@ static FILES: [File; 10] = files! {
 };
 
 impl File {
-    fn packed(&self) -> &Packed {
+    fn compressed_file(&self) -> &CompressedFile {
         self.packed.get_or_init(|| {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
             let written = encoder.write_all(self.content).and_then(|()| encoder.finish());
             let gzip = written.expect("writing to memory does not fail").into();
             let etag = format!("\"{}\"", hex::encode(&keccak256(self.content)[..8]));
-            Packed { gzip, etag: etag.parse().expect("hex digits in quotes") }
+            CompressedFile { gzip, etag: etag.parse().expect("hex digits in quotes") }
         })
     }
 
     fn answer<B>(&self, request: &http::Request<B>) -> HttpResponse {
-        let Packed { gzip, etag } = self.packed();
+        let CompressedFile { gzip, etag } = self.compressed_file();
         let header = |name: HeaderName| request.headers().get(name).and_then(|v| v.to_str().ok());
         let takes_gzip = header(ACCEPT_ENCODING).is_some_and(|taken| taken.contains("gzip"));
         let is_known =
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn the_page_is_small_and_whole() {
-        let bytes: usize = FILES.iter().map(|file| file.packed().gzip.len()).sum();
+        let bytes: usize = FILES.iter().map(|file| file.compressed_file().gzip.len()).sum();
         assert!(bytes < 120_000, "{bytes} bytes compressed");
         for file in &FILES {
             let text = std::str::from_utf8(file.content).expect("files are text");

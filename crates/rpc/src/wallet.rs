@@ -8,7 +8,7 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::estimate::estimate_gas,
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_consensus::{SignableTransaction, TxEnvelope};
 use alloy_dyn_abi::TypedData;
@@ -29,10 +29,10 @@ pub(crate) fn register_filling(registry: &mut Registry) {
 
 /// A request with all that it leaves open, and its bytes for a signer: as in geth, those of a transaction whose signature is
 /// zero.
-fn fill_transaction(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Value> {
+fn fill_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
     let request: TransactionRequest = args.required(0)?;
     let request = complete(api, args, request, cancel)?;
-    let tx = request.build_consensus_tx().map_err(|error| failed(error.error))?;
+    let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
 }
@@ -82,14 +82,14 @@ impl Wallet {
 
     /// With the prefix that keeps a message from being a transaction (EIP-191).
     fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
-        let signature = self.signer(address)?.sign_message_sync(message).map_err(failed)?;
+        let signature = self.signer(address)?.sign_message_sync(message).map_err(signing_error)?;
         Ok(signature.as_bytes().into())
     }
 
     /// What wallets show field by field (EIP-712).
     fn sign_typed_data(&self, address: Address, data: &TypedData) -> RpcResult<Bytes> {
         let signature = self.signer(address)?.sign_dynamic_typed_data_sync(data);
-        Ok(signature.map_err(failed)?.as_bytes().into())
+        Ok(signature.map_err(signing_error)?.as_bytes().into())
     }
 }
 
@@ -112,7 +112,11 @@ impl Api {
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
         // The next one has the next nonce, which the pool knows already.
         drop(turn);
-        Ok(self.once_in_blocks(submitted).await.pop().unwrap_or(Err(SubmitError::ShuttingDown))?)
+        Ok(self
+            .wait_for_inclusion(submitted)
+            .await
+            .pop()
+            .unwrap_or(Err(SubmitError::ShuttingDown))?)
     }
 }
 
@@ -134,9 +138,11 @@ async fn sign_transaction(api: &Arc<Api>, args: Args, unsigned: bool) -> RpcResu
                 },
             };
             let request = complete(&signing, &args, request, cancel)?;
-            let tx = request.build_consensus_tx().map_err(|error| failed(error.error))?;
+            let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
             let signature = match signer {
-                Some(signer) => signer.sign_hash_sync(&tx.signature_hash()).map_err(failed)?,
+                Some(signer) => {
+                    signer.sign_hash_sync(&tx.signature_hash()).map_err(signing_error)?
+                }
                 None => impersonated_signature(from),
             };
             Ok(TxEnvelope::new_unhashed(tx, signature))
@@ -149,7 +155,7 @@ fn complete(
     api: &Api,
     args: &Args,
     mut request: TransactionRequest,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
     let chain_id = api.spec().chain_id;
     if let Some(have) = request.chain_id.filter(|have| *have != chain_id) {
@@ -178,6 +184,6 @@ fn complete(
     Ok(request)
 }
 
-fn failed(error: impl std::fmt::Display) -> RpcError {
+fn signing_error(error: impl std::fmt::Display) -> RpcError {
     RpcError::server(error.to_string())
 }

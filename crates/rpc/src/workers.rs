@@ -48,10 +48,10 @@ struct Threads {
 
 /// Tells running work that it is to stop, or that it is the turn of others.
 #[derive(Clone, Debug)]
-pub(crate) struct Cancel(Arc<Turn>);
+pub(crate) struct CancelToken(Arc<JobControl>);
 
 #[derive(Debug)]
-struct Turn {
+struct JobControl {
     signal: AtomicU8,
     threads: Arc<Threads>,
     runtime: Handle,
@@ -66,7 +66,7 @@ const GIVE_WAY: u8 = 1;
 /// The time is up, or the client is gone.
 const STOP: u8 = 2;
 
-impl Cancel {
+impl CancelToken {
     /// Whether the time is up or the client is gone. If others wait for this thread, it is theirs first.
     pub(crate) fn is_set(&self) -> bool {
         match self.0.signal.load(Relaxed) {
@@ -80,7 +80,7 @@ impl Cancel {
     }
 }
 
-impl Turn {
+impl JobControl {
     /// Lets others run, and returns at the next turn.
     fn give_way(&self) {
         drop(self.thread.lock().take());
@@ -109,31 +109,31 @@ impl Threads {
         if let Ok(thread) = self.free.clone().try_acquire_owned() {
             return Some(thread);
         }
-        let _waiting = Waiting::new(&self.waiting_count);
+        let _waiting = WaiterGuard::new(&self.waiting_count);
         self.free.clone().acquire_owned().await.ok()
     }
 }
 
 /// Counts while it lives.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
 }
 
 /// Stops the work when the waiting side is dropped.
-struct StopOnDrop(Cancel);
+struct CancelGuard(CancelToken);
 
-impl Drop for StopOnDrop {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         self.0.0.signal.store(STOP, Relaxed);
     }
@@ -157,7 +157,7 @@ impl Workers {
     ) -> RpcResult<T> {
         for _ in 0..SHORT_READ_TRIES {
             if let Ok(_permit) = self.short_reads.try_acquire() {
-                return catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(crashed()));
+                return catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(panic_error()));
             }
             tokio::task::yield_now().await;
         }
@@ -172,65 +172,65 @@ impl Workers {
         self.long_read(|_| work()).await
     }
 
-    /// Runs a read that may take long and looks at its [`Cancel`]. It takes a database snapshot for each
+    /// Runs a read that may take long and looks at its [`CancelToken`]. It takes a database snapshot for each
     /// block, so that none is kept long.
     pub(crate) async fn long_read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Cancel) -> RpcResult<T> + Send + 'static,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        self.within(RPC_READ_TIMEOUT_MS, &self.reads, work, read_timed_out).await
+        self.run_with_timeout(RPC_READ_TIMEOUT_MS, &self.reads, work, read_timeout_error).await
     }
 
-    /// Runs something that may take long and looks at its [`Cancel`]; answers geth's text when the time
+    /// Runs something that may take long and looks at its [`CancelToken`]; answers geth's text when the time
     /// that a call may run is over.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Cancel) -> RpcResult<T> + Send + 'static,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        self.within(RPC_EVM_TIMEOUT_MS, &self.calls, work, timed_out).await
+        self.run_with_timeout(RPC_EVM_TIMEOUT_MS, &self.calls, work, timeout_error).await
     }
 
     /// Runs `work` for `running_ms` at most. The time in which it waits for a thread does not count, but has a limit of its
     /// own.
-    async fn within<T: Send + 'static>(
+    async fn run_with_timeout<T: Send + 'static>(
         &self,
         running_ms: u64,
         threads: &Arc<Threads>,
-        work: impl FnOnce(&Cancel) -> RpcResult<T> + Send + 'static,
-        timed_out: fn() -> RpcError,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+        timeout_error: fn() -> RpcError,
     ) -> RpcResult<T> {
         let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
         let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
-        let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timed_out())?;
-        let cancel = Cancel(Arc::new(Turn {
+        let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
+        let cancel = CancelToken(Arc::new(JobControl {
             signal: AtomicU8::new(GO_ON),
             threads: threads.clone(),
             runtime: self.runtime.clone(),
-            thread: Mutex::new(Some(thread.ok_or_else(stopping)?)),
+            thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
         }));
-        let _guard = StopOnDrop(cancel.clone());
+        let _guard = CancelGuard(cancel.clone());
         let turn = cancel.0.clone();
         // The thread is free when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
-            let _free = FreeOnDrop(&cancel.0);
+            let _free = ThreadGuard(&cancel.0);
             work(&cancel)
         });
         let (mut ran, mut waited) = (Duration::ZERO, Duration::ZERO);
         loop {
             tokio::select! {
-                ended = &mut task => return ended.unwrap_or_else(|error| Err(failed(error))),
+                ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
                 () = sleep(TURN) => {}
             }
             if !turn.is_running() {
                 waited += TURN;
                 if waited >= wait {
-                    return Err(read_timed_out());
+                    return Err(read_timeout_error());
                 }
                 continue;
             }
             ran += TURN;
             if ran >= Duration::from_millis(running_ms) {
-                return Err(timed_out());
+                return Err(timeout_error());
             }
             if threads.waiting_count.load(Relaxed) > 0 {
                 turn.signal.store(GIVE_WAY, Relaxed);
@@ -240,38 +240,38 @@ impl Workers {
 }
 
 /// Frees the thread, also where the work panics.
-struct FreeOnDrop<'a>(&'a Turn);
+struct ThreadGuard<'a>(&'a JobControl);
 
-impl Drop for FreeOnDrop<'_> {
+impl Drop for ThreadGuard<'_> {
     fn drop(&mut self) {
         drop(self.0.thread.lock().take());
     }
 }
 
-fn failed(error: JoinError) -> RpcError {
+fn join_error(error: JoinError) -> RpcError {
     if error.is_panic() {
         tracing::error!(%error, "a method panicked");
-        return crashed();
+        return panic_error();
     }
-    stopping()
+    shutdown_error()
 }
 
 /// The panic itself is on standard error.
-fn crashed() -> RpcError {
+fn panic_error() -> RpcError {
     RpcError::new(INTERNAL, "method handler crashed")
 }
 
-fn stopping() -> RpcError {
+fn shutdown_error() -> RpcError {
     RpcError::new(INTERNAL, "the node is shutting down")
 }
 
 /// geth's code and text for a request that took too long.
-pub(crate) fn read_timed_out() -> RpcError {
+pub(crate) fn read_timeout_error() -> RpcError {
     RpcError::new(UNAVAILABLE, "request timed out")
 }
 
 /// geth's text.
-pub(crate) fn timed_out() -> RpcError {
+pub(crate) fn timeout_error() -> RpcError {
     let seconds = RPC_EVM_TIMEOUT_MS / 1000;
     RpcError::server(format!("execution aborted (timeout = {seconds}s)"))
 }
@@ -283,7 +283,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     /// Works until it is to stop.
-    fn spin(cancel: &Cancel) -> RpcResult<()> {
+    fn spin(cancel: &CancelToken) -> RpcResult<()> {
         while !cancel.is_set() {
             std::hint::spin_loop();
         }
@@ -310,12 +310,12 @@ mod tests {
     async fn a_read_that_takes_too_long_is_answered_and_ends() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let (stopped, heard) = oneshot::channel();
-        let work = move |cancel: &Cancel| {
+        let work = move |cancel: &CancelToken| {
             spin(cancel)?;
             let _nobody_listens = stopped.send(());
             Ok(())
         };
-        let read = workers.within(5, &workers.reads, work, read_timed_out).await;
+        let read = workers.run_with_timeout(5, &workers.reads, work, read_timeout_error).await;
         assert_eq!(read.expect_err("timed out").parts(), (-32002, "request timed out"));
         heard.await.expect("the work ends");
     }
@@ -323,7 +323,7 @@ mod tests {
     #[tokio::test]
     async fn long_calls_let_short_ones_run_and_do_not_lose_time() {
         let workers = Workers::new(Handle::current(), 1, 1);
-        let long = || workers.within(400, &workers.calls, spin, timed_out);
+        let long = || workers.run_with_timeout(400, &workers.calls, spin, timeout_error);
         let short = async {
             // The long ones have the thread, and each would keep it for its whole time.
             for _ in 0..3 {

@@ -1,6 +1,6 @@
 //! Names of functions and errors that many contracts share, and values as people read them.
 
-use super::harmless;
+use super::sanitize;
 use crate::errors::revert_text;
 use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Selector, hex, keccak256};
@@ -136,7 +136,7 @@ pub(super) fn revert_reason(output: &[u8]) -> String {
     static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&ERRORS));
     let text = revert_text(output);
     if text.contains(':') || output.is_empty() {
-        return harmless(&text);
+        return sanitize(&text);
     }
     let error = output.split_first_chunk::<4>();
     let known = error.and_then(|(selector, values)| {
@@ -145,7 +145,7 @@ pub(super) fn revert_reason(output: &[u8]) -> String {
         Some(format!("{name}{}", value_text(&types.abi_decode_params(values).ok()?)))
     });
     let error = known.unwrap_or_else(|| hex::encode_prefixed(output));
-    harmless(&format!("{text}: {error}"))
+    sanitize(&format!("{text}: {error}"))
 }
 
 /// A value as Solidity's users write it.

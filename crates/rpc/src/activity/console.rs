@@ -2,7 +2,7 @@
 
 use super::{
     abi::{selector, value_text},
-    harmless,
+    sanitize,
 };
 use alloy_dyn_abi::{DynSolType, DynSolValue};
 use alloy_primitives::{Address, Selector, address};
@@ -32,7 +32,7 @@ impl<CTX: ContextTr> Inspector<CTX> for ConsoleLogs {
     fn call(&mut self, context: &mut CTX, inputs: &mut CallInputs) -> Option<CallOutcome> {
         if inputs.bytecode_address == CONSOLE && self.0.len() < LOG_LINES_MAX {
             let line = read_log(&inputs.input.as_bytes(context));
-            self.0.extend(line.map(|line| format!("console.log: {}", harmless(&line))));
+            self.0.extend(line.map(|line| format!("console.log: {}", sanitize(&line))));
         }
         None
     }

@@ -1,6 +1,6 @@
 //! The accounts of the chain in one piece, in anvil's format: JSON, compressed.
 
-use super::each;
+use super::register_aliases;
 use crate::{
     api::Api,
     errors::{INTERNAL, RpcError, RpcResult},
@@ -23,25 +23,30 @@ const GZIP: [u8; 2] = [0x1f, 0x8b];
 const SLOT_BYTES: usize = 64;
 
 pub(super) fn register(registry: &mut Registry) {
-    each(registry, &["anvil_dumpState", "hardhat_dumpState"], 1, |api, _| async move {
+    register_aliases(registry, &["anvil_dumpState", "hardhat_dumpState"], 1, |api, _| async move {
         let reader = api.clone();
         api.workers.long_read(move |_| dump(&reader)).await
     });
-    each(registry, &["anvil_loadState", "hardhat_loadState"], 1, |api, args| async move {
-        let mut part = Vec::new();
-        let mut bytes = 0;
-        for edit in edits(&args.required(0)?)? {
-            bytes +=
-                edit.code.as_ref().map_or(0, |code| code.len()) + SLOT_BYTES * edit.storage.len();
-            part.push(edit);
-            if bytes > DEVELOPMENT_EDIT_BYTES {
-                api.edit(std::mem::take(&mut part)).await?;
-                bytes = 0;
+    register_aliases(
+        registry,
+        &["anvil_loadState", "hardhat_loadState"],
+        1,
+        |api, args| async move {
+            let mut part = Vec::new();
+            let mut bytes = 0;
+            for edit in edits(&args.required(0)?)? {
+                bytes += edit.code.as_ref().map_or(0, |code| code.len())
+                    + SLOT_BYTES * edit.storage.len();
+                part.push(edit);
+                if bytes > DEVELOPMENT_EDIT_BYTES {
+                    api.edit(std::mem::take(&mut part)).await?;
+                    bytes = 0;
+                }
             }
-        }
-        api.edit(part).await?;
-        Ok(true)
-    });
+            api.edit(part).await?;
+            Ok(true)
+        },
+    );
 }
 
 /// What of anvil's format concerns a chain that has blocks of its own.
@@ -78,10 +83,10 @@ fn dump(api: &Api) -> RpcResult<Bytes> {
     let accounts = state.accounts.iter().map(|(a, b)| account((*a, *b))).collect();
     let dump =
         Dump { block: None, accounts, best_block_number: None, blocks: [], transactions: [] };
-    let json = serde_json::to_vec(&dump).map_err(|error| internal(&error))?;
+    let json = serde_json::to_vec(&dump).map_err(|error| internal_error(&error))?;
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
-    compressed.write_all(&json).map_err(|error| internal(&error))?;
-    Ok(compressed.finish().map_err(|error| internal(&error))?.into())
+    compressed.write_all(&json).map_err(|error| internal_error(&error))?;
+    Ok(compressed.finish().map_err(|error| internal_error(&error))?.into())
 }
 
 fn edits(dump: &Bytes) -> RpcResult<Vec<AccountEdit>> {
@@ -111,6 +116,6 @@ fn edits(dump: &Bytes) -> RpcResult<Vec<AccountEdit>> {
     Ok(dump.accounts.into_iter().map(edit).collect())
 }
 
-fn internal(error: &dyn std::fmt::Display) -> RpcError {
+fn internal_error(error: &dyn std::fmt::Display) -> RpcError {
     RpcError::new(INTERNAL, error.to_string())
 }

@@ -1,12 +1,12 @@
 //! Balances and allowances of ERC-20 tokens. Where a token keeps them is found out by running it.
 
-use super::each;
+use super::register_aliases;
 use crate::{
     api::Api,
     errors::{RpcError, RpcResult},
     eth::evm::Simulation,
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::B256Map};
@@ -26,7 +26,7 @@ const ALLOWANCE: [u8; 4] = hex!("dd62ed3e");
 
 pub(super) fn register(registry: &mut Registry) {
     let balance = &["anvil_dealERC20", "hardhat_dealERC20", "anvil_setERC20Balance"];
-    each(registry, balance, 3, |api, args| async move {
+    register_aliases(registry, balance, 3, |api, args| async move {
         let (holder, token): (Address, _) = (args.required(0)?, args.required(1)?);
         api.set_answer(token, call(BALANCE_OF, &[holder]), args.required(2)?).await
     });
@@ -39,7 +39,7 @@ pub(super) fn register(registry: &mut Registry) {
         Ok(())
     });
     let allowance = &["anvil_setERC20Allowance", "hardhat_setERC20Allowance"];
-    each(registry, allowance, 4, |api, args| async move {
+    register_aliases(registry, allowance, 4, |api, args| async move {
         let (owner, spender): (Address, Address) = (args.required(0)?, args.required(1)?);
         let (token, amount) = (args.required(2)?, args.required(3)?);
         api.set_answer(token, call(ALLOWANCE, &[owner, spender]), amount).await
@@ -60,7 +60,7 @@ impl Api {
         answer: U256,
     ) -> RpcResult<()> {
         let api = self.clone();
-        let find = move |cancel: &Cancel| find_slot(&api, (token, &call), answer, cancel);
+        let find = move |cancel: &CancelToken| find_slot(&api, (token, &call), answer, cancel);
         let (address, slot) = self.workers.call(find).await?;
         let storage = vec![(slot, answer)];
         self.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await
@@ -72,7 +72,7 @@ fn find_slot(
     api: &Api,
     (token, call): (Address, &Bytes),
     answer: U256,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<(Address, U256)> {
     let request = || TransactionRequest::default().to(token).input(call.clone().into());
     let simulate =

@@ -82,7 +82,7 @@ pub(crate) fn register(api: Arc<Api>, config: &EngineConfig) -> Methods {
             "commit": engine.commit,
         }]))
     });
-    for (version, name) in numbered([
+    for (version, name) in with_versions([
         "engine_newPayloadV1",
         "engine_newPayloadV2",
         "engine_newPayloadV3",
@@ -91,7 +91,7 @@ pub(crate) fn register(api: Arc<Api>, config: &EngineConfig) -> Methods {
     ]) {
         add(&mut module, name, 4, move |engine, args| new_payload(engine, args, version));
     }
-    for (version, name) in numbered([
+    for (version, name) in with_versions([
         "engine_forkchoiceUpdatedV1",
         "engine_forkchoiceUpdatedV2",
         "engine_forkchoiceUpdatedV3",
@@ -102,7 +102,7 @@ pub(crate) fn register(api: Arc<Api>, config: &EngineConfig) -> Methods {
             forkchoice_updated(engine, args, version)
         });
     }
-    for (version, name) in numbered([
+    for (version, name) in with_versions([
         "engine_getPayloadV1",
         "engine_getPayloadV2",
         "engine_getPayloadV3",
@@ -165,7 +165,9 @@ fn add_bodies<T: Serialize + Clone + Send + Sync + 'static>(
 }
 
 /// Method names with their versions, counted from 1.
-fn numbered<const N: usize>(names: [&'static str; N]) -> impl Iterator<Item = (u8, &'static str)> {
+fn with_versions<const N: usize>(
+    names: [&'static str; N],
+) -> impl Iterator<Item = (u8, &'static str)> {
     (1..).zip(names)
 }
 

@@ -9,7 +9,7 @@ use crate::{
         evm::{RunError, Simulation, halt_text},
     },
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::{AccessList, AccessListResult, TransactionRequest};
@@ -26,7 +26,7 @@ pub(crate) fn register(registry: &mut Registry) {
 
 /// Runs the call with the list that the last run came to, until the list stays the same. A call that fails
 /// has a list too; the failure is named beside it.
-fn create_access_list(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<AccessListResult> {
+fn create_access_list(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<AccessListResult> {
     let request: TransactionRequest = args.required(0)?;
     let mut simulation = Simulation::prepare(api, args, cancel)?;
     let mut tx = simulation.transaction(request.clone())?;

@@ -51,19 +51,19 @@ struct CodeChange {
 }
 
 fn get(api: &Api, args: &Args) -> RpcResult<Option<Vec<AccountAccesses>>> {
-    let Some(bytes) = encoded(api, args.required(0)?)? else { return Ok(None) };
+    let Some(bytes) = access_list_rlp(api, args.required(0)?)? else { return Ok(None) };
     let list = BlockAccessList::decode(&mut bytes.as_ref())
         .map_err(|error| RpcError::server(format!("stored block access list: {error}")))?;
     Ok(Some(list.into_iter().map(AccountAccesses::from).collect()))
 }
 
 fn get_raw(api: &Api, args: &Args) -> RpcResult<Bytes> {
-    encoded(api, args.required(0)?)?
+    access_list_rlp(api, args.required(0)?)?
         .ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND, "block not found"))
 }
 
 /// The list's RLP; `None` where there is no such block.
-fn encoded(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
+fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
     if id == BlockId::pending() {
         return Ok(None);
     }

@@ -7,7 +7,7 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::evm::{RunError, Simulation, halt_text},
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_primitives::Bytes;
 use alloy_rpc_types_eth::TransactionRequest;
@@ -20,7 +20,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.call("eth_call", 4, call);
 }
 
-fn call(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Bytes> {
+fn call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Bytes> {
     let request: TransactionRequest = args.required(0)?;
     let mut simulation = Simulation::prepare(api, args, cancel)?;
     let tx = simulation.transaction(request)?;

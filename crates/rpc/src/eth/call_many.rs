@@ -6,8 +6,8 @@ use crate::{
     errors::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     eth::evm::{RunError, Simulation, halt_text},
     registry::Registry,
-    trace::inside_block,
-    workers::Cancel,
+    trace::state_inside_block,
+    workers::CancelToken,
 };
 use alloy_rpc_types_eth::{
     BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex, TransactionRequest,
@@ -35,7 +35,7 @@ impl<'a> Bundles<'a> {
         api: &Api,
         args: &Args,
         overrides: (Option<StateOverride>, Option<BlockOverrides>),
-        cancel: &'a Cancel,
+        cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let bundles: Vec<Bundle> = args.required(0)?;
         let count: usize = bundles.iter().map(|bundle| bundle.transactions.len()).sum();
@@ -50,7 +50,7 @@ impl<'a> Bundles<'a> {
         let block = context.block_number.unwrap_or_default();
         let simulation = match context.transaction_index {
             Some(TransactionIndex::Index(index)) => {
-                inside_block(api, block, index, overrides, cancel)?
+                state_inside_block(api, block, index, overrides, cancel)?
             }
             Some(TransactionIndex::All) | None => Simulation::at(api, block, overrides, cancel)?,
         };
@@ -81,7 +81,7 @@ impl<'a> Bundles<'a> {
     }
 }
 
-fn call_many(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<Vec<EthCallResponse>>> {
+fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<EthCallResponse>>> {
     let overrides = (args.optional(2)?, None);
     Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
         let mut stopper = simulation.stopper();

@@ -6,7 +6,7 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::evm::{RunError, Simulation, fee_cap, halt_text},
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::{BlockId, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{TxKind, U64, U256};
@@ -32,7 +32,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.call("eth_estimateGas", 4, estimate_gas);
 }
 
-pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<U64> {
+pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<U64> {
     let request: TransactionRequest = args.required(0)?;
     let block = match args.block(1)? {
         // The transaction will be in the next block, whose time clients may have set.
@@ -62,7 +62,7 @@ pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult
     {
         high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
     }
-    high = high.min(affordable(&mut simulation, &request)?).min(RPC_GAS_CAP);
+    high = high.min(gas_allowance(&mut simulation, &request)?).min(RPC_GAS_CAP);
     let tx = simulation.transaction(request)?;
     let mut search = Search { simulation, tx };
 
@@ -75,7 +75,7 @@ pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult
 }
 
 /// The most gas that the sender can pay for.
-fn affordable(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
+fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
     let fee_cap = fee_cap(request);
     if fee_cap.is_zero() {
         return Ok(u64::MAX);

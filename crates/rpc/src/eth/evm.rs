@@ -4,7 +4,7 @@ use crate::{
     api::Api,
     args::Args,
     errors::{INTERNAL, RpcError, RpcResult},
-    workers::{Cancel, timed_out},
+    workers::{CancelToken, timeout_error},
 };
 use alloy_eips::BlockId;
 use alloy_evm::{
@@ -41,7 +41,7 @@ pub(crate) struct Simulation<'a> {
     pub(crate) env: EvmEnv,
     /// Accounts that are not as they were; with where to a precompile goes that was there.
     pub(crate) overridden: Vec<(Address, Option<Address>)>,
-    cancel: &'a Cancel,
+    cancel: &'a CancelToken,
 }
 
 /// Errors that end a run before there is a result.
@@ -54,7 +54,7 @@ pub(crate) enum RunError {
 
 impl<'a> Simulation<'a> {
     /// The state at the block named by argument 1, with the overrides of arguments 2 and 3.
-    pub(crate) fn prepare(api: &Api, args: &Args, cancel: &'a Cancel) -> RpcResult<Self> {
+    pub(crate) fn prepare(api: &Api, args: &Args, cancel: &'a CancelToken) -> RpcResult<Self> {
         Self::at(api, args.block(1)?, (args.optional(2)?, args.optional(3)?), cancel)
     }
 
@@ -63,7 +63,7 @@ impl<'a> Simulation<'a> {
         api: &Api,
         id: BlockId,
         (state_overrides, block_overrides): (Option<StateOverride>, Option<BlockOverrides>),
-        cancel: &'a Cancel,
+        cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let at = api.state(id)?;
         let env = match id == BlockId::pending() {
@@ -71,20 +71,20 @@ impl<'a> Simulation<'a> {
             false => evm_env(&api.spec(), &at.header),
         };
         let mut simulation = Self::new(at.view, env, cancel);
-        simulation.be_lenient();
+        simulation.relax_checks();
         simulation.override_block(block_overrides);
         simulation.override_state(state_overrides.unwrap_or_default())?;
         Ok(simulation)
     }
 
     /// A state as it is, in an environment.
-    pub(crate) fn new(view: StateView, env: EvmEnv, cancel: &'a Cancel) -> Self {
+    pub(crate) fn new(view: StateView, env: EvmEnv, cancel: &'a CancelToken) -> Self {
         let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
         Self { state, env, overridden: Vec::new(), cancel }
     }
 
     /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
-    pub(crate) fn be_lenient(&mut self) {
+    pub(crate) fn relax_checks(&mut self) {
         let rules = &mut self.env.cfg_env;
         rules.disable_nonce_check = true;
         rules.disable_eip3607 = true;
@@ -117,7 +117,7 @@ impl<'a> Simulation<'a> {
 
     /// Returns an error if the client is gone.
     pub(crate) fn check_time(&self) -> RpcResult<()> {
-        if self.cancel.is_set() { Err(timed_out()) } else { Ok(()) }
+        if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
     }
 
     /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
@@ -206,8 +206,8 @@ impl<'a> Simulation<'a> {
     }
 
     /// An inspector that ends a run when its client is gone.
-    pub(crate) fn stopper(&self) -> StopWhenCancelled {
-        StopWhenCancelled { cancel: self.cancel.clone(), step_count: 0 }
+    pub(crate) fn stopper(&self) -> CancelInspector {
+        CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
     }
 }
 
@@ -248,12 +248,12 @@ fn evm_error(error: EVMError<DatabaseError>) -> RpcError {
 
 /// Ends a run whose client is gone or whose time is up.
 #[derive(Clone, Debug)]
-pub(crate) struct StopWhenCancelled {
-    cancel: Cancel,
+pub(crate) struct CancelInspector {
+    cancel: CancelToken,
     step_count: u8,
 }
 
-impl<CTX> Inspector<CTX> for StopWhenCancelled {
+impl<CTX> Inspector<CTX> for CancelInspector {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
         // Every 256th instruction: a look costs more than most instructions do.
         self.step_count = self.step_count.wrapping_add(1);

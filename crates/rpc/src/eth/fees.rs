@@ -47,7 +47,7 @@ impl Api {
         let tip = match known {
             Some((_, tip)) => tip,
             None => {
-                let tip = self.tip_of_late(head)?;
+                let tip = self.recent_tip(head)?;
                 *self.tip_at.lock() = Some((head, tip));
                 tip
             }
@@ -55,7 +55,7 @@ impl Api {
         Ok(tip.max(least.into()))
     }
 
-    fn tip_of_late(&self, head: u64) -> RpcResult<u128> {
+    fn recent_tip(&self, head: u64) -> RpcResult<u128> {
         let mut tips = Vec::new();
         for number in head.saturating_sub(ORACLE_BLOCK_COUNT - 1)..=head {
             let Some(block) = self.store.block(number)? else { continue };
@@ -148,7 +148,7 @@ fn fee_history(api: &Api, args: &Args) -> RpcResult<FeeHistory> {
             rewards.push(block_rewards(&block, &percentiles));
         }
         if number == newest {
-            let (base_fee, blob_fee) = following(api, &header);
+            let (base_fee, blob_fee) = next_fees(api, &header);
             history.base_fee_per_gas.push(base_fee);
             history.base_fee_per_blob_gas.push(blob_fee);
         }
@@ -181,7 +181,7 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
 }
 
 /// Base fee and blob base fee of the block after this one.
-fn following(api: &Api, header: &Header) -> (u128, u128) {
+fn next_fees(api: &Api, header: &Header) -> (u128, u128) {
     let base_fee = match api.is_gasless() {
         true => 0,
         false => header.next_block_base_fee(BaseFeeParams::ethereum()).unwrap_or(0),

@@ -6,7 +6,7 @@ use crate::{
     convert,
     errors::{RpcError, RpcResult},
     registry::Registry,
-    workers::{Cancel, read_timed_out},
+    workers::{CancelToken, read_timeout_error},
 };
 use alloy_primitives::{Address, B256};
 use alloy_rpc_types_eth::{Filter, FilterBlockOption, Log};
@@ -75,7 +75,10 @@ impl LogFilter {
     }
 
     /// The matching logs of one block. The filter's own block range is ignored.
-    pub(crate) fn matching<'a>(&'a self, block: &'a SealedBlock) -> impl Iterator<Item = Log> + 'a {
+    pub(crate) fn matching_logs<'a>(
+        &'a self,
+        block: &'a SealedBlock,
+    ) -> impl Iterator<Item = Log> + 'a {
         let Self { filter, topic_count } = self;
         let possible = filter.matches_bloom(block.header.logs_bloom);
         let logs = possible.then(|| convert::logs(block)).into_iter().flatten();
@@ -102,12 +105,12 @@ impl LogFilter {
 
 impl Api {
     /// The logs that match, in the order of the chain.
-    pub(crate) fn logs(&self, filter: &LogFilter, cancel: &Cancel) -> RpcResult<Vec<Log>> {
+    pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         match filter.blocks() {
             FilterBlockOption::AtBlockHash(hash) => {
                 let block = self.block(hash.into())?;
                 let block = block.ok_or_else(|| RpcError::server("unknown block"))?;
-                Ok(filter.matching(&block).collect())
+                Ok(filter.matching_logs(&block).collect())
             }
             FilterBlockOption::Range { from_block, to_block } => {
                 let head = self.store.head_number();
@@ -125,17 +128,17 @@ impl Api {
         filter: &LogFilter,
         from: u64,
         to: u64,
-        cancel: &Cancel,
+        cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
         check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
         let (mut logs, mut data_bytes) = (Vec::new(), 0);
         for number in self.store.blocks_with_logs(&filter.query(from, to))? {
             if cancel.is_set() {
-                return Err(read_timed_out());
+                return Err(read_timeout_error());
             }
             let Some(block) = self.store.block(number)? else { continue };
             let before = logs.len();
-            logs.extend(filter.matching(&block));
+            logs.extend(filter.matching_logs(&block));
             // In an answer, a byte has two digits.
             data_bytes +=
                 logs[before..].iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
@@ -170,17 +173,17 @@ impl Api {
         &self,
         filter: &LogFilter,
         blocks: RangeInclusive<u64>,
-        cancel: &Cancel,
+        cancel: &CancelToken,
     ) -> RpcResult<(Vec<Log>, u64)> {
         let (from, to) = blocks.into_inner();
         let to = to.min(from.saturating_add(RPC_LOGS_BLOCK_RANGE_MAX - 1));
         let (mut logs, mut room) = (Vec::new(), RPC_RESPONSE_BYTES_MAX as usize);
         for number in self.store.blocks_with_logs(&filter.query(from, to))? {
             if cancel.is_set() {
-                return Err(read_timed_out());
+                return Err(read_timeout_error());
             }
             let Some(block) = self.store.block(number)? else { continue };
-            let of_block: Vec<Log> = filter.matching(&block).collect();
+            let of_block: Vec<Log> = filter.matching_logs(&block).collect();
             let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
             let left = room.checked_sub(size);
             let fits = left.is_some() && logs.len() + of_block.len() <= RPC_LOGS_COUNT_MAX;

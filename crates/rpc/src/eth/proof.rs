@@ -32,7 +32,7 @@ fn get_proof(api: &Api, args: &Args) -> RpcResult<EIP1186AccountProofResponse> {
         .into_iter()
         .zip(&texts)
         .map(|(slot, text)| EIP1186StorageProof {
-            key: echoed(text, slot.slot),
+            key: storage_key(text, slot.slot),
             value: slot.value,
             proof: slot.nodes,
         })
@@ -49,7 +49,7 @@ fn get_proof(api: &Api, args: &Args) -> RpcResult<EIP1186AccountProofResponse> {
 }
 
 /// geth gives a key of full width back as it is, a shorter one as a number.
-fn echoed(text: &str, slot: U256) -> JsonStorageKey {
+fn storage_key(text: &str, slot: U256) -> JsonStorageKey {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     if digits.len() == 64 {
         JsonStorageKey::Hash(slot.into())

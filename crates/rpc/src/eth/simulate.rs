@@ -12,7 +12,7 @@ use crate::{
     args::Args,
     errors::{REQUEST_TOO_LARGE, RpcError, RpcResult},
     registry::Registry,
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::eip4895::Withdrawals;
 use alloy_rpc_types_eth::{
@@ -66,7 +66,7 @@ struct HeaderOverrides {
     withdrawals: Option<Withdrawals>,
 }
 
-fn simulate(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<SimulatedBlock>> {
+fn simulate(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<SimulatedBlock>> {
     let Payload { block_state_calls: blocks, options } = args.required(0)?;
     check_size(&blocks)?;
     let base = api.state(args.block(1)?)?;

@@ -38,12 +38,15 @@ impl Api {
     /// come back as one, which costs a tenth of as many calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         let verdicts = self.admit_all(raw).await;
-        self.once_in_blocks(verdicts).await
+        self.wait_for_inclusion(verdicts).await
     }
 
     /// On a development chain whose blocks are made at once, waits until this node has the blocks of admitted transactions: the
     /// client's next read sees them. One that has to wait for another is not waited for.
-    pub(crate) async fn once_in_blocks(self: &Arc<Self>, verdicts: Vec<Verdict>) -> Vec<Verdict> {
+    pub(crate) async fn wait_for_inclusion(
+        self: &Arc<Self>,
+        verdicts: Vec<Verdict>,
+    ) -> Vec<Verdict> {
         if let Some(development) = self.development.as_ref().filter(|_| self.makes_instant_blocks())
         {
             let admitted = verdicts.iter().filter_map(|verdict| verdict.as_ref().ok().copied());
@@ -126,7 +129,9 @@ async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
         let text = "the transaction was added to the pool but waits for an earlier nonce";
         return Err(RpcError::new(SYNC_NOT_READY, text).with_data(&hash));
     }
-    match tokio::time::timeout(Duration::from_millis(wait_ms), included(&api, heads, hash)).await {
+    match tokio::time::timeout(Duration::from_millis(wait_ms), wait_for_receipt(&api, heads, hash))
+        .await
+    {
         Ok(result) => result,
         Err(_) => {
             let text = format!(
@@ -138,7 +143,7 @@ async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
 }
 
 /// Waits for the block that includes the transaction.
-async fn included(
+async fn wait_for_receipt(
     api: &Arc<Api>,
     mut heads: broadcast::Receiver<HeadChange>,
     hash: B256,

@@ -15,7 +15,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.read("eth_getTransactionByBlockHashAndIndex", 2, by_index);
     registry.read("eth_getTransactionByBlockNumberAndIndex", 2, by_index);
     registry.read("eth_getTransactionBySenderAndNonce", 2, by_sender_and_nonce);
-    registry.read("eth_pendingTransactions", 0, |api, _| Ok(pending(api)));
+    registry.read("eth_pendingTransactions", 0, |api, _| Ok(pending_transactions(api)));
     registry.block_read("eth_getTransactionReceipt", 1, is_in_short_block, |api, args| {
         api.receipt(&args.required(0)?)
     });
@@ -80,7 +80,7 @@ fn by_sender_and_nonce(api: &Api, args: &Args) -> RpcResult<Option<RpcTransactio
 }
 
 /// All of the pool that could go into the next block.
-fn pending(api: &Api) -> Vec<RpcTransaction> {
+fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
     let content = api.pool.read().content();
     let executable = content.values().flat_map(|sender| &sender.executable);
     executable.map(convert::pending_transaction).collect()

@@ -1,6 +1,6 @@
 //! Bodies of HTTP: requests as they arrive, and answers as clients take them.
 
-use super::connections::{Connection, Held};
+use super::connections::{Connection, MemoryReservation};
 use blockraft_primitives::limits::RPC_REQUEST_READ_MS;
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{
@@ -31,7 +31,7 @@ pub(crate) const LONG_BYTES: usize = 64 * 1024;
 #[derive(Default)]
 pub(crate) struct AnswerBody {
     rest: Bytes,
-    held: Option<Held>,
+    held: Option<MemoryReservation>,
     events: Option<BoxStream<'static, Bytes>>,
 }
 
@@ -40,7 +40,7 @@ impl AnswerBody {
         Self { rest: text.into(), ..Self::default() }
     }
 
-    pub(crate) fn long(text: String, held: Held) -> Self {
+    pub(crate) fn long(text: String, held: MemoryReservation) -> Self {
         Self { rest: text.into(), held: Some(held), events: None }
     }
 
@@ -95,11 +95,11 @@ pub(crate) fn page(
 /// The text of a request, which waits in memory until it is answered.
 pub(crate) struct RequestText {
     pub(crate) bytes: Vec<u8>,
-    held: Option<Held>,
+    held: Option<MemoryReservation>,
 }
 
 /// Why the text of a request is not read to its end.
-pub(crate) enum Unread {
+pub(crate) enum BodyError {
     /// It is longer than it may be.
     TooLong,
     /// The client sends too slowly.
@@ -137,36 +137,36 @@ impl RequestText {
         request: HttpRequest,
         bytes_max: usize,
         connection: &Arc<Connection>,
-    ) -> Result<Self, Unread> {
+    ) -> Result<Self, BodyError> {
         let length = request.headers().get(CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
         if length.is_some_and(|length| length > bytes_max as u64) {
-            return Err(Unread::TooLong);
+            return Err(BodyError::TooLong);
         }
         let mut body = request.into_body();
         let mut text = Self::new();
         text.bytes.reserve_exact(length.unwrap_or(0).min(LONG_BYTES as u64) as usize);
         let read = async {
             while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|_| Unread::Gone)?;
+                let frame = frame.map_err(|_| BodyError::Gone)?;
                 let Some(bytes) = frame.data_ref() else { continue };
                 if text.bytes.len() + bytes.len() > bytes_max {
-                    return Err(Unread::TooLong);
+                    return Err(BodyError::TooLong);
                 }
                 if !text.push(bytes, connection) {
-                    return Err(Unread::NoRoom);
+                    return Err(BodyError::NoRoom);
                 }
             }
             Ok(())
         };
         let time = Duration::from_millis(RPC_REQUEST_READ_MS);
-        tokio::time::timeout(time, read).await.unwrap_or(Err(Unread::TooSlow))?;
+        tokio::time::timeout(time, read).await.unwrap_or(Err(BodyError::TooSlow))?;
         Ok(text)
     }
 }
 
 /// The same answer, after which the connection closes.
-pub(crate) fn closing(mut response: HttpResponse) -> HttpResponse {
+pub(crate) fn with_close(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }

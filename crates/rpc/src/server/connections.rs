@@ -70,22 +70,22 @@ pub(crate) struct Connection {
 }
 
 /// The place of an open connection among all; dropping it frees the place.
-pub(crate) struct Place(pub(crate) Arc<Connection>);
+pub(crate) struct ConnectionPermit(pub(crate) Arc<Connection>);
 
 /// A call in progress: its connection is not idle.
-pub(crate) struct Busy(Arc<Connection>);
+pub(crate) struct CallGuard(Arc<Connection>);
 
 /// What bytes that wait in memory belong to.
 #[derive(Clone, Copy)]
-enum Part {
+enum BufferKind {
     Request,
     Answer,
 }
 
 /// Bytes that wait in memory for a connection, until this is dropped.
-pub(crate) struct Held {
+pub(crate) struct MemoryReservation {
     connection: Arc<Connection>,
-    part: Part,
+    part: BufferKind,
     pub(crate) bytes: usize,
 }
 
@@ -104,7 +104,7 @@ impl Connections {
 
     /// Takes a new connection in. If there are too many, the one that has been idle for longest gives way; `None` if
     /// none is idle.
-    pub(crate) fn open(self: &Arc<Self>) -> Option<Place> {
+    pub(crate) fn open(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let mut open = self.open.lock();
         if open.by_id.len() >= self.count_max && !open.make_room() {
             return None;
@@ -126,7 +126,7 @@ impl Connections {
         });
         open.by_id.insert(id, connection.clone());
         gauge!("blockraft_rpc_server_connections").increment(1.0);
-        Some(Place(connection))
+        Some(ConnectionPermit(connection))
     }
 
     /// Ends the connection that has been idle for longest, if one is.
@@ -175,7 +175,7 @@ impl OpenConnections {
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         gauge!("blockraft_rpc_server_connections").decrement(1.0);
         self.0.port.open.lock().by_id.remove(&self.0.id);
@@ -189,7 +189,7 @@ impl Connection {
     }
 
     /// Notes a request, or that bytes have moved.
-    pub(crate) fn moved(&self) {
+    pub(crate) fn record_activity(&self) {
         self.moved_at_ms.store(self.port.now_ms(), Relaxed);
     }
 
@@ -199,9 +199,9 @@ impl Connection {
     }
 
     /// Notes a request.
-    pub(crate) fn asked(&self) {
+    pub(crate) fn record_request(&self) {
         self.has_asked.store(true, Relaxed);
-        self.moved();
+        self.record_activity();
     }
 
     /// Whether there was any request.
@@ -214,9 +214,9 @@ impl Connection {
     }
 
     /// Marks the connection as busy until the returned value is dropped.
-    pub(crate) fn begin_call(self: &Arc<Self>) -> Busy {
+    pub(crate) fn begin_call(self: &Arc<Self>) -> CallGuard {
         self.calls.fetch_add(1, Relaxed);
-        Busy(self.clone())
+        CallGuard(self.clone())
     }
 
     /// Whether more may be read for this client before it takes what it has got.
@@ -232,29 +232,29 @@ impl Connection {
     }
 
     /// Counts bytes for a client as waiting; `None` if too many wait for all connections together.
-    pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Option<Held> {
-        self.hold_part(Part::Answer, bytes)
+    pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
+        self.hold_part(BufferKind::Answer, bytes)
     }
 
     /// Likewise bytes from a client.
-    pub(crate) fn hold_request(self: &Arc<Self>, bytes: usize) -> Option<Held> {
-        self.hold_part(Part::Request, bytes)
+    pub(crate) fn hold_request(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
+        self.hold_part(BufferKind::Request, bytes)
     }
 
-    fn hold_part(self: &Arc<Self>, part: Part, bytes: usize) -> Option<Held> {
-        let mut held = Held { connection: self.clone(), part, bytes: 0 };
+    fn hold_part(self: &Arc<Self>, part: BufferKind, bytes: usize) -> Option<MemoryReservation> {
+        let mut held = MemoryReservation { connection: self.clone(), part, bytes: 0 };
         held.grow(bytes).then_some(held)
     }
 
-    fn bytes_of(&self, part: Part) -> &AtomicUsize {
+    fn bytes_of(&self, part: BufferKind) -> &AtomicUsize {
         match part {
-            Part::Request => &self.request_bytes,
-            Part::Answer => &self.answer_bytes,
+            BufferKind::Request => &self.request_bytes,
+            BufferKind::Answer => &self.answer_bytes,
         }
     }
 
     /// Holds a whole answer, which waits a little for clients that do not read to give way.
-    pub(crate) async fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<Held> {
+    pub(crate) async fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
         if let Some(held) = self.hold(bytes) {
             return Some(held);
         }
@@ -272,14 +272,14 @@ impl Connection {
     }
 }
 
-impl Drop for Busy {
+impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.0.moved();
+        self.0.record_activity();
         self.0.calls.fetch_sub(1, Relaxed);
     }
 }
 
-impl Held {
+impl MemoryReservation {
     /// Counts more bytes; `false` if too many wait for all connections together.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
         let port = &self.connection.port;
@@ -293,7 +293,7 @@ impl Held {
         }
         if self.connection.bytes_of(self.part).fetch_add(bytes, Relaxed) == 0 {
             // Its client has not had the time to take anything.
-            self.connection.moved();
+            self.connection.record_activity();
         }
         self.bytes += bytes;
         true
@@ -308,7 +308,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.connection.bytes_of(self.part).fetch_sub(self.bytes, Relaxed);
         self.connection.port.waiting_bytes.fetch_sub(self.bytes, Relaxed);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     /// A connection that moved last at this time.
-    fn open(port: &Arc<Connections>, moved_at_ms: u64) -> Option<Place> {
+    fn open(port: &Arc<Connections>, moved_at_ms: u64) -> Option<ConnectionPermit> {
         let place = port.open()?;
         place.0.moved_at_ms.store(moved_at_ms, Relaxed);
         Some(place)
@@ -336,10 +336,11 @@ mod tests {
     #[test]
     fn the_connection_that_is_idle_for_longest_gives_way() {
         let port = port(3);
-        let mut places: Vec<Place> = (1..=3).filter_map(|at_ms| open(&port, at_ms)).collect();
+        let mut places: Vec<ConnectionPermit> =
+            (1..=3).filter_map(|at_ms| open(&port, at_ms)).collect();
         let busy = places[0].0.begin_call();
         places[1].0.set_has_subscriptions(true);
-        let is_cut = |places: &[Place]| -> Vec<bool> {
+        let is_cut = |places: &[ConnectionPermit]| -> Vec<bool> {
             places.iter().map(|place| place.0.cut.is_cancelled()).collect()
         };
         places.push(open(&port, 4).expect("the third is idle"));

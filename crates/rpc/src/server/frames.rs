@@ -11,7 +11,7 @@ use std::{io, sync::Arc};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// What a client sends.
-pub(crate) enum Incoming {
+pub(crate) enum ClientMessage {
     /// A whole message.
     Message(RequestText),
     /// The end of a message that was longer than it may be.
@@ -59,7 +59,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// The next message or control frame; `None` when the client has closed the connection. Cancelling this loses nothing.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Incoming>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Option<ClientMessage>> {
         loop {
             if let Some(incoming) = self.parse()? {
                 return Ok(Some(incoming));
@@ -72,7 +72,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Takes from the buffer what is complete.
-    fn parse(&mut self) -> io::Result<Option<Incoming>> {
+    fn parse(&mut self) -> io::Result<Option<ClientMessage>> {
         loop {
             let Some(mut frame) = self.frame.take() else {
                 match self.codec.decode_header(&self.buffer).map_err(io::Error::other)? {
@@ -106,8 +106,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 let message = self.message.take().unwrap_or_else(RequestText::new);
                 let is_too_long = std::mem::take(&mut self.is_too_long);
                 return Ok(Some(match is_too_long {
-                    true => Incoming::TooLong,
-                    false => Incoming::Message(message),
+                    true => ClientMessage::TooLong,
+                    false => ClientMessage::Message(message),
                 }));
             }
         }
@@ -143,11 +143,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-fn control(opcode: OpCode, payload: &[u8]) -> Incoming {
+fn control(opcode: OpCode, payload: &[u8]) -> ClientMessage {
     match opcode {
-        OpCode::Ping => Incoming::Ping(payload.to_owned()),
-        OpCode::Close => Incoming::Close(payload.first_chunk().copied()),
-        _ => Incoming::Pong,
+        OpCode::Ping => ClientMessage::Ping(payload.to_owned()),
+        OpCode::Close => ClientMessage::Close(payload.first_chunk().copied()),
+        _ => ClientMessage::Pong,
     }
 }
 
@@ -189,11 +189,11 @@ mod tests {
         loop {
             let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
             let next = match frames.next().await {
-                Ok(Some(Incoming::Message(message))) => text(message.bytes),
-                Ok(Some(Incoming::TooLong)) => "too long".to_owned(),
-                Ok(Some(Incoming::Ping(payload))) => format!("ping {}", text(payload)),
-                Ok(Some(Incoming::Pong)) => "pong".to_owned(),
-                Ok(Some(Incoming::Close(code))) => format!("close {code:?}"),
+                Ok(Some(ClientMessage::Message(message))) => text(message.bytes),
+                Ok(Some(ClientMessage::TooLong)) => "too long".to_owned(),
+                Ok(Some(ClientMessage::Ping(payload))) => format!("ping {}", text(payload)),
+                Ok(Some(ClientMessage::Pong)) => "pong".to_owned(),
+                Ok(Some(ClientMessage::Close(code))) => format!("close {code:?}"),
                 Ok(None) => return seen,
                 Err(error) => {
                     seen.push(error.to_string());

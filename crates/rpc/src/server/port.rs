@@ -2,9 +2,10 @@
 
 use super::{
     body::{
-        AnswerBody, HttpRequest, HttpResponse, JSON, LONG_BYTES, RequestText, Unread, closing, page,
+        AnswerBody, BodyError, HttpRequest, HttpResponse, JSON, LONG_BYTES, RequestText, page,
+        with_close,
     },
-    connections::{Connection, Connections, Place},
+    connections::{Connection, ConnectionPermit, Connections},
     stream::{Socket, Stream},
     tls::Tls,
     websocket,
@@ -14,7 +15,7 @@ use crate::{
     engine::TokenCheck,
     errors::{PARSE_ERROR, REQUEST_TOO_BIG, RpcError, UNAVAILABLE},
     http::Gate,
-    members::{Freshness, not_fresh},
+    members::{Freshness, stale_state_error},
 };
 use blockraft_primitives::limits::RPC_IDLE_MS;
 use http::{Method, StatusCode, header::CONTENT_TYPE};
@@ -49,12 +50,12 @@ pub(crate) struct Port {
     pub(super) connections: Arc<Connections>,
     /// A task for each connection and each subscription.
     pub(super) tasks: TaskTracker,
-    pub(super) stop: Stop,
+    pub(super) stop: ShutdownTokens,
 }
 
 /// The steps of a stop. Each includes those before it.
 #[derive(Clone, Debug)]
-pub(crate) struct Stop {
+pub(crate) struct ShutdownTokens {
     /// WebSockets end, and there are no new ones.
     pub(crate) sockets: CancellationToken,
     /// No more requests are taken.
@@ -63,7 +64,7 @@ pub(crate) struct Stop {
     pub(crate) connections: CancellationToken,
 }
 
-impl Stop {
+impl ShutdownTokens {
     pub(super) fn new() -> Self {
         let connections = CancellationToken::new();
         let requests = connections.child_token();
@@ -103,7 +104,7 @@ impl Port {
     }
 
     /// The task of a connection.
-    async fn serve(self: Arc<Self>, socket: TcpStream, place: Place) {
+    async fn serve(self: Arc<Self>, socket: TcpStream, place: ConnectionPermit) {
         let connection = place.0.clone();
         tokio::select! {
             () = connection.cut.cancelled() => {}
@@ -153,7 +154,7 @@ impl Port {
     }
 
     async fn answer(&self, mut request: HttpRequest, connection: Arc<Connection>) -> HttpResponse {
-        connection.asked();
+        connection.record_request();
         connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
         let refused = self.auth.as_ref().and_then(|auth| auth.refuse(&request));
         let other = refused
@@ -170,7 +171,7 @@ impl Port {
         };
         let is_last = connection.has_unread_body.load(Relaxed) || self.gate.is_stopping();
         let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        if is_last && !is_upgrade { closing(response) } else { response }
+        if is_last && !is_upgrade { with_close(response) } else { response }
     }
 }
 
@@ -183,14 +184,14 @@ pub(super) async fn answer_calls(
 ) -> HttpResponse {
     let connection = request.extensions_mut().remove::<Arc<Connection>>();
     let connection = connection.expect("the port adds it to every request");
-    let freshness = match Freshness::wanted(request.headers()) {
+    let freshness = match Freshness::from_headers(request.headers()) {
         Ok(freshness) => freshness,
         Err(text) => return page(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
     };
     if freshness != Freshness::default() {
         let _busy = connection.begin_call();
         if let Err(reason) = freshness.reach(&calls.api).await {
-            return failure(StatusCode::SERVICE_UNAVAILABLE, &not_fresh(&reason));
+            return failure(StatusCode::SERVICE_UNAVAILABLE, &stale_state_error(&reason));
         }
     }
     if is_upgrade_request(&request) {
@@ -210,7 +211,7 @@ pub(super) async fn answer_calls(
     }
     let text = match RequestText::read(request, request_bytes_max, &connection).await {
         Ok(text) => text,
-        Err(reason) => return unread(&reason, request_bytes_max),
+        Err(reason) => return body_error_response(&reason, request_bytes_max),
     };
     connection.has_unread_body.store(false, Relaxed);
     if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
@@ -238,18 +239,18 @@ fn is_json(request: &HttpRequest) -> bool {
 }
 
 /// The answer to a request that was not read to its end.
-fn unread(reason: &Unread, bytes_max: usize) -> HttpResponse {
+fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
-        Unread::TooLong => {
+        BodyError::TooLong => {
             let text = format!("request is too big: more than {bytes_max} bytes");
             failure(StatusCode::PAYLOAD_TOO_LARGE, &RpcError::new(REQUEST_TOO_BIG, text))
         }
-        Unread::TooSlow => {
+        BodyError::TooSlow => {
             let error = RpcError::new(UNAVAILABLE, "the request did not arrive in time");
             failure(StatusCode::REQUEST_TIMEOUT, &error)
         }
-        Unread::NoRoom => no_room(),
-        Unread::Gone => page(StatusCode::BAD_REQUEST, "text/plain", ""),
+        BodyError::NoRoom => no_room(),
+        BodyError::Gone => page(StatusCode::BAD_REQUEST, "text/plain", ""),
     }
 }
 

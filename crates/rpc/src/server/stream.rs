@@ -49,12 +49,12 @@ impl Stream {
         self.moved_bytes += bytes;
         if self.moved_bytes >= MOVED_BYTES {
             self.moved_bytes = 0;
-            self.connection.moved();
+            self.connection.record_activity();
         }
     }
 
     /// Passes a result of writing on, or the end of the client's time.
-    fn written<T>(
+    fn check_write<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
@@ -93,7 +93,7 @@ impl AsyncWrite for Stream {
             Socket::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
             Socket::Tls(socket) => Pin::new(socket).poll_write(context, bytes),
         };
-        let count = ready!(self.written(context, written))?;
+        let count = ready!(self.check_write(context, written))?;
         self.note(count);
         Poll::Ready(Ok(count))
     }
@@ -107,7 +107,7 @@ impl AsyncWrite for Stream {
             Socket::Plain(socket) => Pin::new(socket).poll_write_vectored(context, pieces),
             Socket::Tls(socket) => Pin::new(socket).poll_write_vectored(context, pieces),
         };
-        let count = ready!(self.written(context, written))?;
+        let count = ready!(self.check_write(context, written))?;
         self.note(count);
         Poll::Ready(Ok(count))
     }
@@ -124,7 +124,7 @@ impl AsyncWrite for Stream {
             Socket::Plain(socket) => Pin::new(socket).poll_flush(context),
             Socket::Tls(socket) => Pin::new(socket).poll_flush(context),
         };
-        self.written(context, flushed)
+        self.check_write(context, flushed)
     }
 
     /// Closes the way to the client. What a client sends after that would reset the connection and might take the answer
@@ -135,7 +135,7 @@ impl AsyncWrite for Stream {
                 Socket::Plain(socket) => Pin::new(socket).poll_shutdown(context),
                 Socket::Tls(socket) => Pin::new(socket).poll_shutdown(context),
             };
-            ready!(self.written(context, closed))?;
+            ready!(self.check_write(context, closed))?;
             if !self.connection.has_unread_body.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }

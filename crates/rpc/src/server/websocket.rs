@@ -2,8 +2,8 @@
 
 use super::{
     body::{AnswerBody, HttpRequest, HttpResponse, RequestText, page},
-    connections::{Connection, Held},
-    frames::{FrameReader, Incoming},
+    connections::{Connection, MemoryReservation},
+    frames::{ClientMessage, FrameReader},
     port::Port,
 };
 use crate::{
@@ -46,8 +46,8 @@ const CLOSE_TIME: Duration = Duration::from_secs(1);
 const SERVICE_RESTART: [u8; 2] = 1012_u16.to_be_bytes();
 
 /// What is sent to a client.
-enum Outgoing {
-    Text(String, Held),
+enum ServerMessage {
+    Text(String, MemoryReservation),
     Ping,
     Pong(Vec<u8>),
     /// The last frame, with its code.
@@ -57,7 +57,7 @@ enum Outgoing {
 /// What the calls and subscriptions of one WebSocket share.
 struct Session {
     connection: Arc<Connection>,
-    queue: mpsc::Sender<Outgoing>,
+    queue: mpsc::Sender<ServerMessage>,
     /// Messages that may read at a time. Each keeps its turn until its answer is queued.
     turns: Semaphore,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
@@ -123,27 +123,27 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
                     return;
                 }
                 is_heard = false;
-                let _full_or_gone = session.queue.try_send(Outgoing::Ping);
+                let _full_or_gone = session.queue.try_send(ServerMessage::Ping);
                 continue;
             }
             incoming = frames.next(), if may_ask => incoming,
         };
         is_heard = true;
         match incoming {
-            Ok(Some(Incoming::Message(text))) => {
-                connection.asked();
+            Ok(Some(ClientMessage::Message(text))) => {
+                connection.record_request();
                 running.spawn(answer(port.clone(), session.clone(), text));
             }
-            Ok(Some(Incoming::TooLong)) => {
+            Ok(Some(ClientMessage::TooLong)) => {
                 let (session, error) =
                     (session.clone(), RpcError::new(REQUEST_TOO_BIG, "request is too big"));
                 running.spawn(async move { session.send(refusal("null", &error)).await });
             }
-            Ok(Some(Incoming::Ping(payload))) => {
-                let _full_or_gone = session.queue.try_send(Outgoing::Pong(payload));
+            Ok(Some(ClientMessage::Ping(payload))) => {
+                let _full_or_gone = session.queue.try_send(ServerMessage::Pong(payload));
             }
-            Ok(Some(Incoming::Pong)) => {}
-            Ok(Some(Incoming::Close(code))) => break code.map(Vec::from).unwrap_or_default(),
+            Ok(Some(ClientMessage::Pong)) => {}
+            Ok(Some(ClientMessage::Close(code))) => break code.map(Vec::from).unwrap_or_default(),
             Ok(None) => return,
             Err(error) => {
                 tracing::debug!(%error, "a WebSocket ends");
@@ -153,7 +153,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
     };
     let finish = async {
         while running.join_next().await.is_some() {}
-        let _gone = session.queue.send(Outgoing::Close(code)).await;
+        let _gone = session.queue.send(ServerMessage::Close(code)).await;
         // Until the client has read it and closes, too.
         while let Ok(Some(_)) = frames.next().await {}
     };
@@ -163,15 +163,15 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
 /// Writes what is queued, until the last frame.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
-    mut queued: mpsc::Receiver<Outgoing>,
+    mut queued: mpsc::Receiver<ServerMessage>,
 ) -> io::Result<()> {
     let mut codec = Codec::new();
     while let Some(next) = queued.recv().await {
         let (opcode, payload) = match &next {
-            Outgoing::Text(text, _held) => (OpCode::Text, text.as_bytes()),
-            Outgoing::Ping => (OpCode::Ping, [].as_slice()),
-            Outgoing::Pong(payload) => (OpCode::Pong, payload.as_slice()),
-            Outgoing::Close(code) => (OpCode::Close, code.as_slice()),
+            ServerMessage::Text(text, _held) => (OpCode::Text, text.as_bytes()),
+            ServerMessage::Ping => (OpCode::Ping, [].as_slice()),
+            ServerMessage::Pong(payload) => (OpCode::Pong, payload.as_slice()),
+            ServerMessage::Close(code) => (OpCode::Close, code.as_slice()),
         };
         let mut header = Header::new(opcode);
         header.set_payload_len(payload.len());
@@ -210,7 +210,7 @@ impl Session {
     async fn send(&self, text: String) {
         match self.connection.hold_answer(text.len()).await {
             // The client may be gone.
-            Some(held) => drop(self.queue.send(Outgoing::Text(text, held)).await),
+            Some(held) => drop(self.queue.send(ServerMessage::Text(text, held)).await),
             None => self.connection.cut.cancel(),
         }
     }
@@ -254,7 +254,7 @@ impl Message<'_> {
 
 impl Subscriber {
     /// Completes when the client has unsubscribed or left.
-    pub(crate) async fn gone(&self) {
+    pub(crate) async fn wait_for_close(&self) {
         tokio::select! {
             () = self.ended.cancelled() => {}
             () = self.session.queue.closed() => {}
@@ -291,13 +291,19 @@ impl Subscriber {
         }
     }
 
-    async fn tell(&self, mut held: Held, field: &str, value: &str) -> Result<(), EndReason> {
+    async fn tell(
+        &self,
+        mut held: MemoryReservation,
+        field: &str,
+        value: &str,
+    ) -> Result<(), EndReason> {
         let text = format!(
             r#"{{"jsonrpc":"2.0","method":"eth_subscription","params":{{"subscription":"{:#x}","{field}":{value}}}}}"#,
             self.id
         );
         held.shrink_to(text.len());
-        let sent = self.session.queue.send_timeout(Outgoing::Text(text, held), NOTIFICATION_WAIT);
+        let sent =
+            self.session.queue.send_timeout(ServerMessage::Text(text, held), NOTIFICATION_WAIT);
         sent.await.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Timeout(_) => EndReason::TooSlow,
             mpsc::error::SendTimeoutError::Closed(_) => EndReason::Gone,

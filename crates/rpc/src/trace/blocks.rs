@@ -1,8 +1,9 @@
 //! `debug_…` methods that run a whole block again: one that a client brings, the roots on its way, what it changed.
 
 use super::{
-    before, env_of, failed,
+    env_of,
     geth::{NamedTrace, trace_transactions},
+    replay_error, state_before_block,
 };
 use crate::{
     api::Api,
@@ -10,7 +11,7 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::{evm::Simulation, simulate::changes},
     registry::Registry,
-    workers::{Cancel, timed_out},
+    workers::{CancelToken, timeout_error},
 };
 use alloy_consensus::{
     Block, Sealable, TxEnvelope,
@@ -32,7 +33,7 @@ pub(super) fn register(registry: &mut Registry) {
 }
 
 /// A block's RLP; its parent must be in the chain.
-fn trace_given_block(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<NamedTrace>> {
+fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
     let raw: Bytes = args.required(0)?;
     let invalid = |error: &dyn std::fmt::Display| {
         RpcError::server(format!("could not decode block: {error}"))
@@ -62,13 +63,13 @@ fn trace_given_block(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<N
 fn run<'a>(
     api: &Api,
     block: &SealedBlock,
-    cancel: &'a Cancel,
+    cancel: &'a CancelToken,
     mut after_each: impl FnMut(&Simulation<'_>) -> RpcResult<()>,
 ) -> RpcResult<Simulation<'a>> {
-    let mut simulation = before(api, block, cancel)?;
+    let mut simulation = state_before_block(api, block, cancel)?;
     for tx in &block.transactions {
         let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(failed)?;
+        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(replay_error)?;
         simulation.state.commit(ran.state);
         after_each(&simulation)?;
     }
@@ -76,7 +77,7 @@ fn run<'a>(
 }
 
 /// The state root after each transaction.
-fn intermediate_roots(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<B256>> {
+fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<B256>> {
     let hash: B256 = args.required(0)?;
     let block = api.block(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
@@ -87,7 +88,7 @@ fn intermediate_roots(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<
     let mut roots = Vec::with_capacity(block.transactions.len());
     run(api, &block, cancel, |simulation| {
         if cancel.is_set() {
-            return Err(timed_out());
+            return Err(timeout_error());
         }
         roots.push((api.roots)(block.number() - 1, &changes(&simulation.state, keeps_empty))?);
         Ok(())
@@ -97,7 +98,7 @@ fn intermediate_roots(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<
 
 /// Accounts that changed after the first block up to the second; those of the first block alone where there is no
 /// second.
-fn modified_accounts(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<BTreeSet<Address>> {
+fn modified_accounts(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<BTreeSet<Address>> {
     let number = |index: usize, id: BlockId| {
         let number = api.known_number(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))

@@ -1,8 +1,8 @@
 //! `debug_trace…`: one of geth's tracers watches.
 
 use super::{
-    TraceBudget, before, before_transaction, env_of, inside_block, prestate,
-    struct_logs::StructLogs, watch,
+    TraceBudget, env_of, prestate, state_before_block, state_before_transaction,
+    state_inside_block, struct_logs::StructLogs, watch,
 };
 use crate::{
     api::Api,
@@ -10,7 +10,7 @@ use crate::{
     errors::{INTERNAL, RpcError, RpcResult},
     eth::{call_many::Bundles, evm::Simulation},
     registry::{Registry, raw_json},
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_eips::BlockId;
 use alloy_primitives::B256;
@@ -49,17 +49,17 @@ pub(super) struct NamedTrace {
     result: Trace,
 }
 
-fn trace_transaction(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Trace> {
+fn trace_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
     let located = api.locate(&args.required(0)?)?;
     let (block, index) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
     let options = args.optional(1)?.unwrap_or_default();
-    let mut simulation = before_transaction(api, &block, index, cancel)?;
-    let place = Place::new(&block, index, block.first_log_index(index));
+    let mut simulation = state_before_transaction(api, &block, index, cancel)?;
+    let position = TxPosition::new(&block, index, block.first_log_index(index));
     let tx = env_of(&block.transactions[index]);
-    Ok(trace(&mut simulation, tx, place, options, &mut TraceBudget::with_scripts(api))?.0)
+    Ok(trace(&mut simulation, tx, position, options, &mut TraceBudget::with_scripts(api))?.0)
 }
 
-fn trace_block(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<NamedTrace>> {
+fn trace_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
     let id: BlockId = args.required(0)?;
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     trace_transactions(api, &block, args.optional(1)?.unwrap_or_default(), cancel)
@@ -70,15 +70,16 @@ pub(super) fn trace_transactions(
     api: &Api,
     block: &Arc<SealedBlock>,
     options: GethDebugTracingOptions,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Vec<NamedTrace>> {
-    let mut simulation = before(api, block, cancel)?;
+    let mut simulation = state_before_block(api, block, cancel)?;
     let (mut traces, mut room) =
         (Vec::with_capacity(block.transactions.len()), TraceBudget::with_scripts(api));
     let mut log_count = 0;
     for (index, tx) in block.transactions.iter().enumerate() {
-        let place = Place::new(block, index, log_count);
-        let (result, ran) = trace(&mut simulation, env_of(tx), place, options.clone(), &mut room)?;
+        let position = TxPosition::new(block, index, log_count);
+        let (result, ran) =
+            trace(&mut simulation, env_of(tx), position, options.clone(), &mut room)?;
         log_count += ran.result.logs().len();
         simulation.state.commit(ran.state);
         traces.push(NamedTrace { result, tx_hash: *tx.tx_hash() });
@@ -86,29 +87,35 @@ pub(super) fn trace_transactions(
     Ok(traces)
 }
 
-fn trace_call(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Trace> {
+fn trace_call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
     let request: TransactionRequest = args.required(0)?;
     let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
     let block = args.block(1)?;
     let mut simulation = match options.tx_index {
-        Some(index) => inside_block(api, block, index as usize, overrides, cancel)?,
+        Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
         None => Simulation::at(api, block, overrides, cancel)?,
     };
     let tx = simulation.transaction(request)?;
     let options = options.tracing_options;
-    Ok(trace(&mut simulation, tx, Place::default(), options, &mut TraceBudget::with_scripts(api))?
-        .0)
+    Ok(trace(
+        &mut simulation,
+        tx,
+        TxPosition::default(),
+        options,
+        &mut TraceBudget::with_scripts(api),
+    )?
+    .0)
 }
 
 /// Each call finds what those before it left; one list of traces for each bundle.
-fn trace_call_many(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<Vec<Trace>>> {
+fn trace_call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<Trace>>> {
     let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
     let mut room = TraceBudget::with_scripts(api);
     Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
         let options = options.tracing_options.clone();
-        let (trace, ran) = trace(simulation, tx, Place::default(), options, &mut room)?;
+        let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut room)?;
         simulation.state.commit(ran.state);
         Ok(trace)
     })
@@ -116,13 +123,13 @@ fn trace_call_many(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<Vec
 
 /// The position of a transaction.
 #[derive(Debug, Default)]
-struct Place {
+struct TxPosition {
     context: TransactionContext,
     /// Logs of the block before it.
     first_log: u64,
 }
 
-impl Place {
+impl TxPosition {
     fn new(block: &SealedBlock, index: usize, first_log: usize) -> Self {
         let context = TransactionContext {
             block_hash: Some(block.hash()),
@@ -137,20 +144,20 @@ impl Place {
 fn trace(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,
-    place: Place,
+    position: TxPosition,
     options: GethDebugTracingOptions,
     room: &mut TraceBudget,
 ) -> RpcResult<(Trace, ResultAndState)> {
-    let options = checked(options)?;
+    let options = check_options(options)?;
     match &options.tracer {
         Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
             let (_, ran) = watch(simulation, &tx, NoOpInspector, None)?;
             let script = (&**code, &options.tracer_config.0);
-            let result = room.scripts.trace(simulation, &tx, place.context, script)?;
+            let result = room.scripts.trace(simulation, &tx, position.context, script)?;
             Ok((raw_json(&result)?, ran))
         }
         Some(tracer) if !tracer.as_str().is_empty() => {
-            let (trace, ran) = trace_built_in(simulation, &tx, place, options, room)?;
+            let (trace, ran) = trace_built_in(simulation, &tx, position, options, room)?;
             Ok((raw_json(&trace)?, ran))
         }
         _ => {
@@ -173,7 +180,7 @@ fn trace(
 fn trace_built_in(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,
-    place: Place,
+    position: TxPosition,
     options: GethDebugTracingOptions,
     room: &mut TraceBudget,
 ) -> RpcResult<(GethTrace, ResultAndState)> {
@@ -192,14 +199,14 @@ fn trace_built_in(
     }
     let Simulation { state, env, .. } = simulation;
     let trace = tracer
-        .get_result(Some(place.context), tx, &env.block_env, &ran, state)
+        .get_result(Some(position.context), tx, &env.block_env, &ran, state)
         .map_err(|error| RpcError::server(error.to_string()))?;
     let trace = match trace {
         GethTrace::PreStateTracer(frame) => {
             prestate::Options::new(&config)?.complete(frame, &ran.state, state)?
         }
         GethTrace::CallTracer(mut frame) => {
-            count_logs_from(&mut frame, place.first_log);
+            count_logs_from(&mut frame, position.first_log);
             GethTrace::CallTracer(frame)
         }
         trace => trace,
@@ -208,7 +215,7 @@ fn trace_built_in(
 }
 
 /// Names a tracer that does not exist, and gives those of a `muxTracer` the settings that the library asks for.
-fn checked(mut options: GethDebugTracingOptions) -> RpcResult<GethDebugTracingOptions> {
+fn check_options(mut options: GethDebugTracingOptions) -> RpcResult<GethDebugTracingOptions> {
     match &options.tracer {
         // JavaScript is an object, a name is none.
         Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() && !code.contains('{') => {

@@ -1,13 +1,13 @@
 //! `trace_…`: calls one by one, as OpenEthereum had them, and as indexers and explorers read them.
 
-use super::{TraceBudget, before, before_transaction, env_of, watch};
+use super::{TraceBudget, env_of, state_before_block, state_before_transaction, watch};
 use crate::{
     api::Api,
     args::{Args, decode_transaction},
     errors::{RpcError, RpcResult},
     eth::{evm::Simulation, logs::check_range},
     registry::Registry,
-    workers::{Cancel, timed_out},
+    workers::{CancelToken, timeout_error},
 };
 use alloy_eips::{BlockNumHash, BlockNumberOrTag};
 use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
@@ -48,7 +48,7 @@ pub(super) fn register(registry: &mut Registry) {
 pub(crate) fn calls_of_transaction(
     api: &Api,
     hash: &B256,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<LocalizedTransactionTrace>>> {
     let Some((block, index)) = api.locate(hash)? else { return Ok(None) };
     let results = replay_one(api, &block, index, &calls(), cancel)?;
@@ -56,7 +56,11 @@ pub(crate) fn calls_of_transaction(
 }
 
 /// One call of a transaction, by its place among the calls of each that is above it.
-fn get(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Option<LocalizedTransactionTrace>> {
+fn get(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<LocalizedTransactionTrace>> {
     let place: Vec<Index> = args.required(1)?;
     let place: Vec<usize> = place.into_iter().map(usize::from).collect();
     let calls = calls_of_transaction(api, &args.required(0)?, cancel)?.unwrap_or_default();
@@ -90,7 +94,11 @@ fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
 }
 
 /// Looks through the blocks until there are enough calls or the time of a call is over.
-fn filter(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<LocalizedTransactionTrace>> {
+fn filter(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let Filter { from_block, to_block, rest: filter } = args.required(0)?;
     let head = api.store.head_number();
     let (from, to) = (number(api, from_block, head), number(api, to_block, head));
@@ -104,7 +112,7 @@ fn filter(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<LocalizedTra
             break;
         }
         if cancel.is_set() {
-            return Err(timed_out());
+            return Err(timeout_error());
         }
         let Some(block) = api.store.block(number)? else { continue };
         let calls = calls_of_block(api, &block, cancel)?.into_iter();
@@ -124,7 +132,7 @@ fn filter(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<LocalizedTra
 fn replay_transaction(
     api: &Api,
     args: &Args,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Option<TraceResultsWithTransactionHash>> {
     let (transaction_hash, types) = (args.required(0)?, args.required(1)?);
     let Some((block, index)) = api.locate(&transaction_hash)? else { return Ok(None) };
@@ -135,7 +143,7 @@ fn replay_transaction(
 fn replay_block(
     api: &Api,
     args: &Args,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceResultsWithTransactionHash>>> {
     let types = args.required(1)?;
     let Some(block) = api.block(args.required(0)?)? else { return Ok(None) };
@@ -147,7 +155,7 @@ fn replay_block(
     Ok(Some(named.collect()))
 }
 
-fn call(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<TraceResults> {
+fn call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
     let (request, types): (TransactionRequest, Types) = (args.required(0)?, args.required(1)?);
     let overrides = (args.optional(3)?, args.optional(4)?);
     let mut simulation = Simulation::at(api, args.block(2)?, overrides, cancel)?;
@@ -156,7 +164,7 @@ fn call(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<TraceResults> {
 }
 
 /// Each call finds what those before it left.
-fn call_many(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<TraceResults>> {
+fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<TraceResults>> {
     let calls: Vec<(TransactionRequest, Types)> = args.required(0)?;
     let mut simulation = Simulation::at(api, args.block(1)?, (None, None), cancel)?;
     let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
@@ -173,7 +181,7 @@ fn call_many(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Vec<TraceResu
 }
 
 /// A signed transaction that is not sent.
-fn raw_transaction(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<TraceResults> {
+fn raw_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
     let tx = decode_transaction(&args.required(0)?)?;
     let mut simulation = Simulation::at(api, args.block(2)?, (None, None), cancel)?;
     Ok(trace(&mut simulation, &env_of(&tx), &args.required(1)?, &mut TraceBudget::default())?.0)
@@ -183,7 +191,7 @@ fn raw_transaction(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<TraceRe
 pub(crate) fn calls_of_block(
     api: &Api,
     block: &SealedBlock,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
     let results = replay(api, block, &calls(), cancel)?;
     let calls = results.into_iter().enumerate();
@@ -199,9 +207,9 @@ fn replay_one(
     block: &SealedBlock,
     index: usize,
     types: &Types,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<TraceResults> {
-    let mut simulation = before_transaction(api, block, index, cancel)?;
+    let mut simulation = state_before_transaction(api, block, index, cancel)?;
     let tx = env_of(&block.transactions[index]);
     Ok(trace(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
 }
@@ -211,13 +219,14 @@ fn replay(
     api: &Api,
     block: &SealedBlock,
     types: &Types,
-    cancel: &Cancel,
+    cancel: &CancelToken,
 ) -> RpcResult<Vec<TraceResults>> {
     let mut traces = Vec::with_capacity(block.transactions.len());
     if block.transactions.is_empty() {
         return Ok(traces);
     }
-    let (mut simulation, mut room) = (before(api, block, cancel)?, TraceBudget::default());
+    let (mut simulation, mut room) =
+        (state_before_block(api, block, cancel)?, TraceBudget::default());
     for tx in &block.transactions {
         let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut room)?;
         simulation.state.commit(changed);

@@ -51,7 +51,7 @@ impl Options {
                 for (address, account) in &accounts.0 {
                     let before = info(state, *address)?;
                     if self.include_empty || !before.is_empty() {
-                        shown.insert(name(*address), self.known(account, &before));
+                        shown.insert(name(*address), self.prestate_json(account, &before));
                     }
                 }
                 Value::Object(shown)
@@ -62,7 +62,7 @@ impl Options {
     }
 
     /// An account with the slots that the transaction looked at.
-    fn known(self, account: &AccountState, before: &AccountInfo) -> Value {
+    fn prestate_json(self, account: &AccountState, before: &AccountInfo) -> Value {
         let mut fields = self.fields(before, account.code.as_ref());
         if !account.storage.is_empty() {
             fields.insert("storage".to_owned(), json!(account.storage));
@@ -91,7 +91,7 @@ impl Options {
         for (address, account) in changed {
             let before = info(state, *address)?;
             let slots = if self.disable_storage { Vec::new() } else { changed_slots(account) };
-            let after = self.after(&before, account, &slots);
+            let after = self.poststate_json(&before, account, &slots);
             if after.is_empty() && !account.is_selfdestructed() {
                 continue;
             }
@@ -109,7 +109,7 @@ impl Options {
     }
 
     /// The fields that changed.
-    fn after(
+    fn poststate_json(
         self,
         before: &AccountInfo,
         account: &Account,

@@ -1,12 +1,12 @@
 //! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: the state page by page, in the order of its trie.
 
-use super::inside_block;
+use super::state_inside_block;
 use crate::{
     api::Api,
     args::Args,
     errors::{RpcError, RpcResult},
     registry::Registry,
-    workers::{Cancel, timed_out},
+    workers::{CancelToken, timeout_error},
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
@@ -44,14 +44,14 @@ struct Slot {
 }
 
 /// A contract's slots before one of a block's transactions.
-fn storage_range_at(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<StorageRange> {
+fn storage_range_at(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<StorageRange> {
     let (hash, address): (B256, Address) = (args.required(0)?, args.required(2)?);
     let index = usize::try_from(args.quantity(1)?).unwrap_or(usize::MAX);
-    let from = beginning(&args.required(3)?);
+    let from = first_key(&args.required(3)?);
     let most = (args.quantity(4)? as usize).min(RPC_STATE_RANGE_COUNT_MAX);
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
-    let simulation = inside_block(api, hash.into(), index, (None, None), cancel)?;
+    let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
     let changed = simulation.state.cache.accounts.get(&address);
     let is_new = changed.is_some_and(|account| {
         matches!(account.account_state, AccountState::StorageCleared | AccountState::NotExisting)
@@ -59,7 +59,7 @@ fn storage_range_at(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Storag
     let changes = changed.map(|account| &account.storage);
     let mut slots = BTreeMap::new();
     if !is_new {
-        let parent = persisted(api, block.number - 1)?;
+        let parent = persist_through(api, block.number - 1)?;
         let wanted = most + 1 + changes.map_or(0, |changes| changes.len());
         let found = api.store.slots_at(&address, &from, parent, wanted)?;
         slots
@@ -79,24 +79,24 @@ fn storage_range_at(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Storag
 }
 
 /// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values without `0x`.
-fn account_range(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Value> {
+fn account_range(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
     let id: BlockId = args.required(0)?;
     let header = api.header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    let from = beginning(&args.optional(1)?.unwrap_or_default());
+    let from = first_key(&args.optional(1)?.unwrap_or_default());
     let most = match args.optional_quantity(2)? {
         None | Some(0) => ACCOUNT_COUNT_MAX,
         Some(most) => (most as usize).min(ACCOUNT_COUNT_MAX),
     };
     let without = |index| args.optional::<bool>(index).map(Option::unwrap_or_default);
     let (no_code, no_storage) = (without(3)?, without(4)?);
-    let number = persisted(api, header.number)?;
+    let number = persist_through(api, header.number)?;
     let view = api.state(id)?.view;
     let found = api.store.accounts_at(&from, number, most + 1)?;
     let next = found.get(most).map(|account| STANDARD.encode(account.hash));
     let (mut accounts, mut room) = (BTreeMap::new(), RPC_STATE_RANGE_COUNT_MAX);
     for found in found.into_iter().take(most) {
         if cancel.is_set() {
-            return Err(timed_out());
+            return Err(timeout_error());
         }
         let (address, account) = (found.address, found.account);
         let root = (api.proofs)(number, address, Vec::new())?.storage_root;
@@ -135,12 +135,12 @@ fn account_range(api: &Api, args: &Args, cancel: &Cancel) -> RpcResult<Value> {
 }
 
 /// The first key that begins with these bytes.
-fn beginning(bytes: &Bytes) -> B256 {
+fn first_key(bytes: &Bytes) -> B256 {
     B256::right_padding_from(&bytes[..bytes.len().min(32)])
 }
 
 /// Writes blocks to disk until this one is there.
-fn persisted(api: &Api, number: u64) -> RpcResult<u64> {
+fn persist_through(api: &Api, number: u64) -> RpcResult<u64> {
     while api.store.persisted_head() < number {
         api.store.persist()?;
     }

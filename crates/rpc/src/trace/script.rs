@@ -135,7 +135,7 @@ impl ScriptHost {
         place: TransactionContext,
         (code, settings): (&str, &Value),
     ) -> RpcResult<Value> {
-        self.tell(&Job {
+        self.send(&Job {
             code: code.to_owned(),
             settings: settings.clone(),
             rules: simulation.env.cfg_env.clone(),
@@ -149,22 +149,22 @@ impl ScriptHost {
         let state = &simulation.state;
         loop {
             simulation.check_time()?;
-            match self.hear()? {
+            match self.receive()? {
                 Message::Account(address) => {
-                    let info = state.basic_ref(address).map_err(unreadable)?;
+                    let info = state.basic_ref(address).map_err(decode_error)?;
                     let answer: AccountAnswer =
                         info.map(|info| (info.balance, info.nonce, info.code_hash));
-                    self.tell(&answer)?;
+                    self.send(&answer)?;
                 }
                 Message::Storage(address, slot) => {
-                    self.tell(&state.storage_ref(address, slot).map_err(unreadable)?)?;
+                    self.send(&state.storage_ref(address, slot).map_err(decode_error)?)?;
                 }
                 Message::Code(hash) => {
-                    let code = state.code_by_hash_ref(hash).map_err(unreadable)?;
-                    self.tell(&code.original_bytes())?;
+                    let code = state.code_by_hash_ref(hash).map_err(decode_error)?;
+                    self.send(&code.original_bytes())?;
                 }
                 Message::BlockHash(number) => {
-                    self.tell(&state.block_hash_ref(number).map_err(unreadable)?)?;
+                    self.send(&state.block_hash_ref(number).map_err(decode_error)?)?;
                 }
                 Message::Result(result) => return Ok(result),
                 Message::Failure(text) => return Err(RpcError::server(text)),
@@ -172,16 +172,16 @@ impl ScriptHost {
         }
     }
 
-    fn tell(&mut self, message: &impl Serialize) -> RpcResult<()> {
-        write_line(&mut self.input, message).map_err(|_| self.fate())
+    fn send(&mut self, message: &impl Serialize) -> RpcResult<()> {
+        write_line(&mut self.input, message).map_err(|_| self.exit_error())
     }
 
-    fn hear(&mut self) -> RpcResult<Message> {
-        read_line(&mut self.output).ok_or_else(|| self.fate())
+    fn receive(&mut self) -> RpcResult<Message> {
+        read_line(&mut self.output).ok_or_else(|| self.exit_error())
     }
 
     /// Why the host does not answer.
-    fn fate(&mut self) -> RpcError {
+    fn exit_error(&mut self) -> RpcError {
         // One that still runs has said what no host says.
         let _ = self.process.kill();
         let signal = self.process.wait().ok().and_then(|status| status.signal());
@@ -205,7 +205,7 @@ impl Drop for ScriptHost {
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> RpcError {
+fn decode_error(error: impl std::fmt::Display) -> RpcError {
     RpcError::server(error.to_string())
 }
 

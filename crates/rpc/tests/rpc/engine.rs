@@ -18,13 +18,13 @@ const NOW: u64 = 1_700_000_000;
 const SECRET: JwtSecret = JwtSecret::new([0x2a; 32]);
 
 /// A node whose engine finds every payload valid and moves nothing.
-struct Served {
+struct EngineFixture {
     node: Node,
     client: Client,
     _engine: JoinSet<()>,
 }
 
-async fn served() -> Served {
+async fn start_engine() -> EngineFixture {
     let (calls, mut taken) = mpsc::channel(8);
     let node = node_with(|config| {
         config.ui = true;
@@ -57,14 +57,14 @@ async fn served() -> Served {
         }
     });
     let client = Client::new(node.running.engine_addr().expect("it is served"));
-    Served { node, client, _engine: engine }
+    EngineFixture { node, client, _engine: engine }
 }
 
 fn valid(hash: B256) -> PayloadStatus {
     PayloadStatus::new(PayloadStatusEnum::Valid, Some(hash))
 }
 
-impl Served {
+impl EngineFixture {
     async fn post(&self, headers: &str, method: &str, params: Value) -> Answer {
         let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
         let headers = format!("Content-Type: application/json\r\n{headers}");
@@ -93,7 +93,7 @@ fn bearer(iat: u64) -> String {
 
 #[tokio::test]
 async fn nobody_comes_in_without_a_fresh_token() {
-    let served = served().await;
+    let served = start_engine().await;
     let foreign = format!("Authorization: Bearer {}\r\n", JwtSecret::new([1; 32]).token(NOW));
     let rows = [
         (String::new(), "missing token"),
@@ -120,7 +120,7 @@ async fn nobody_comes_in_without_a_fresh_token() {
 
 #[tokio::test]
 async fn the_port_serves_the_engine_namespace_and_all_others() {
-    let served = served().await;
+    let served = start_engine().await;
     assert_eq!(served.call("eth_chainId", json!([])).await["result"], "0x539");
     assert_eq!(served.call("eth_syncing", json!([])).await["result"], false);
     let versions = served.call("engine_getClientVersionV1", json!([{}])).await;
@@ -132,7 +132,7 @@ async fn the_port_serves_the_engine_namespace_and_all_others() {
 
 #[tokio::test]
 async fn what_is_registered_and_what_is_documented_are_the_same() {
-    let served = served().await;
+    let served = start_engine().await;
     let text = include_str!("../../../../rpc-spec/engine.json");
     let document: Value = serde_json::from_str(text).expect("JSON");
     let methods = document["methods"].as_array().expect("methods").iter();
@@ -150,7 +150,7 @@ async fn what_is_registered_and_what_is_documented_are_the_same() {
 /// A Paris payload, as V1 has it.
 #[tokio::test]
 async fn the_live_page_is_not_on_this_port() {
-    let served = served().await;
+    let served = start_engine().await;
     assert!(served.node.client.get("/").await.body.contains("<title>BlockRaFT</title>"));
     let headers = format!("Host: localhost\r\n{}", bearer(NOW));
     let answer = served.client.send("GET", "/", &headers, "").await;
@@ -165,7 +165,7 @@ fn payload() -> Value {
 
 #[tokio::test]
 async fn payloads_are_taken_at_their_word_and_hash() {
-    let served = served().await;
+    let served = start_engine().await;
     // The chain of the fixture is at Osaka: V1 has the wrong shape for none, so only its hash counts.
     let good = payload();
     let answer = served.call("engine_newPayloadV1", json!([good])).await;
@@ -191,7 +191,7 @@ async fn payloads_are_taken_at_their_word_and_hash() {
 
 #[tokio::test]
 async fn errors_have_the_specifications_codes() {
-    let served = served().await;
+    let served = start_engine().await;
     let state = json!({
         "headBlockHash": B256::repeat_byte(1),
         "safeBlockHash": B256::ZERO,

@@ -2,7 +2,7 @@
 
 use crate::fixture::{Node, STORE, call, node, raw, transfer};
 use blockraft_primitives::limits::RPC_MISSED_BLOCK_COUNT_MAX;
-use blockraft_rpc::Syncing;
+use blockraft_rpc::SyncRange;
 use jsonrpsee::{
     core::client::{ClientT, Subscription, SubscriptionClientT},
     rpc_params,
@@ -103,7 +103,7 @@ async fn subscribers_learn_when_blocks_are_missing_and_when_they_are_here() {
     let node = node().await;
     let client = connect(&node).await;
     let mut sync = subscribe(&client, vec![json!("syncing")]).await;
-    let syncing = Syncing { starting_block: 0, highest_block: 244 };
+    let syncing = SyncRange { starting_block: 0, highest_block: 244 };
     node.cluster.send_modify(|status| status.syncing = Some(syncing));
     let status = json!({ "startingBlock": "0x0", "currentBlock": "0x0", "highestBlock": "0xf4" });
     assert_eq!(next(&mut sync).await, json!({ "syncing": true, "status": status }));

@@ -1,7 +1,7 @@
 //! HTTP and JSON-RPC itself: bad input, limits, access checks, probes.
 
 use crate::fixture::{node, node_with};
-use blockraft_rpc::{RpcConfig, RpcServerError, Syncing};
+use blockraft_rpc::{RpcConfig, RpcServerError, SyncRange};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use tokio::{task::JoinSet, time::Instant};
@@ -210,7 +210,7 @@ async fn probes_say_why_not_and_skip_the_host_check() {
 
     node.cluster.send_modify(|status| {
         status.leader = None;
-        status.syncing = Some(Syncing { starting_block: 5, highest_block: 249 });
+        status.syncing = Some(SyncRange { starting_block: 5, highest_block: 249 });
     });
     let ready = probe("/readyz").await;
     let reasons =

@@ -10,12 +10,12 @@ use revm::{
 
 /// See the module. Notes nothing before Amsterdam.
 #[derive(Debug)]
-pub(super) struct NotingState<'a> {
+pub(super) struct AccessRecorder<'a> {
     pub(super) state: &'a mut CallState,
     pub(super) accesses: Option<&'a mut AccessListBuilder>,
 }
 
-impl Database for NotingState<'_> {
+impl Database for AccessRecorder<'_> {
     type Error = DatabaseError;
 
     fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
@@ -35,7 +35,7 @@ impl Database for NotingState<'_> {
     }
 }
 
-impl DatabaseCommit for NotingState<'_> {
+impl DatabaseCommit for AccessRecorder<'_> {
     fn commit(&mut self, changes: AddressMap<Account>) {
         if let Some(accesses) = &mut self.accesses {
             changes.iter().for_each(|(address, account)| accesses.add(*address, account));

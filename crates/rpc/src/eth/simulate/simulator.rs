@@ -1,9 +1,11 @@
 //! Runs simulated blocks, each on the state that the one before left.
 
-use super::{Options, accesses::NotingState, changes::changes, logs::CallLogs, plan::PlannedBlock};
+use super::{
+    Options, accesses::AccessRecorder, changes::changes, logs::CallLogs, plan::PlannedBlock,
+};
 use crate::{
     api::Api,
-    block_id::StateAt,
+    block_id::BlockState,
     convert,
     errors::{
         BASE_FEE_TOO_LOW, BLOCK_GAS_LIMIT, INIT_CODE_SIZE, INSUFFICIENT_FUNDS, INTERNAL,
@@ -11,7 +13,7 @@ use crate::{
         VM_ERROR, revert_text,
     },
     eth::evm::{CallState, RunError, Simulation, halt_text},
-    workers::Cancel,
+    workers::CancelToken,
 };
 use alloy_consensus::{
     Eip658Value, Header, Sealable, Sealed, Transaction as _, proofs::calculate_transaction_root,
@@ -72,12 +74,12 @@ struct BlockResults {
 
 impl BlockResults {
     /// The state for the block's next step: what comes before the calls, each of them, and what comes after.
-    fn noting<'s>(&'s mut self, state: &'s mut CallState) -> NotingState<'s> {
+    fn recorder<'s>(&'s mut self, state: &'s mut CallState) -> AccessRecorder<'s> {
         if let Some(accesses) = &mut self.accesses {
             accesses.begin_step(self.steps);
             self.steps += 1;
         }
-        NotingState { state, accesses: self.accesses.as_mut() }
+        AccessRecorder { state, accesses: self.accesses.as_mut() }
     }
 
     fn take_access_list_hash(&mut self) -> Option<B256> {
@@ -87,7 +89,12 @@ impl BlockResults {
 }
 
 impl<'a> Simulator<'a> {
-    pub(super) fn new(api: &'a Api, base: StateAt, options: Options, cancel: &'a Cancel) -> Self {
+    pub(super) fn new(
+        api: &'a Api,
+        base: BlockState,
+        options: Options,
+        cancel: &'a CancelToken,
+    ) -> Self {
         let env = evm_env(&api.spec(), &base.header);
         Self {
             api,
@@ -109,11 +116,11 @@ impl<'a> Simulator<'a> {
         self.simulation.override_state(state_overrides.unwrap_or_default())?;
         let accesses = header.block_access_list_hash.map(|_| AccessListBuilder::default());
         let mut ran = BlockResults { accesses, ..BlockResults::default() };
-        self.before(&header, &mut ran)?;
+        self.begin_block(&header, &mut ran)?;
         for call in calls {
             self.call(&header, call, &mut ran)?;
         }
-        let requests = self.after(&mut ran, &withdrawals)?;
+        let requests = self.end_block(&mut ran, &withdrawals)?;
 
         let (receipts_root, logs_bloom) = receipts_root_and_bloom(&ran.transactions, &ran.receipts);
         header.receipts_root = receipts_root;
@@ -135,7 +142,7 @@ impl<'a> Simulator<'a> {
     fn prepare(&mut self, header: &Header, block: &PlannedBlock) {
         let simulation = &mut self.simulation;
         simulation.env = evm_env(&self.api.spec(), header);
-        simulation.be_lenient();
+        simulation.relax_checks();
         simulation.env.cfg_env.disable_nonce_check = !self.options.validation;
         if header.block_access_list_hash.is_some() {
             // What a call asks for beyond the cap is for state gas alone, as in a real block (EIP-8037).
@@ -151,17 +158,21 @@ impl<'a> Simulator<'a> {
         simulation.state.cache.block_hashes.extend([parent]);
     }
 
-    fn before(&mut self, header: &Header, ran: &mut BlockResults) -> RpcResult<()> {
+    fn begin_block(&mut self, header: &Header, ran: &mut BlockResults) -> RpcResult<()> {
         let env = self.simulation.env.clone();
-        let state = ran.noting(&mut self.simulation.state);
+        let state = ran.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
         before_transactions(&self.api.spec(), &mut evm, header).map_err(broken_block)
     }
 
-    fn after(&mut self, ran: &mut BlockResults, withdrawals: &[Withdrawal]) -> RpcResult<Requests> {
+    fn end_block(
+        &mut self,
+        ran: &mut BlockResults,
+        withdrawals: &[Withdrawal],
+    ) -> RpcResult<Requests> {
         let env = self.simulation.env.clone();
         let receipts = std::mem::take(&mut ran.receipts);
-        let state = ran.noting(&mut self.simulation.state);
+        let state = ran.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
         let requests = after_transactions(&self.api.spec(), &mut evm, &receipts, &[], withdrawals);
         drop(evm);
@@ -226,7 +237,7 @@ impl<'a> Simulator<'a> {
         if last_nonce && let Some(sender) = ran.state.get_mut(&env.caller) {
             sender.info.nonce = 0;
         }
-        block.noting(&mut self.simulation.state).commit(ran.state);
+        block.recorder(&mut self.simulation.state).commit(ran.state);
         let logs = match block.accesses.is_some() {
             true => ran.result.logs().to_vec(),
             false => inspector.0.into_logs(),

@@ -28,12 +28,12 @@ const GUARD: &str = include_str!("guard.js");
 /// Runs transactions under scripts for the node at the other end, until it is gone. The caller limits the process.
 pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     let node = Node(RefCell::new((input, output)));
-    while let Some(job) = node.hear::<Job>() {
+    while let Some(job) = node.receive::<Job>() {
         let message = match run(&node, job) {
             Ok(result) => Message::Result(result),
             Err(text) => Message::Failure(text),
         };
-        if node.tell(&message).is_err() {
+        if node.send(&message).is_err() {
             return;
         }
     }
@@ -83,29 +83,29 @@ impl fmt::Debug for Node {
 /// The node does not answer any more.
 #[derive(Debug, thiserror::Error)]
 #[error("the node is gone")]
-struct NodeGone;
+struct PipeError;
 
-impl DBErrorMarker for NodeGone {}
+impl DBErrorMarker for PipeError {}
 
 impl Node {
-    fn hear<T: DeserializeOwned>(&self) -> Option<T> {
+    fn receive<T: DeserializeOwned>(&self) -> Option<T> {
         read_line(&mut self.0.borrow_mut().0)
     }
 
-    fn tell(&self, message: &impl Serialize) -> Result<(), NodeGone> {
-        write_line(&mut self.0.borrow_mut().1, message).map_err(|_| NodeGone)
+    fn send(&self, message: &impl Serialize) -> Result<(), PipeError> {
+        write_line(&mut self.0.borrow_mut().1, message).map_err(|_| PipeError)
     }
 
-    fn ask<T: DeserializeOwned>(&self, question: Message) -> Result<T, NodeGone> {
-        self.tell(&question)?;
-        self.hear().ok_or(NodeGone)
+    fn ask<T: DeserializeOwned>(&self, question: Message) -> Result<T, PipeError> {
+        self.send(&question)?;
+        self.receive().ok_or(PipeError)
     }
 }
 
 impl DatabaseRef for Node {
-    type Error = NodeGone;
+    type Error = PipeError;
 
-    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, NodeGone> {
+    fn basic_ref(&self, address: Address) -> Result<Option<AccountInfo>, PipeError> {
         let account: AccountAnswer = self.ask(Message::Account(address))?;
         Ok(account.map(|(balance, nonce, code_hash)| AccountInfo {
             balance,
@@ -116,15 +116,15 @@ impl DatabaseRef for Node {
         }))
     }
 
-    fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, NodeGone> {
+    fn code_by_hash_ref(&self, code_hash: B256) -> Result<Bytecode, PipeError> {
         self.ask::<Bytes>(Message::Code(code_hash)).map(Bytecode::new_raw)
     }
 
-    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, NodeGone> {
+    fn storage_ref(&self, address: Address, slot: U256) -> Result<U256, PipeError> {
         self.ask(Message::Storage(address, slot))
     }
 
-    fn block_hash_ref(&self, number: u64) -> Result<B256, NodeGone> {
+    fn block_hash_ref(&self, number: u64) -> Result<B256, PipeError> {
         self.ask(Message::BlockHash(number))
     }
 }
