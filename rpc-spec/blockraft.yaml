@@ -294,6 +294,197 @@ methods:
     params:
       - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
     result: {name: Calls, schema: {type: [array, 'null'], items: {title: As in OpenEthereum, type: object}}}
+  - name: admin_nodeInfo
+    summary: 'What this node is: its name, its address in the cluster and its chain, in geth''s form.'
+    description: 'There is no peer-to-peer network: `enode` is empty.'
+    params: []
+    result: {name: Node, schema: {type: object}}
+  - name: admin_peers
+    summary: 'The other members of the cluster, in geth''s form.'
+    params: []
+    result: {name: Peers, schema: {title: Peers, type: array, items: {type: object}}}
+  - name: debug_accountRange
+    summary: 'The accounts after a block, in order of their hashed addresses, in geth''s form.'
+    params:
+      - {name: Block, required: true, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+      - {name: First key, required: false, schema: {$ref: '#/components/schemas/bytes'}}
+      - {name: Highest number of accounts, required: false, schema: {$ref: '#/components/schemas/uint'}}
+      - {name: Without code, required: false, schema: {type: boolean}}
+      - {name: Without storage, required: false, schema: {type: boolean}}
+      - {name: With unknown addresses, required: false, schema: {type: boolean}}
+    result: {name: Accounts and the next key, schema: {type: object}}
+  - name: debug_chainConfig
+    summary: The `config` of the genesis file.
+    params: []
+    result: {name: Config, schema: {type: object}}
+  - name: debug_codeByHash
+    summary: A contract's code by its keccak256; `null` where no contract has had it.
+    params:
+      - {name: Code hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+      - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    result: {name: Code, schema: {oneOf: [{$ref: '#/components/schemas/bytes'}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: debug_getModifiedAccountsByHash
+    summary: 'Accounts that changed after the first block up to the second, or in the first alone.'
+    params:
+      - {name: First block, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+      - {name: Last block, required: false, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Addresses, schema: {title: Addresses, type: array, items: {$ref: '#/components/schemas/address'}}}
+  - name: debug_getModifiedAccountsByNumber
+    summary: 'Accounts that changed after the first block up to the second, or in the first alone.'
+    params:
+      - {name: First block, required: true, schema: {$ref: '#/components/schemas/uint'}}
+      - {name: Last block, required: false, schema: {$ref: '#/components/schemas/uint'}}
+    result: {name: Addresses, schema: {title: Addresses, type: array, items: {$ref: '#/components/schemas/address'}}}
+  - name: debug_getRawBlockAccessList
+    summary: Returns the RLP-encoded block access list of a block (EIP-7928).
+    params:
+      - {name: Block, required: true, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    errors: [{code: -32001, message: Resource not found}, {code: 4444, message: Pruned history unavailable}]
+    result: {name: Block access list RLP, schema: {$ref: '#/components/schemas/bytes'}}
+  - name: debug_intermediateRoots
+    summary: The state root after each transaction of a block.
+    params:
+      - {name: Block hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+      - {name: Options, required: false, schema: {type: object}}
+    result: {name: Roots, schema: {title: Roots, type: array, items: {$ref: '#/components/schemas/hash32'}}}
+  - name: debug_storageRangeAt
+    summary: 'A contract''s slots before a transaction of a block, in order of their hashes.'
+    params:
+      - {name: Block hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+      - {name: Transaction index, required: true, schema: {$ref: '#/components/schemas/uint'}}
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: First key, required: true, schema: {$ref: '#/components/schemas/bytes'}}
+      - {name: Highest number of slots, required: true, schema: {$ref: '#/components/schemas/uint'}}
+    result: {name: Slots and the next key, schema: {type: object}}
+  - name: debug_traceBlock
+    summary: Runs a block that is given as RLP under one of geth's tracers. Its parent must be in the chain.
+    params:
+      - {name: Block RLP, required: true, schema: {$ref: '#/components/schemas/bytes'}}
+      - {name: Options, required: false, schema: {type: object}}
+    result: {name: Traces, schema: {title: Traces, type: array, items: {type: object}}}
+  - name: debug_traceCallMany
+    summary: 'Traces calls that build on one another, a list of traces for each bundle.'
+    params:
+      - {name: Bundles, required: true, schema: {title: Bundles, type: array, items: {type: object}}}
+      - {name: Place, required: false, schema: {type: object}}
+      - {name: Options, required: false, schema: {type: object}}
+    result: {name: Traces, schema: {title: Bundles, type: array, items: {title: Traces, type: array, items: {type: object}}}}
+  - name: erigon_getHeaderByNumber
+    summary: 'The header of a block, or null. Otterscan asks for it.'
+    params:
+      - {name: Block number, required: true, schema: {type: integer}}
+    result: {name: Header, schema: {$ref: '#/components/schemas/HeaderOrNull'}}
+  - name: eth_callMany
+    summary: 'Runs calls that build on one another, a list of results for each bundle.'
+    description: '`Place` is `{blockNumber, transactionIndex}`: the calls begin before that transaction of the block, or behind all of them.'
+    params:
+      - {name: Bundles, required: true, schema: {title: Bundles, type: array, items: {type: object}}}
+      - {name: Place, required: false, schema: {type: object}}
+      - {name: State overrides, required: false, schema: {$ref: '#/components/schemas/StateOverrides'}}
+      - {name: Timeout, required: false, schema: {type: integer}}
+    result: {name: Results, schema: {title: Bundles, type: array, items: {title: Results, type: array, items: {type: object}}}}
+  - name: eth_fillTransaction
+    summary: 'Completes a transaction: nonce, gas, fees and chain id. Nothing is signed or sent.'
+    params:
+      - {name: Transaction, required: true, schema: {$ref: '#/components/schemas/GenericTransaction'}}
+    result: {name: Transaction, schema: {type: object}}
+  - name: eth_getAccount
+    summary: 'An account as the state trie holds it, or null.'
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    result: {name: Account, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: eth_getAccountInfo
+    summary: 'Balance, nonce and code of an account.'
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    result: {name: Account, schema: {type: object}}
+  - name: eth_getBlockAccessList
+    summary: 'Returns what a block looked at and changed, step by step (EIP-7928).'
+    description: 'Null where there is no such block. Lists are kept for 113,056 blocks.'
+    params:
+      - {name: Block, required: true, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    errors: [{code: -32001, message: Resource not found}, {code: 4444, message: Pruned history unavailable}]
+    result: {name: Block access list, schema: {oneOf: [{$ref: '#/components/schemas/notFound'}, {$ref: '#/components/schemas/BlockAccessList'}]}}
+  - name: eth_getTransactionBySenderAndNonce
+    summary: 'The sender''s transaction with this nonce, in a block or in the pool, or null.'
+    params:
+      - {name: Sender, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Nonce, required: true, schema: {$ref: '#/components/schemas/uint'}}
+    result: {name: Transaction, schema: {oneOf: [{$ref: '#/components/schemas/TransactionInfo'}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: eth_pendingTransactions
+    summary: All transactions of the pool that could go into the next block.
+    params: []
+    result: {name: Transactions, schema: {title: Transactions, type: array, items: {type: object}}}
+  - name: ots_getApiLevel
+    summary: The version of Otterscan's interface that is served.
+    params: []
+    result: {name: Level, schema: {type: integer}}
+  - name: ots_getBlockDetails
+    summary: 'A block without its transactions, what was issued for it, and the fees paid in it.'
+    params:
+      - {name: Block number, required: true, schema: {type: integer}}
+    result: {name: Block, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getBlockDetailsByHash
+    summary: 'As ots_getBlockDetails, by the block''s hash.'
+    params:
+      - {name: Block hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Block, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getBlockTransactions
+    summary: A page of a block's transactions with their receipts; page 0 has the last ones.
+    params:
+      - {name: Block number, required: true, schema: {type: integer}}
+      - {name: Page, required: true, schema: {type: integer}}
+      - {name: Page size, required: true, schema: {type: integer}}
+    result: {name: Transactions, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getContractCreator
+    summary: 'The transaction that created a contract and the account that did it, or null.'
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+    result: {name: Creator, schema: {oneOf: [{type: object}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getInternalOperations
+    summary: 'Ether that moved inside a transaction, and contracts created and destroyed there.'
+    params:
+      - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Operations, schema: {oneOf: [{title: Operations, type: array, items: {type: object}}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getTransactionBySenderAndNonce
+    summary: 'The hash of the sender''s transaction with this nonce, or null.'
+    params:
+      - {name: Sender, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Nonce, required: true, schema: {type: integer}}
+    result: {name: Hash, schema: {oneOf: [{$ref: '#/components/schemas/hash32'}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: ots_getTransactionError
+    summary: What a reverted transaction returned; empty for one that succeeded.
+    params:
+      - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Output, schema: {$ref: '#/components/schemas/BytesOrNull'}}
+  - name: ots_hasCode
+    summary: Whether an address has code.
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    result: {name: Answer, schema: {type: boolean}}
+  - name: ots_searchTransactionsAfter
+    summary: 'Transactions that involve an account in blocks above a number, the latest first.'
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Block number, required: true, schema: {type: integer}}
+      - {name: Page size, required: true, schema: {type: integer}}
+    result: {name: Transactions, schema: {type: object}}
+  - name: ots_searchTransactionsBefore
+    summary: 'Transactions that involve an account in blocks below a number (0: all), the latest first.'
+    description: 'Blocks are run again one by one: on a long chain, an account that is rarely used may take longer than a call may.'
+    params:
+      - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
+      - {name: Block number, required: true, schema: {type: integer}}
+      - {name: Page size, required: true, schema: {type: integer}}
+    result: {name: Transactions, schema: {type: object}}
+  - name: ots_traceTransaction
+    summary: The calls of a transaction in order.
+    params:
+      - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Calls, schema: {oneOf: [{title: Calls, type: array, items: {type: object}}, {$ref: '#/components/schemas/notFound'}]}}
 
 schemas:
   BytesOrNull:
@@ -429,3 +620,58 @@ schemas:
       poolPending: {type: integer}
       poolQueued: {type: integer}
       clientVersion: {type: string}
+  BlockAccessList:
+    title: Block access list
+    type: array
+    items:
+      type: object
+      required: [address, storageChanges, storageReads, balanceChanges, nonceChanges, codeChanges]
+      properties:
+        address: {$ref: '#/components/schemas/address'}
+        storageChanges:
+          type: array
+          items:
+            type: object
+            required: [key, changes]
+            properties:
+              key: {$ref: '#/components/schemas/hash32'}
+              changes:
+                type: array
+                items:
+                  type: object
+                  required: [index, value]
+                  properties:
+                    index: {$ref: '#/components/schemas/uint'}
+                    value: {$ref: '#/components/schemas/hash32'}
+        storageReads:
+          type: array
+          items: {$ref: '#/components/schemas/hash32'}
+        balanceChanges:
+          type: array
+          items:
+            type: object
+            required: [index, value]
+            properties:
+              index: {$ref: '#/components/schemas/uint'}
+              value: {$ref: '#/components/schemas/uint'}
+        nonceChanges:
+          type: array
+          items:
+            type: object
+            required: [index, value]
+            properties:
+              index: {$ref: '#/components/schemas/uint'}
+              value: {$ref: '#/components/schemas/uint'}
+        codeChanges:
+          type: array
+          items:
+            type: object
+            required: [index, code]
+            properties:
+              index: {$ref: '#/components/schemas/uint'}
+              code: {$ref: '#/components/schemas/bytes'}
+
+# Fields that schemas of the specification do not have yet.
+properties:
+  Block:
+    slotNumber: {title: EIP-7843 slot number, $ref: '#/components/schemas/uint'}

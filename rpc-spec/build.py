@@ -42,6 +42,8 @@ def main(source):
     for part in load(source / "schemas"):
         schemas.update(part)
     schemas.update(own["schemas"])
+    for name, properties in own["properties"].items():
+        schemas[name]["properties"].update(properties)
     upstream = {
         method["name"]: method
         for namespace in NAMESPACES

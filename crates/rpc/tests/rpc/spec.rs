@@ -15,3 +15,14 @@ async fn what_is_registered_and_what_is_documented_are_the_same() {
     // Both sorted, so a method has one place, and none is there twice.
     assert_eq!(documented, registered);
 }
+
+#[test]
+fn every_documented_method_is_in_the_source_of_the_document() {
+    let source = include_str!("../../../../rpc-spec/blockraft.yaml");
+    let document: Value =
+        serde_json::from_str(include_str!("../../../../rpc-spec/openrpc.json")).unwrap();
+    for method in document["methods"].as_array().unwrap() {
+        let name = method["name"].as_str().unwrap();
+        assert!(source.contains(&format!(" {name}\n")), "build.py would drop {name}");
+    }
+}
