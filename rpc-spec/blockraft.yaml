@@ -10,6 +10,7 @@ info:
   license: {name: MIT OR Apache-2.0}
 
 served:
+  - debug_getBadBlocks
   - debug_getRawBlock
   - debug_getRawHeader
   - debug_getRawReceipts
@@ -323,6 +324,19 @@ methods:
       - {name: Code hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
     result: {name: Code, schema: {oneOf: [{$ref: '#/components/schemas/bytes'}, {$ref: '#/components/schemas/notFound'}]}}
+  - name: debug_executionWitness
+    summary: The trie nodes, code and headers that suffice to execute a block and to compute its state root, in reth's form.
+    description: >-
+      The parent's state must be in the history. On a development chain, a block has no witness if test methods changed
+      accounts after its parent.
+    params:
+      - {name: Block, required: true, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
+    result: {name: Witness, schema: {$ref: '#/components/schemas/ExecutionWitness'}}
+  - name: debug_executionWitnessByBlockHash
+    summary: As debug_executionWitness.
+    params:
+      - {name: Block hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Witness, schema: {$ref: '#/components/schemas/ExecutionWitness'}}
   - name: debug_getModifiedAccountsByHash
     summary: 'Accounts that changed after the first block up to the second, or in the first alone.'
     params:
@@ -487,6 +501,15 @@ methods:
     result: {name: Calls, schema: {oneOf: [{title: Calls, type: array, items: {type: object}}, {$ref: '#/components/schemas/notFound'}]}}
 
 schemas:
+  ExecutionWitness:
+    title: Execution witness
+    type: object
+    required: [state, codes, keys, headers]
+    properties:
+      state: {title: RLP of trie nodes, type: array, items: {$ref: '#/components/schemas/bytes'}}
+      codes: {title: Code that the block reads, type: array, items: {$ref: '#/components/schemas/bytes'}}
+      keys: {title: Addresses and slots, type: array, items: {$ref: '#/components/schemas/bytes'}}
+      headers: {title: RLP of ancestors up to the parent, type: array, items: {$ref: '#/components/schemas/bytes'}}
   BytesOrNull:
     oneOf: [{$ref: '#/components/schemas/bytes'}, {type: 'null'}]
   UintOrNull:

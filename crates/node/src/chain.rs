@@ -20,7 +20,7 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::{InFlight, NamedPayloads, Pool, PoolError, PrecheckedBatch};
-use blockraft_rpc::{HeadChange, TxTimeline};
+use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_storage::{AppliedStep, StateView, StorageError, Store};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
@@ -54,6 +54,8 @@ pub(crate) struct Chain {
     pub(crate) help: SharedWorkTotals,
     /// Payloads that a consensus client named, and blocks that it wants, as the log says.
     pub(crate) named: Mutex<NamedPayloads>,
+    /// Payloads that this member found invalid.
+    pub(crate) bad_blocks: Arc<BadBlocks>,
     /// Times of the events in the last blocks.
     pub(crate) timelines: Timelines,
     /// Entries that this node proposed as leader and has not applied yet.
@@ -81,6 +83,7 @@ pub(crate) fn open(
         help: SharedWorkTotals::default(),
         finality: watch::Sender::new(store.finality()),
         named: Mutex::default(),
+        bad_blocks: Arc::default(),
         timelines: Timelines::new(),
         own_entries: OwnEntries::default(),
         trie,
@@ -443,3 +446,4 @@ pub(crate) mod tests;
 mod unapplied;
 mod units;
 mod unwind;
+mod witness;

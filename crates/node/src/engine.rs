@@ -218,6 +218,7 @@ impl Engine {
                 Ok((header, Verdict::Invalid(error))) => {
                     let reason = error.to_string();
                     tracing::warn!(number, %hash, %reason, "invalid payload");
+                    self.chain.bad_blocks.insert(block.clone());
                     // What a proof-of-work block carries is not the consensus client's to name.
                     let latest_valid =
                         if header.difficulty.is_zero() { parent } else { B256::ZERO };

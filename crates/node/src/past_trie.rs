@@ -3,12 +3,14 @@
 
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountProof, PartitionSet, StateDiff, limits::PROOF_BLOCK_CACHE_COUNT_MAX,
 };
 use blockraft_storage::Store;
-use blockraft_trie::{BuiltSubtrie, StateTrie, SubtrieBuilder, SubtrieRoot, assemble_root};
+use blockraft_trie::{
+    BuiltSubtrie, StateTrie, SubtrieBuilder, SubtrieRoot, WitnessKeys, assemble_root,
+};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use std::{
@@ -45,6 +47,26 @@ impl PastTries {
         let mut trie = StateTrie::of_one_subtrie(built, &roots);
         check_root(block, trie.root())?;
         Ok(trie.prove(address, slots)?)
+    }
+
+    /// The trie nodes of a witness, from the state after a block that is on disk. One subtrie is in memory at a time.
+    pub(crate) fn witness_nodes(
+        &self,
+        store: &Store,
+        block: &Sealed<Header>,
+        keys: &WitnessKeys,
+    ) -> Result<BTreeSet<Bytes>, NodeError> {
+        let (pool, roots) = self.roots(store, block)?;
+        let (mut trie, mut trie_prefix) = (StateTrie::default(), None);
+        keys.nodes(|key| {
+            let prefix = StateTrie::subtrie_of_proof(&roots, &key.account);
+            if trie_prefix.replace(prefix) != Some(prefix) {
+                let built = pool.install(|| subtrie(store, prefix, block.number))?;
+                trie = StateTrie::of_one_subtrie(built, &roots);
+                check_root(block, trie.root())?;
+            }
+            Ok(trie.path_to(key)?)
+        })
     }
 
     /// The state root that `changes` would give on top of a block that is on disk.

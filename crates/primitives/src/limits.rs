@@ -256,6 +256,8 @@ pub const RPC_STATE_RANGE_COUNT_MAX: usize = 10_000;
 pub const RPC_FILTER_ITEM_COUNT_MAX: usize = 1000;
 /// Blocks of one `eth_feeHistory` (geth: 1024).
 pub const RPC_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 1024;
+/// Invalid blocks that `debug_getBadBlocks` returns (geth: 10).
+pub const RPC_BAD_BLOCK_COUNT_MAX: usize = 10;
 /// Keys of one `eth_getProof` (geth: 1024).
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
 /// Changed keys that a proof of an older block takes back in the head's trie, which is locked meanwhile. With more, the subtries of

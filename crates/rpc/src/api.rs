@@ -1,8 +1,8 @@
 //! What every method can reach.
 
 use crate::{
-    AllTimelinesSource, BarrierSource, DevelopmentSource, EvidenceSource, MemberSource,
-    ReportSource, TimelineSource,
+    AllTimelinesSource, BadBlocks, BarrierSource, DevelopmentSource, EvidenceSource, MemberSource,
+    ReportSource, TimelineSource, WitnessSource,
     config::RpcConfig,
     context::{ClusterStatus, HeadChange, ProofSource, RootSource, RpcContext, Submission},
     drain::Probes,
@@ -34,6 +34,8 @@ pub(crate) struct Api {
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) proofs: Arc<ProofSource>,
     pub(crate) roots: Arc<RootSource>,
+    pub(crate) witnesses: Arc<WitnessSource>,
+    pub(crate) bad_blocks: Arc<BadBlocks>,
     pub(crate) timelines: Arc<TimelineSource>,
     pub(crate) reports: Arc<ReportSource>,
     pub(crate) all_timelines: Arc<AllTimelinesSource>,
@@ -70,6 +72,8 @@ impl Api {
             cluster,
             proofs,
             roots,
+            witnesses,
+            bad_blocks,
             timelines,
             reports,
             all_timelines,
@@ -89,6 +93,8 @@ impl Api {
             cluster,
             proofs,
             roots,
+            witnesses,
+            bad_blocks,
             timelines,
             reports,
             all_timelines,

@@ -1,7 +1,8 @@
 //! What the node hands to the RPC server, and what the server asks of the node.
 
 use crate::{
-    AllTimelinesSource, BarrierSource, EvidenceSource, MemberSource, ReportSource, TimelineSource,
+    AllTimelinesSource, BadBlocks, BarrierSource, EvidenceSource, MemberSource, ReportSource,
+    TimelineSource, WitnessSource,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -38,6 +39,10 @@ pub struct RpcContext {
     pub proofs: Arc<ProofSource>,
     /// State roots after changes that are in no block, from the same trie. Called on a worker thread.
     pub roots: Arc<RootSource>,
+    /// Execution witnesses of blocks. Called on a worker thread.
+    pub witnesses: Arc<WitnessSource>,
+    /// Payloads that this node found invalid.
+    pub bad_blocks: Arc<BadBlocks>,
     /// What this node saw of a transaction. Called on a worker thread.
     pub timelines: Arc<TimelineSource>,
     /// What the members say of themselves.

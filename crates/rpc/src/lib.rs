@@ -15,6 +15,7 @@ mod activity;
 mod admin;
 mod api;
 mod args;
+mod bad_blocks;
 mod block_id;
 mod calls;
 mod config;
@@ -45,8 +46,10 @@ mod trace;
 mod txpool;
 mod ui;
 mod wallet;
+mod witness;
 mod workers;
 
+pub use bad_blocks::BadBlocks;
 pub use config::{MetricsSource, RpcConfig};
 pub use context::{
     ClusterStatus, DevelopmentCall, DevelopmentError, DevelopmentSource, HeadChange, MemberStatus,
@@ -70,3 +73,4 @@ pub use server::{
 };
 pub use timeline::{StageTimes, TimelineSource, TxTimeline};
 pub use trace::host_scripts;
+pub use witness::{ExecutionWitness, WitnessSource};

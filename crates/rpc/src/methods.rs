@@ -3,9 +3,9 @@
 use crate::{
     admin,
     api::Api,
-    development, eth, evidence, filters, net, ots, pubsub,
+    bad_blocks, development, eth, evidence, filters, net, ots, pubsub,
     registry::{Methods, Registry},
-    report, testing, timeline, trace, txpool, wallet,
+    report, testing, timeline, trace, txpool, wallet, witness,
 };
 use std::sync::Arc;
 
@@ -25,6 +25,7 @@ pub(crate) fn register(api: Arc<Api>, testing: bool) -> Methods {
         development::register(&mut registry);
     }
     admin::register(&mut registry);
+    bad_blocks::register(&mut registry);
     eth::access_list::register(&mut registry);
     eth::block_access_list::register(&mut registry);
     eth::blocks::register(&mut registry);
@@ -50,5 +51,6 @@ pub(crate) fn register(api: Arc<Api>, testing: bool) -> Methods {
     timeline::register(&mut registry);
     trace::register(&mut registry);
     txpool::register(&mut registry);
+    witness::register(&mut registry);
     registry.into_methods()
 }

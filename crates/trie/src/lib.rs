@@ -2,7 +2,8 @@
 //!
 //! **Door**: [`StateTrie`] takes a [`StateDiff`](blockraft_primitives::StateDiff) by
 //! [`update`](StateTrie::update), any number of times, and yields the root by [`root`](StateTrie::root);
-//! [`prove`](StateTrie::prove) answers `eth_getProof`; [`StateTrie::build`] makes one from flat state.
+//! [`prove`](StateTrie::prove) answers `eth_getProof`, [`WitnessKeys`] `debug_executionWitness`;
+//! [`StateTrie::build`] makes one from flat state.
 //!
 //! **Invariants**: the root equals what a from-scratch computation over the flat state gives, whatever
 //! the order and size of updates and the number of threads; applying a diff twice changes nothing; the
@@ -28,6 +29,7 @@ mod raw;
 mod state_trie;
 mod storage_trie;
 mod subtrie;
+mod witness;
 
 pub use builder::{BuiltSubtrie, SubtrieBuilder};
 pub use cold::FlatState;
@@ -35,3 +37,4 @@ pub use error::TrieError;
 pub use ownership::{ExportedAccount, ExportedSlot, SubtrieExport, SubtrieRoot, assemble_root};
 pub use raw::{RawTrie, plain_root};
 pub use state_trie::StateTrie;
+pub use witness::{TrieKey, WitnessKeys};

@@ -22,9 +22,9 @@ impl StateTrie {
     pub fn prove(&mut self, address: Address, slots: &[U256]) -> Result<AccountProof, TrieError> {
         self.root();
         let key = keccak256(address);
-        self.reveal(&key, slots)?;
+        self.reveal(&key, &slots.iter().copied().map(slot_key).collect::<Vec<_>>())?;
         let storage_root = self.storage_root(address).unwrap_or(EMPTY_ROOT_HASH);
-        let storage = self.storage_trie(address);
+        let storage = self.storage_trie(&key);
         Ok(AccountProof {
             account: self.account(address),
             storage_root,
@@ -33,8 +33,8 @@ impl StateTrie {
         })
     }
 
-    /// Reads back what the ways to an account and its slots need.
-    fn reveal(&mut self, key: &B256, slots: &[U256]) -> Result<(), TrieError> {
+    /// Reads back what the ways to an account and its hashed slots need.
+    pub(crate) fn reveal(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
         let Some(memory) = &self.memory else { return Ok(()) };
         let flat = Some(memory.flat());
         let part = self.accounts.part_at_mut(key.0[0]);
@@ -47,7 +47,7 @@ impl StateTrie {
                 leaf.extra_mut(extras)
             {
                 let source = Slots { flat, account: *key };
-                slots.iter().try_for_each(|slot| storage.reveal(&slot_key(*slot), &source))?;
+                slots.iter().try_for_each(|slot| storage.reveal(slot, &source))?;
             }
             Ok(false)
         };

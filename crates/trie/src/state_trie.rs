@@ -86,7 +86,8 @@ impl StateTrie {
     /// A storage slot as of the last update; zero where there is none. Of a trie of which nothing was
     /// dropped.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
-        self.storage_trie(address).map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
+        let storage = self.storage_trie(&keccak256(address));
+        storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
     }
 
     /// The root of an account's storage; `None` where there is no account. Hashes what changed.
@@ -134,9 +135,9 @@ impl StateTrie {
         if got == expected { Ok(()) } else { Err(TrieError::RootMismatch { got, expected }) }
     }
 
-    pub(crate) fn storage_trie(&self, address: Address) -> Option<&StorageTrie> {
-        let (key, part) = self.part_of(address);
-        part.get(&key)?.extra(&part.side)?.storage.hot()
+    pub(crate) fn storage_trie(&self, key: &B256) -> Option<&StorageTrie> {
+        let part = self.accounts.part(key);
+        part.get(key)?.extra(&part.side)?.storage.hot()
     }
 
     fn part_of(&self, address: Address) -> (B256, &Subtrie<AccountLeaf>) {

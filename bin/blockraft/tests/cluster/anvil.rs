@@ -107,3 +107,24 @@ async fn a_saved_state_is_where_the_next_one_begins() {
     assert_eq!(node.ask("eth_getCode", json!([address, "latest"])).await, CODE);
     node.stop();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_has_the_headers_for_blockhash_and_none_is_made_over_edited_accounts() {
+    let node = Anvil::start(&[]);
+    let contract = "0x00000000000000000000000000000000000c0de5";
+    // Stores the hash of block 2.
+    let code = "0x6002405f55";
+    node.ask("anvil_setCode", json!([contract, code])).await;
+    node.ask("anvil_mine", json!([4])).await;
+    node.ask("eth_sendTransaction", json!([{ "to": contract }])).await;
+    let witness = node.ask("debug_executionWitness", json!(["latest"])).await;
+    let mut headers = Vec::new();
+    for number in ["0x2", "0x3", "0x4"] {
+        headers.push(node.ask("debug_getRawHeader", json!([number])).await);
+    }
+    assert_eq!(witness["headers"], json!(headers));
+    assert!(witness["codes"].as_array().unwrap().contains(&json!(code)));
+    let error = node.try_ask("debug_executionWitness", json!(["0x1"])).await.unwrap_err();
+    assert!(error.to_string().contains("test methods changed accounts"), "{error}");
+    node.stop();
+}

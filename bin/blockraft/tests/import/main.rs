@@ -10,3 +10,4 @@ mod files;
 mod rpc_cases;
 mod serve;
 mod server;
+mod witness;

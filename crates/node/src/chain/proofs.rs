@@ -3,12 +3,13 @@
 use super::head_trie::{HeadTrie, loses_unnamed_storage, values_at};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountProof, PartitionSet, StateDiff, StateError, StateReader,
     limits::RPC_PROOF_REWIND_KEY_COUNT_MAX,
 };
-use blockraft_trie::{BuiltSubtrie, StateTrie, TrieError};
+use blockraft_trie::{BuiltSubtrie, StateTrie, TrieError, WitnessKeys};
+use std::collections::BTreeSet;
 
 impl HeadTrie {
     /// Proves an account and some of its slots at a block (EIP-1186), with `edits` on top of it.
@@ -42,6 +43,26 @@ impl HeadTrie {
                 .and_then(|block| self.past.root(&self.store, &block, changes)),
             Err(error) => Err(error),
         }
+    }
+
+    /// The trie nodes of a witness, from the state after a block.
+    pub(super) fn witness_nodes(
+        &self,
+        number: u64,
+        keys: &WitnessKeys,
+    ) -> Result<BTreeSet<Bytes>, NodeError> {
+        let collect = |trie: &mut StateTrie| keys.nodes(|key| trie.path_to(key));
+        let nodes = self.with_trie_at(number, &StateDiff::default(), collect)?;
+        nodes.map_or_else(|| self.past_witness_nodes(number, keys), Ok)
+    }
+
+    /// The same nodes from a trie that is built beside the head's.
+    pub(super) fn past_witness_nodes(
+        &self,
+        number: u64,
+        keys: &WitnessKeys,
+    ) -> Result<BTreeSet<Bytes>, NodeError> {
+        self.past.witness_nodes(&self.store, &self.persisted(number)?, keys)
     }
 
     /// Proves in a trie that is built beside the head's.

@@ -21,6 +21,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 mod development;
 mod long_blocks;
 mod shared_roots;
+mod witness;
 
 const BLOCK_COUNT: u64 = 200;
 /// The deterministic CREATE2 deployer: call data is `salt, init code`.

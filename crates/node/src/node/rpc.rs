@@ -107,6 +107,7 @@ fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
     let (barrier, members) = (tasks.members.clone(), tasks.members.clone());
     let (prover, simulated, timelines) = (chain.clone(), chain.clone(), chain.clone());
     let (reports, all_timelines) = (tasks.reporter.clone(), tasks.reporter.clone());
+    let witnesses = chain.clone();
     RpcContext {
         store: chain.store.clone(),
         pool: chain.pool.clone(),
@@ -130,6 +131,8 @@ fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
         roots: Arc::new(move |number, changes| {
             simulated.simulated_root(number, changes).map_err(proof_error)
         }),
+        witnesses: Arc::new(move |block| witnesses.witness(block).map_err(proof_error)),
+        bad_blocks: chain.bad_blocks.clone(),
         development: tasks.development.clone().map(|service| development(chain, service)),
         barrier: Arc::new(move || barrier.clone().barrier().boxed()),
         members: Arc::new(move |number, request| members.clone().call(number, request).boxed()),

@@ -2,10 +2,10 @@
 
 use crate::{
     client::{Client, Payload, invalid, syncing, valid},
-    world::{World, attributes, genesis, transfer},
+    world::{World, alice, attributes, genesis, transfer},
 };
 use alloy_consensus::{Block, TxEnvelope, proofs::calculate_transaction_root};
-use alloy_primitives::{Address, B256, Bloom, U256, bytes};
+use alloy_primitives::{Address, B256, Bloom, U256, bytes, hex};
 use alloy_rpc_types_engine::{
     CancunPayloadFields, ExecutionPayload, ExecutionPayloadSidecar, PraguePayloadFields,
 };
@@ -90,6 +90,31 @@ async fn what_breaks_a_rule_is_invalid_and_says_which() {
     // A refused payload leaves no trace: the good one is what it was.
     assert_eq!(client.new_payload(&good).await, valid(good.hash()));
     assert_eq!(client.set_head(good.hash()).await, valid(good.hash()));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_invalid_payloads_are_listed_as_bad_blocks() {
+    let genesis = genesis();
+    let world = World::start(&genesis, 1).await;
+    let (client, public) = (world.client(1), world.public_client(1));
+    client.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
+    let good = client.build(genesis.hash(), attributes(12, FEES)).await;
+    assert_eq!(client.new_payload(&good).await, valid(good.hash()));
+    assert_eq!(public.result("debug_getBadBlocks", json!([])).await, json!([]));
+
+    let with_root = |byte| changed(&good, |b| b.header.state_root = B256::repeat_byte(byte));
+    let payloads: Vec<Payload> = (0..12).map(with_root).collect();
+    for payload in payloads.iter().chain(payloads.last()) {
+        assert_eq!(client.new_payload(payload).await, invalid(genesis.hash()));
+    }
+    let listed = public.result("debug_getBadBlocks", json!([])).await;
+    assert_eq!(listed.as_array().unwrap().len(), 10);
+    for (bad, payload) in listed.as_array().unwrap().iter().zip(payloads.iter().rev()) {
+        assert_eq!([&bad["hash"], &bad["block"]["hash"]], [&json!(payload.hash()); 2]);
+        assert_eq!(bad["rlp"], hex::encode_prefixed(alloy_rlp::encode(block_of(payload))));
+        assert_eq!(bad["block"]["transactions"][0]["from"], json!(alice().address()));
+    }
     world.stop().await;
 }
 

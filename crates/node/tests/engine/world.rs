@@ -264,6 +264,11 @@ impl World {
         }
     }
 
+    /// A client of a node's public port.
+    pub(crate) fn public_client(&self, id: u64) -> Client {
+        Client(self.members[id as usize - 1].1.rpc_addr.parse().unwrap())
+    }
+
     /// The consensus client of a node.
     pub(crate) fn client(&self, id: u64) -> Client {
         Client(self.nodes[id as usize - 1].as_ref().unwrap().engine_addr().unwrap())

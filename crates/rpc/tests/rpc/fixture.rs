@@ -123,6 +123,8 @@ async fn start(
             ready(timeline(hash).expect("no store is read").into_iter().collect::<Vec<_>>()).boxed()
         }),
         evidence: Arc::new(|| vec![disagreement()]),
+        witnesses: Arc::new(|_| Ok(Default::default())),
+        bad_blocks: Arc::default(),
         proofs: Arc::new(|block, address, slots| {
             Ok(AccountProof {
                 account: Some(Account {
@@ -215,6 +217,8 @@ pub(crate) async fn start_at(node: &Node, config: RpcConfig) -> RpcServerError {
             ready(timeline(hash).expect("no store is read").into_iter().collect::<Vec<_>>()).boxed()
         }),
         evidence: Arc::new(|| vec![disagreement()]),
+        witnesses: Arc::new(|_| Ok(Default::default())),
+        bad_blocks: Arc::default(),
         proofs: Arc::new(|block, _, _| {
             Err(ProofError::TooOld { requested: block, oldest: block + 1 })
         }),

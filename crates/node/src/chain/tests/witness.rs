@@ -1,0 +1,34 @@
+//! Witnesses of random blocks that create and remove accounts and slots.
+
+#[path = "../../../../../tests/stateless.rs"]
+mod stateless;
+
+use super::World;
+use blockraft_trie::WitnessKeys;
+use std::collections::BTreeMap;
+
+#[test]
+fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
+    for (seed, crowd, trie_memory_bytes) in [(1, 0, None), (2, 200, None), (3, 8_000, Some(1))] {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, forks) = (dir.path().join("data"), [("shanghai", 0)]);
+        let mut world = World::with_crowd(&path, &forks, seed, crowd, trie_memory_bytes);
+        let chain = world.chain.clone();
+        for number in 1..=60 {
+            world.admit_some();
+            let proposal = world.build();
+            world.apply_block(&proposal.entry);
+            let block = chain.store.block(number).unwrap().unwrap();
+            let witness = chain.witness(&block).unwrap();
+            let root = stateless::state_root(chain.store.settings().spec(), &block, &witness);
+            assert_eq!(root, block.header.state_root, "seed {seed}, block {number}");
+
+            let keys = WitnessKeys::new(&BTreeMap::new(), &proposal.content.diff);
+            assert_eq!(
+                chain.trie.past_witness_nodes(number - 1, &keys).unwrap(),
+                chain.trie.witness_nodes(number - 1, &keys).unwrap(),
+                "seed {seed}, block {number}"
+            );
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Execution witnesses: a block runs again while its reads are recorded, and the parent's trie gives the nodes for them.
+
+use super::Chain;
+use crate::error::NodeError;
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_execution::execute_block;
+use blockraft_primitives::{Account, SealedBlock, StateError, StateReader};
+use blockraft_rpc::ExecutionWitness;
+use blockraft_storage::StateView;
+use blockraft_trie::WitnessKeys;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Chain {
+    /// The witness of a block of the chain other than the genesis.
+    pub(crate) fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, NodeError> {
+        let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
+        let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+        let (parent, settings) = (header.number - 1, self.store.settings());
+        let state = ReadRecorder { view: self.store.view(parent)?, reads: Mutex::default() };
+        let executed =
+            execute_block(settings.spec(), &state, header, transactions, ommers, withdrawals)?;
+        let Reads { accounts, codes, blocks } = state.reads.into_inner();
+        drop(state.view);
+
+        let nodes = self.trie.witness_nodes(parent, &WitnessKeys::new(&accounts, &executed.diff));
+        let state = nodes.inspect_err(|error| self.divergence.check(error, None))?;
+        let mut keys = Vec::new();
+        for (address, slots) in accounts {
+            keys.push(Bytes::from(address.0));
+            keys.extend(slots.into_iter().map(|slot| Bytes::from(B256::from(slot))));
+        }
+        let mut headers = Vec::new();
+        for number in blocks.first().copied().unwrap_or(parent)..=parent {
+            let header = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+            headers.push(alloy_rlp::encode(header.inner()).into());
+        }
+        Ok(ExecutionWitness { state, codes, keys, headers })
+    }
+}
+
+/// A state that records what is read from it.
+struct ReadRecorder {
+    view: StateView,
+    reads: Mutex<Reads>,
+}
+
+#[derive(Default)]
+struct Reads {
+    /// With their slots.
+    accounts: BTreeMap<Address, BTreeSet<U256>>,
+    codes: BTreeSet<Bytes>,
+    /// Numbers of the blocks whose hashes were read.
+    blocks: BTreeSet<u64>,
+}
+
+impl StateReader for ReadRecorder {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.reads.lock().accounts.entry(address).or_default();
+        self.view.account(address)
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        self.reads.lock().accounts.entry(address).or_default().insert(slot);
+        self.view.storage(address, slot)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.reads.lock().accounts.entry(address).or_default();
+        self.view.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        let code = self.view.code(code_hash)?;
+        self.reads.lock().codes.insert(code.clone());
+        Ok(code)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.reads.lock().blocks.insert(number);
+        self.view.block_hash(number)
+    }
+}

@@ -1,0 +1,128 @@
+//! The trie nodes that a client without state needs to execute a block and to compute its state root.
+//!
+//! These are the nodes on the paths to all keys that the block reads or writes, and some siblings: when removals leave a branch
+//! with one child, that child takes the branch's place, and its content decides how.
+
+use crate::{StateTrie, TrieError, encode::nibble, storage_trie::slot_key};
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_rlp::Decodable;
+use alloy_trie::{Nibbles, nodes::TrieNode};
+use blockraft_primitives::{AccountChange, StateDiff};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The hashed keys that a block reads or writes.
+#[derive(Debug)]
+pub struct WitnessKeys(BTreeMap<B256, AccountKeys>);
+
+#[derive(Debug, Default)]
+struct AccountKeys {
+    is_removed: bool,
+    /// For each slot, whether the block removes it.
+    slots: BTreeMap<B256, bool>,
+}
+
+/// A hashed key in the account trie or in a storage trie.
+#[derive(Clone, Copy, Debug)]
+pub struct TrieKey {
+    /// The hashed address.
+    pub account: B256,
+    /// The hashed slot; `None` for the account itself.
+    pub slot: Option<B256>,
+}
+
+impl WitnessKeys {
+    /// The keys of a block that read these accounts and slots and made these changes.
+    pub fn new(reads: &BTreeMap<Address, BTreeSet<U256>>, changes: &StateDiff) -> Self {
+        let mut accounts = BTreeMap::<B256, AccountKeys>::new();
+        for (address, slots) in reads {
+            let keys = accounts.entry(keccak256(address)).or_default();
+            keys.slots.extend(slots.iter().map(|slot| (slot_key(*slot), false)));
+        }
+        for account in &changes.accounts {
+            let keys = accounts.entry(keccak256(account.address)).or_default();
+            keys.is_removed = account.change == AccountChange::Deleted;
+            let writes = account.storage.iter();
+            keys.slots.extend(writes.map(|write| (slot_key(write.slot), write.value.is_zero())));
+        }
+        Self(accounts)
+    }
+
+    /// Collects the witness's nodes. `path_to` is [`StateTrie::path_to`] on the parent's state; it is called in two passes, each in
+    /// the order of the accounts' keys.
+    ///
+    /// # Errors
+    /// The first one of `path_to`.
+    pub fn nodes<E>(
+        &self,
+        mut path_to: impl FnMut(TrieKey) -> Result<Vec<Bytes>, E>,
+    ) -> Result<BTreeSet<Bytes>, E> {
+        let (mut nodes, mut account_removals) = (BTreeSet::new(), Removals::default());
+        for (&account, keys) in &self.0 {
+            let path = path_to(TrieKey { account, slot: None })?;
+            if keys.is_removed {
+                account_removals.add(&account, &path);
+            }
+            nodes.extend(path);
+            let mut slot_removals = Removals::default();
+            for (&slot, &is_removed) in &keys.slots {
+                let path = path_to(TrieKey { account, slot: Some(slot) })?;
+                if is_removed {
+                    slot_removals.add(&slot, &path);
+                }
+                nodes.extend(path);
+            }
+            for slot in slot_removals.sibling_keys() {
+                nodes.extend(path_to(TrieKey { account, slot: Some(slot) })?);
+            }
+        }
+        for account in account_removals.sibling_keys() {
+            nodes.extend(path_to(TrieKey { account, slot: None })?);
+        }
+        Ok(nodes)
+    }
+}
+
+impl StateTrie {
+    /// The nodes from the root of a key's trie towards the key. Hashes what changed.
+    ///
+    /// # Errors
+    /// Something was dropped and cannot be read back.
+    pub fn path_to(&mut self, TrieKey { account, slot }: TrieKey) -> Result<Vec<Bytes>, TrieError> {
+        self.root();
+        self.reveal(&account, slot.as_slice())?;
+        Ok(match slot {
+            None => self.accounts.prove(&account),
+            Some(slot) => self.storage_trie(&account).map_or_else(Vec::new, |s| s.prove(&slot)),
+        })
+    }
+}
+
+/// The branches above the removed keys of one trie, by position. Each has the mask of its children without a removed key.
+#[derive(Default)]
+struct Removals(BTreeMap<Nibbles, u16>);
+
+impl Removals {
+    fn add(&mut self, key: &B256, path: &[Bytes]) {
+        let mut depth = 0;
+        for node in path {
+            match TrieNode::decode(&mut node.as_ref()).expect("the trie encoded this node") {
+                TrieNode::Branch(branch) => {
+                    let (position, all) = (Nibbles::unpack(key).slice(..depth), *branch.state_mask);
+                    *self.0.entry(position).or_insert(all) &= !(1 << nibble(key, depth));
+                    depth += 1;
+                }
+                TrieNode::Extension(extension) => depth += extension.key.len(),
+                TrieNode::Leaf(_) | TrieNode::EmptyRoot => {}
+            }
+        }
+    }
+
+    /// A key below each child that may become the only one of its branch, in whatever order a client applies the changes.
+    fn sibling_keys(self) -> BTreeSet<B256> {
+        let key = |(mut position, children): (Nibbles, u16)| {
+            position.push(children.trailing_zeros() as u8);
+            B256::right_padding_from(&position.pack())
+        };
+        self.0.into_iter().filter(|(_, children)| children.is_power_of_two()).map(key).collect()
+    }
+}
