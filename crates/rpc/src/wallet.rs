@@ -6,7 +6,10 @@ use crate::{
     api::Api,
     args::Args,
     errors::{RpcError, RpcResult},
-    eth::estimate::estimate_gas,
+    eth::{
+        estimate::estimate_gas,
+        submit::{receipt_within, sync_timeout_ms},
+    },
     registry::Registry,
     workers::CancelToken,
 };
@@ -40,6 +43,12 @@ fn fill_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<V
 /// Only where there are keys: elsewhere these methods do not exist.
 pub(crate) fn register(registry: &mut Registry) {
     registry.wait("eth_sendTransaction", 1, |api, args| async move { api.send(args, false).await });
+    registry.wait("eth_sendTransactionSync", 2, |api, args| async move {
+        let wait_ms = sync_timeout_ms(&args)?;
+        // The estimate of gas would take a second argument for a block.
+        let hash = api.send(Args::of(vec![args.required(0)?]), false).await?;
+        receipt_within(&api, hash, wait_ms).await
+    });
     registry.wait("eth_signTransaction", 1, |api, args| async move {
         let tx = sign_transaction(&api, args, false).await?;
         Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))

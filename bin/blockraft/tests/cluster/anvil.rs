@@ -128,3 +128,17 @@ async fn a_witness_has_the_headers_for_blockhash_and_none_is_made_over_edited_ac
     assert!(error.to_string().contains("test methods changed accounts"), "{error}");
     node.stop();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn send_transaction_sync_answers_with_the_receipt_or_times_out() {
+    let node = Anvil::start(&["--block-time", "0.1"]);
+    let transfer = json!({ "to": node.config["available_accounts"][1], "value": "0x1" });
+    let receipt = node.ask("eth_sendTransactionSync", json!([transfer, 10_000])).await;
+    let stored = node.ask("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await;
+    assert_eq!((&receipt["status"], &receipt), (&json!("0x1"), &stored));
+    node.ask("evm_setIntervalMining", json!([0])).await;
+    node.ask("evm_setAutomine", json!([false])).await;
+    let error = node.try_ask("eth_sendTransactionSync", json!([transfer, 20])).await.unwrap_err();
+    assert!(error.to_string().contains("not included within 20 ms"), "{error}");
+    node.stop();
+}

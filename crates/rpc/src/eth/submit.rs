@@ -110,10 +110,7 @@ impl Api {
 /// EIP-7966. A change of leader does not end the wait, which only looks at blocks.
 async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
     let raw: Bytes = args.required(0)?;
-    let asked_ms = args.optional_quantity(1)?.filter(|ms| *ms > 0);
-    let wait_ms = asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS);
-    // Before the transaction is sent, so that its block cannot be missed.
-    let heads = api.heads.subscribe();
+    let wait_ms = sync_timeout_ms(&args)?;
     let raw_hash = hash_of(&raw);
     let hash = match api.submit(raw).await {
         Ok(hash) => hash,
@@ -122,14 +119,31 @@ async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
         }
         Err(error) => return Err(error.into()),
     };
-    if let Some(receipt) = read_receipt(&api, hash).await? {
+    receipt_within(&api, hash, wait_ms).await
+}
+
+/// The second argument of the methods that answer with a receipt.
+pub(crate) fn sync_timeout_ms(args: &Args) -> RpcResult<u64> {
+    let asked_ms = args.optional_quantity(1)?.filter(|ms| *ms > 0);
+    Ok(asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS))
+}
+
+/// The receipt of an admitted transaction, or EIP-7966's error if it is in no block after `wait_ms`.
+pub(crate) async fn receipt_within(
+    api: &Arc<Api>,
+    hash: B256,
+    wait_ms: u64,
+) -> RpcResult<TransactionReceipt> {
+    // Before the first read, so that the block cannot be missed.
+    let heads = api.heads.subscribe();
+    if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
-    if is_queued(&api, &hash) {
+    if is_queued(api, &hash) {
         let text = "the transaction was added to the pool but waits for an earlier nonce";
         return Err(RpcError::new(SYNC_NOT_READY, text).with_data(&hash));
     }
-    match tokio::time::timeout(Duration::from_millis(wait_ms), wait_for_receipt(&api, heads, hash))
+    match tokio::time::timeout(Duration::from_millis(wait_ms), wait_for_receipt(api, heads, hash))
         .await
     {
         Ok(result) => result,
