@@ -201,7 +201,7 @@ impl Producer {
         let mut status = self.raft.status();
         let mut fitness = self.fitness.changes();
         let stop = self.spawner.stop.clone();
-        self.follow_settings().await;
+        self.follow_chain().await;
         let first = status.borrow_and_update().clone();
         self.role_changed(&first).await;
         loop {
@@ -265,8 +265,9 @@ impl Producer {
         }
     }
 
-    async fn follow_settings(&mut self) {
-        let owed = self.chain.owed_blocks();
+    /// Tells the leader's state machine what has changed of the owed blocks, the pace and the head.
+    async fn follow_chain(&mut self) {
+        let (header, owed) = self.chain.head_and_owed_blocks();
         if self.owed != owed {
             self.owed = owed;
             self.step(Event::Owed { blocks: owed }).await;
@@ -276,16 +277,16 @@ impl Producer {
             self.pace = Some(pace);
             self.step(Event::Pace(pace)).await;
         }
-    }
-
-    async fn applied(&mut self) {
-        self.follow_settings().await;
-        let head = head_of(&self.chain);
+        let head = head_at(&header);
         if head != self.head {
             self.head = head;
             self.proposed.keep(|_, block| block.header.number > head.number);
             self.step(Event::BlockApplied { head }).await;
         }
+    }
+
+    async fn applied(&mut self) {
+        self.follow_chain().await;
         if self.leader.leading_term().is_some()
             && self.builder.has_executable(&self.proposed.list())
         {

@@ -142,3 +142,15 @@ async fn send_transaction_sync_answers_with_the_receipt_or_times_out() {
     assert!(error.to_string().contains("not included within 20 ms"), "{error}");
     node.stop();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exactly_the_blocks_that_are_asked_for_are_mined() {
+    let node = Anvil::start(&[]);
+    let mut height = 0;
+    for count in (1..=4).cycle().take(200).chain([300, 1]) {
+        node.ask("hardhat_mine", json!([count])).await;
+        height += count;
+        assert_eq!(node.ask("eth_blockNumber", json!([])).await, format!("{height:#x}"));
+    }
+    node.stop();
+}

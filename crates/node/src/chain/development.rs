@@ -2,6 +2,7 @@
 
 use super::{Chain, unwind::Destination};
 use crate::error::NodeError;
+use alloy_consensus::{Header, Sealed};
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
     Applied, Controls, Development, DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome,
@@ -12,9 +13,11 @@ use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
 impl Chain {
-    /// Blocks that are made at once on top of the head.
-    pub(crate) fn owed_blocks(&self) -> u64 {
-        self.store.development().controls.owed.map_or(0, |owed| owed.count)
+    /// The head, and the number of blocks that are made at once on top of it.
+    pub(crate) fn head_and_owed_blocks(&self) -> (Sealed<Header>, u64) {
+        // A block changes both under the pool's lock. The old count on the new head would make one block too many.
+        let _pool = self.store.settings().is_for_development().then(|| self.pool.read());
+        (self.store.head(), self.store.development().controls.owed.map_or(0, |owed| owed.count))
     }
 
     /// The next block's base fee where a transaction that offers less is refused at once: on a development chain.
