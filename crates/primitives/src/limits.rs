@@ -183,6 +183,8 @@ pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 /// Blocks that a client may ask for at once.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
+/// Empty blocks of those that a leader has proposed and not applied yet: they share flushes of the log.
+pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
 /// JSON of the accounts that a client may load at once, bytes.
 pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Code and storage in one `Development` entry from which on the next account comes in another one, bytes.

@@ -474,7 +474,7 @@ impl Leader {
         if empty && !self.schedule.keep_empty() {
             out.push(Command::DiscardBlock { build });
         } else if self.pipeline.is_sound() && self.is_fit {
-            self.pipeline.propose(build, head);
+            self.pipeline.propose(build, head, empty && self.is_owed());
             out.push(Command::ProposeBlock { build });
         } else {
             out.push(Command::DiscardBlock { build });

@@ -168,14 +168,14 @@ pub(crate) fn assemble(
     let transactions = selection.transactions;
     let hashed = std::mem::take(&mut output.hashed);
     let envelopes: Vec<&Recovered<TxEnvelope>> = transactions.iter().map(|tx| &**tx).collect();
-    let roots = || {
-        rayon::join(
-            || transactions_root(&envelopes),
-            || hashed.root_and_bloom(&transactions, &output.receipts),
-        )
+    let hash_transactions = || transactions_root(&envelopes);
+    let hash_receipts = || hashed.root_and_bloom(&transactions, &output.receipts);
+    let list = output.access_list.take();
+    // Waking a thread takes longer than hashing so little.
+    let (list, (transactions_root, receipts)) = match transactions.len() {
+        0 | 1 => (list.map(AccessListBuilder::seal), (hash_transactions(), hash_receipts())),
+        _ => AccessListBuilder::seal_beside(list, || rayon::join(hash_transactions, hash_receipts)),
     };
-    let (list, (transactions_root, receipts)) =
-        AccessListBuilder::seal_beside(output.access_list.take(), roots);
     let (access_list, list_hash) = list.map(Sealed::into_parts).unzip();
     header.transactions_root = transactions_root;
     Commitments::new(spec, header.timestamp, &output, receipts, list_hash).write(&mut header);

@@ -377,7 +377,11 @@ impl BlockBuilder {
         let options =
             ExecutionOptions { threads, remote_outcomes, watchdog, ..self.code_options() };
         let running = Stopwatch::start();
-        let result = self.workers.install(|| build(input, state, options))?;
+        let result = match transactions {
+            // Waking a worker takes longer than the system calls of an empty block.
+            [] => build(input, state, options),
+            _ => self.workers.install(|| build(input, state, options)),
+        }?;
         let BlockResult { block, remote_outcomes_kept, executed_again } = result;
         count_run(remote_outcomes_kept, executed_again);
         let gas_used = gas_used_of(&block.receipts);
@@ -393,6 +397,7 @@ impl BlockBuilder {
         source: Option<&dyn Fn() -> BlockSource>,
         state: &impl StateReader,
     ) -> (Vec<(usize, Outcome)>, CostSamples) {
+        let source = source.filter(|_| !input.transactions.is_empty());
         let (Some(distributor), Some(source)) = (self.distributor.get(), source) else {
             return <(Vec<(usize, Outcome)>, CostSamples)>::default();
         };

@@ -61,6 +61,9 @@ enum SlotContent {
     Unknown,
 }
 
+/// Changed keys up to which hashing takes less time than waking a worker.
+const INLINE_KEY_COUNT_MAX: usize = 16;
+
 /// Stands for the hash of another member's block, which has none yet.
 const FOREIGN_BLOCK: B256 = B256::ZERO;
 
@@ -177,10 +180,17 @@ impl TrieLease<'_> {
         Ok(())
     }
 
-    /// The root, once all changes of the block are written.
-    pub(super) fn root(&mut self) -> B256 {
+    /// Writes all changes of one more block, like [`Self::push`], and returns the root.
+    pub(super) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
+        self.catch_up()?;
+        self.is_consistent = false;
         let Self { head, trie, .. } = self;
-        head.workers.install(|| trie.root())
+        let mut update = || Ok(trie.push(diff).map(|()| trie.root())?);
+        if diff.key_count() <= INLINE_KEY_COUNT_MAX {
+            update()
+        } else {
+            head.workers.install(update)
+        }
     }
 
     /// The roots of all subtries before anything was written.

@@ -97,8 +97,7 @@ impl BlockBuilder {
             }
         }
         let hashing = Stopwatch::start();
-        trie.push(diff)?;
-        let state_root = trie.root();
+        let state_root = trie.update(diff)?;
         if let Some(distributor) = self.root_distributor() {
             distributor.record_hashing(diff.key_count() as u64, hashing.elapsed_ns());
         }

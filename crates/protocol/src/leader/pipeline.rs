@@ -1,7 +1,9 @@
 //! Blocks between being begun and being applied: one that is being built, behind those that are proposed.
 
 use super::{BuildId, Command, Head};
-use blockraft_primitives::limits::PIPELINE_BLOCK_COUNT_MAX;
+use blockraft_primitives::limits::{
+    DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX, PIPELINE_BLOCK_COUNT_MAX,
+};
 use std::collections::VecDeque;
 
 #[derive(Clone, Debug, Default)]
@@ -15,6 +17,8 @@ pub(super) struct Pipeline {
 struct ProposedBlock {
     build: BuildId,
     head: Head,
+    /// It is empty, and a client of a development chain has asked for it.
+    is_filler: bool,
     /// It may be in the log or not. Nothing is begun before it is applied, or another leads.
     unknown: bool,
 }
@@ -27,7 +31,11 @@ impl Pipeline {
 
     /// Whether another block may be begun.
     pub(super) fn has_room(&self) -> bool {
-        self.building.is_none() && self.proposed.len() < PIPELINE_BLOCK_COUNT_MAX && self.is_sound()
+        let count_max = match self.proposed.iter().all(|block| block.is_filler) {
+            true => DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX,
+            false => PIPELINE_BLOCK_COUNT_MAX,
+        };
+        self.building.is_none() && self.proposed.len() < count_max && self.is_sound()
     }
 
     /// Whether every proposed block is in the log, as far as is known.
@@ -54,8 +62,8 @@ impl Pipeline {
         self.building.take_if(|building| *building == build).is_some()
     }
 
-    pub(super) fn propose(&mut self, build: BuildId, head: Head) {
-        self.proposed.push_back(ProposedBlock { build, head, unknown: false });
+    pub(super) fn propose(&mut self, build: BuildId, head: Head, is_filler: bool) {
+        self.proposed.push_back(ProposedBlock { build, head, is_filler, unknown: false });
     }
 
     /// Removes the blocks up to the new head. A head that is none of these blocks discards all of them.

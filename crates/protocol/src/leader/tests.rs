@@ -377,6 +377,33 @@ impl Shell {
     }
 }
 
+#[test]
+fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
+    let rows = [
+        (1_000, true, limits::DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX),
+        (5, true, 5),
+        (1_000, false, limits::PIPELINE_BLOCK_COUNT_MAX),
+    ];
+    for (blocks, empty, expected) in rows {
+        let now = Now { tick: Tick(0), unix_ms: 0 };
+        let mut leader = Leader::new(0, Head { number: 0, hash: B256::ZERO, timestamp: 0 });
+        let start =
+            [Event::Owed { blocks }, Event::Elected { term: 1 }, Event::CaughtUp { term: 1 }];
+        let (mut events, mut proposed) = (VecDeque::from(start), 0);
+        while let Some(event) = events.pop_front() {
+            for command in leader.step(now, event) {
+                proposed += usize::from(matches!(command, Command::ProposeBlock { .. }));
+                if let Command::BuildBlock { build, parent, timestamp } = command {
+                    let head =
+                        Head { number: parent.number + 1, hash: keccak256(parent.hash), timestamp };
+                    events.push_back(Event::BlockBuilt { build, head, empty });
+                }
+            }
+        }
+        assert_eq!(proposed, expected, "{blocks} owed, empty: {empty}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..Default::default() })]
 
