@@ -34,7 +34,7 @@ pub(crate) fn register_filling(registry: &mut Registry) {
 /// zero.
 fn fill_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
     let request: TransactionRequest = args.required(0)?;
-    let request = complete(api, args, request, cancel)?;
+    let request = complete(api, request, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
@@ -45,8 +45,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.wait("eth_sendTransaction", 1, |api, args| async move { api.send(args, false).await });
     registry.wait("eth_sendTransactionSync", 2, |api, args| async move {
         let wait_ms = sync_timeout_ms(&args)?;
-        // The estimate of gas would take a second argument for a block.
-        let hash = api.send(Args::of(vec![args.required(0)?]), false).await?;
+        let hash = api.send(args, false).await?;
         receipt_within(&api, hash, wait_ms).await
     });
     registry.wait("eth_signTransaction", 1, |api, args| async move {
@@ -146,7 +145,7 @@ async fn sign_transaction(api: &Arc<Api>, args: Args, unsigned: bool) -> RpcResu
                     signer => Some(signer?),
                 },
             };
-            let request = complete(&signing, &args, request, cancel)?;
+            let request = complete(&signing, request, cancel)?;
             let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
             let signature = match signer {
                 Some(signer) => {
@@ -162,7 +161,6 @@ async fn sign_transaction(api: &Arc<Api>, args: Args, unsigned: bool) -> RpcResu
 /// With geth's defaults: the pending nonce, the gas that it takes, twice the base fee and the tip of late.
 fn complete(
     api: &Api,
-    args: &Args,
     mut request: TransactionRequest,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
@@ -171,13 +169,13 @@ fn complete(
         let text = format!("chainId does not match node's (have={have}, want={chain_id})");
         return Err(RpcError::server(text));
     }
+    if request.gas.is_none() {
+        request.gas = Some(estimate_gas(api, &Args::of(vec![json!(request)]), cancel)?.to());
+    }
     request.chain_id = Some(chain_id);
     request.to.get_or_insert(TxKind::Create);
     if request.nonce.is_none() {
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
-    }
-    if request.gas.is_none() {
-        request.gas = Some(estimate_gas(api, args, cancel)?.to());
     }
     if request.gas_price.is_none() {
         let tip = api.suggested_tip()?;
