@@ -61,9 +61,11 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.quick("personal_sign", 3, |api, args| {
         api.wallet.sign_message(args.required(1)?, &args.required(0)?)
     });
-    registry.quick("eth_signTypedData_v4", 2, |api, args| {
-        api.wallet.sign_typed_data(args.required(0)?, &args.required(1)?)
-    });
+    for name in ["eth_signTypedData", "eth_signTypedData_v4"] {
+        registry.quick(name, 2, |api, args| {
+            api.wallet.sign_typed_data(args.required(0)?, &args.required(1)?)
+        });
+    }
 }
 
 /// The keys that the node has.

@@ -41,6 +41,7 @@ async fn messages_are_signed_by_accounts_of_the_node_alone() {
     let signature = client.result("eth_signTypedData_v4", json!([from, mail])).await;
     let parsed: Value = serde_json::from_str(mail).unwrap();
     assert_eq!(client.result("eth_signTypedData_v4", json!([from, parsed])).await, signature);
+    assert_eq!(client.result("eth_signTypedData", json!([from, parsed])).await, signature);
     let signature: Bytes = serde_json::from_value(signature).unwrap();
     let digest = b256!("be609aee343fb3c4b28e1df9e632fca64fcfaede20f02e86244efddf30957bd2");
     let signature = Signature::from_raw(&signature).unwrap();
