@@ -120,7 +120,8 @@ impl Api {
         let turn = self.wallet.turn.lock().await;
         let tx = sign_transaction(self, args, unsigned).await?;
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
-        // The next one has the next nonce, which the pool knows already.
+        // The next one takes its nonce from this member's pool.
+        self.wait_for_pool(&submitted).await;
         drop(turn);
         Ok(self
             .wait_for_inclusion(submitted)

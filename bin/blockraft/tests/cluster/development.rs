@@ -1,6 +1,11 @@
 //! Methods of test suites on a cluster: any member takes them, and has the result when it answers.
 
 use crate::harness::{Devnet, assert_same_chain, block_number, call, eventually, quantity};
+use alloy_consensus::{SignableTransaction, TxLegacy};
+use alloy_eips::Encodable2718;
+use alloy_primitives::{B256, Bytes};
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
 use jsonrpsee::http_client::HttpClient;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde_json::{Value, json};
@@ -116,4 +121,30 @@ async fn every_member_takes_the_methods_of_test_suites() {
     .await;
     ask(&clients[1], "evm_mine", json!([])).await;
     assert_eq!(block_number(&clients[1]).await, head.map(|head| head + 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_mining_a_follower_has_a_transaction_in_its_pool_when_it_answers() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let follower = net.nodes.iter().find(|node| node.id != net.leader).unwrap().client();
+    let key = PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap();
+    let from = key.address();
+    ask(&follower, "anvil_setBalance", json!([from, "0xde0b6b3a7640000"])).await;
+    ask(&follower, "anvil_impersonateAccount", json!([from])).await;
+    ask(&follower, "evm_setAutomine", json!([false])).await;
+    for nonce in 0..200 {
+        if nonce % 2 == 0 {
+            ask(&follower, "eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
+        } else {
+            let (gas_limit, gas_price) = (21_000, 2_000_000_000);
+            let tx =
+                TxLegacy { nonce, gas_limit, gas_price, to: from.into(), ..Default::default() };
+            let signature = key.sign_hash_sync(&tx.signature_hash()).unwrap();
+            let raw = Bytes::from(tx.into_signed(signature).encoded_2718());
+            ask(&follower, "eth_sendRawTransaction", json!([raw])).await;
+        }
+        let status = ask(&follower, "txpool_status", json!([])).await;
+        assert_eq!(quantity(&status["pending"]), nonce + 1);
+    }
 }

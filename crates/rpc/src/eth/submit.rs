@@ -1,7 +1,7 @@
 //! Sending transactions. An answer with a hash means: the transaction is in a committed log entry.
 
 use crate::{
-    HeadChange, Submission, SubmitError, Verdict,
+    HeadChange, Role, Submission, SubmitError, Verdict,
     api::Api,
     args::Args,
     errors::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
@@ -38,7 +38,22 @@ impl Api {
     /// come back as one, which costs a tenth of as many calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         let verdicts = self.admit_all(raw).await;
+        // A test suite that has turned mining off looks at the pool next.
+        if self.development.as_ref().is_some_and(|development| (development.pace)().on_demand) {
+            self.wait_for_pool(&verdicts).await;
+        }
         self.wait_for_inclusion(verdicts).await
+    }
+
+    /// Waits until this member has applied the entries of admitted transactions. A follower may have the leader's verdicts first.
+    pub(crate) async fn wait_for_pool(&self, verdicts: &[Verdict]) {
+        let is_leader = self.cluster.borrow().role == Role::Leader;
+        let is_missing = |hash| self.pool.read().by_hash(hash).is_none();
+        if !is_leader && verdicts.iter().flatten().any(is_missing) {
+            let timeout = Duration::from_millis(RPC_SYNC_TIMEOUT_DEFAULT_MS);
+            // The transactions are committed even if this member stays behind.
+            let _ = tokio::time::timeout(timeout, (self.barrier)()).await;
+        }
     }
 
     /// On a development chain whose blocks are made at once, waits until this node has the blocks of admitted transactions: the
