@@ -22,16 +22,22 @@ use revm_inspectors::tracing::TransactionContext;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
-    io::{BufRead, BufReader, BufWriter, Read, Write},
-    os::unix::process::ExitStatusExt,
+    io::{BufRead, BufReader, BufWriter, ErrorKind, Read, Write},
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::ExitStatusExt},
+    },
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    process::{Child, ChildStdin, Command, Stdio},
+    time::Duration,
 };
 
 /// The command of the program that hosts scripts.
 const COMMAND: &str = "host-scripts";
 /// Signals that end a process whose time is over: `SIGKILL` and `SIGXCPU`.
 const TIME_SIGNALS: [i32; 2] = [9, 24];
+/// How often the wait for a script checks whether its request was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A transaction to run under a script.
 #[derive(Debug, Serialize, Deserialize)]
@@ -109,22 +115,26 @@ impl Scripts {
 struct ScriptHost {
     process: Child,
     input: BufWriter<ChildStdin>,
-    output: BufReader<ChildStdout>,
+    /// A socket, because reads of a pipe have no timeout.
+    output: BufReader<UnixStream>,
 }
 
 impl ScriptHost {
     fn start(program: &Path) -> RpcResult<Self> {
+        let start_error =
+            |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
+        let (output, host_output) = UnixStream::pair().map_err(start_error)?;
+        output.set_read_timeout(Some(CANCEL_CHECK_INTERVAL)).map_err(start_error)?;
         let mut process = Command::new(program)
             .arg(COMMAND)
             // The allocator would take a gigabyte of addresses to begin with.
             .env("MIMALLOC_ARENA_RESERVE", "0")
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
+            .stdout(OwnedFd::from(host_output))
             .stderr(Stdio::null())
             .spawn()
-            .map_err(|error| RpcError::server(format!("cannot run a tracer: {error}")))?;
+            .map_err(start_error)?;
         let input = process.stdin.take().expect("the input is a pipe");
-        let output = process.stdout.take().expect("the output is a pipe");
         Ok(Self { process, input: BufWriter::new(input), output: BufReader::new(output) })
     }
 
@@ -148,8 +158,7 @@ impl ScriptHost {
         })?;
         let state = &simulation.state;
         loop {
-            simulation.check_time()?;
-            match self.receive()? {
+            match self.receive(simulation)? {
                 Message::Account(address) => {
                     let info = state.basic_ref(address).map_err(decode_error)?;
                     let answer: AccountAnswer =
@@ -176,8 +185,16 @@ impl ScriptHost {
         write_line(&mut self.input, message).map_err(|_| self.exit_error())
     }
 
-    fn receive(&mut self) -> RpcResult<Message> {
-        read_line(&mut self.output).ok_or_else(|| self.exit_error())
+    fn receive(&mut self, simulation: &Simulation<'_>) -> RpcResult<Message> {
+        let mut output = self.output.by_ref().take(RPC_RESPONSE_BYTES_MAX.into());
+        let mut line = Vec::new();
+        loop {
+            simulation.check_time()?;
+            match output.read_until(b'\n', &mut line) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                _ => return serde_json::from_slice(&line).map_err(|_| self.exit_error()),
+            }
+        }
     }
 
     /// Why the host does not answer.
