@@ -10,6 +10,7 @@ use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 use serde_json::json;
 use std::{
+    ffi::OsString,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
@@ -21,6 +22,9 @@ pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
 const POLL: Duration = Duration::from_millis(5);
 /// A node that takes longer to say how it is counts as silent for now.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Environment variables of a process.
+pub(crate) type Environment = Vec<(&'static str, OsString)>;
 
 /// A member's own view: the part of `blockraft_status` that is needed here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -41,12 +45,13 @@ struct Member {
     config: PathBuf,
     log: PathBuf,
     join: Vec<PathBuf>,
+    binary: PathBuf,
+    env: Environment,
 }
 
 /// The members.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    binary: PathBuf,
     members: Vec<Member>,
 }
 
@@ -64,7 +69,9 @@ pub(crate) struct ClusterPlan<'a> {
     /// RPC port of the first one.
     pub(crate) port: u16,
     /// Where others reach the first member instead of its Raft port, if something stands between them.
-    pub(crate) raft_door: Option<u16>,
+    pub(crate) raft_proxy: Option<u16>,
+    /// Additional environment of each member; may be empty.
+    pub(crate) env: Vec<Environment>,
     /// More lines for every member's `node.toml`.
     pub(crate) settings: &'a str,
     /// Files that each member's process writes its id to before it becomes a node: how it enters a cgroup.
@@ -74,10 +81,9 @@ pub(crate) struct ClusterPlan<'a> {
 impl Cluster {
     /// Prepares data directories and starts a node on each.
     pub(crate) async fn start(plan: &ClusterPlan<'_>) -> anyhow::Result<Self> {
-        let ClusterPlan { binary, genesis, dir, count, port, raft_door, settings, ref join } =
-            *plan;
-        let raft_door = raft_door.unwrap_or(port + RAFT_PORT_OFFSET);
-        let mut cluster = Self { binary: binary.to_owned(), members: Vec::new() };
+        let ClusterPlan { binary, genesis, dir, count, port, raft_proxy, settings, .. } = *plan;
+        let raft_proxy = raft_proxy.unwrap_or(port + RAFT_PORT_OFFSET);
+        let mut cluster = Self { members: Vec::new() };
         for index in 0..count {
             ensure_free(port + index)?;
             ensure_free(port + RAFT_PORT_OFFSET + index)?;
@@ -85,7 +91,7 @@ impl Cluster {
             init(binary, genesis, &datadir, index + 1)?;
             let config = dir.join(format!("node{}.toml", index + 1));
             let text =
-                format!("{settings}{}", node_config(&datadir, (count, port, raft_door), index));
+                format!("{settings}{}", node_config(&datadir, (count, port, raft_proxy), index));
             std::fs::write(&config, text)?;
             let endpoint = Endpoint::local(port + index);
             cluster.members.push(Member {
@@ -94,15 +100,16 @@ impl Cluster {
                 endpoint,
                 config,
                 log: dir.join(format!("node{}.log", index + 1)),
-                join: join.get(usize::from(index)).cloned().unwrap_or_default(),
+                binary: binary.to_owned(),
+                env: plan.env.get(usize::from(index)).cloned().unwrap_or_default(),
+                join: plan.join.get(usize::from(index)).cloned().unwrap_or_default(),
             });
         }
         for id in 1..=u64::from(count) {
             cluster.start_member(id)?;
         }
-        for member in &mut cluster.members {
-            let process = member.process.as_mut().expect("it was started above");
-            process.wait_until_it_answers(&member.endpoint, "blockraft_status").await?;
+        for id in 1..=u64::from(count) {
+            cluster.wait_until_started(id).await?;
         }
         Ok(cluster)
     }
@@ -129,13 +136,31 @@ impl Cluster {
 
     /// Starts a member that does not run.
     pub(crate) fn start_member(&mut self, id: u64) -> anyhow::Result<()> {
-        let binary = self.binary.clone();
         let member = self.member(id);
         ensure!(member.process.is_none(), "node {id} runs already");
-        let mut command = joining(&member.join, &binary);
+        let mut command = joining(&member.join, &member.binary);
+        command.envs(member.env.iter().cloned());
         command.arg("node").arg("--exit-with-parent").arg("--config").arg(&member.config);
         member.process = Some(Process::start(&mut command, &member.log)?);
         Ok(())
+    }
+
+    /// Waits until a member's process answers requests.
+    pub(crate) async fn wait_until_started(&mut self, id: u64) -> anyhow::Result<()> {
+        let Member { process, endpoint, .. } = self.member(id);
+        let process = process.as_mut().with_context(|| format!("node {id} is not running"))?;
+        process.wait_until_it_answers(endpoint, "blockraft_status").await
+    }
+
+    /// Sets the program that a member runs from its next start on.
+    pub(crate) fn set_binary(&mut self, id: u64, binary: &Path) {
+        binary.clone_into(&mut self.member(id).binary);
+    }
+
+    /// Fails if a member has ended without being stopped or killed.
+    pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
+        let mut processes = self.members.iter_mut().filter_map(|member| member.process.as_mut());
+        processes.try_for_each(Process::ensure_running)
     }
 
     /// Kills a member with SIGKILL.
@@ -285,7 +310,7 @@ fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> anyhow::Resul
 }
 
 /// `node.toml`: keys are the flags of `blockraft node`.
-fn node_config(datadir: &Path, (count, port, door): (u16, u16, u16), index: u16) -> String {
+fn node_config(datadir: &Path, (count, port, proxy): (u16, u16, u16), index: u16) -> String {
     let raft_port = port + RAFT_PORT_OFFSET;
     let mut text = format!(
         "datadir = {datadir:?}\nnode-id = {}\nraft-addr = \"127.0.0.1:{}\"\nrpc-addr = \"127.0.0.1:{}\"\n",
@@ -297,7 +322,7 @@ fn node_config(datadir: &Path, (count, port, door): (u16, u16, u16), index: u16)
         text.push_str(&format!(
             "\n[[members]]\nid = {}\nraft-addr = \"127.0.0.1:{}\"\nrpc-addr = \"127.0.0.1:{}\"\n",
             member + 1,
-            door + member,
+            proxy + member,
             port + member
         ));
     }

@@ -39,6 +39,14 @@ impl Process {
         self.child.id()
     }
 
+    /// Fails if the program has ended.
+    pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
+        match self.child.try_wait()? {
+            Some(status) => bail!("a process ended ({status}); its log is {}", self.log.display()),
+            None => Ok(()),
+        }
+    }
+
     /// A signal by its name, without `SIG`.
     pub(crate) fn signal(&self, name: &str) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();

@@ -1,10 +1,13 @@
-//! `blockraft-bench chaos`: real processes under load, and what an operator fears: crashes, pauses, partitions, full disks,
-//! restarts. Then peace, and a look at what became of every transaction.
+//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, full disks, clock jumps, restarts and
+//! a rolling upgrade, several at once. Afterwards the chain is compared with what clients were told.
 
+mod clocks;
 mod disks;
-mod doors;
+mod history;
+mod injector;
+mod nonces;
 mod plan;
-mod reader;
+mod proxies;
 mod report;
 
 use crate::{
@@ -13,22 +16,22 @@ use crate::{
     process::{blockraft_binary, scratch_dir},
     scenario::{SETTLED_WITHIN, Scenario, load::RunningLoad},
 };
+use anyhow::Context;
 use clap::Args;
+use clocks::Clocks;
 use disks::Disks;
-use doors::Doors;
-use plan::{Fault, Step, count, plan};
-use report::Chaos;
+use history::Readers;
+use injector::Injector;
+use plan::Plan;
+use proxies::Proxies;
+use report::{Chaos, FaultReport};
 use std::{
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
-/// The members' doors begin so far above their Raft ports.
-const DOOR_OFFSET: u16 = 100;
+/// Distance from the members' Raft ports to the ports of their proxies.
+const PROXY_PORT_OFFSET: u16 = 100;
 
 /// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
 #[derive(Args, Clone, Debug)]
@@ -48,7 +51,13 @@ pub(crate) struct ChaosArgs {
     /// The `blockraft` program; the one beside this program when absent.
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// RPC port of the first node; Raft ports begin 100 above, and the doors before them 200.
+    /// An older `blockraft` program. The cluster starts with it and is upgraded member by member, among the first faults.
+    #[arg(long, value_name = "BIN")]
+    upgrade_from: Option<PathBuf>,
+    /// Additional line for every member's `node.toml`; may be repeated.
+    #[arg(long)]
+    setting: Vec<String>,
+    /// RPC port of the first node; Raft ports begin 100 above, and their proxies 200.
     #[arg(long, default_value_t = 22045)]
     port: u16,
     /// Also writes the report as JSON to this file.
@@ -64,104 +73,102 @@ pub(crate) async fn run(args: &ChaosArgs, format: Format) -> anyhow::Result<bool
 }
 
 async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos> {
-    let ids = 1..=u64::from(args.nodes);
-    let places: Vec<PathBuf> = ids.map(|id| scenario.dir.join(format!("node{id}"))).collect();
-    let disks = Disks::mount(&places)?;
-    if disks.is_none() {
-        scenario.format.note("no full disks in this run: they need the right to mount a tmpfs");
-    }
     let seed = args.seed.unwrap_or_else(rand::random);
-    let length = Duration::from_secs_f64(args.minutes * 60.0);
-    let steps = plan(seed, args.nodes.into(), length, disks.is_some());
-    scenario.format.note(format_args!("--seed {seed}: {} faults", steps.len()));
+    scenario.format.note(format_args!("--seed {seed}"));
+    let mut injector = start(args, scenario).await?;
+    let omissions = [
+        (injector.disks.is_none(), "full disks: they need the right to mount a tmpfs"),
+        (
+            injector.clocks.is_none(),
+            "clock jumps: they need libfaketime and a dynamically linked program",
+        ),
+        (args.upgrade_from.is_none(), "the rolling upgrade: it needs --upgrade-from"),
+    ];
+    let left_out: Vec<_> = omissions.iter().filter_map(|(is, text)| is.then_some(*text)).collect();
+    left_out.iter().for_each(|text| scenario.format.note(format_args!("LEFT OUT: {text}")));
 
+    let length = Duration::try_from_secs_f64(args.minutes * 60.0).context("--minutes")?;
+    let seconds = (length + SETTLED_WITHIN).as_secs_f64();
+    let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
+    let readers = Readers::start(&injector.cluster.endpoints());
+    let plan = Plan::new(seed, args.nodes.into(), args.upgrade_from.is_some());
+    let faults = disturb(&mut injector, plan, length, &readers, scenario.format).await?;
+
+    let cluster = &mut injector.cluster;
+    cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    load.check()?;
+    let history = readers.stop();
+    // The first member is the one that the final chain is read from.
+    cluster.wait_for_member(1, history.height(), SETTLED_WITHIN).await?;
+    let load = load.finish(cluster).await?;
+    let endpoints = cluster.endpoints();
+    let reads = history.finish(&endpoints[0]).await?;
+    let nonces = nonces::check(&endpoints, load.height).await?;
+    for id in cluster.running() {
+        cluster.stop_member(id).await?;
+    }
+    Ok(Chaos { seed, left_out, faults, load, reads, nonces })
+}
+
+/// Starts the cluster behind its proxies, with disks and clocks of its own where this machine allows.
+async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector> {
+    let binary = blockraft_binary(args.bin.as_deref())?;
+    let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
+    anyhow::ensure!(first_binary.is_file(), "there is no {}", first_binary.display());
+    let ids = || 1..=u64::from(args.nodes);
+    let datadirs: Vec<_> = ids().map(|id| scenario.dir.join(format!("node{id}"))).collect();
+    let disks = Disks::mount(&datadirs)?;
+    let clocks = Clocks::new(&scenario.dir, ids(), &binary)?;
     let genesis = scenario.dir.join("genesis.json");
     std::fs::write(&genesis, include_str!("../../../genesis/devnet-3.json"))?;
     let raft = args.port + RAFT_PORT_OFFSET;
-    let doors = Doors::open(args.nodes, raft + DOOR_OFFSET, raft).await?;
+    let proxies = Proxies::open(args.nodes, raft + PROXY_PORT_OFFSET, raft).await?;
     let mut cluster = Cluster::start(&ClusterPlan {
-        binary: &blockraft_binary(args.bin.as_deref())?,
+        binary: first_binary,
         genesis: &genesis,
         dir: &scenario.dir,
         count: args.nodes,
         port: args.port,
-        raft_door: Some(raft + DOOR_OFFSET),
-        settings: "block-time = 0.1\n",
+        raft_proxy: Some(raft + PROXY_PORT_OFFSET),
+        env: clocks.iter().flat_map(|clocks| ids().map(|id| clocks.env(id))).collect(),
+        settings: &format!("block-time = 0.1\n{}\n", args.setting.join("\n")),
         join: Vec::new(),
     })
     .await?;
-    let seconds = args.minutes * 60.0 + SETTLED_WITHIN.as_secs_f64();
-    let load = RunningLoad::start(&cluster, args.tps, seconds)?;
-    let stop = Arc::new(AtomicBool::new(false));
-    let is_over = stop.clone();
-    let reads =
-        tokio::spawn(reader::read(cluster.endpoints(), move || is_over.load(Ordering::Relaxed)));
-
-    for (number, step) in steps.iter().enumerate() {
-        tokio::time::sleep(step.rest).await;
-        scenario.format.note(format_args!("{:>4}  {}", number + 1, step.fault));
-        disturb(&mut cluster, &doors, &places, step).await?;
-    }
-    let peace = Instant::now();
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
-    let height = cluster.highest_head().await;
-    cluster.wait_for_block_above(height, SETTLED_WITHIN).await?;
-    let recovered_ms = peace.elapsed().as_secs_f64() * 1e3;
-    stop.store(true, Ordering::Relaxed);
-    let (reads, load) = (reads.await?, load.finish(&mut cluster).await?);
-    for id in cluster.running() {
-        cluster.stop_member(id).await?;
-    }
-    Ok(Chaos {
-        seed,
-        faults: count(steps.iter().map(|step| &step.fault)),
-        load,
-        reads: reads.answered,
-        reads_went_back: reads.went_back,
-        recovered_ms,
-    })
+    Ok(Injector { cluster, proxies, disks, clocks, binary })
 }
 
+/// Runs the steps of a plan for `length`, and at least one after the upgrade. A new block has to follow every step:
+/// otherwise a later restart could hide a cluster that was stuck.
 async fn disturb(
-    cluster: &mut Cluster,
-    doors: &Doors,
-    places: &[PathBuf],
-    step: &Step,
-) -> anyhow::Result<()> {
-    let disk = |id: u64| -> &Path { &places[id as usize - 1] };
-    let last = async || tokio::time::sleep(step.lasts).await;
-    match &step.fault {
-        Fault::Crash(members) => {
-            members.iter().try_for_each(|id| cluster.kill_member(*id))?;
-            last().await;
-            members.iter().try_for_each(|id| cluster.start_member(*id))?;
+    injector: &mut Injector,
+    mut plan: Plan,
+    length: Duration,
+    readers: &Readers,
+    format: Format,
+) -> anyhow::Result<FaultReport> {
+    let mut report = FaultReport::default();
+    let start = Instant::now();
+    let mut is_upgraded = false;
+    while start.elapsed() < length || !is_upgraded {
+        is_upgraded = !plan.is_upgrading();
+        if is_upgraded {
+            readers.expect_linearizable();
         }
-        Fault::Restart(id) => {
-            cluster.stop_member(*id).await?;
-            cluster.start_member(*id)?;
-            last().await;
+        let mut step = plan.next_step();
+        step.faults.retain(|fault| injector.supports(fault));
+        if step.faults.is_empty() {
+            continue;
         }
-        Fault::Pause(id) => {
-            cluster.signal_member(*id, "STOP")?;
-            last().await;
-            cluster.signal_member(*id, "CONT")?;
-        }
-        Fault::Isolate(id) => {
-            let others = (1..=places.len() as u64).filter(|other| other != id);
-            doors.shut(others.flat_map(|other| [(*id, other), (other, *id)]));
-            last().await;
-            doors.shut([]);
-        }
-        Fault::OneWay(from, to) => {
-            doors.shut([(*from, *to)]);
-            last().await;
-            doors.shut([]);
-        }
-        Fault::FullDisk(id) => {
-            disks::fill(disk(*id))?;
-            last().await;
-            disks::free(disk(*id))?;
-        }
+        format.note(format_args!("{:>7.1} s  {step}", start.elapsed().as_secs_f64()));
+        injector.run(&step).await.with_context(|| step.to_string())?;
+        let (cluster, end) = (&mut injector.cluster, Instant::now());
+        let height = cluster.highest_head().await.max(readers.height());
+        let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
+        cluster.ensure_running().and(block).with_context(|| format!("after {step}"))?;
+        report.add(&step, end.elapsed());
+        tokio::time::sleep_until((end + step.rest).into()).await;
     }
-    Ok(())
+    Ok(report)
 }

@@ -1,48 +1,155 @@
-//! What goes wrong, and when: the same for the same seed.
+//! The faults of a run and their times: the same for the same seed.
 
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::SliceRandom};
-use serde::Serialize;
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{fmt, time::Duration};
 
-/// A fault, of members by their numbers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
+/// Sizes of clock jumps, seconds: one that members tolerate, an hour, a month.
+const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
+
+/// A fault. Members are named by their numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// SIGKILL, and a new start when it is over.
+    /// SIGKILL to one member or to all, and a new start at the end of the step.
     Crash(Vec<u64>),
-    /// SIGTERM, and a new start at once: as in an upgrade.
+    /// SIGTERM, and a new start at once.
     Restart(u64),
-    /// SIGSTOP until it is over.
+    /// A restart with the newer program.
+    Upgrade(u64),
+    /// SIGSTOP.
     Pause(u64),
-    /// No byte passes between it and the others.
-    Isolate(u64),
-    /// The first does not reach the second; the other way is open.
+    /// No byte passes between these members and the others.
+    Partition(Vec<u64>),
+    /// The first member does not reach the second; the other direction is open.
     OneWay(u64, u64),
-    /// Its disk has no room.
+    /// The member's disk has no space left.
     FullDisk(u64),
+    /// The member's wall clock jumps, and jumps back at the end of the step.
+    ClockJump { id: u64, ahead_s: i64 },
 }
 
-/// One fault of the run.
+/// Faults that are in effect at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Undisturbed time before it.
+    pub(crate) faults: Vec<Fault>,
+    /// Pause after each fault has begun.
+    pub(crate) gap: Duration,
+    /// How long all of them last after that.
+    pub(crate) length: Duration,
+    /// Time without faults before the next step.
     pub(crate) rest: Duration,
-    pub(crate) fault: Fault,
-    /// How long it lasts.
-    pub(crate) lasts: Duration,
+}
+
+/// An endless sequence of steps.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    rng: SmallRng,
+    members: u64,
+    /// Members that still run the older program.
+    old_members: Vec<u64>,
+    step_count: u64,
+}
+
+impl Plan {
+    /// Creates a plan. With `upgrades`, every second step upgrades a member until all are upgraded.
+    pub(crate) fn new(seed: u64, members: u64, upgrades: bool) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut old_members = if upgrades { (1..=members).collect() } else { Vec::new() };
+        old_members.shuffle(&mut rng);
+        Self { rng, members, old_members, step_count: 0 }
+    }
+
+    /// Whether a member runs the older program after the steps drawn so far.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        !self.old_members.is_empty()
+    }
+
+    /// Draws one to three faults.
+    pub(crate) fn next_step(&mut self) -> Step {
+        let is_upgrading = self.is_upgrading();
+        let upgrade = self.old_members.pop_if(|_| self.step_count.is_multiple_of(2));
+        self.step_count += 1;
+        let mut faults = Vec::from_iter(upgrade.map(Fault::Upgrade));
+        let count = self.rng.random_range(1..=3);
+        while faults.len() < count {
+            let fault = self.draw();
+            // The first release promises nothing about full disks and wrong clocks.
+            let is_early =
+                is_upgrading && matches!(fault, Fault::FullDisk(_) | Fault::ClockJump { .. });
+            if !(is_early || faults.iter().any(|other| other.excludes(&fault))) {
+                faults.push(fault);
+            }
+        }
+        faults.shuffle(&mut self.rng);
+        let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
+        Step { faults, gap: millis(0..600), length: millis(300..2500), rest: millis(200..1500) }
+    }
+
+    fn draw(&mut self) -> Fault {
+        let rng = &mut self.rng;
+        let mut ids: Vec<u64> = (1..=self.members).collect();
+        ids.shuffle(rng);
+        match rng.random_range(0..14) {
+            0..3 => Fault::Crash(vec![ids[0]]),
+            3..5 => Fault::Restart(ids[0]),
+            5..7 => Fault::Pause(ids[0]),
+            7..9 => Fault::Partition(ids[..rng.random_range(1..=ids.len() / 2)].to_vec()),
+            9 => Fault::OneWay(ids[0], ids[1]),
+            10 => Fault::Crash(ids),
+            11 => Fault::FullDisk(ids[0]),
+            _ => {
+                let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
+                Fault::ClockJump {
+                    id: ids[0],
+                    ahead_s: if rng.random() { jump_s } else { -jump_s },
+                }
+            }
+        }
+    }
 }
 
 impl Fault {
     /// The kind, for counting.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
-            Self::Crash(members) if members.len() > 1 => "crash of all",
+            Self::Crash(ids) if ids.len() > 1 => "crash of all",
             Self::Crash(_) => "crash",
             Self::Restart(_) => "restart",
+            Self::Upgrade(_) => "upgrade",
             Self::Pause(_) => "pause",
-            Self::Isolate(_) => "isolation",
+            Self::Partition(_) => "partition",
             Self::OneWay(..) => "one-way partition",
             Self::FullDisk(_) => "full disk",
+            Self::ClockJump { .. } => "clock jump",
+        }
+    }
+
+    /// Returns the links that the fault cuts, as pairs of sender and receiver.
+    pub(crate) fn links(&self, members: &[u64]) -> Vec<(u64, u64)> {
+        match self {
+            Self::Partition(side) => {
+                let all = members.iter().flat_map(|from| members.iter().map(|to| (*from, *to)));
+                all.filter(|(from, to)| side.contains(from) != side.contains(to)).collect()
+            }
+            Self::OneWay(from, to) => vec![(*from, *to)],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to stay right.
+    fn excludes(&self, other: &Self) -> bool {
+        self == other
+            || matches!((self, other), (Self::ClockJump { .. }, Self::ClockJump { .. }))
+            || self.processes().iter().any(|id| other.processes().contains(id))
+    }
+
+    /// Returns the members that have to be running when the fault begins.
+    fn processes(&self) -> &[u64] {
+        match self {
+            Self::Crash(ids) => ids,
+            Self::Restart(id) | Self::Upgrade(id) | Self::Pause(id) | Self::FullDisk(id) => {
+                std::slice::from_ref(id)
+            }
+            Self::Partition(_) | Self::OneWay(..) | Self::ClockJump { .. } => &[],
         }
     }
 }
@@ -51,63 +158,65 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind();
         match self {
-            Self::Crash(members) if members.len() > 1 => f.write_str(kind),
-            Self::Crash(members) => write!(f, "{kind} of node {}", members[0]),
-            Self::OneWay(from, to) => write!(f, "{kind}: node {from} does not reach node {to}"),
-            Self::Restart(id) | Self::Pause(id) | Self::Isolate(id) | Self::FullDisk(id) => {
+            Self::Crash(ids) if ids.len() > 1 => f.write_str(kind),
+            Self::Crash(ids) => write!(f, "{kind} of node {}", ids[0]),
+            Self::Partition(ids) => write!(f, "{kind} of nodes {ids:?}"),
+            Self::OneWay(from, to) => write!(f, "{kind} from node {from} to node {to}"),
+            Self::ClockJump { id, ahead_s } => write!(f, "{kind} of node {id} by {ahead_s:+} s"),
+            Self::Restart(id) | Self::Upgrade(id) | Self::Pause(id) | Self::FullDisk(id) => {
                 write!(f, "{kind} of node {id}")
             }
         }
     }
 }
 
-/// Draws faults for a run of this length.
-pub(crate) fn plan(seed: u64, members: u64, length: Duration, has_disks: bool) -> Vec<Step> {
-    let mut rng = SmallRng::seed_from_u64(seed);
-    let mut steps = Vec::new();
-    let mut planned = Duration::ZERO;
-    while planned < length {
-        let mut ids: Vec<u64> = (1..=members).collect();
-        ids.shuffle(&mut rng);
-        let fault = match rng.random_range(0..if has_disks { 12 } else { 11 }) {
-            0..3 => Fault::Crash(vec![ids[0]]),
-            3..5 => Fault::Restart(ids[0]),
-            5..7 => Fault::Pause(ids[0]),
-            7..9 => Fault::Isolate(ids[0]),
-            9 => Fault::OneWay(ids[0], ids[1]),
-            10 => Fault::Crash((1..=members).collect()),
-            _ => Fault::FullDisk(ids[0]),
-        };
-        let mut millis = |range| Duration::from_millis(rng.random_range(range));
-        let step = Step { rest: millis(200..1500), fault, lasts: millis(300..3000) };
-        planned += step.rest + step.lasts;
-        steps.push(step);
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let faults: Vec<_> = self.faults.iter().map(Fault::to_string).collect();
+        f.write_str(&faults.join(", "))
     }
-    steps
-}
-
-/// How often each kind occurs.
-pub(crate) fn count<'a>(
-    faults: impl IntoIterator<Item = &'a Fault>,
-) -> BTreeMap<&'static str, usize> {
-    let mut counts = BTreeMap::new();
-    for fault in faults {
-        *counts.entry(fault.kind()).or_default() += 1;
-    }
-    counts
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
+
+    fn steps(seed: u64, upgrades: bool) -> Vec<Step> {
+        let mut plan = Plan::new(seed, 5, upgrades);
+        (0..200).map(|_| plan.next_step()).collect()
+    }
+
+    fn kinds(steps: &[Step]) -> BTreeSet<&'static str> {
+        steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect()
+    }
 
     #[test]
-    fn a_seed_repeats_its_faults_and_an_hour_has_every_kind() {
-        let hour = |seed| plan(seed, 5, Duration::from_secs(3600), true);
-        assert_eq!(hour(7), hour(7));
-        assert_ne!(hour(7), hour(8));
-        assert_eq!(count(hour(7).iter().map(|step| &step.fault)).len(), 7);
-        let without_disks = plan(7, 3, Duration::from_secs(3600), false);
-        assert!(without_disks.iter().all(|step| step.fault.kind() != "full disk"));
+    fn a_seed_repeats_its_faults_and_a_long_plan_has_every_kind() {
+        assert_eq!(steps(7, true), steps(7, true));
+        assert_ne!(steps(7, true), steps(8, true));
+        assert_eq!(kinds(&steps(7, true)).len(), 9);
+        assert!(!kinds(&steps(7, false)).contains("upgrade"));
+        let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
+        assert_eq!(sizes, [1, 2, 3].into());
+    }
+
+    #[test]
+    fn every_member_is_upgraded_before_disks_fill_and_clocks_jump() {
+        for seed in 0..20 {
+            let steps = steps(seed, true);
+            let (first, rest) = steps.split_at(9);
+            for id in 1..=5 {
+                assert!(first.iter().any(|step| step.faults.contains(&Fault::Upgrade(id))));
+            }
+            assert!(kinds(first).is_disjoint(&["full disk", "clock jump"].into()));
+            assert!(!kinds(rest).contains("upgrade"));
+        }
+    }
+
+    #[test]
+    fn a_partition_cuts_both_directions_between_its_sides() {
+        let links = Fault::Partition(vec![1, 2]).links(&[1, 2, 3]);
+        assert_eq!(links, [(1, 3), (2, 3), (3, 1), (3, 2)]);
     }
 }

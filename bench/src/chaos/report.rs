@@ -1,8 +1,10 @@
-//! What a run of faults found.
+//! The result of a run of faults.
 
-use crate::scenario::{ScenarioReport, load::LoadReport};
+use super::{history::ReadReport, nonces::NonceReport, plan::Step};
+use crate::scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport};
+use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The whole run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -10,54 +12,102 @@ use std::{collections::BTreeMap, fmt};
 pub(crate) struct Chaos {
     /// Repeats the plan of faults.
     pub(crate) seed: u64,
-    /// Faults by kind.
-    pub(crate) faults: BTreeMap<&'static str, usize>,
-    /// What became of the transactions.
+    /// Kinds of faults that were not possible, each with the reason.
+    pub(crate) left_out: Vec<&'static str>,
+    #[serde(flatten)]
+    pub(crate) faults: FaultReport,
     #[serde(flatten)]
     pub(crate) load: LoadReport,
-    /// Linearizable reads that were answered.
-    pub(crate) reads: u64,
-    /// Of these, older than one before.
-    pub(crate) reads_went_back: u64,
-    /// Milliseconds from the end of the last fault to the next block.
-    pub(crate) recovered_ms: f64,
+    #[serde(flatten)]
+    pub(crate) reads: ReadReport,
+    #[serde(flatten)]
+    pub(crate) nonces: NonceReport,
+}
+
+/// The faults of a run, and how fast the cluster recovered.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct FaultReport {
+    /// Faults by kind.
+    faults: BTreeMap<&'static str, usize>,
+    /// Faults that were in effect together with another.
+    concurrent_faults: usize,
+    /// The longest time from the end of a step to the next block, milliseconds.
+    recovered_ms: f64,
+}
+
+impl FaultReport {
+    /// Counts a step, after which the next block took `recovery`.
+    pub(crate) fn add(&mut self, step: &Step, recovery: Duration) {
+        for fault in &step.faults {
+            *self.faults.entry(fault.kind()).or_default() += 1;
+            self.concurrent_faults += usize::from(step.faults.len() > 1);
+        }
+        self.recovered_ms = self.recovered_ms.max(recovery.as_secs_f64() * 1e3);
+    }
+}
+
+impl Chaos {
+    /// Returns each promise, what was found, and whether it holds.
+    fn rows(&self) -> [(&'static str, String, bool); 8] {
+        let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
+            self.load;
+        let ReadReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
+            self.reads;
+        let NonceReport { nonces, nonce_gaps } = self.nonces;
+        let (taken, errors, recovered_ms) =
+            (acked + known, rejected + failed, self.faults.recovered_ms);
+        [
+            (
+                "acknowledged transactions are in the chain",
+                format!("{lost} of {taken} lost"),
+                lost == 0 && taken > 0,
+            ),
+            ("none runs twice", format!("{duplicated} twice"), duplicated == 0),
+            ("none is refused or fails", format!("{errors} of {sent}"), errors == 0),
+            ("nonces have no gaps", format!("{nonce_gaps} in {nonces}"), nonce_gaps == 0),
+            (
+                "one hash a height, on all members and at all times",
+                format!("{heights_with_two_hashes} of {height} heights with two"),
+                heights_with_two_hashes == 0,
+            ),
+            (
+                "linearizable reads never go back",
+                format!("{reads_went_back} of {reads}"),
+                reads_went_back == 0 && reads > 0,
+            ),
+            (
+                "chain time does not follow a wrong clock",
+                format!("at most {time_ahead_s} s ahead"),
+                time_ahead_s <= CLOCK_OFFSET_MS_MAX / 1000,
+            ),
+            (
+                "the cluster makes blocks again",
+                format!("at most {recovered_ms:.0} ms after a fault"),
+                recovered_ms <= SETTLED_WITHIN.as_secs_f64() * 1e3,
+            ),
+        ]
+    }
 }
 
 impl ScenarioReport for Chaos {
     fn is_passed(&self) -> bool {
-        self.load.is_whole() && self.reads_went_back == 0
+        self.rows().iter().all(|(_, _, holds)| *holds)
     }
 }
 
 impl fmt::Display for Chaos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let total: usize = self.faults.values().sum();
         writeln!(f, "| promise | found | holds |\n|---|---|---|")?;
-        let mut row = |promise: &str, found: String, holds: bool| {
-            writeln!(f, "| {promise} | {found} | {} |", if holds { "yes" } else { "NO" })
-        };
-        let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
-            &self.load;
-        row(
-            "acknowledged transactions are in the chain",
-            format!("{lost} of {} lost", acked + known),
-            *lost == 0,
-        )?;
-        row("none runs twice", format!("{duplicated} twice"), *duplicated == 0)?;
-        row(
-            "none is refused or fails",
-            format!("{} of {sent}", rejected + failed),
-            rejected + failed == 0,
-        )?;
-        row("one block a height on all members", format!("{height} heights"), true)?;
-        row(
-            "linearizable reads never go back",
-            format!("{} of {}", self.reads_went_back, self.reads),
-            self.reads_went_back == 0,
-        )?;
-        row("blocks go on", format!("{:.0} ms after the last fault", self.recovered_ms), true)?;
-        let kinds: Vec<String> = self.faults.iter().map(|(k, n)| format!("{n} {k}")).collect();
-        write!(f, "\n{total} faults: {}; --seed {} repeats them", kinds.join(", "), self.seed)?;
+        for (promise, found, holds) in self.rows() {
+            writeln!(f, "| {promise} | {found} | {} |", if holds { "yes" } else { "NO" })?;
+        }
+        let FaultReport { faults, concurrent_faults, .. } = &self.faults;
+        let total: usize = faults.values().sum();
+        let kinds: Vec<String> = faults.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
+        write!(f, "\n{total} faults, {concurrent_faults} of them together with others: ")?;
+        write!(f, "{}; --seed {} repeats them", kinds.join(", "), self.seed)?;
+        self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))
     }
 }

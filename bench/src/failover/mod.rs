@@ -84,7 +84,8 @@ async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Fai
         dir: &scenario.dir,
         count: args.nodes,
         port: args.port,
-        raft_door: None,
+        raft_proxy: None,
+        env: Vec::new(),
         settings: "",
         join: Vec::new(),
     })

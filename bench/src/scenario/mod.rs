@@ -180,7 +180,8 @@ impl TestCluster {
             dir: &dir,
             count,
             port: args.port,
-            raft_door: None,
+            raft_proxy: None,
+            env: Vec::new(),
             settings: &settings,
             join: groups.iter().map(|group| vec![group.procs()]).collect(),
         })

@@ -101,7 +101,8 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
         dir,
         count: args.nodes,
         port: args.port,
-        raft_door: None,
+        raft_proxy: None,
+        env: Vec::new(),
         settings: "block-time = 0.25\n",
         join: Vec::new(),
     })

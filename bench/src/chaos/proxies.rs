@@ -1,5 +1,5 @@
-//! The network between members: each is reached through a door of its own, which can be shut for some of the others.
-//! What is on its way then waits, as packets that are lost and sent again do.
+//! The network between members: each is reached through a TCP proxy, which can cut its links to the others.
+//! Bytes on a cut link wait, as packets that are lost and sent again do.
 
 use anyhow::Context;
 use blockraft_primitives::node_number;
@@ -19,39 +19,39 @@ const HELLO_BYTES: usize = 52;
 const HELLO_ID: std::ops::Range<usize> = 42..50;
 
 /// Pairs of members, from and to, between which nothing passes.
-type Shut = BTreeSet<(u64, u64)>;
+type CutLinks = BTreeSet<(u64, u64)>;
 
-/// The doors of all members. They end when this is dropped.
+/// The proxies of all members. They end when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Doors {
-    shut: watch::Sender<Shut>,
+pub(crate) struct Proxies {
+    cut: watch::Sender<CutLinks>,
     _listeners: JoinSet<()>,
 }
 
-impl Doors {
-    /// Opens a door for each member: number `id` listens at `raft + id - 1` and is reached at `door + id - 1`.
-    pub(crate) async fn open(count: u16, door: u16, raft: u16) -> anyhow::Result<Self> {
-        let (shut, watched) = watch::channel(Shut::new());
+impl Proxies {
+    /// Opens a proxy for each member: number `id` listens at `raft + id - 1` and is reached at `proxy + id - 1`.
+    pub(crate) async fn open(count: u16, proxy: u16, raft: u16) -> anyhow::Result<Self> {
+        let (cut, watched) = watch::channel(CutLinks::new());
         let mut listeners = JoinSet::new();
         for index in 0..count {
-            let port = door + index;
+            let port = proxy + index;
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
             let listener = listener.with_context(|| format!("port {port}"))?;
             listeners.spawn(listen(listener, u64::from(index) + 1, raft + index, watched.clone()));
         }
-        Ok(Self { shut, _listeners: listeners })
+        Ok(Self { cut, _listeners: listeners })
     }
 
     /// Replaces the pairs between which nothing passes.
-    pub(crate) fn shut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
-        self.shut.send_replace(pairs.into_iter().collect());
+    pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
+        self.cut.send_replace(pairs.into_iter().collect());
     }
 }
 
-async fn listen(listener: TcpListener, to: u64, port: u16, shut: watch::Receiver<Shut>) {
+async fn listen(listener: TcpListener, to: u64, port: u16, cut: watch::Receiver<CutLinks>) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(connect(stream, to, port, shut.clone()));
+        connections.spawn(connect(stream, to, port, cut.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
@@ -60,13 +60,13 @@ async fn connect(
     mut caller: TcpStream,
     to: u64,
     port: u16,
-    mut shut: watch::Receiver<Shut>,
+    mut cut: watch::Receiver<CutLinks>,
 ) -> io::Result<()> {
     let mut hello = [0; HELLO_BYTES];
     caller.read_exact(&mut hello).await?;
     let id = u64::from_be_bytes(hello[HELLO_ID].try_into().expect("eight bytes"));
     let pair = (node_number(id), to);
-    pass(&mut shut, pair).await?;
+    wait_for_link(&mut cut, pair).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
     member.set_nodelay(true)?;
@@ -76,20 +76,20 @@ async fn connect(
     let back = (pair.1, pair.0);
     // Either side's end is the end of the connection.
     tokio::select! {
-        ended = carry(from_caller, to_member, shut.clone(), pair) => ended,
-        ended = carry(from_member, to_caller, shut, back) => ended,
+        ended = forward(from_caller, to_member, cut.clone(), pair) => ended,
+        ended = forward(from_member, to_caller, cut, back) => ended,
     }
 }
 
 /// Waits until something may pass from the first to the second.
-async fn pass(shut: &mut watch::Receiver<Shut>, pair: (u64, u64)) -> io::Result<()> {
-    shut.wait_for(|shut| !shut.contains(&pair)).await.map(drop).map_err(io::Error::other)
+async fn wait_for_link(cut: &mut watch::Receiver<CutLinks>, pair: (u64, u64)) -> io::Result<()> {
+    cut.wait_for(|cut| !cut.contains(&pair)).await.map(drop).map_err(io::Error::other)
 }
 
-async fn carry(
+async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut shut: watch::Receiver<Shut>,
+    mut cut: watch::Receiver<CutLinks>,
     pair: (u64, u64),
 ) -> io::Result<()> {
     let mut buffer = vec![0; 64 * 1024];
@@ -98,7 +98,7 @@ async fn carry(
         if len == 0 {
             return Ok(());
         }
-        pass(&mut shut, pair).await?;
+        wait_for_link(&mut cut, pair).await?;
         to.write_all(&buffer[..len]).await?;
     }
 }

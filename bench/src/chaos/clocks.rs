@@ -1,0 +1,74 @@
+//! A wall clock for each member, which can be set while the member runs. libfaketime reads its offset from a file.
+
+use crate::cluster::Environment;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// The library's variant for programs with threads, below a system's folder of libraries.
+const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
+
+/// The clocks of all members.
+#[derive(Debug)]
+pub(crate) struct Clocks {
+    library: PathBuf,
+    dir: PathBuf,
+}
+
+impl Clocks {
+    /// Creates clocks that show the true time; `None` if libfaketime is not installed or `binary` does not load it.
+    pub(crate) fn new(
+        dir: &Path,
+        mut ids: impl Iterator<Item = u64>,
+        binary: &Path,
+    ) -> anyhow::Result<Option<Self>> {
+        let debian = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
+        let paths = [&debian, "/usr/lib64", "/usr/lib", "/usr/local/lib"]
+            .map(|folder| Path::new(folder).join(LIBRARY));
+        let library = paths.into_iter().find(|path| path.is_file() && loads(binary, path));
+        let Some(library) = library else { return Ok(None) };
+        let clocks = Self { library, dir: dir.to_owned() };
+        ids.try_for_each(|id| clocks.set(id, 0))?;
+        Ok(Some(clocks))
+    }
+
+    /// Returns the environment that gives a member its clock. Monotonic time is left alone, as when a real clock is set.
+    pub(crate) fn env(&self, id: u64) -> Environment {
+        vec![
+            ("LD_PRELOAD", self.library.clone().into()),
+            ("FAKETIME_TIMESTAMP_FILE", self.file(id).into()),
+            ("FAKETIME_NO_CACHE", "1".into()),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
+            ("NO_FAKE_STAT", "1".into()),
+        ]
+    }
+
+    /// Sets a member's clock `ahead_s` seconds ahead of the true time.
+    pub(crate) fn set(&self, id: u64, ahead_s: i64) -> anyhow::Result<()> {
+        // The member must never read half a file.
+        let draft = self.dir.join("next.clock");
+        fs::write(&draft, format!("{ahead_s:+}\n"))?;
+        Ok(fs::rename(draft, self.file(id))?)
+    }
+
+    fn file(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("node{id}.clock"))
+    }
+}
+
+/// Removes the shared memory that libfaketime leaves behind in a killed process.
+pub(crate) fn remove_shared_memory(pid: u32) {
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        // There is none without the library, or before it was loaded.
+        let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+}
+
+/// Asks the dynamic loader whether a program gets the library. A statically linked one prints its version instead.
+fn loads(binary: &Path, library: &Path) -> bool {
+    let mut command = Command::new(binary);
+    command.arg("--version").env("LD_PRELOAD", library).env("LD_TRACE_LOADED_OBJECTS", "1");
+    command.output().is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(LIBRARY))
+}

@@ -1,0 +1,95 @@
+//! Applies the faults of a plan to a running cluster, and takes them back.
+
+use super::{
+    clocks::{Clocks, remove_shared_memory},
+    disks::Disks,
+    plan::{Fault, Step},
+    proxies::Proxies,
+};
+use crate::cluster::Cluster;
+use std::path::PathBuf;
+
+/// A cluster with its network, disks and clocks.
+#[derive(Debug)]
+pub(crate) struct Injector {
+    pub(crate) cluster: Cluster,
+    pub(crate) proxies: Proxies,
+    pub(crate) disks: Option<Disks>,
+    pub(crate) clocks: Option<Clocks>,
+    /// The program that members are upgraded to.
+    pub(crate) binary: PathBuf,
+}
+
+impl Injector {
+    /// Whether the fault is possible on this machine.
+    pub(crate) fn supports(&self, fault: &Fault) -> bool {
+        match fault {
+            Fault::FullDisk(_) => self.disks.is_some(),
+            Fault::ClockJump { .. } => self.clocks.is_some(),
+            _ => true,
+        }
+    }
+
+    /// Begins the faults of a step one after the other, lets them last, and ends them. All must be supported.
+    pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
+        let members = self.cluster.running();
+        let mut ended = self.cluster.pids();
+        let mut links = Vec::new();
+        for fault in &step.faults {
+            self.cluster.ensure_running()?;
+            links.extend(fault.links(&members));
+            self.proxies.cut(links.iter().copied());
+            self.begin(fault).await?;
+            tokio::time::sleep(step.gap).await;
+        }
+        tokio::time::sleep(step.length).await;
+        ended.retain(|pid| !self.cluster.pids().contains(pid));
+        ended.into_iter().for_each(remove_shared_memory);
+        self.proxies.cut([]);
+        step.faults.iter().try_for_each(|fault| self.end(fault))
+    }
+
+    async fn begin(&mut self, fault: &Fault) -> anyhow::Result<()> {
+        match fault {
+            Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
+            Fault::Restart(id) => self.restart(*id).await,
+            Fault::Upgrade(id) => {
+                self.cluster.set_binary(*id, &self.binary);
+                self.restart(*id).await
+            }
+            Fault::Pause(id) => self.cluster.signal_member(*id, "STOP"),
+            Fault::FullDisk(id) => {
+                // A node refuses to start on a full disk.
+                self.cluster.wait_until_started(*id).await?;
+                self.disks().fill(*id).await
+            }
+            Fault::ClockJump { id, ahead_s } => self.clocks().set(*id, *ahead_s),
+            Fault::Partition(_) | Fault::OneWay(..) => Ok(()),
+        }
+    }
+
+    fn end(&mut self, fault: &Fault) -> anyhow::Result<()> {
+        match fault {
+            Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.start_member(*id)),
+            Fault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
+            Fault::FullDisk(id) => self.disks().free(*id),
+            Fault::ClockJump { id, .. } => self.clocks().set(*id, 0),
+            Fault::Restart(_) | Fault::Upgrade(_) | Fault::Partition(_) | Fault::OneWay(..) => {
+                Ok(())
+            }
+        }
+    }
+
+    async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
+        self.cluster.stop_member(id).await?;
+        self.cluster.start_member(id)
+    }
+
+    fn disks(&self) -> &Disks {
+        self.disks.as_ref().expect("the fault is supported")
+    }
+
+    fn clocks(&self) -> &Clocks {
+        self.clocks.as_ref().expect("the fault is supported")
+    }
+}

@@ -1,0 +1,78 @@
+//! Checks that each sender's nonces count up from zero in the chain, and end at the nonce of its account.
+
+use crate::{http::Endpoint, rpc::Client};
+use alloy_primitives::{Address, U64};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+
+const HEIGHTS_PER_REQUEST: usize = 50;
+
+/// The result of the check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NonceReport {
+    /// Transactions in the chain.
+    pub(crate) nonces: usize,
+    /// Transactions, and accounts on any member, whose nonce does not follow the sender's previous one.
+    pub(crate) nonce_gaps: usize,
+}
+
+#[derive(Debug, Deserialize)]
+struct Block {
+    transactions: Vec<Transaction>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Transaction {
+    from: Address,
+    nonce: U64,
+}
+
+/// Reads the blocks up to `head` from the first member, and the senders' accounts at `head` from all.
+pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<NonceReport> {
+    let mut clients: Vec<_> = endpoints.iter().cloned().map(Client::new).collect();
+    let params: Vec<_> = (1..=head).map(|height| json!([U64::from(height), true])).collect();
+    let mut transactions = Vec::new();
+    for params in params.chunks(HEIGHTS_PER_REQUEST) {
+        let blocks: Vec<Block> = clients[0].batch("eth_getBlockByNumber", params.to_vec()).await?;
+        transactions.extend(blocks.into_iter().flat_map(|block| block.transactions));
+    }
+    let (mut nonce_gaps, next) = count_gaps(&transactions);
+    for client in &mut clients {
+        let params = next.keys().map(|sender| json!([sender, U64::from(head)])).collect();
+        let nonces: Vec<U64> = client.batch("eth_getTransactionCount", params).await?;
+        nonce_gaps += nonces.iter().zip(next.values()).filter(|(got, next)| got != next).count();
+    }
+    Ok(NonceReport { nonces: transactions.len(), nonce_gaps })
+}
+
+/// Returns the number of nonces out of sequence, and each sender's next nonce.
+fn count_gaps(transactions: &[Transaction]) -> (usize, BTreeMap<Address, U64>) {
+    let (mut gaps, mut next) = (0, BTreeMap::new());
+    for tx in transactions {
+        let expected = next.insert(tx.from, tx.nonce + U64::ONE).unwrap_or_default();
+        gaps += usize::from(tx.nonce != expected);
+    }
+    (gaps, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_and_repeated_nonces_are_gaps() {
+        let tx = |(from, nonce): (u8, u64)| Transaction {
+            from: Address::with_last_byte(from),
+            nonce: U64::from(nonce),
+        };
+        for (chain, gaps) in [
+            ([(1, 0), (2, 0), (1, 1)], 0),
+            ([(1, 0), (1, 2), (1, 3)], 1),
+            ([(1, 0), (1, 0), (2, 1)], 2),
+        ] {
+            assert_eq!(count_gaps(&chain.map(tx)).0, gaps, "{chain:?}");
+        }
+    }
+}
