@@ -21,7 +21,7 @@ pub(crate) use variables::without_stray_variables;
 use crate::{output::OutputFormat, ports};
 use alloy_primitives::{Address, U256, utils::parse_ether};
 use anyhow::Context;
-use blockraft_node::{Distribution, RecoverAt, SubmissionRules};
+use blockraft_node::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_primitives::NodeId;
 use clap::{Args, Parser, Subcommand, ValueEnum, builder::BoolishValueParser};
 use serde::Serialize;
@@ -582,7 +582,7 @@ pub(crate) enum RecoverAtArg {
     Leader,
 }
 
-impl From<RecoverAtArg> for RecoverAt {
+impl From<RecoverAtArg> for RecoveryPolicy {
     fn from(arg: RecoverAtArg) -> Self {
         match arg {
             RecoverAtArg::Auto => Self::Auto,

@@ -12,7 +12,7 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::{
-    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoverAt, Security,
+    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoveryPolicy, Security,
     SubmissionRules,
 };
 use blockraft_primitives::{ClusterGenesis, limits};
@@ -144,7 +144,7 @@ impl DevNode {
             distribution: Distribution::Off,
             root_sharing: Distribution::Off,
             security: Security::default(),
-            recover_at: RecoverAt::Gateway,
+            recover_at: RecoveryPolicy::Gateway,
         })
     }
 }

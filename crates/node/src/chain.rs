@@ -19,7 +19,7 @@ use blockraft_primitives::{
     Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader, Transaction,
     node_number,
 };
-use blockraft_protocol::{InFlight, NamedPayloads, Pool, PoolError, PrecheckedBatch};
+use blockraft_protocol::{PayloadStore, PendingNonces, Pool, PoolError, PrecheckedBatch};
 use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_storage::{AppliedStep, StateView, StorageError, Store};
 use parking_lot::{Mutex, RwLock};
@@ -53,7 +53,7 @@ pub(crate) struct Chain {
     /// Work done for other members.
     pub(crate) help: SharedWorkTotals,
     /// Payloads that a consensus client named, and blocks that it wants, as the log says.
-    pub(crate) named: Mutex<NamedPayloads>,
+    pub(crate) named: Mutex<PayloadStore>,
     /// Payloads that this member found invalid.
     pub(crate) bad_blocks: Arc<BadBlocks>,
     /// Times of the events in the last blocks.
@@ -292,7 +292,7 @@ impl Chain {
     /// Checks a batch against pool and state before it is proposed.
     pub(crate) fn precheck(
         &self,
-        in_flight: &InFlight,
+        in_flight: &PendingNonces,
         transactions: Vec<Transaction>,
     ) -> Result<PrecheckedBatch, StateError> {
         let view = self.store.view(self.store.head().number)?;

@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "this is the place where clocks are read")]
 
 use blockraft_primitives::Tick;
-use blockraft_protocol::{Micros, Now};
+use blockraft_protocol::{ClockReading, Micros};
 use std::{
     sync::{
         Arc,
@@ -83,9 +83,9 @@ impl BlockClock {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
     }
 
-    pub(crate) fn now(&self) -> Now {
+    pub(crate) fn now(&self) -> ClockReading {
         let tick = self.ticks.tick();
-        Now { tick, unix_ms: self.start_unix_ms.load(Ordering::Relaxed) + tick.0 }
+        ClockReading { tick, unix_ms: self.start_unix_ms.load(Ordering::Relaxed) + tick.0 }
     }
 
     /// When a tick comes.

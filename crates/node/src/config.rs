@@ -3,7 +3,7 @@
 use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_protocol::{Distribution, RecoverAt, SubmissionRules};
+use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
 use blockraft_rpc::{CertificateSource, Drain, JwtSecret};
 use std::{net::SocketAddr, path::PathBuf};
@@ -56,7 +56,7 @@ pub struct NodeConfig {
     /// Whether other members hash parts of the state after this one's blocks (decision 0014).
     pub root_sharing: Distribution,
     /// Which member recovers the senders of what comes in here.
-    pub recover_at: RecoverAt,
+    pub recover_at: RecoveryPolicy,
     /// What this node asks of transactions beyond the chain's rules.
     pub submission: SubmissionRules,
     /// What `web3_clientVersion` answers.

@@ -144,10 +144,10 @@ impl Engine {
 
     /// The verdict on a payload that is known to be invalid, or whose parent is.
     fn known_invalid(&mut self, hash: B256, parent: B256) -> Option<PayloadStatus> {
-        if let Some(known) = self.payloads.invalid(&hash) {
+        if let Some(known) = self.payloads.get_invalid(&hash) {
             return Some(invalid(known));
         }
-        let known = self.payloads.invalid(&parent)?;
+        let known = self.payloads.get_invalid(&parent)?;
         let reason = format!("links to the rejected block {parent}: {}", known.reason);
         let latest_valid = known.latest_valid;
         Some(self.reject(hash, InvalidPayload { latest_valid, reason }))

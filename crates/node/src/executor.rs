@@ -6,7 +6,7 @@ use blockraft_primitives::{
     limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
 };
 use blockraft_protocol::{
-    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefused, UnitWork,
+    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply, UnitWork,
 };
 use blockraft_raft::{RaftStatus, Spawner};
 use parking_lot::Mutex;
@@ -56,8 +56,9 @@ impl ExecutorHandle {
     /// Has a unit done. A full queue refuses it at once: the sender can ask another member.
     pub(crate) async fn work(&self, unit: Unit) -> Response {
         let echo = unit.id;
-        let refuse =
-            |refusal| Response::NotExecuted(UnitRefused { echo, executor: self.node_id, refusal });
+        let refuse = |refusal| {
+            Response::NotExecuted(UnitRefusalReply { echo, executor: self.node_id, refusal })
+        };
         let (reply, answer) = oneshot::channel();
         match self.calls.try_send(UnitCall { unit, reply }) {
             Ok(()) => answer.await.unwrap_or_else(|_| refuse(UnitRefusal::Failed)),
@@ -120,7 +121,7 @@ impl Executor {
             tracing::debug!(%refusal, height = echo.fence.height, "a unit of work is refused");
             metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
                 .increment(1);
-            Response::NotExecuted(UnitRefused { echo, executor, refusal })
+            Response::NotExecuted(UnitRefusalReply { echo, executor, refusal })
         })
     }
 
@@ -137,7 +138,7 @@ impl Executor {
             }
             match timeout_at(until, self.progress.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return Err(position.lagging()),
+                Ok(Err(_)) | Err(_) => return Err(position.lag_refusal()),
             }
         }
     }

@@ -51,7 +51,7 @@ mod timeline;
 mod trie_start;
 mod upkeep;
 
-pub use blockraft_protocol::{Distribution, RecoverAt, SubmissionRules};
+pub use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{
     Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError, MemberCalls,

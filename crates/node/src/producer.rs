@@ -11,8 +11,8 @@ use blockraft_primitives::{
     LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
 };
 use blockraft_protocol::{
-    AdmitId, BuildId, Command, Event, Head, InFlight, Leader, Pace, PoolError, PrecheckedBatch,
-    ProposalFailure, Refusal, Response, Ticket,
+    AdmitId, BuildId, Command, Event, Head, Leader, Pace, PendingNonces, PoolError,
+    PrecheckedBatch, ProposalFailure, Refusal, Response, Ticket,
 };
 use blockraft_raft::{ApplyResponse, BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
 use std::{
@@ -112,7 +112,7 @@ pub(crate) struct Producer {
 struct ProposedBlocks {
     blocks: VecDeque<(BuildId, Arc<UnappliedBlock>)>,
     /// Their transactions.
-    in_flight: Arc<InFlight>,
+    in_flight: Arc<PendingNonces>,
     /// Their term.
     term: Option<u64>,
 }
@@ -137,7 +137,7 @@ impl ProposedBlocks {
     }
 
     fn changed(&mut self) {
-        let mut in_flight = InFlight::new();
+        let mut in_flight = PendingNonces::new();
         for (_, block) in &self.blocks {
             in_flight.add(&block.transactions);
             in_flight.add_dropped(&block.dropped);
@@ -165,7 +165,7 @@ impl Producer {
     ) -> Self {
         let chain = builder.chain.clone();
         let head = head_of(&chain);
-        let leader = Leader::new(0, head).before_serving();
+        let leader = Leader::new(0, head).with_start_delay();
         let (leader, pace) = match makes_blocks {
             true => (leader, Some(Pace::default())),
             false => (leader.without_blocks(), None),
@@ -296,7 +296,7 @@ impl Producer {
     }
 
     async fn look_for_room(&mut self) {
-        if self.leader.leading_term().is_some() && self.chain.pool.read().is_crowded() {
+        if self.leader.leading_term().is_some() && self.chain.pool.read().needs_eviction() {
             self.step(Event::PoolCrowded).await;
         }
     }

@@ -9,7 +9,8 @@ use alloy_primitives::{Address, B256, Bytes};
 use blockraft_execution::{ConsensusError, recover};
 use blockraft_primitives::{ChainSpec, NodeId, Transaction};
 use blockraft_protocol::{
-    AdmissionRules, PoolError, RecoverAt, Recoverers, impersonated, parse, signed_hash, with_sender,
+    AdmissionRules, PoolError, RecoveryBalancer, RecoveryPolicy, parse, signed_hash,
+    unsigned_sender, with_sender,
 };
 use blockraft_raft::RaftStatus;
 use blockraft_recovery::{Recoverer, SignedHash};
@@ -51,7 +52,7 @@ pub(crate) struct Recovery {
     peers: Peers,
     tracker: TaskTracker,
     clock: Clock,
-    recoverers: Mutex<Recoverers>,
+    recoverers: Mutex<RecoveryBalancer>,
     /// One for each core.
     turns: Arc<Semaphore>,
 }
@@ -65,9 +66,9 @@ impl Recovery {
         raft: watch::Receiver<RaftStatus>,
         peers: Peers,
         tracker: TaskTracker,
-        recover_at: RecoverAt,
+        recover_at: RecoveryPolicy,
     ) -> Self {
-        let recoverers = Mutex::new(Recoverers::new(recover_at));
+        let recoverers = Mutex::new(RecoveryBalancer::new(recover_at));
         let turns = Arc::new(Semaphore::new(rayon::current_num_threads()));
         LazyLock::force(&RECOVERER);
         Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, turns }
@@ -92,7 +93,7 @@ impl Recovery {
         drop(turn);
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;
-        self.recoverers.lock().done(self.clock.micros(), peer, senders.is_some());
+        self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());
         let place = if senders.is_some() { "peer" } else { "here_after_all" };
         metrics::counter!("blockraft_gateway_recovered_total", "where" => place)
             .increment(parsed.len() as u64);
@@ -159,7 +160,7 @@ fn attach_senders(
     let join = |one: DecodedTransaction| {
         let (tx, _) = one?;
         let recovered = senders.next().flatten();
-        let sender = impersonated(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
+        let sender = unsigned_sender(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
         with_sender(tx, sender, rules)
     };
     parsed.into_iter().map(join).collect()

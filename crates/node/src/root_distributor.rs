@@ -57,7 +57,7 @@ impl RootDistributor {
 
     /// Whether any block's hashing might be shared out.
     pub(crate) fn may_share(&self) -> bool {
-        self.0.with_tracker(|tracker| tracker.always_local().is_none())
+        self.0.with_tracker(|tracker| tracker.local_reason().is_none())
     }
 
     /// Sends members a block's changes in their partitions, if that pays. `encode` gives the changes in some partitions.

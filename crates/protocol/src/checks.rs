@@ -7,7 +7,7 @@ mod blobs;
 mod wide;
 
 pub(crate) use blobs::blob_cost;
-pub use wide::{UnpayableTransaction, unpayable};
+pub use wide::{UnpayableTransaction, check_unpayable};
 
 use crate::{
     PoolError,
@@ -158,7 +158,7 @@ pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), 
 /// Recovers the sender (from Homestead on a high s is no signature, EIP-2), computes the hash, and checks
 /// the proofs of blobs.
 pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, PoolError> {
-    if let Some(sender) = impersonated(&tx, rules) {
+    if let Some(sender) = unsigned_sender(&tx, rules) {
         return with_sender(tx, sender, rules);
     }
     let sender =
@@ -168,7 +168,7 @@ pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, Po
 }
 
 /// The sender that an unsigned transaction names, where such transactions are taken.
-pub fn impersonated(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
+pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
     rules.exemptions.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
 }
 
@@ -338,7 +338,7 @@ fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
         // What the sender decides follows when it is known.
         return check_amsterdam_gas(tx, Recipient::Sender);
     }
-    let input = priced(tx);
+    let input = intrinsic_input(tx);
     let rules = IntrinsicRules {
         homestead: forks.homestead,
         istanbul: forks.istanbul,
@@ -363,7 +363,7 @@ pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Res
 }
 
 /// What of a transaction costs gas before anything runs.
-fn priced(tx: &TxEnvelope) -> IntrinsicInput<'_> {
+fn intrinsic_input(tx: &TxEnvelope) -> IntrinsicInput<'_> {
     IntrinsicInput {
         data: tx.input(),
         create: tx.is_create(),
@@ -383,7 +383,7 @@ fn recipient_of(tx: &TxEnvelope, sender: Address) -> Recipient {
 /// EIP-2780, EIP-7976, EIP-7981. What must be paid before anything runs is bound by the cap of EIP-7825, the gas limit is not.
 fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
-    let (intrinsic, floor) = amsterdam_gas(priced(tx), recipient);
+    let (intrinsic, floor) = amsterdam_gas(intrinsic_input(tx), recipient);
     if gas > TX_GAS_LIMIT_MAX_AMSTERDAM {
         return Err(PoolError::GasCap { cap: TX_GAS_LIMIT_MAX_AMSTERDAM, gas });
     }

@@ -22,7 +22,7 @@ pub fn judge_clock(others: &[i64], unable: usize, voters: usize) -> ClockVerdict
     if 2 * (others.len() + unable + 1) <= voters {
         return ClockVerdict::Unknown;
     }
-    match wrong_clock(others) {
+    match excess_offset_ms(others) {
         Some(ahead_ms) => ClockVerdict::Wrong { ahead_ms },
         None => ClockVerdict::Right,
     }
@@ -33,7 +33,7 @@ pub fn judge_clock(others: &[i64], unable: usize, voters: usize) -> ClockVerdict
 ///
 /// The cluster's clock is the median voter's. Of an even number the slower one of the two in the middle counts: a chain
 /// whose time stands still for a while goes on, one whose time has run ahead never comes back.
-fn wrong_clock(others: &[i64]) -> Option<i64> {
+fn excess_offset_ms(others: &[i64]) -> Option<i64> {
     let mut clocks = [others, &[0]].concat();
     clocks.sort_unstable();
     let ahead = -clocks[(clocks.len() - 1) / 2];
@@ -71,7 +71,7 @@ mod tests {
             (&[HOUR, -HOUR], None),
             (&[HOUR, 2 * HOUR], Some(-HOUR)),
         ] {
-            assert_eq!(wrong_clock(others), wrong, "{others:?}");
+            assert_eq!(excess_offset_ms(others), wrong, "{others:?}");
         }
     }
 
@@ -82,7 +82,7 @@ mod tests {
             let able = clocks[..count].iter().enumerate().filter(|(own, clock)| {
                 let others = clocks[..count].iter().enumerate().filter(|(other, _)| other != own);
                 let others: Vec<i64> = others.map(|(_, other)| other - **clock).collect();
-                wrong_clock(&others).is_none()
+                excess_offset_ms(&others).is_none()
             });
             assert_eq!(able.count(), 1, "of {count}");
         }

@@ -126,7 +126,7 @@ pub enum PoolError {
     /// The sender cannot pay for the transaction alone.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, tx cost {cost}, overshot {}",
-        overshot(.cost, .balance)
+        shortfall(.cost, .balance)
     )]
     Funds {
         /// Wei.
@@ -137,7 +137,7 @@ pub enum PoolError {
     /// The sender cannot pay for it beside what it has in the pool.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, queued cost {queued}, tx cost {cost}, overshot {}",
-        overshot(&.queued.saturating_add(*.cost), .balance)
+        shortfall(&.queued.saturating_add(*.cost), .balance)
     )]
     QueuedFunds {
         /// Wei.
@@ -150,7 +150,7 @@ pub enum PoolError {
     /// The sender cannot pay for the replacement beside what it has in the pool.
     #[error(
         "insufficient funds for gas * price + value: balance {balance}, queued cost {queued}, tx bumped {bump}, overshot {}",
-        overshot(&.queued.saturating_add(*.bump), .balance)
+        shortfall(&.queued.saturating_add(*.bump), .balance)
     )]
     BumpedFunds {
         /// Wei.
@@ -257,7 +257,7 @@ impl PoolError {
 }
 
 /// The missing amount, wei.
-fn overshot(need: &U256, balance: &U256) -> U256 {
+fn shortfall(need: &U256, balance: &U256) -> U256 {
     need.saturating_sub(*balance)
 }
 

@@ -34,7 +34,7 @@ use self::open_job::{AnswerCheck, Attempt, OpenJob};
 use crate::{
     partition::PartitionMap,
     plan::{Distribution, LocalReason, Worker},
-    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefused, UnitWork},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusalReply, UnitWork},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{NodeId, PartitionSet, limits};
@@ -140,7 +140,7 @@ pub enum JobEvent {
     /// A member has done a unit.
     Answered(UnitAnswer),
     /// A member has refused a unit.
-    Refused(UnitRefused),
+    Refused(UnitRefusalReply),
     /// A unit or its answer did not get through.
     Lost {
         /// The member that the unit was sent to.
@@ -298,13 +298,13 @@ impl<K: JobKind> JobTracker<K> {
         let mut out = Vec::new();
         match event {
             JobEvent::Role { leading, others } => self.set_role(leading, others, &mut out),
-            JobEvent::Applied { height } => self.block_applied(now, height, &mut out),
+            JobEvent::Applied { height } => self.on_block_applied(now, height, &mut out),
             JobEvent::OwnDone { job, share, took_us } => {
-                self.own_done(now, (job, share), took_us, &mut out);
+                self.on_own_done(now, (job, share), took_us, &mut out);
             }
-            JobEvent::Answered(answer) => self.answered(now, answer, &mut out),
-            JobEvent::Refused(refused) => self.refused(now, &refused, &mut out),
-            JobEvent::Lost { to, unit } => self.lost(now, to, &unit, &mut out),
+            JobEvent::Answered(answer) => self.on_answer(now, answer, &mut out),
+            JobEvent::Refused(refused) => self.on_refusal(now, &refused, &mut out),
+            JobEvent::Lost { to, unit } => self.on_unit_lost(now, to, &unit, &mut out),
             JobEvent::Timer => self.repeat_late(now, &mut out),
         }
         out
@@ -326,7 +326,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// The reason why no block at all would be shared out, if there is one.
-    pub const fn always_local(&self) -> Option<LocalReason> {
+    pub const fn local_reason(&self) -> Option<LocalReason> {
         match (self.distribution, self.members.len()) {
             (Distribution::Off, _) => Some(LocalReason::Off),
             (_, ..2) => Some(LocalReason::Alone),
@@ -358,13 +358,13 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Starts the deadlines of units that waited for this block: the members have applied it too, or will at once.
-    fn block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand<K::Part>>) {
         self.applied = height;
         for closed in &mut self.closed {
-            closed.parent_applied(now, height);
+            closed.on_parent_applied(now, height);
         }
         let Some(open) = &mut self.open else { return };
-        if let Some(waited_us) = open.parent_applied(now, height) {
+        if let Some(waited_us) = open.on_parent_applied(now, height) {
             self.parent_wait_us = self.parent_wait_us.midpoint(waited_us);
             self.close_or_wake(out);
         }
@@ -389,7 +389,7 @@ impl<K: JobKind> JobTracker<K> {
         if term.is_some_and(|term| self.leading != Some(term)) {
             return Err(LocalReason::Deposed);
         }
-        let mut workers = self.workers.available(self.node, &self.members, now);
+        let mut workers = self.workers.available_workers(self.node, &self.members, now);
         if self.lacks_parent(height) {
             for worker in &mut workers[1..] {
                 worker.overhead_ns += self.parent_wait_us * 1000;
@@ -401,7 +401,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Counts a block that is not shared out.
-    fn stay_local(&mut self, reason: LocalReason) {
+    fn count_local_block(&mut self, reason: LocalReason) {
         self.counters.count_decision(reason.name());
         if reason == LocalReason::NoGain && K::READMISSION == Readmission::AfterPause {
             self.workers.decay();
@@ -448,7 +448,7 @@ impl<K: JobKind> JobTracker<K> {
         out: &mut Vec<JobCommand<K::Part>>,
     ) {
         let Some((block, part, cost_us)) = sample else { return };
-        let due = self.workers.due_for_probe(self.node, &self.members, now);
+        let due = self.workers.probe_targets(self.node, &self.members, now);
         if due.is_empty() {
             return;
         }
@@ -476,7 +476,7 @@ impl<K: JobKind> JobTracker<K> {
         (id, fence)
     }
 
-    fn answered(&mut self, now: Micros, answer: UnitAnswer, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_answer(&mut self, now: Micros, answer: UnitAnswer, out: &mut Vec<JobCommand<K::Part>>) {
         let UnitAnswer { echo: unit, executor: member, run_us, ref result } = answer;
         self.workers.finish_unit(member, &unit);
         let Some(attempt) = self.find_attempt(&unit, member) else {
@@ -515,25 +515,36 @@ impl<K: JobKind> JobTracker<K> {
             }
         }
         if is_first_reply && !is_probe {
-            self.member_free(now, member, out);
+            self.on_member_free(now, member, out);
         }
     }
 
-    fn refused(&mut self, now: Micros, refused: &UnitRefused, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_refusal(
+        &mut self,
+        now: Micros,
+        refused: &UnitRefusalReply,
+        out: &mut Vec<JobCommand<K::Part>>,
+    ) {
         self.workers.finish_unit(refused.executor, &refused.echo);
         if !self.is_awaited(&refused.echo, refused.executor) {
             return self.counters.count_unit("stray");
         }
         self.counters.count_unit("refused");
         self.counters.count_refusal(refused.refusal.name());
-        self.unit_failed(now, refused.executor, &refused.echo, out);
+        self.on_unit_failed(now, refused.executor, &refused.echo, out);
     }
 
-    fn lost(&mut self, now: Micros, to: NodeId, unit: &UnitId, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_unit_lost(
+        &mut self,
+        now: Micros,
+        to: NodeId,
+        unit: &UnitId,
+        out: &mut Vec<JobCommand<K::Part>>,
+    ) {
         let was_assigned = self.workers.finish_unit(to, unit);
         if self.is_awaited(unit, to) {
             self.counters.count_unit("lost");
-            self.unit_failed(now, to, unit, out);
+            self.on_unit_failed(now, to, unit, out);
         } else if was_assigned {
             // The answer took so long that the job is forgotten.
             self.workers.record_failure(to, now);

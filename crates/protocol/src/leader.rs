@@ -19,9 +19,9 @@
 //! | `MakeRoom` | proposes `LogEntry::MakeRoom` | |
 //!
 //! The shell sends `BlockApplied` for every block applied on this node, and `PoolReady` after each applied entry for
-//! which `Pool::has_executable` holds, `PoolCrowded` after each for which `Pool::is_crowded` does, and `Fitness` before each
+//! which `Pool::has_executable` holds, `PoolCrowded` after each for which `Pool::needs_eviction` does, and `Fitness` before each
 //! `CaughtUp` and after each change. It passes a submitted batch through `Pool::precheck` first, which refuses
-//! invalid transactions and replacements of transactions in proposed blocks. For that it keeps an `InFlight` of all
+//! invalid transactions and replacements of transactions in proposed blocks. For that it keeps an `PendingNonces` of all
 //! blocks from `ProposeBlock` to `BlockApplied`.
 //!
 //! # The pipeline
@@ -65,7 +65,7 @@ pub type Ticket = u64;
 
 /// The time, as the shell reads it just before a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Now {
+pub struct ClockReading {
     /// For intervals.
     pub tick: Tick,
     /// For block timestamps: milliseconds since 1970.
@@ -195,7 +195,7 @@ pub enum Event {
         /// How many, on top of the head.
         blocks: u64,
     },
-    /// Clients can reach this node from now on: what [`Leader::before_serving`] waits for.
+    /// Clients can reach this node from now on: what [`Leader::with_start_delay`] waits for.
     Serving,
     /// The tick of the last `Wake` has come.
     Timer,
@@ -326,7 +326,7 @@ impl Leader {
     }
 
     /// Leaves the chain as it is until clients can reach this node, and for a moment more.
-    pub fn before_serving(mut self) -> Self {
+    pub fn with_start_delay(mut self) -> Self {
         self.schedule.wait_for_clients();
         self
     }
@@ -340,9 +340,9 @@ impl Leader {
     }
 
     /// Takes one event and returns the commands that follow, in order.
-    pub fn step(&mut self, now: Now, event: Event) -> Vec<Command> {
+    pub fn step(&mut self, now: ClockReading, event: Event) -> Vec<Command> {
         let mut out = Vec::new();
-        self.take(now, event, &mut out);
+        self.handle(now, event, &mut out);
         if let (Role::Leading { term }, true) = (self.role, self.is_fit) {
             self.submissions.propose(term, &mut out);
             self.build(term, now, &mut out);
@@ -351,9 +351,9 @@ impl Leader {
         out
     }
 
-    fn take(&mut self, now: Now, event: Event, out: &mut Vec<Command>) {
+    fn handle(&mut self, now: ClockReading, event: Event, out: &mut Vec<Command>) {
         match event {
-            Event::Elected { term } => self.elected(term, out),
+            Event::Elected { term } => self.on_elected(term, out),
             Event::CaughtUp { term } => {
                 if self.role == (Role::CatchingUp { term }) {
                     self.role = Role::Leading { term };
@@ -362,25 +362,29 @@ impl Leader {
                     self.ready = true;
                 }
             }
-            Event::Deposed { leader } => self.deposed(leader, out),
-            Event::Submitted { ticket, transactions } => self.submitted(ticket, transactions, out),
-            Event::AdmitApplied { admit, verdicts } => {
-                self.submissions.applied(admit, verdicts, out);
+            Event::Deposed { leader } => self.on_deposed(leader, out),
+            Event::Submitted { ticket, transactions } => {
+                self.on_submitted(ticket, transactions, out)
             }
-            Event::AdmitFailed { admit, failure } => self.submissions.failed(admit, failure, out),
+            Event::AdmitApplied { admit, verdicts } => {
+                self.submissions.on_applied(admit, verdicts, out);
+            }
+            Event::AdmitFailed { admit, failure } => {
+                self.submissions.on_failed(admit, failure, out)
+            }
             Event::PoolReady => self.ready = true,
             Event::PoolCrowded => self.make_room(now, out),
             Event::Fitness { is_fit } => self.set_fitness(is_fit, out),
             Event::BlockBuilt { build, head, empty } => {
-                self.block_built(build, (head, empty), now, out);
+                self.on_block_built(build, (head, empty), now, out);
             }
-            Event::BuildFailed { build } => self.build_failed(build, now, out),
+            Event::BuildFailed { build } => self.on_build_failed(build, now, out),
             Event::BlockApplied { head } => {
                 self.head = head;
-                self.pipeline.applied(head, out);
+                self.pipeline.on_applied(head, out);
             }
             Event::ProposalFailed { build, failure } => {
-                self.proposal_failed(build, failure, now, out);
+                self.on_proposal_failed(build, failure, now, out);
             }
             Event::Pace(pace) => self.schedule.set_pace(pace),
             Event::Owed { blocks } => self.owed = blocks,
@@ -394,7 +398,7 @@ impl Leader {
         }
     }
 
-    fn elected(&mut self, term: u64, out: &mut Vec<Command>) {
+    fn on_elected(&mut self, term: u64, out: &mut Vec<Command>) {
         let known = match self.role {
             Role::CatchingUp { term } | Role::Leading { term } => Some(term),
             Role::Follower { .. } => None,
@@ -407,10 +411,10 @@ impl Leader {
         out.push(Command::Barrier { term });
     }
 
-    fn deposed(&mut self, leader: Option<NodeId>, out: &mut Vec<Command>) {
+    fn on_deposed(&mut self, leader: Option<NodeId>, out: &mut Vec<Command>) {
         self.reset_blocks();
         self.role = Role::Follower { leader };
-        self.submissions.turn_away(Refusal::NotLeader { leader }, out);
+        self.submissions.refuse_queued(Refusal::NotLeader { leader }, out);
     }
 
     /// What was begun in an earlier term does not count; its results are told by their term.
@@ -422,7 +426,7 @@ impl Leader {
         self.schedule.stop();
     }
 
-    fn submitted(
+    fn on_submitted(
         &mut self,
         ticket: Ticket,
         transactions: Vec<Transaction>,
@@ -446,12 +450,12 @@ impl Leader {
         self.is_fit = is_fit;
         let (Role::CatchingUp { term } | Role::Leading { term }) = self.role else { return };
         if !is_fit {
-            self.submissions.turn_away(Refusal::NotLeader { leader: None }, out);
+            self.submissions.refuse_queued(Refusal::NotLeader { leader: None }, out);
             out.push(Command::StepDown { term });
         }
     }
 
-    fn make_room(&mut self, now: Now, out: &mut Vec<Command>) {
+    fn make_room(&mut self, now: ClockReading, out: &mut Vec<Command>) {
         let leads = self.leading_term().is_some() && self.is_fit;
         if leads && now.tick >= self.room_at {
             self.room_at = now.tick.after(ROOM_PAUSE_MS);
@@ -459,11 +463,11 @@ impl Leader {
         }
     }
 
-    fn block_built(
+    fn on_block_built(
         &mut self,
         build: BuildId,
         (head, empty): (Head, bool),
-        now: Now,
+        now: ClockReading,
         out: &mut Vec<Command>,
     ) {
         if !self.pipeline.finish(build) {
@@ -473,7 +477,7 @@ impl Leader {
         self.build_failures = 0;
         if empty && !self.schedule.keep_empty() {
             out.push(Command::DiscardBlock { build });
-        } else if self.pipeline.is_sound() && self.is_fit {
+        } else if self.pipeline.are_outcomes_known() && self.is_fit {
             self.pipeline.propose(build, head, empty && self.is_owed());
             out.push(Command::ProposeBlock { build });
         } else {
@@ -482,7 +486,7 @@ impl Leader {
         }
     }
 
-    fn build_failed(&mut self, build: BuildId, now: Now, out: &mut Vec<Command>) {
+    fn on_build_failed(&mut self, build: BuildId, now: ClockReading, out: &mut Vec<Command>) {
         if !self.pipeline.finish(build) {
             return;
         }
@@ -495,32 +499,32 @@ impl Leader {
         self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
     }
 
-    fn proposal_failed(
+    fn on_proposal_failed(
         &mut self,
         build: BuildId,
         failure: ProposalFailure,
-        now: Now,
+        now: ClockReading,
         out: &mut Vec<Command>,
     ) {
         match failure {
             ProposalFailure::NotProposed { .. } => {
-                if self.pipeline.refused(build, out) {
+                if self.pipeline.on_refused(build, out) {
                     self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
                 }
             }
             // A second block on the same parent while the first may still be committed: never. The next
             // leader's barrier tells which it is.
             ProposalFailure::Unknown => {
-                if self.pipeline.lost_sight_of(build) {
+                if self.pipeline.mark_unknown(build) {
                     out.push(Command::StepDown { term: build.term });
                 }
             }
         }
     }
 
-    fn build(&mut self, term: u64, now: Now, out: &mut Vec<Command>) {
-        if !self.pipeline.has_room()
-            || !self.schedule.begin_block(now.tick, self.ready, self.is_owed())
+    fn build(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
+        if !self.pipeline.can_begin()
+            || !self.schedule.begin_block(now.tick, self.ready, self.has_requested_blocks())
         {
             return;
         }
@@ -534,13 +538,15 @@ impl Leader {
     }
 
     /// Whether more blocks are wanted at once than are proposed.
-    fn is_owed(&self) -> bool {
+    fn has_requested_blocks(&self) -> bool {
         self.owed > self.pipeline.proposed_count()
     }
 
     fn set_timer(&mut self, out: &mut Vec<Command>) {
-        let wanted =
-            self.pipeline.has_room().then(|| self.schedule.next_wake(self.ready, self.is_owed()));
+        let wanted = self
+            .pipeline
+            .can_begin()
+            .then(|| self.schedule.next_wake(self.ready, self.has_requested_blocks()));
         let wanted = wanted.flatten();
         if let Some(at) = wanted
             && self.wake_at != wanted

@@ -5,7 +5,7 @@
 //! [`Request`]s and [`Response`]s; each node's shell feeds events to a [`Leader`] and carries out its commands. Where a
 //! consensus client drives the chain, [`Payloads`] holds the payloads that it has named and [`plan_head`] finds the way to the
 //! head that it wants. A [`JobTracker`] shares a block's execution or hashing out to other members; a [`UnitGuard`] decides
-//! there which units may run. [`Recoverers`] choose the members that recover a gateway's senders.
+//! there which units may run. [`RecoveryBalancer`] choose the members that recover a gateway's senders.
 //!
 //! **Invariants**: the same entries give the same pool on every node; the same events give the same
 //! commands; nothing iterates a hash map into output; every queue has a limit from
@@ -19,8 +19,8 @@ mod intrinsic;
 mod jobs;
 mod leader;
 mod message;
-mod named;
 mod partition;
+mod payload_store;
 mod payloads;
 mod plan;
 mod pool;
@@ -31,8 +31,8 @@ mod units;
 
 pub use blob_error::BlobError;
 pub use checks::{
-    AdmissionRules, SubmissionRules, UnpayableTransaction, decode, hash_of, impersonated, parse,
-    recover, unpayable, with_sender,
+    AdmissionRules, SubmissionRules, UnpayableTransaction, check_unpayable, decode, hash_of, parse,
+    recover, unsigned_sender, with_sender,
 };
 pub use clocks::{ClockVerdict, is_clock_confirmed, judge_clock};
 pub use error::{PoolError, Refusal};
@@ -46,21 +46,21 @@ pub use jobs::{
     hashing::{Hashing, RootWork},
 };
 pub use leader::{
-    AdmitId, BuildId, Command, Event, Head, Leader, Now, Pace, ProposalFailure, Ticket,
+    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace, ProposalFailure, Ticket,
 };
 pub use message::{NodeStatus, Request, Response, WIRE_VERSION, WireError};
-pub use named::NamedPayloads;
 pub use partition::{PARTITION_COUNT, PartitionId, PartitionMap};
+pub use payload_store::PayloadStore;
 pub use payloads::{Branch, Candidate, HeadGoal, HeadPlan, InvalidPayload, Payloads, plan_head};
 pub use plan::{
     CallKind, Distribution, LocalReason, Plan, Planner, Predictor, Share, Worker, WriteLocation,
     WriteSet, main_account,
 };
 pub use pool::{
-    AdmitResult, InFlight, IncludeError, IncludeResult, Pool, PrecheckedBatch, SenderContent,
+    AdmitResult, IncludeError, IncludeResult, PendingNonces, Pool, PrecheckedBatch, SenderContent,
 };
-pub use recovery::{RecoverAt, Recoverers, signed_hash};
+pub use recovery::{RecoveryBalancer, RecoveryPolicy, signed_hash};
 pub use units::{
     ExecutorPosition, Fence, PayloadWork, PoolWork, SubtrieWork, Unit, UnitAnswer, UnitDecision,
-    UnitGuard, UnitId, UnitRefusal, UnitRefused, UnitWork,
+    UnitGuard, UnitId, UnitRefusal, UnitRefusalReply, UnitWork,
 };

@@ -5,8 +5,8 @@
 //! transport adds framing, deadlines and the identity of the peer.
 
 use crate::{
-    PayloadWork, PoolError, PoolWork, Refusal, SubtrieWork, Unit, UnitAnswer, UnitId, UnitRefused,
-    UnitWork,
+    PayloadWork, PoolError, PoolWork, Refusal, SubtrieWork, Unit, UnitAnswer, UnitId,
+    UnitRefusalReply, UnitWork,
     recovery::{decode_senders, decode_signed, encode_senders, encode_signed},
 };
 use alloy_consensus::Header;
@@ -81,7 +81,7 @@ pub enum Response {
     /// To [`Request::Work`]: the subtries were hashed.
     Hashed(UnitAnswer),
     /// To [`Request::Work`]: it was not done.
-    NotExecuted(UnitRefused),
+    NotExecuted(UnitRefusalReply),
     /// To [`Request::Recover`]: a sender each, where there is one.
     Recovered(Vec<Option<Address>>),
     /// To [`Request::Barrier`].
@@ -161,11 +161,11 @@ impl Request {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Submit(batch) => framed(KIND_SUBMIT, &batch.encode()),
-            Self::Status => framed(KIND_STATUS, &[]),
-            Self::Propose(entry) => framed(KIND_PROPOSE, entry),
+            Self::Submit(batch) => frame(KIND_SUBMIT, &batch.encode()),
+            Self::Status => frame(KIND_STATUS, &[]),
+            Self::Propose(entry) => frame(KIND_PROPOSE, entry),
             Self::Work(Unit { id, work: UnitWork::Pool(work) }) => {
-                framed(KIND_EXECUTE, &to_postcard(&(id, work)))
+                frame(KIND_EXECUTE, &to_postcard(&(id, work)))
             }
             Self::Work(Unit { id, work: UnitWork::Payload(work) }) => {
                 let header = alloy_rlp::encode(&*work.header);
@@ -177,9 +177,9 @@ impl Request {
                 let header = to_postcard(&(id, work.partitions));
                 [&[WIRE_VERSION, KIND_HASH], &header[..], &work.changes].concat().into()
             }
-            Self::Recover(signed) => framed(KIND_RECOVER, &encode_signed(signed)),
-            Self::Barrier => framed(KIND_BARRIER, &[]),
-            Self::FetchPayload(hash) => framed(KIND_FETCH_PAYLOAD, hash.as_slice()),
+            Self::Recover(signed) => frame(KIND_RECOVER, &encode_signed(signed)),
+            Self::Barrier => frame(KIND_BARRIER, &[]),
+            Self::FetchPayload(hash) => frame(KIND_FETCH_PAYLOAD, hash.as_slice()),
         }
     }
 
@@ -236,17 +236,17 @@ impl Response {
     /// The message's bytes.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Verdicts(verdicts) => framed(KIND_VERDICTS, &to_postcard(verdicts)),
-            Self::Refused(refusal) => framed(KIND_REFUSED, &to_postcard(refusal)),
-            Self::Status(status) => framed(KIND_STATUS_ANSWER, &to_postcard(status)),
-            Self::Proposed { accepted } => framed(KIND_PROPOSED, &to_postcard(accepted)),
+            Self::Verdicts(verdicts) => frame(KIND_VERDICTS, &to_postcard(verdicts)),
+            Self::Refused(refusal) => frame(KIND_REFUSED, &to_postcard(refusal)),
+            Self::Status(status) => frame(KIND_STATUS_ANSWER, &to_postcard(status)),
+            Self::Proposed { accepted } => frame(KIND_PROPOSED, &to_postcard(accepted)),
             Self::Executed(answer) => encode_answer(KIND_EXECUTED, answer),
             Self::Hashed(answer) => encode_answer(KIND_HASHED, answer),
-            Self::NotExecuted(refused) => framed(KIND_NOT_EXECUTED, &to_postcard(refused)),
-            Self::Recovered(senders) => framed(KIND_RECOVERED, &encode_senders(senders)),
-            Self::Reached { index } => framed(KIND_REACHED, &to_postcard(index)),
+            Self::NotExecuted(refused) => frame(KIND_NOT_EXECUTED, &to_postcard(refused)),
+            Self::Recovered(senders) => frame(KIND_RECOVERED, &encode_senders(senders)),
+            Self::Reached { index } => frame(KIND_REACHED, &to_postcard(index)),
             Self::Payload(payload) => {
-                framed(KIND_PAYLOAD, &payload.as_ref().map(alloy_rlp::encode).unwrap_or_default())
+                frame(KIND_PAYLOAD, &payload.as_ref().map(alloy_rlp::encode).unwrap_or_default())
             }
         }
     }
@@ -288,7 +288,7 @@ fn decode_answer(payload: &[u8]) -> Result<UnitAnswer, WireError> {
     Ok(UnitAnswer { echo, executor, run_us, result: Bytes::copy_from_slice(result) })
 }
 
-fn framed(kind: u8, payload: &[u8]) -> Bytes {
+fn frame(kind: u8, payload: &[u8]) -> Bytes {
     [&[WIRE_VERSION, kind], payload].concat().into()
 }
 

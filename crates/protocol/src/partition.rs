@@ -37,8 +37,8 @@ pub struct PartitionMap {
 
 impl PartitionMap {
     /// The first map of a term: neighbouring partitions in equal parts. `members` is not empty.
-    pub fn even(members: &[NodeId]) -> Self {
-        let members = sorted(members);
+    pub fn split_evenly(members: &[NodeId]) -> Self {
+        let members = sort_members(members);
         let owner = |partition: usize| members[partition * members.len() / PARTITION_COUNT];
         Self { epoch: 1, owners: (0..PARTITION_COUNT).map(owner).collect() }
     }
@@ -54,15 +54,15 @@ impl PartitionMap {
     }
 
     /// The partitions of one member, ascending.
-    pub fn owned_by(&self, node: NodeId) -> Vec<PartitionId> {
+    pub fn partitions_of(&self, node: NodeId) -> Vec<PartitionId> {
         let owned = self.owners.iter().enumerate().filter(|(_, owner)| **owner == node);
         owned.map(|(partition, _)| PartitionId(partition as u8)).collect()
     }
 
     /// The next map, if this one is out of balance under `costs` (one for each partition, in any unit) or names a
     /// former member. Partitions move only if they must, because their owners have their state in memory.
-    pub fn rebalanced(&self, costs: &[u64], members: &[NodeId]) -> Option<Self> {
-        let members = sorted(members);
+    pub fn rebalance(&self, costs: &[u64], members: &[NodeId]) -> Option<Self> {
+        let members = sort_members(members);
         if members.is_empty() {
             return None;
         }
@@ -78,14 +78,14 @@ impl PartitionMap {
         }
         for (partition, owner) in owners.iter_mut().enumerate() {
             if !loads.contains_key(owner) {
-                *owner = least(&loads);
+                *owner = least_loaded_member(&loads);
                 *loads.entry(*owner).or_default() += cost(partition);
             }
         }
         let mean = loads.values().sum::<u64>() / members.len() as u64;
         let mut percent = IMBALANCE_PERCENT_MAX;
         for _ in 0..PARTITION_COUNT {
-            let (from, to) = (most(&loads), least(&loads));
+            let (from, to) = (most_loaded_member(&loads), least_loaded_member(&loads));
             if loads[&from] * 100 <= mean * percent {
                 break;
             }
@@ -103,7 +103,7 @@ impl PartitionMap {
     }
 }
 
-fn sorted(members: &[NodeId]) -> Vec<NodeId> {
+fn sort_members(members: &[NodeId]) -> Vec<NodeId> {
     let mut members = members.to_vec();
     members.sort_unstable();
     members.dedup();
@@ -111,12 +111,12 @@ fn sorted(members: &[NodeId]) -> Vec<NodeId> {
 }
 
 /// The member with the least load; of equal ones the lowest id.
-fn least(loads: &BTreeMap<NodeId, u64>) -> NodeId {
+fn least_loaded_member(loads: &BTreeMap<NodeId, u64>) -> NodeId {
     let least = loads.iter().min_by_key(|(node, load)| (**load, **node));
     *least.expect("there are members").0
 }
 
-fn most(loads: &BTreeMap<NodeId, u64>) -> NodeId {
+fn most_loaded_member(loads: &BTreeMap<NodeId, u64>) -> NodeId {
     let most = loads.iter().max_by_key(|(node, load)| (**load, std::cmp::Reverse(**node)));
     *most.expect("there are members").0
 }
@@ -127,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn counts(map: &PartitionMap, members: &[NodeId]) -> Vec<usize> {
-        members.iter().map(|node| map.owned_by(*node).len()).collect()
+        members.iter().map(|node| map.partitions_of(*node).len()).collect()
     }
 
     #[test]
@@ -138,31 +138,31 @@ mod tests {
 
     #[test]
     fn the_first_map_is_even() {
-        assert_eq!(counts(&PartitionMap::even(&[7]), &[7]), [256]);
-        assert_eq!(counts(&PartitionMap::even(&[3, 1, 2]), &[1, 2, 3]), [86, 85, 85]);
-        let map = PartitionMap::even(&[2, 1]);
+        assert_eq!(counts(&PartitionMap::split_evenly(&[7]), &[7]), [256]);
+        assert_eq!(counts(&PartitionMap::split_evenly(&[3, 1, 2]), &[1, 2, 3]), [86, 85, 85]);
+        let map = PartitionMap::split_evenly(&[2, 1]);
         assert_eq!((map.owner(PartitionId(0)), map.owner(PartitionId(255))), (1, 2));
     }
 
     #[test]
     fn a_balanced_map_stays() {
-        let map = PartitionMap::even(&[1, 2, 3]);
-        assert_eq!(map.rebalanced(&[10; 256], &[1, 2, 3]), None);
+        let map = PartitionMap::split_evenly(&[1, 2, 3]);
+        assert_eq!(map.rebalance(&[10; 256], &[1, 2, 3]), None);
     }
 
     #[test]
     fn partitions_of_who_left_move_and_the_others_stay() {
-        let map = PartitionMap::even(&[1, 2, 3]);
-        let next = map.rebalanced(&[10; 256], &[1, 3]).unwrap();
+        let map = PartitionMap::split_evenly(&[1, 2, 3]);
+        let next = map.rebalance(&[10; 256], &[1, 3]).unwrap();
         assert_eq!(next.epoch(), 2);
         assert_eq!(counts(&next, &[1, 2, 3]), [128, 0, 128]);
-        let kept = map.owned_by(1);
+        let kept = map.partitions_of(1);
         assert!(kept.iter().all(|partition| next.owner(*partition) == 1));
     }
 
     #[test]
     fn who_joins_is_given_work() {
-        let next = PartitionMap::even(&[1, 2]).rebalanced(&[10; 256], &[1, 2, 3]).unwrap();
+        let next = PartitionMap::split_evenly(&[1, 2]).rebalance(&[10; 256], &[1, 2, 3]).unwrap();
         assert!(counts(&next, &[3])[0] > 50, "{:?}", counts(&next, &[1, 2, 3]));
     }
 
@@ -170,7 +170,7 @@ mod tests {
     fn one_hot_partition_keeps_its_owner_and_the_rest_goes_elsewhere() {
         let mut costs = [10; 256];
         costs[0] = 10_000;
-        let next = PartitionMap::even(&[1, 2]).rebalanced(&costs, &[1, 2]).unwrap();
+        let next = PartitionMap::split_evenly(&[1, 2]).rebalance(&costs, &[1, 2]).unwrap();
         assert_eq!(next.owner(PartitionId(0)), 1);
         assert!(counts(&next, &[1])[0] < 30, "{:?}", counts(&next, &[1, 2]));
     }
@@ -182,24 +182,24 @@ mod tests {
             members in prop::collection::btree_set(1..9u64, 1..6),
         ) {
             let members: Vec<NodeId> = members.into_iter().collect();
-            let mut map = PartitionMap::even(&members);
+            let mut map = PartitionMap::split_evenly(&members);
             let peak = |map: &PartitionMap| {
                 let of = |node: &NodeId| -> u64 {
-                    map.owned_by(*node).iter().map(|p| costs[usize::from(p.0)]).sum()
+                    map.partitions_of(*node).iter().map(|p| costs[usize::from(p.0)]).sum()
                 };
                 members.iter().map(of).max().unwrap()
             };
             let first = peak(&map);
             let idle = costs.iter().sum::<u64>() / 256 / 16 + 1;
             for _ in 0..3 {
-                let next = map.rebalanced(&costs, &members);
-                prop_assert_eq!(&next, &map.rebalanced(&costs, &members));
+                let next = map.rebalance(&costs, &members);
+                prop_assert_eq!(&next, &map.rebalance(&costs, &members));
                 let Some(next) = next else { break };
                 prop_assert_eq!(next.epoch(), map.epoch() + 1);
                 map = next;
             }
             prop_assert!(peak(&map) <= first + idle * 256);
-            let last = map.rebalanced(&costs, &members);
+            let last = map.rebalance(&costs, &members);
             prop_assert!(last.is_none_or(|last| peak(&last) <= peak(&map) + idle * 256));
         }
     }

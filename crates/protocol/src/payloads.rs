@@ -149,7 +149,7 @@ impl Payloads {
     }
 
     /// The error of the payload with this hash, if it is known to be invalid.
-    pub fn invalid(&self, hash: &B256) -> Option<&InvalidPayload> {
+    pub fn get_invalid(&self, hash: &B256) -> Option<&InvalidPayload> {
         self.invalid.get(hash)
     }
 
@@ -255,7 +255,7 @@ mod tests {
     }
 
     /// Branch 1 forks off the chain after block 3 and has blocks 4 to 6.
-    fn forked() -> Payloads {
+    fn forked_tree() -> Payloads {
         let mut payloads = Payloads::default();
         payloads.insert(candidate(1, 4, hash(0, 3)));
         payloads.insert(candidate(1, 5, hash(1, 4)));
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn the_way_leads_over_the_common_ancestor() {
-        let payloads = forked();
+        let payloads = forked_tree();
         let rows = [
             (hash(0, 5), "from 5 apply []"),
             (hash(0, 2), "from 2 apply []"),
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn safe_and_final_blocks_lie_on_the_way() {
-        let payloads = forked();
+        let payloads = forked_tree();
         let rows = [
             (hash(1, 6), hash(1, 5), hash(0, 3), "from 3 apply [4, 5, 6]"),
             (hash(1, 6), hash(1, 6), hash(1, 4), "from 3 apply [4, 5, 6]"),
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn what_is_final_stays() {
-        let payloads = forked();
+        let payloads = forked_tree();
         let goal = |head| HeadGoal { finalized_now: 4, ..goal(head, 5) };
         assert_eq!(plan(&payloads, &goal(hash(0, 3))), "behind");
         assert_eq!(plan(&payloads, &goal(hash(0, 4))), "from 4 apply []");
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_reorganisation_has_a_depth() {
-        let payloads = forked();
+        let payloads = forked_tree();
         let deepest = 3 + ENGINE_REORG_BLOCK_COUNT_MAX;
         assert_eq!(plan(&payloads, &goal(hash(1, 4), deepest)), "from 3 apply [4]");
         assert_eq!(plan(&payloads, &goal(hash(1, 4), deepest + 1)), "too deep: 257");
@@ -327,7 +327,10 @@ mod tests {
             );
         }
         assert!(payloads.get(&hash(0, 2)).is_none() && payloads.get(&hash(0, 3)).is_some());
-        assert!(payloads.invalid(&hash(9, 2)).is_none() && payloads.invalid(&hash(9, 3)).is_some());
+        assert!(
+            payloads.get_invalid(&hash(9, 2)).is_none()
+                && payloads.get_invalid(&hash(9, 3)).is_some()
+        );
         payloads.prune(count);
         let floor = count - ENGINE_REORG_BLOCK_COUNT_MAX;
         assert!(payloads.get(&hash(0, floor)).is_none());

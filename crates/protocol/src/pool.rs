@@ -14,17 +14,17 @@
 
 mod admit;
 mod development;
+mod eviction;
 mod include;
 mod offer;
 mod payload;
-mod room;
 mod sender;
 #[cfg(test)]
 mod tests;
 
 pub use admit::{AdmitResult, PrecheckedBatch};
 pub use include::{IncludeError, IncludeResult};
-pub use offer::InFlight;
+pub use offer::PendingNonces;
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
@@ -191,9 +191,9 @@ impl Pool {
         let slot = Slot::new(id, tx.clone());
         self.by_hash.insert(*tx.tx_hash(), id);
         let sender = self.senders.entry(tx.signer()).or_insert_with(|| Sender::new(state_nonce));
-        let before = sender.outline();
+        let before = sender.summary();
         let replaced = sender.insert(tx.nonce(), slot);
-        self.offers.update(tx.signer(), before, sender.outline());
+        self.offers.update(tx.signer(), before, sender.summary());
         self.executable = self.executable + sender.executable() - before.executable;
         if let Some(slot) = &replaced {
             self.by_hash.remove(slot.transaction.tx_hash());
@@ -209,9 +209,9 @@ impl Pool {
         edit: impl FnOnce(&mut Sender) -> Vec<Slot>,
     ) -> Vec<Slot> {
         let Some(sender) = self.senders.get_mut(&address) else { return Vec::new() };
-        let before = sender.outline();
+        let before = sender.summary();
         let removed = edit(sender);
-        self.offers.update(address, before, sender.outline());
+        self.offers.update(address, before, sender.summary());
         self.executable = self.executable + sender.executable() - before.executable;
         if sender.is_empty() {
             self.senders.remove(&address);

@@ -1,9 +1,9 @@
 //! Chooses the member that recovers the senders of a batch. Recovery is most of the work of a transfer and needs only hash and
-//! signature, so a leader leaves it to the other members ([`RecoverAt::Auto`]).
+//! signature, so a leader leaves it to the other members ([`RecoveryPolicy::Auto`]).
 
 use crate::{
     AdmissionRules, Micros, PoolError,
-    checks::{impersonated, is_strict},
+    checks::{is_strict, unsigned_sender},
 };
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, U256};
@@ -28,7 +28,7 @@ const PAUSE_DOUBLINGS_MAX: u32 = 5;
 
 /// Which member recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RecoverAt {
+pub enum RecoveryPolicy {
     /// The one that the transactions came to, and for a leader the others, as far as they keep up.
     #[default]
     Auto,
@@ -42,7 +42,7 @@ pub enum RecoverAt {
 /// checked here, so that recovery does not depend on the fork.
 pub fn signed_hash(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<SignedHash, PoolError> {
     let signature = tx.signature();
-    let is_signed = impersonated(tx, rules).is_none();
+    let is_signed = unsigned_sender(tx, rules).is_none();
     if is_signed && is_strict(rules) && signature.normalize_s().is_some() {
         return Err(PoolError::Signature);
     }
@@ -94,8 +94,8 @@ pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
 
 /// Chooses the member that recovers a node's next batch.
 #[derive(Clone, Debug, Default)]
-pub struct Recoverers {
-    recover_at: RecoverAt,
+pub struct RecoveryBalancer {
+    recover_at: RecoveryPolicy,
     peers: BTreeMap<NodeId, Peer>,
     batches: u64,
 }
@@ -111,14 +111,14 @@ struct Peer {
     avoided_until: Micros,
 }
 
-impl Recoverers {
+impl RecoveryBalancer {
     /// Nothing is on its way.
-    pub fn new(recover_at: RecoverAt) -> Self {
+    pub fn new(recover_at: RecoveryPolicy) -> Self {
         Self { recover_at, ..Self::default() }
     }
 
     /// The member that recovers a batch of `count` transactions; `None` for this node. The caller reports the result
-    /// with [`Self::done`]. `others` are the other voters.
+    /// with [`Self::record_result`]. `others` are the other voters.
     pub fn choose(
         &mut self,
         now: Micros,
@@ -128,9 +128,9 @@ impl Recoverers {
     ) -> Option<NodeId> {
         let leads = leader == Some(node);
         let may = |peer: &NodeId| match self.recover_at {
-            RecoverAt::Auto => leads && count >= BATCH_LEN_MIN,
-            RecoverAt::Gateway => false,
-            RecoverAt::Leader => leader == Some(*peer),
+            RecoveryPolicy::Auto => leads && count >= BATCH_LEN_MIN,
+            RecoveryPolicy::Gateway => false,
+            RecoveryPolicy::Leader => leader == Some(*peer),
         };
         let is_free = |peer: &NodeId| {
             self.peers.get(peer).is_none_or(|known| {
@@ -148,7 +148,7 @@ impl Recoverers {
     }
 
     /// A batch has come back, or will not.
-    pub fn done(&mut self, now: Micros, peer: NodeId, recovered: bool) {
+    pub fn record_result(&mut self, now: Micros, peer: NodeId, recovered: bool) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         peer.in_flight = peer.in_flight.saturating_sub(1);
         if recovered {
@@ -172,28 +172,28 @@ mod tests {
 
     const NOW: Micros = Micros(5);
 
-    fn choose(recoverers: &mut Recoverers, node: NodeId, count: usize) -> Option<NodeId> {
+    fn choose(recoverers: &mut RecoveryBalancer, node: NodeId, count: usize) -> Option<NodeId> {
         recoverers.choose(NOW, (node, Some(1)), [1, 2, 3], count)
     }
 
     #[test]
     fn a_leader_gives_batches_to_all_in_turn_and_no_more_than_they_can_take() {
-        let mut recoverers = Recoverers::new(RecoverAt::Auto);
+        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         let mut given = Vec::new();
         while let Some(peer) = choose(&mut recoverers, 1, 50) {
             given.push(peer);
         }
         assert_eq!(given, [2, 3].repeat(RECOVERY_IN_FLIGHT_MAX));
-        recoverers.done(NOW, 3, true);
+        recoverers.record_result(NOW, 3, true);
         assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
         assert_eq!(choose(&mut recoverers, 1, 50), None);
     }
 
     #[test]
     fn who_failed_is_left_alone_for_a_while() {
-        let mut recoverers = Recoverers::new(RecoverAt::Auto);
+        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
         assert_eq!(choose(&mut recoverers, 1, 50), Some(2));
-        recoverers.done(NOW, 2, false);
+        recoverers.record_result(NOW, 2, false);
         assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
         assert_eq!(choose(&mut recoverers, 1, 50), Some(3));
         let later = NOW.after(RECOVERY_PAUSE_US);
@@ -202,37 +202,38 @@ mod tests {
 
     #[test]
     fn who_fails_again_is_left_alone_for_longer() {
-        let mut recoverers = Recoverers::new(RecoverAt::Auto);
-        let choose =
-            |recoverers: &mut Recoverers, at: Micros| recoverers.choose(at, (1, Some(1)), [2], 50);
+        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Auto);
+        let choose = |recoverers: &mut RecoveryBalancer, at: Micros| {
+            recoverers.choose(at, (1, Some(1)), [2], 50)
+        };
         let mut now = NOW;
         for pause in [1, 2, 4, 8, 16, 32, 32] {
             // Two are on their way when it stops, and fail one after the other.
             assert_eq!(choose(&mut recoverers, now), Some(2));
             assert_eq!(choose(&mut recoverers, now), Some(2));
-            recoverers.done(now, 2, false);
-            recoverers.done(now.after(1), 2, false);
+            recoverers.record_result(now, 2, false);
+            recoverers.record_result(now.after(1), 2, false);
             let until = now.after(RECOVERY_PAUSE_US * pause);
             assert_eq!(choose(&mut recoverers, Micros(until.0 - 1)), None);
             now = until;
         }
         assert_eq!(choose(&mut recoverers, now), Some(2));
-        recoverers.done(now, 2, true);
+        recoverers.record_result(now, 2, true);
         assert_eq!(choose(&mut recoverers, now), Some(2));
-        recoverers.done(now, 2, false);
+        recoverers.record_result(now, 2, false);
         assert_eq!(choose(&mut recoverers, now.after(RECOVERY_PAUSE_US)), Some(2));
     }
 
     #[test]
     fn who_recovers_depends_on_the_setting_and_on_who_leads() {
         let chosen =
-            |recover_at, node, count| choose(&mut Recoverers::new(recover_at), node, count);
-        assert_eq!(chosen(RecoverAt::Auto, 1, 1), None, "too few");
-        assert_eq!(chosen(RecoverAt::Auto, 2, 50), None, "a gateway that does not lead");
-        assert_eq!(chosen(RecoverAt::Gateway, 1, 50), None);
-        assert_eq!(chosen(RecoverAt::Leader, 1, 50), None, "it is the leader");
-        assert_eq!(chosen(RecoverAt::Leader, 2, 1), Some(1));
-        let mut recoverers = Recoverers::new(RecoverAt::Leader);
+            |recover_at, node, count| choose(&mut RecoveryBalancer::new(recover_at), node, count);
+        assert_eq!(chosen(RecoveryPolicy::Auto, 1, 1), None, "too few");
+        assert_eq!(chosen(RecoveryPolicy::Auto, 2, 50), None, "a gateway that does not lead");
+        assert_eq!(chosen(RecoveryPolicy::Gateway, 1, 50), None);
+        assert_eq!(chosen(RecoveryPolicy::Leader, 1, 50), None, "it is the leader");
+        assert_eq!(chosen(RecoveryPolicy::Leader, 2, 1), Some(1));
+        let mut recoverers = RecoveryBalancer::new(RecoveryPolicy::Leader);
         assert_eq!(recoverers.choose(NOW, (2, None), [1, 3], 50), None, "nobody leads");
     }
 

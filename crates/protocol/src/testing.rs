@@ -44,11 +44,11 @@ pub(crate) fn transfer(from: u64, nonce: u64, fee: u128) -> Transaction {
         to: TxKind::Call(Address::ZERO),
         ..TxEip1559::default()
     };
-    unsigned(from, tx)
+    unsigned_transaction(from, tx)
 }
 
 /// The signature only makes the hashes of different senders differ.
-pub(crate) fn unsigned(from: u64, tx: TxEip1559) -> Transaction {
+pub(crate) fn unsigned_transaction(from: u64, tx: TxEip1559) -> Transaction {
     let signature = Signature::new(U256::from(from + 1), U256::from(1), false);
     let envelope = TxEnvelope::Eip1559(tx.into_signed(signature));
     Arc::new(Recovered::new_unchecked(envelope, sender(from)))

@@ -124,7 +124,7 @@ pub struct UnitAnswer {
 
 /// The answer to a unit that was not done.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitRefused {
+pub struct UnitRefusalReply {
     /// The unit's id.
     pub echo: UnitId,
     /// The member that refused it.
@@ -231,7 +231,7 @@ pub struct ExecutorPosition {
 
 impl ExecutorPosition {
     /// The refusal of a unit that has waited too long.
-    pub const fn lagging(&self) -> UnitRefusal {
+    pub const fn lag_refusal(&self) -> UnitRefusal {
         UnitRefusal::Lagging { height: self.height, applied: self.applied }
     }
 }
@@ -241,7 +241,7 @@ impl ExecutorPosition {
 pub enum UnitDecision {
     /// Now, on the state of the block's parent.
     Run,
-    /// Perhaps when more has been applied; after a time limit the member answers [`ExecutorPosition::lagging`].
+    /// Perhaps when more has been applied; after a time limit the member answers [`ExecutorPosition::lag_refusal`].
     Wait,
     /// Never.
     Refuse(UnitRefusal),

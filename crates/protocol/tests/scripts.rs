@@ -10,7 +10,8 @@ use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transactio
 use alloy_primitives::{Address, Signature, keccak256};
 use blockraft_primitives::{AdmitBatch, NodeId, Tick, Transaction};
 use blockraft_protocol::{
-    AdmitId, BuildId, Command, Event, Head, Leader, Now, Pace, PoolError, ProposalFailure, Refusal,
+    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace, PoolError, ProposalFailure,
+    Refusal,
 };
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
@@ -34,7 +35,7 @@ fn scripts_run_as_written() {
 
 fn run(script: &str) -> String {
     let mut out = String::new();
-    let mut bench: Option<Bench> = None;
+    let mut fixture: Option<Fixture> = None;
     for line in script.lines() {
         let Some(event) = line.strip_prefix("> ") else {
             if line.is_empty() || line.starts_with('#') {
@@ -44,11 +45,11 @@ fn run(script: &str) -> String {
         };
         writeln!(out, "{line}").unwrap();
         let line = Line::parse(event);
-        match (line.name.as_str(), &mut bench) {
-            ("start", bench) => *bench = Some(Bench::new(&line)),
-            ("clock", Some(bench)) => bench.set_clock(&line),
-            (_, Some(bench)) => {
-                for command in bench.step(&line) {
+        match (line.name.as_str(), &mut fixture) {
+            ("start", fixture) => *fixture = Some(Fixture::new(&line)),
+            ("clock", Some(fixture)) => fixture.set_clock(&line),
+            (_, Some(fixture)) => {
+                for command in fixture.step(&line) {
                     writeln!(out, "{}", show(&command)).unwrap();
                 }
             }
@@ -107,7 +108,7 @@ impl Line {
     }
 }
 
-struct Bench {
+struct Fixture {
     leader: Leader,
     /// What stands on blocks that were begun, by block.
     begun: BTreeMap<BuildId, Head>,
@@ -115,12 +116,12 @@ struct Bench {
     unix_ms: u64,
 }
 
-impl Bench {
+impl Fixture {
     fn new(line: &Line) -> Self {
         let unix_ms = line.number_or("unix_ms", 1_000_000);
         let leader = Leader::new(line.number("block_time_ms"), head_of(line));
         let is_reached = line.values.get("serving").is_none_or(|serving| serving == "yes");
-        let leader = if is_reached { leader } else { leader.before_serving() };
+        let leader = if is_reached { leader } else { leader.with_start_delay() };
         Self { leader, begun: BTreeMap::new(), unix_ms }
     }
 
@@ -129,7 +130,7 @@ impl Bench {
     }
 
     fn step(&mut self, line: &Line) -> Vec<Command> {
-        let now = Now { tick: Tick(line.tick), unix_ms: self.unix_ms + line.tick };
+        let now = ClockReading { tick: Tick(line.tick), unix_ms: self.unix_ms + line.tick };
         let commands = self.leader.step(now, event_of(line, &self.begun));
         for command in &commands {
             if let Command::BuildBlock { build, parent, timestamp } = *command {

@@ -25,8 +25,8 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::{
     AdmissionRules, Fence, JobId, NodeStatus, PayloadWork, PoolError, PoolWork, Refusal, Request,
-    Response, SubtrieWork, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefused, UnitWork, WireError,
-    signed_hash,
+    Response, SubtrieWork, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply, UnitWork,
+    WireError, signed_hash,
 };
 use blockraft_recovery::SignedHash;
 use std::{fs, path::PathBuf, sync::Arc};
@@ -53,7 +53,7 @@ fn wrapped_hex(bytes: &[u8]) -> String {
     lines.join("\n") + "\n"
 }
 
-fn signed<T>(tx: T) -> Transaction
+fn sign_transaction<T>(tx: T) -> Transaction
 where
     TxEnvelope: From<Signed<T>>,
 {
@@ -107,7 +107,12 @@ fn transactions() -> Vec<Transaction> {
         )],
         ..TxEip7702::default()
     };
-    vec![signed(legacy), signed(eip2930), signed(eip1559), signed(eip7702)]
+    vec![
+        sign_transaction(legacy),
+        sign_transaction(eip2930),
+        sign_transaction(eip1559),
+        sign_transaction(eip7702),
+    ]
 }
 
 fn block() -> BlockEntry {
@@ -393,7 +398,7 @@ fn subtrie_unit() -> Unit {
 fn refusals_of_units_keep_their_bytes() {
     let mut all = Vec::new();
     for refusal in unit_refusals() {
-        let refused = UnitRefused { echo: unit().id, executor: 3, refusal };
+        let refused = UnitRefusalReply { echo: unit().id, executor: 3, refusal };
         let bytes = Response::NotExecuted(refused.clone()).encode();
         assert_eq!(Response::decode(&bytes), Ok(Response::NotExecuted(refused)));
         all.extend_from_slice(&bytes);

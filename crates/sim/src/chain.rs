@@ -14,7 +14,7 @@ use blockraft_primitives::{
     SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff, Transaction,
     limits::BLOCK_TX_COUNT_MAX,
 };
-use blockraft_protocol::{AdmissionRules, Head, InFlight, Pool, PoolError, PrecheckedBatch};
+use blockraft_protocol::{AdmissionRules, Head, PendingNonces, Pool, PoolError, PrecheckedBatch};
 use blockraft_trie::StateTrie;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -83,7 +83,7 @@ pub(crate) struct BuildOrder {
     pub(crate) timestamp: u64,
     pub(crate) term: u64,
     pub(crate) unapplied: Vec<Arc<Unapplied>>,
-    pub(crate) in_flight: InFlight,
+    pub(crate) in_flight: PendingNonces,
 }
 
 /// A block that was built, ready to be proposed.
@@ -503,7 +503,7 @@ impl Chain {
 
     pub(crate) fn precheck(
         &self,
-        in_flight: &InFlight,
+        in_flight: &PendingNonces,
         transactions: Vec<Transaction>,
     ) -> PrecheckedBatch {
         let account_of = |sender| account(&self.state, sender);

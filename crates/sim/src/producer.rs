@@ -9,7 +9,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::Bytes;
 use blockraft_primitives::{NodeId, Tick, Transaction};
 use blockraft_protocol::{
-    BuildId, Command, Event, Head, InFlight, Leader, Now, PoolError, PrecheckedBatch,
+    BuildId, ClockReading, Command, Event, Head, Leader, PendingNonces, PoolError, PrecheckedBatch,
     ProposalFailure, Refusal, Request, Response, Ticket,
 };
 use std::{
@@ -41,7 +41,7 @@ pub(crate) struct Producer {
     leader: Leader,
     /// Blocks that are proposed and not applied, oldest first, and what is in them.
     proposed: VecDeque<(BuildId, Arc<Unapplied>)>,
-    in_flight: InFlight,
+    in_flight: PendingNonces,
     /// The term that the proposed blocks are of.
     term: Option<u64>,
     head: Head,
@@ -60,7 +60,7 @@ impl Producer {
         Self {
             leader: Leader::new(block_time_ms, head),
             proposed: VecDeque::new(),
-            in_flight: InFlight::new(),
+            in_flight: PendingNonces::new(),
             term: None,
             head,
             built: None,
@@ -80,7 +80,7 @@ impl Producer {
 
     fn keep_proposed(&mut self, keep: impl FnMut(&(BuildId, Arc<Unapplied>)) -> bool) {
         self.proposed.retain(keep);
-        self.in_flight = InFlight::new();
+        self.in_flight = PendingNonces::new();
         for (_, block) in &self.proposed {
             self.in_flight.add(&block.transactions);
             self.in_flight.add_dropped(&block.dropped);
@@ -89,9 +89,9 @@ impl Producer {
 }
 
 impl Node {
-    fn time(&self, now: u64) -> Now {
+    fn time(&self, now: u64) -> ClockReading {
         let unix_ms = (EPOCH_MS + now).saturating_add_signed(self.clock.block_ms);
-        Now { tick: Tick(now - self.started_at), unix_ms }
+        ClockReading { tick: Tick(now - self.started_at), unix_ms }
     }
 
     pub(crate) fn step(&mut self, event: Event, ctx: &mut Context<'_>) {

@@ -29,7 +29,7 @@ use blockraft_primitives::{
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, TX_RUN_SECONDS_MAX},
     without_sidecar,
 };
-use blockraft_protocol::{BlockSource, BlockWork, InFlight, PoolBlock};
+use blockraft_protocol::{BlockSource, BlockWork, PendingNonces, PoolBlock};
 use blockraft_rpc::Disagreement;
 use parking_lot::Mutex;
 use rayon::ThreadPool;
@@ -82,7 +82,7 @@ pub(crate) struct BuildOrder {
     /// Proposed blocks that were not applied when this was ordered, oldest first.
     pub(crate) unapplied: Vec<Arc<UnappliedBlock>>,
     /// Their transactions.
-    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) in_flight: Arc<PendingNonces>,
 }
 
 /// A block that this node built as leader, ready to be proposed.

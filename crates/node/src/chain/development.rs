@@ -60,7 +60,7 @@ impl Chain {
             DevelopmentCommand::Edit(edits) => {
                 let mut pool = self.pool.write();
                 let diff = changes_of(&self.store.view(head.number)?, &edits)?;
-                let changes = pool.follow(index, &diff);
+                let changes = pool.apply_diff(index, &diff);
                 self.store.apply(AppliedStep {
                     pool: changes,
                     development: Some(Arc::new(before.with_edits(index, head.number, &diff))),

@@ -53,7 +53,7 @@ impl Chain {
         let trie = self.trie.apply(TrieUpdate { hash, header, diff, roots: None })?;
         // Held until the block is visible: at every moment a transaction is in the pool or the chain.
         let mut pool = self.pool.write();
-        let changes = pool.follow(index, &entry.diff);
+        let changes = pool.apply_diff(index, &entry.diff);
         let block = Arc::new(SealedBlock {
             header: Sealed::new_unchecked(entry.header, hash),
             transactions: entry.transactions,

@@ -13,7 +13,7 @@ use blockraft_primitives::{
     AccountChange, AccountDiff, AccountProof, AdmitBatch, Applied, ClusterGenesis, LogPosition,
     MemoryState, StateDiff, Transaction, network,
 };
-use blockraft_protocol::InFlight;
+use blockraft_protocol::PendingNonces;
 use blockraft_storage::{Identity, LogRecord, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
@@ -275,7 +275,7 @@ impl World {
 fn order_on(chain: &Chain, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> BuildOrder {
     let head = chain.store.head();
     let parent = unapplied.last().map_or(&head, |block| &block.header);
-    let mut in_flight = InFlight::new();
+    let mut in_flight = PendingNonces::new();
     for block in unapplied {
         in_flight.add(&block.transactions);
         in_flight.add_dropped(&block.dropped);

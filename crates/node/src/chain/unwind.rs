@@ -62,7 +62,7 @@ impl Chain {
                 }
                 None => {
                     let blocks = gone.iter().flat_map(|block| block.transactions.iter().cloned());
-                    (pool.take_back(index, blocks.collect(), account_of, &rules), None)
+                    (pool.unwind(index, blocks.collect(), account_of, &rules), None)
                 }
             };
             if let Some(error) = failed {

@@ -22,7 +22,7 @@ impl Engine {
         if let Some(branch) = self.find_here(tip)? {
             return Ok(Some(branch));
         }
-        if self.payloads.invalid(&tip).is_some() {
+        if self.payloads.get_invalid(&tip).is_some() {
             return Ok(None);
         }
         // This member may not have applied yet what was said to another one.

@@ -36,10 +36,11 @@ impl Engine {
             let status = PayloadStatusEnum::Invalid { validation_error: reason };
             return Ok(ForkchoiceUpdated::from_status(status));
         }
-        if self.payloads.invalid(&head).is_none() && self.find(head, deadline).await?.is_none() {
+        if self.payloads.get_invalid(&head).is_none() && self.find(head, deadline).await?.is_none()
+        {
             self.report_unknown(head);
         }
-        if let Some(known) = self.payloads.invalid(&head) {
+        if let Some(known) = self.payloads.get_invalid(&head) {
             return Ok(ForkchoiceUpdated::new(invalid(known)));
         }
         if let Some(number) = self.committed(&head)?
@@ -100,7 +101,7 @@ impl Engine {
 
     /// Says once that a head is unknown: clients name it again and again.
     fn report_unknown(&mut self, head: B256) {
-        if self.payloads.invalid(&head).is_some() || self.unknown_head == head {
+        if self.payloads.get_invalid(&head).is_some() || self.unknown_head == head {
             return;
         }
         self.unknown_head = head;

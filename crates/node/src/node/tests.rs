@@ -1,7 +1,7 @@
 //! A whole member in this process.
 
 use super::*;
-use crate::{Distribution, Member, RecoverAt};
+use crate::{Distribution, Member, RecoveryPolicy};
 use blockraft_primitives::{ClusterGenesis, limits};
 use blockraft_storage::Identity;
 use std::path::Path;
@@ -22,7 +22,7 @@ fn config(datadir: &Path) -> NodeConfig {
         distribution: Distribution::Off,
         root_sharing: Distribution::Off,
         security: Default::default(),
-        recover_at: RecoverAt::Gateway,
+        recover_at: RecoveryPolicy::Gateway,
         submission: Default::default(),
         cors_domains: Vec::new(),
         virtual_hosts: Vec::new(),

@@ -13,7 +13,7 @@ use alloy_primitives::{Address, B256, TxKind, U256, hex};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_node::{
-    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoverAt,
+    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoveryPolicy,
     import::{ChainSource, Workers, import_chain},
 };
 use blockraft_primitives::{ClusterGenesis, limits, network};
@@ -208,7 +208,7 @@ impl World {
             distribution: self.distribution,
             root_sharing: Distribution::Off,
             security: Default::default(),
-            recover_at: RecoverAt::Auto,
+            recover_at: RecoveryPolicy::Auto,
             node_id: Some(id),
             datadir: self.datadirs[id as usize - 1].path().to_owned(),
             raft_addr: member.raft_addr.parse().unwrap(),

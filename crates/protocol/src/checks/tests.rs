@@ -64,7 +64,7 @@ fn verdict(tx: impl Into<TxEnvelope>, rules: &AdmissionRules) -> Result<(), Pool
 }
 
 #[track_caller]
-fn refused(tx: TxEnvelope, text: &str) {
+fn assert_refusal(tx: TxEnvelope, text: &str) {
     assert_eq!(verdict(tx, &rules()).unwrap_err().to_string(), text);
 }
 
@@ -129,7 +129,7 @@ fn damaged_bytes_never_pass_for_the_same_transaction() {
 
 #[test]
 fn a_transaction_must_be_signed_for_this_chain() {
-    refused(
+    assert_refusal(
         sign(TxLegacy { chain_id: None, ..legacy() }),
         "only replay-protected (EIP-155) transactions allowed over RPC",
     );
@@ -137,17 +137,17 @@ fn a_transaction_must_be_signed_for_this_chain() {
     lenient.submission.unprotected = true;
     assert_eq!(verdict(sign(TxLegacy { chain_id: None, ..legacy() }), &lenient), Ok(()));
     let text = "invalid sender: invalid chain id for signer: have 1 want 1337";
-    refused(sign(TxLegacy { chain_id: Some(1), ..legacy() }), text);
-    refused(sign(TxEip1559 { chain_id: 1, ..eip1559() }), text);
+    assert_refusal(sign(TxLegacy { chain_id: Some(1), ..legacy() }), text);
+    assert_refusal(sign(TxEip1559 { chain_id: 1, ..eip1559() }), text);
 }
 
 #[test]
 fn a_signature_must_be_one() {
     let text = "invalid sender: invalid transaction v, r, s values";
     let with = |signature| TxEnvelope::from(eip1559().into_signed(signature));
-    refused(with(Signature::new(U256::ZERO, U256::from(1), false)), text);
-    refused(with(Signature::new(U256::from(1), U256::ZERO, false)), text);
-    refused(with(Signature::new(U256::MAX, U256::from(1), false)), text);
+    assert_refusal(with(Signature::new(U256::ZERO, U256::from(1), false)), text);
+    assert_refusal(with(Signature::new(U256::from(1), U256::ZERO, false)), text);
+    assert_refusal(with(Signature::new(U256::MAX, U256::from(1), false)), text);
 
     // EIP-2: the same signature with s mirrored recovers the same sender and is refused.
     let signed = sign(eip1559());
@@ -155,7 +155,7 @@ fn a_signature_must_be_one() {
     let good = *signed.signature();
     let high = Signature::new(good.r(), order - good.s(), !good.v());
     assert_eq!(with(high).recover_signer_unchecked().unwrap(), signer().address());
-    refused(with(high), text);
+    assert_refusal(with(high), text);
 }
 
 #[test]
@@ -165,10 +165,13 @@ fn gas_may_not_cost_more_than_the_node_lets_anybody_pay() {
     let ether = 1_000_000_000_000_000_000;
     assert_eq!(verdict(tx(ether / 1_000_000), &rules()), Ok(()));
     let text = "tx fee (1.00 ether) exceeds the configured cap (1.00 ether)";
-    refused(tx(ether / 1_000_000 + 1), text);
+    assert_refusal(tx(ether / 1_000_000 + 1), text);
     let text = "tx fee (12.35 ether) exceeds the configured cap (1.00 ether)";
-    refused(tx(12_345_678_901_234), text);
-    refused(sign(TxLegacy { gas_price: ether, ..legacy() }), &text.replace("12.35", "21000.00"));
+    assert_refusal(tx(12_345_678_901_234), text);
+    assert_refusal(
+        sign(TxLegacy { gas_price: ether, ..legacy() }),
+        &text.replace("12.35", "21000.00"),
+    );
     let mut lenient = rules();
     lenient.submission.fee_cap = None;
     assert_eq!(verdict(tx(ether), &lenient), Ok(()));
@@ -195,7 +198,8 @@ fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
     let elsewhere = AdmissionRules { chain_id: 7, ..rules };
     let expected = "invalid sender: invalid chain id for signer: have 1 want 7";
     assert_eq!(text(&WIDE, &elsewhere), expected);
-    let UnpayableTransaction { hash, sender, .. } = unpayable(&WIDE, &rules).unwrap().unwrap();
+    let UnpayableTransaction { hash, sender, .. } =
+        check_unpayable(&WIDE, &rules).unwrap().unwrap();
     assert_eq!(hash, keccak256(WIDE));
     assert_eq!(sender, address!("9da8eb227a1fe47eaf51fee029673adeae485006"));
 
@@ -206,7 +210,7 @@ fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
     assert_eq!(text(&wider, &rules), "max fee per gas higher than 2^256-1");
     // What would not decode with a lesser fee either is what it was.
     let cut = &WIDE[..WIDE.len() - 1];
-    assert_eq!(unpayable(cut, &rules), None);
+    assert_eq!(check_unpayable(cut, &rules), None);
     assert_eq!(text(cut, &rules), "rlp: value size exceeds available input length");
 }
 
@@ -215,13 +219,13 @@ fn gas_must_cover_what_is_due_before_anything_runs() {
     let tx = |gas_limit, input: &[u8]| {
         sign(TxEip1559 { gas_limit, input: Bytes::copy_from_slice(input), ..eip1559() })
     };
-    refused(tx(20_999, &[]), "intrinsic gas too low: gas 20999, minimum needed 21000");
-    refused(
+    assert_refusal(tx(20_999, &[]), "intrinsic gas too low: gas 20999, minimum needed 21000");
+    assert_refusal(
         tx(21_399, &[1; 10]),
         "insufficient gas for floor data gas cost: gas 21399, minimum needed 21400",
     );
     assert_eq!(verdict(tx(21_400, &[1; 10]), &rules()), Ok(()));
-    refused(
+    assert_refusal(
         sign(TxEip7702 { gas_limit: 45_999, ..eip7702() }),
         "intrinsic gas too low: gas 45999, minimum needed 46000",
     );
@@ -230,7 +234,7 @@ fn gas_must_cover_what_is_due_before_anything_runs() {
 #[test]
 fn who_offers_nothing_is_refused_where_gas_has_a_price() {
     let tx = || sign(TxEip1559 { max_fee_per_gas: 0, max_priority_fee_per_gas: 0, ..eip1559() });
-    refused(tx(), "transaction underpriced");
+    assert_refusal(tx(), "transaction underpriced");
     let spec = ChainSpec::new(&osaka()).unwrap();
     let head = Header { gas_limit: BLOCK_GAS, ..Header::default() };
     let gasless = ClusterOptions { gasless: true, ..ClusterOptions::default() };
@@ -240,7 +244,7 @@ fn who_offers_nothing_is_refused_where_gas_has_a_price() {
 #[test]
 fn gas_must_fit_a_transaction_and_a_block() {
     let tx = |gas_limit| sign(TxEip1559 { gas_limit, ..eip1559() });
-    refused(tx(16_777_217), "transaction gas limit too high (cap: 16777216, tx: 16777217)");
+    assert_refusal(tx(16_777_217), "transaction gas limit too high (cap: 16777216, tx: 16777217)");
     assert_eq!(verdict(tx(16_777_216), &rules()), Ok(()));
 
     let prague = rules_of(&ChainConfig { osaka_time: None, ..osaka() });
@@ -250,12 +254,12 @@ fn gas_must_fit_a_transaction_and_a_block() {
 
 #[test]
 fn limits_of_single_fields_hold() {
-    refused(
+    assert_refusal(
         sign(TxEip1559 { max_fee_per_gas: 1, max_priority_fee_per_gas: 2, ..eip1559() }),
         "max priority fee per gas higher than max fee per gas",
     );
-    refused(sign(TxEip1559 { nonce: u64::MAX, ..eip1559() }), "nonce has max value");
-    refused(
+    assert_refusal(sign(TxEip1559 { nonce: u64::MAX, ..eip1559() }), "nonce has max value");
+    assert_refusal(
         sign(TxEip7702 { authorization_list: Vec::new(), ..eip7702() }),
         "set code tx must have at least one authorization tuple",
     );
@@ -263,7 +267,7 @@ fn limits_of_single_fields_hold() {
         let (to, input) = (TxKind::Create, vec![0; len].into());
         sign(TxEip1559 { to, input, gas_limit: 10_000_000, ..eip1559() })
     };
-    refused(create(49_153), "max initcode size exceeded: code size 49153, limit 49152");
+    assert_refusal(create(49_153), "max initcode size exceeded: code size 49153, limit 49152");
     assert_eq!(verdict(create(49_152), &rules()), Ok(()));
     let paris = ChainConfig {
         shanghai_time: None,

@@ -29,7 +29,7 @@ pub struct UnpayableTransaction {
 
 /// Checks a raw transaction that has a fee of more than 128 bits and would decode with a lower one; `None` for any
 /// other.
-pub fn unpayable(
+pub fn check_unpayable(
     raw: &[u8],
     rules: &AdmissionRules,
 ) -> Option<Result<UnpayableTransaction, PoolError>> {
@@ -44,7 +44,7 @@ pub fn unpayable(
 
 /// The gateway's refusal of such a transaction.
 pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
-    let judged = unpayable(raw, rules)?;
+    let judged = check_unpayable(raw, rules)?;
     Some(match judged {
         Ok(UnpayableTransaction { cost, .. }) => PoolError::Unpayable { cost },
         Err(error) => error,

@@ -45,14 +45,14 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Gives more shares to a member that has answered.
-    pub(super) fn member_free(
+    pub(super) fn on_member_free(
         &mut self,
         now: Micros,
         member: NodeId,
         out: &mut Vec<JobCommand<K::Part>>,
     ) {
         let Some(open) = &mut self.open else { return };
-        open.member_free(member, now);
+        open.on_member_free(member, now);
         self.assign(now, member, true, out);
         self.close_or_wake(out);
     }
@@ -69,7 +69,7 @@ impl<K: JobKind> JobTracker<K> {
 
     /// Starts the next share after this node has done one. If none is left, members may be late from now on, but not before
     /// this node could have done the missing shares itself, at the speed that its own ones have shown.
-    pub(super) fn own_done(
+    pub(super) fn on_own_done(
         &mut self,
         now: Micros,
         (job, share): (JobId, u32),
@@ -87,7 +87,7 @@ impl<K: JobKind> JobTracker<K> {
         let (speeds, workers) = (&self.speeds, &self.workers);
         if let Some(open) = self.open.as_mut().filter(|open| open.own_load() == 0) {
             let slots = self.slots as u64;
-            open.node_idle(
+            open.on_node_idle(
                 now,
                 |to, cost_us| workers.timeout_us(to, speeds.corrected_us(cost_us)),
                 |cost_us| speeds.corrected_us(cost_us) / slots,
@@ -109,7 +109,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Repeats a unit that will have no answer.
-    pub(super) fn unit_failed(
+    pub(super) fn on_unit_failed(
         &mut self,
         now: Micros,
         member: NodeId,
@@ -133,8 +133,8 @@ impl<K: JobKind> JobTracker<K> {
         let others = self.members.iter().copied().filter(|member| *member != self.node);
         let idle = others.filter(|member| open.may_repeat_at(share, *member));
         let cost_us = self.speeds.corrected_us(open.cost_us(share));
-        let Some((to, timeout_us)) = self.workers.fastest(idle, now, cost_us) else {
-            if open.is_node_idle() || !open.put_back(share) {
+        let Some((to, timeout_us)) = self.workers.fastest_worker(idle, now, cost_us) else {
+            if open.is_node_idle() || !open.requeue(share) {
                 open.give_up(share);
             }
             self.counters.count_unit("given_up");

@@ -156,7 +156,7 @@ impl JobTracker<Execution> {
                     let all = 0..work.transactions.len();
                     self.probe(now, target, self.probe_sample(&work, all), &mut out);
                 }
-                self.stay_local(reason);
+                self.count_local_block(reason);
                 out.push(JobCommand::RunAlone { reason });
                 return out;
             }
@@ -193,8 +193,8 @@ impl JobTracker<Execution> {
 
     /// The reason why no block at all would be shared out, if there is one; it is then counted as the decision on a block.
     pub fn decline(&mut self) -> Option<LocalReason> {
-        let reason = self.always_local()?;
-        self.stay_local(reason);
+        let reason = self.local_reason()?;
+        self.count_local_block(reason);
         Some(reason)
     }
 
@@ -235,9 +235,9 @@ impl JobTracker<Execution> {
         *blocks += 1;
         let members = &self.members;
         let map = match self.map.take() {
-            None => PartitionMap::even(members),
+            None => PartitionMap::split_evenly(members),
             Some(map) if blocks.is_multiple_of(REBALANCE_INTERVAL) => {
-                map.rebalanced(planner.partition_costs(), members).unwrap_or(map)
+                map.rebalance(planner.partition_costs(), members).unwrap_or(map)
             }
             Some(map) => map,
         };

@@ -28,7 +28,7 @@ const GAIN_PERCENT_MIN: u64 = 10;
 /// Weight of a single measurement: one part of this.
 const SMOOTHING: u64 = 8;
 /// Own hashing of fewer keys says nothing about speed.
-const TELLING_KEY_COUNT: u64 = 200;
+const SAMPLE_KEY_COUNT_MIN: u64 = 200;
 
 /// A block that has run and has no state root yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl JobTracker<Hashing> {
         let shares = match self.plan(now, work) {
             Ok(shares) => shares,
             Err(reason) => {
-                self.stay_local(reason);
+                self.count_local_block(reason);
                 out.push(JobCommand::RunAlone { reason });
                 return out;
             }
@@ -117,7 +117,7 @@ impl JobTracker<Hashing> {
     /// Records how long this node took to write and hash some keys.
     pub fn record_hashing(&mut self, keys: u64, took_ns: u64) {
         let Hashing { threads, key_ns, .. } = &mut self.kind;
-        if keys >= TELLING_KEY_COUNT {
+        if keys >= SAMPLE_KEY_COUNT_MIN {
             let sample = took_ns.saturating_mul(*threads) / keys;
             *key_ns = (*key_ns * (SMOOTHING - 1)).saturating_add(sample) / SMOOTHING;
         }
@@ -135,7 +135,7 @@ impl JobTracker<Hashing> {
         let shares: Vec<_> =
             workers.iter().map(|worker| HashShare::new(*worker, &map, &work.keys)).collect();
         self.map = Some(map);
-        if auto && !self.pays(keys, &shares) {
+        if auto && !self.saves_time(keys, &shares) {
             return Err(LocalReason::NoGain);
         }
         Ok(shares)
@@ -146,9 +146,9 @@ impl JobTracker<Hashing> {
     fn update_map(&mut self, workers: &[Worker]) -> PartitionMap {
         let nodes: Vec<NodeId> = workers.iter().map(|worker| worker.node).collect();
         let map = match self.map.take() {
-            None => PartitionMap::even(&nodes),
+            None => PartitionMap::split_evenly(&nodes),
             Some(map) if nodes != self.kind.mapped => {
-                map.rebalanced(&[1; PARTITION_COUNT], &nodes).unwrap_or(map)
+                map.rebalance(&[1; PARTITION_COUNT], &nodes).unwrap_or(map)
             }
             Some(map) => map,
         };
@@ -156,7 +156,7 @@ impl JobTracker<Hashing> {
         map
     }
 
-    fn pays(&self, keys: u64, shares: &[HashShare]) -> bool {
+    fn saves_time(&self, keys: u64, shares: &[HashShare]) -> bool {
         let alone_ns = self.cost_ns(keys);
         let others = keys - shares[0].keys;
         let time_ns = |share: &HashShare| {
@@ -183,7 +183,7 @@ struct HashShare {
 
 impl HashShare {
     fn new(worker: Worker, map: &PartitionMap, keys: &[u32]) -> Self {
-        let owned = map.owned_by(worker.node);
+        let owned = map.partitions_of(worker.node);
         let keys = owned.iter().map(|PartitionId(p)| u64::from(keys[usize::from(*p)])).sum();
         let partitions = owned.into_iter().map(|PartitionId(partition)| partition).collect();
         Self { worker, partitions, keys }

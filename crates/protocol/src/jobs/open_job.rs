@@ -133,7 +133,7 @@ impl<K: JobKind> OpenJob<K> {
 
     /// Starts the deadlines if the block's parent is among the applied blocks, which reach up to `height`. Returns how long
     /// the job waited for it, microseconds.
-    pub(super) fn parent_applied(&mut self, now: Micros, height: u64) -> Option<u64> {
+    pub(super) fn on_parent_applied(&mut self, now: Micros, height: u64) -> Option<u64> {
         let since = self.parent_awaited.take_if(|_| height + 1 >= self.fence.height)?;
         for attempt in self.shares.iter_mut().flat_map(|share| &mut share.attempts) {
             attempt.sent_at = now.min(attempt.sent_at.after(PARENT_US_MAX));
@@ -228,7 +228,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     /// Returns a failed share to the waiting ones, if it may be tried again; else gives it up. Returns whether it waits.
-    pub(super) fn put_back(&mut self, share: u32) -> bool {
+    pub(super) fn requeue(&mut self, share: u32) -> bool {
         let share = &mut self.shares[share as usize];
         let may_wait = K::IS_MOVABLE && share.attempts.len() < ATTEMPT_COUNT_MAX;
         share.state = if may_wait { ShareState::Waiting } else { ShareState::GivenUp };
@@ -252,7 +252,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     /// Restarts the deadlines of a member's other units after an answer: it can begin with them only now.
-    pub(super) fn member_free(&mut self, member: NodeId, now: Micros) {
+    pub(super) fn on_member_free(&mut self, member: NodeId, now: Micros) {
         let attempts = self.shares.iter_mut().flat_map(|share| &mut share.attempts);
         for attempt in attempts.filter(|attempt| attempt.to == member && !attempt.ended) {
             attempt.sent_at = attempt.sent_at.max(now);
@@ -293,9 +293,9 @@ impl<K: JobKind> OpenJob<K> {
 
     /// The late members, each with all shares that it has: it has not begun with the rest.
     pub(super) fn late_members(&self, now: Micros) -> BTreeMap<NodeId, Vec<u32>> {
-        let late = self.unanswered().filter(|(_, attempt)| self.deadline(attempt) <= now);
+        let late = self.pending_shares().filter(|(_, attempt)| self.deadline(attempt) <= now);
         let mut shares: BTreeMap<_, _> = late.map(|(_, late)| (late.to, Vec::new())).collect();
-        for (share, attempt) in self.unanswered() {
+        for (share, attempt) in self.pending_shares() {
             shares.entry(attempt.to).and_modify(|shares| shares.push(share));
         }
         shares
@@ -304,7 +304,7 @@ impl<K: JobKind> OpenJob<K> {
     /// Notes that this node has nothing left to do; from now on members may be late. Each unit gets the longer of two
     /// timeouts: what `timeout_us` gives for the member and the cost of its units up to there, and what this node would need
     /// for all missing shares (`alone_us`, by cost), so that waiting at most doubles the time.
-    pub(super) fn node_idle(
+    pub(super) fn on_node_idle(
         &mut self,
         now: Micros,
         timeout_us: impl Fn(NodeId, u64) -> u64,
@@ -325,11 +325,11 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Micros> {
-        self.unanswered().map(|(_, attempt)| self.deadline(attempt)).min()
+        self.pending_shares().map(|(_, attempt)| self.deadline(attempt)).min()
     }
 
     /// The awaited shares, each with its latest unit.
-    fn unanswered(&self) -> impl Iterator<Item = (u32, &SentUnit)> {
+    fn pending_shares(&self) -> impl Iterator<Item = (u32, &SentUnit)> {
         let unanswered = (0..).zip(&self.shares).filter(|(_, share)| share.is_awaited());
         unanswered.filter_map(|(at, share)| Some((at, share.attempts.last()?)))
     }

@@ -3,7 +3,7 @@
 
 use super::{
     JobId,
-    workers::{TELLING_RUN_US, WorkerTable},
+    workers::{SAMPLE_RUN_US_MIN, WorkerTable},
 };
 use blockraft_primitives::NodeId;
 
@@ -50,7 +50,7 @@ impl SpeedSamples {
         let took_us = took_before_us.saturating_add(took_us);
         let predicted_us = predicted_before_us.saturating_add(predicted_us);
         self.own = Some((took_us, predicted_us));
-        if took_us.min(predicted_us) > 0 && took_us.max(predicted_us) >= TELLING_RUN_US {
+        if took_us.min(predicted_us) > 0 && took_us.max(predicted_us) >= SAMPLE_RUN_US_MIN {
             self.reference = self.own;
         }
         for sample in std::mem::take(&mut self.waiting) {

@@ -17,7 +17,7 @@ const SMOOTHING: u64 = 8;
 /// Slowness of a member that is as fast as this node.
 const EQUAL_PERMILLE: u64 = 1_000;
 /// Shorter runs say nothing about speed.
-pub(super) const TELLING_RUN_US: u64 = 500;
+pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
 /// Pause after a member's first failure; doubles with each further one.
 const EXCLUSION_US: u64 = 250_000;
 /// The longest pause is this many doublings.
@@ -83,7 +83,7 @@ impl WorkerTable {
     }
 
     /// The members that may get work now, this node (`own`) first.
-    pub(super) fn available(
+    pub(super) fn available_workers(
         &mut self,
         own: NodeId,
         members: &[NodeId],
@@ -123,7 +123,7 @@ impl WorkerTable {
     }
 
     /// The trusted member with the shortest timeout, and that timeout.
-    pub(super) fn fastest(
+    pub(super) fn fastest_worker(
         &self,
         nodes: impl Iterator<Item = NodeId>,
         now: Micros,
@@ -135,7 +135,7 @@ impl WorkerTable {
     }
 
     /// The members that have had no unit for a while.
-    pub(super) fn due_for_probe(
+    pub(super) fn probe_targets(
         &mut self,
         own: NodeId,
         members: &[NodeId],
@@ -194,9 +194,7 @@ impl WorkerTable {
         record.overhead_us = record.overhead_us.midpoint(overhead_us);
         record.slowness_permille = match slowness_permille(run_us, cost_us) {
             Some(slowness) => record.slowness_permille.midpoint(slowness),
-            None => {
-                record.slowness_permille.min(smoothed(record.slowness_permille, EQUAL_PERMILLE))
-            }
+            None => record.slowness_permille.min(smooth(record.slowness_permille, EQUAL_PERMILLE)),
         };
     }
 
@@ -212,7 +210,7 @@ impl WorkerTable {
         let overhead_us = latency_us.saturating_sub(run_us);
         record.add_round_trip(overhead_us);
         if in_time {
-            record.overhead_us = smoothed(record.overhead_us, overhead_us);
+            record.overhead_us = smooth(record.overhead_us, overhead_us);
             record.failures = 0;
         } else if record.failures == 1 {
             // The member was only late, and now its speed is known.
@@ -227,9 +225,9 @@ impl WorkerTable {
         record.slowness_permille = match slowness_permille(run_us, cost_us) {
             // A late answer has cost a wait, which must not happen again.
             Some(slowness) if !in_time => known.max(slowness),
-            Some(slowness) => smoothed(known, slowness),
+            Some(slowness) => smooth(known, slowness),
             // The share was too small to tell: the next one may be a little larger.
-            None => known.min(smoothed(known, EQUAL_PERMILLE)),
+            None => known.min(smooth(known, EQUAL_PERMILLE)),
         };
     }
 
@@ -246,9 +244,9 @@ impl WorkerTable {
     pub(super) fn decay(&mut self) {
         for record in self.records.values_mut() {
             record.overhead_us =
-                record.overhead_us.min(smoothed(record.overhead_us, OVERHEAD_US_DEFAULT));
+                record.overhead_us.min(smooth(record.overhead_us, OVERHEAD_US_DEFAULT));
             record.slowness_permille =
-                record.slowness_permille.min(smoothed(record.slowness_permille, EQUAL_PERMILLE));
+                record.slowness_permille.min(smooth(record.slowness_permille, EQUAL_PERMILLE));
         }
     }
 }
@@ -302,11 +300,11 @@ impl WorkerRecord {
 /// Slowness of a run against this node; `None` if the run was too short to tell.
 fn slowness_permille(run_us: u64, cost_us: u64) -> Option<u64> {
     let slowness = run_us.saturating_mul(1000) / cost_us.max(1);
-    (run_us.max(cost_us) >= TELLING_RUN_US)
+    (run_us.max(cost_us) >= SAMPLE_RUN_US_MIN)
         .then_some(slowness.clamp(EQUAL_PERMILLE / 8, EQUAL_PERMILLE * 64))
 }
 
-fn smoothed(before: u64, sample: u64) -> u64 {
+fn smooth(before: u64, sample: u64) -> u64 {
     (before * (SMOOTHING - 1)).saturating_add(sample) / SMOOTHING
 }
 
@@ -314,23 +312,27 @@ fn smoothed(before: u64, sample: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn known_with(readmission: Readmission) -> WorkerTable {
+    fn table_with(readmission: Readmission) -> WorkerTable {
         let mut workers = WorkerTable::new(readmission);
-        assert_eq!(workers.available(1, &[1, 2, 3], Micros(0)).len(), 3);
+        assert_eq!(workers.available_workers(1, &[1, 2, 3], Micros(0)).len(), 3);
         workers
     }
 
-    fn known() -> WorkerTable {
-        known_with(Readmission::AfterPause)
+    fn table() -> WorkerTable {
+        table_with(Readmission::AfterPause)
     }
 
     fn nodes(workers: &mut WorkerTable, at: u64) -> Vec<NodeId> {
-        workers.available(1, &[1, 2, 3], Micros(at)).iter().map(|worker| worker.node).collect()
+        workers
+            .available_workers(1, &[1, 2, 3], Micros(at))
+            .iter()
+            .map(|worker| worker.node)
+            .collect()
     }
 
     #[test]
     fn each_failure_excludes_a_member_for_longer() {
-        let mut workers = known();
+        let mut workers = table();
         workers.record_failure(2, Micros(0));
         assert_eq!(nodes(&mut workers, EXCLUSION_US - 1), [1, 3]);
         assert_eq!(nodes(&mut workers, EXCLUSION_US), [1, 2, 3]);
@@ -345,7 +347,7 @@ mod tests {
 
     #[test]
     fn the_timeout_is_the_longest_round_trip_and_the_run_at_the_members_speed() {
-        let mut workers = known();
+        let mut workers = table();
         assert_eq!(workers.timeout_us(2, 10_000), 4_000 + 15_000);
         for _ in 0..100 {
             workers.record_answer(2, 21_000, 20_000, true);
@@ -355,16 +357,16 @@ mod tests {
         let timeout = workers.timeout_us(2, 10_000);
         assert!((32_500..=33_000).contains(&timeout), "{timeout}");
         assert_eq!(workers.timeout_us(2, u64::MAX), UNIT_RUN_US_MAX + HEDGE_US_MAX);
-        assert_eq!(workers.fastest([2, 3].into_iter(), Micros(0), 10_000).unwrap().0, 3);
+        assert_eq!(workers.fastest_worker([2, 3].into_iter(), Micros(0), 10_000).unwrap().0, 3);
     }
 
     #[test]
     fn a_late_member_counts_as_slow_at_once_and_recovers_with_small_shares() {
         let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
-        let mut workers = known();
+        let mut workers = table();
         workers.record_failure(2, Micros(0));
         workers.record_speed(2, 200_000, 10_000, false);
-        let available = workers.available(1, &[1, 2, 3], Micros(EXCLUSION_US));
+        let available = workers.available_workers(1, &[1, 2, 3], Micros(EXCLUSION_US));
         let all: Vec<_> = available.iter().map(|worker| worker.slowness_permille).collect();
         assert_eq!(all, [1000, 20_000, 1000]);
         // A share that is too small to tell lowers the slowness, a larger one measures it.
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn a_member_that_was_late_once_is_readmitted_by_its_answer() {
-        let mut workers = known_with(Readmission::AfterProbe);
+        let mut workers = table_with(Readmission::AfterProbe);
         for readmitted in [true, false] {
             workers.record_failure(2, Micros(0));
             assert_eq!(nodes(&mut workers, 1), [1, 3]);
@@ -387,8 +389,8 @@ mod tests {
 
     #[test]
     fn a_failed_member_is_readmitted_by_answering_a_probe() {
-        let mut workers = known_with(Readmission::AfterProbe);
-        let due = |workers: &mut WorkerTable, at| workers.due_for_probe(1, &[1, 2, 3], Micros(at));
+        let mut workers = table_with(Readmission::AfterProbe);
+        let due = |workers: &mut WorkerTable, at| workers.probe_targets(1, &[1, 2, 3], Micros(at));
         assert_eq!(due(&mut workers, 0), [2, 3], "nothing is known of them");
         for node in [2, 3] {
             workers.note_contact(node, Micros(0));
@@ -410,10 +412,10 @@ mod tests {
 
     #[test]
     fn a_much_slower_member_gets_no_work_until_probes_show_it_fast() {
-        let mut workers = known_with(Readmission::AfterProbe);
+        let mut workers = table_with(Readmission::AfterProbe);
         workers.record_speed(2, 400_000, 20_000, false);
         assert_eq!(nodes(&mut workers, 0), [1, 3]);
-        let none = workers.fastest([2].into_iter(), Micros(0), 10_000);
+        let none = workers.fastest_worker([2].into_iter(), Micros(0), 10_000);
         assert_eq!(none, None, "nor what is late elsewhere");
         workers.record_probe(2, 41_000, 40_000, 2_000);
         assert_eq!(nodes(&mut workers, 0), [1, 3]);
@@ -424,7 +426,7 @@ mod tests {
 
     #[test]
     fn measured_slowness_decays() {
-        let mut workers = known();
+        let mut workers = table();
         for _ in 0..50 {
             workers.record_answer(2, 900_000, 1_000, true);
         }

@@ -30,16 +30,16 @@ impl Pipeline {
     }
 
     /// Whether another block may be begun.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn can_begin(&self) -> bool {
         let count_max = match self.proposed.iter().all(|block| block.is_filler) {
             true => DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX,
             false => PIPELINE_BLOCK_COUNT_MAX,
         };
-        self.building.is_none() && self.proposed.len() < count_max && self.is_sound()
+        self.building.is_none() && self.proposed.len() < count_max && self.are_outcomes_known()
     }
 
     /// Whether every proposed block is in the log, as far as is known.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn are_outcomes_known(&self) -> bool {
         self.proposed.iter().all(|block| !block.unknown)
     }
 
@@ -53,7 +53,7 @@ impl Pipeline {
     }
 
     pub(super) fn begin(&mut self, build: BuildId) {
-        assert!(self.has_room(), "one block is built at a time");
+        assert!(self.can_begin(), "one block is built at a time");
         self.building = Some(build);
     }
 
@@ -67,7 +67,7 @@ impl Pipeline {
     }
 
     /// Removes the blocks up to the new head. A head that is none of these blocks discards all of them.
-    pub(super) fn applied(&mut self, head: Head, out: &mut Vec<Command>) {
+    pub(super) fn on_applied(&mut self, head: Head, out: &mut Vec<Command>) {
         let mut own = true;
         while let Some(block) = self.proposed.pop_front_if(|block| block.head.number <= head.number)
         {
@@ -79,7 +79,7 @@ impl Pipeline {
     }
 
     /// Discards a block that the log has refused, and the blocks on it. Returns whether it was one of these.
-    pub(super) fn refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
+    pub(super) fn on_refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
         let at = self.proposed.iter().position(|block| block.build == build);
         at.is_some_and(|at| {
             self.discard_from(at, out);
@@ -88,7 +88,7 @@ impl Pipeline {
     }
 
     /// Notes that the fate of a block in the log is unknown. Returns whether it was one of these.
-    pub(super) fn lost_sight_of(&mut self, build: BuildId) -> bool {
+    pub(super) fn mark_unknown(&mut self, build: BuildId) -> bool {
         let block = self.proposed.iter_mut().find(|block| block.build == build);
         block.is_some_and(|block| {
             block.unknown = true;

@@ -1,6 +1,6 @@
 //! When a block is due, and which time it carries.
 
-use super::{Head, Now};
+use super::{ClockReading, Head};
 use blockraft_primitives::Tick;
 
 /// How long a node that has just started leaves the chain as it was, milliseconds: a block that fell due while the node was
@@ -87,7 +87,7 @@ impl Schedule {
     }
 
     /// Starts a term: the first block is due one interval after the last one.
-    pub(super) fn start(&mut self, now: Now, head: Head) {
+    pub(super) fn start(&mut self, now: ClockReading, head: Head) {
         let Some(first_at) = self.first_at.filter(|_| !self.off) else { return };
         let elapsed_ms = now.unix_ms.saturating_sub(head.timestamp.saturating_mul(1000));
         let after = |interval_ms: u64| match interval_ms.saturating_sub(elapsed_ms) {
@@ -148,7 +148,7 @@ impl Schedule {
     }
 
     /// Seconds. Never below the parent's; above it where blocks are a second or more apart.
-    pub(super) fn timestamp(&self, now: Now, head: Head) -> u64 {
+    pub(super) fn timestamp(&self, now: ClockReading, head: Head) -> u64 {
         let floor = head.timestamp + u64::from(self.pace.block_time_ms >= 1000);
         floor.max(now.unix_ms / 1000)
     }

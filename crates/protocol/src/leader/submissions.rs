@@ -70,7 +70,7 @@ impl Submissions {
         (tickets, batch)
     }
 
-    pub(super) fn applied(
+    pub(super) fn on_applied(
         &mut self,
         admit: AdmitId,
         verdicts: Vec<Result<(), PoolError>>,
@@ -87,7 +87,7 @@ impl Submissions {
         }
     }
 
-    pub(super) fn failed(
+    pub(super) fn on_failed(
         &mut self,
         admit: AdmitId,
         failure: ProposalFailure,
@@ -103,7 +103,7 @@ impl Submissions {
     }
 
     /// What is queued goes; what is in the log waits for its fate.
-    pub(super) fn turn_away(&mut self, refusal: Refusal, out: &mut Vec<Command>) {
+    pub(super) fn refuse_queued(&mut self, refusal: Refusal, out: &mut Vec<Command>) {
         let queue = std::mem::take(&mut self.queue);
         self.waiting -= queue.iter().map(|(_, transactions, _)| transactions.len()).sum::<usize>();
         if !queue.is_empty() {

@@ -110,9 +110,9 @@ impl Shell {
     }
 
     fn send(&mut self, event: Event) {
-        let now = Now { tick: Tick(self.now), unix_ms: 1_000_000 + self.now };
+        let now = ClockReading { tick: Tick(self.now), unix_ms: 1_000_000 + self.now };
         for command in self.leader.step(now, event) {
-            self.obey(command);
+            self.carry_out(command);
         }
         let term = self.term;
         let admits = self.jobs.iter().filter(|j| matches!(j, Job::Admit(a, _) if a.term == term));
@@ -125,7 +125,7 @@ impl Shell {
         assert!(self.leader.leading_term().is_none_or(|t| t == term && self.caught_up));
     }
 
-    fn obey(&mut self, command: Command) {
+    fn carry_out(&mut self, command: Command) {
         match command {
             Command::Barrier { term } => assert!(self.leads && term == self.term),
             Command::ProposeAdmit { admit, batch } => {
@@ -385,7 +385,7 @@ fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
         (1_000, false, limits::PIPELINE_BLOCK_COUNT_MAX),
     ];
     for (blocks, empty, expected) in rows {
-        let now = Now { tick: Tick(0), unix_ms: 0 };
+        let now = ClockReading { tick: Tick(0), unix_ms: 0 };
         let mut leader = Leader::new(0, Head { number: 0, hash: B256::ZERO, timestamp: 0 });
         let start =
             [Event::Owed { blocks }, Event::Elected { term: 1 }, Event::CaughtUp { term: 1 }];

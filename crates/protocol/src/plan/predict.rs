@@ -432,7 +432,7 @@ fn fingerprint(tag: u64, address: Address, words: &[B256]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{sender, unsigned};
+    use crate::testing::{sender, unsigned_transaction};
     use alloy_consensus::TxEip1559;
     use alloy_eips::eip2930::{AccessList, AccessListItem};
     use alloy_primitives::{Bytes, TxKind, address};
@@ -442,7 +442,7 @@ mod tests {
     fn call(from: u64, selector: u8, arguments: &[B256]) -> Transaction {
         let mut input = vec![selector; 4];
         arguments.iter().for_each(|word| input.extend_from_slice(word.as_slice()));
-        unsigned(
+        unsigned_transaction(
             from,
             TxEip1559 {
                 gas_limit: 90_000,
@@ -516,7 +516,7 @@ mod tests {
     fn the_access_list_of_an_unknown_call_is_its_prediction() {
         let listed = |slot: u8| {
             let storage_keys = vec![B256::with_last_byte(slot)];
-            unsigned(
+            unsigned_transaction(
                 1,
                 TxEip1559 {
                     to: TxKind::Call(TOKEN),
@@ -561,7 +561,7 @@ mod tests {
         predictor.learn(&known, 50_000, None);
         predictor.learn(&unknown, 80_000, None);
         let value = TxEip1559 { to: TxKind::Call(TOKEN), gas_limit: 21_000, ..Default::default() };
-        let value = unsigned(3, value);
+        let value = unsigned_transaction(3, value);
         predictor.learn(&value, 21_000, None);
         // Plain transfers take next to nothing of what was measured, and say nothing about calls.
         predictor.calibrate([&value].into_iter(), 1_000);
@@ -594,7 +594,11 @@ mod tests {
         for number in 0..PREDICTED_KIND_COUNT_MAX as u64 + 10 {
             let to = TxKind::Call(sender(number));
             let input = Bytes::from(vec![1, 2, 3, 4]);
-            predictor.learn(&unsigned(1, TxEip1559 { to, input, ..Default::default() }), 1, None);
+            predictor.learn(
+                &unsigned_transaction(1, TxEip1559 { to, input, ..Default::default() }),
+                1,
+                None,
+            );
         }
         assert!(predictor.profiles.len() <= PREDICTED_KIND_COUNT_MAX);
     }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{sender, unsigned};
+use crate::testing::{sender, unsigned_transaction};
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{B256, Bytes, TxKind, U256, address};
 
@@ -17,7 +17,7 @@ fn workers(count: u64, overhead_ns: u64) -> Vec<Worker> {
 fn call(from: u64, to: Address, argument: u64) -> Transaction {
     let mut input = vec![7; 4];
     input.extend_from_slice(B256::from(U256::from(argument)).as_slice());
-    unsigned(
+    unsigned_transaction(
         from,
         TxEip1559 {
             gas_limit: 150_000,
@@ -34,7 +34,7 @@ fn calls(count: u64) -> Vec<Transaction> {
 
 /// A planner that knows calls of the pool to take 100 microseconds and to write one slot by argument,
 /// or one slot for all.
-fn informed(hot: bool) -> Planner {
+fn trained_planner(hot: bool) -> Planner {
     let mut planner = Planner::default();
     let tx = call(1, POOL, 1);
     let mut bytes = [0; 64];
@@ -49,12 +49,17 @@ fn informed(hot: bool) -> Planner {
 
 fn plan(planner: &Planner, transactions: &[Transaction], workers: &[Worker]) -> Plan {
     let members: Vec<NodeId> = (1..=workers.len().max(1) as u64).collect();
-    planner.plan(transactions, &PartitionMap::even(&members), workers, (Distribution::Auto, 1))
+    planner.plan(
+        transactions,
+        &PartitionMap::split_evenly(&members),
+        workers,
+        (Distribution::Auto, 1),
+    )
 }
 
 #[test]
 fn heavy_independent_calls_are_shared_out_evenly() {
-    let planner = informed(false);
+    let planner = trained_planner(false);
     let transactions = calls(300);
     let Plan::Shares(shares) = plan(&planner, &transactions, &workers(3, 500_000)) else {
         panic!("not shared")
@@ -71,7 +76,7 @@ fn heavy_independent_calls_are_shared_out_evenly() {
 
 #[test]
 fn calls_that_write_one_slot_stay_together() {
-    let planner = informed(true);
+    let planner = trained_planner(true);
     match plan(&planner, &calls(300), &workers(3, 500_000)) {
         Plan::Local(LocalReason::NoGain) => {}
         Plan::Shares(shares) => assert_eq!(shares.len(), 1),
@@ -81,11 +86,11 @@ fn calls_that_write_one_slot_stay_together() {
 
 #[test]
 fn a_block_that_would_not_gain_stays_with_the_leader() {
-    let planner = informed(false);
+    let planner = trained_planner(false);
     let transfers: Vec<Transaction> = (0..2_000)
         .map(|from| {
             let to = TxKind::Call(Address::repeat_byte(from as u8));
-            unsigned(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
+            unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
         })
         .collect();
     let mut learned = planner.clone();
@@ -106,8 +111,8 @@ fn a_block_that_would_not_gain_stays_with_the_leader() {
 
 #[test]
 fn threads_of_the_leader_are_not_left_idle_for_one_of_each_member() {
-    let planner = informed(false);
-    let (map, workers) = (PartitionMap::even(&[1, 2, 3]), workers(3, 500_000));
+    let planner = trained_planner(false);
+    let (map, workers) = (PartitionMap::split_evenly(&[1, 2, 3]), workers(3, 500_000));
     let plan = |threads| planner.plan(&calls(300), &map, &workers, (Distribution::Auto, threads));
     assert!(matches!(plan(1), Plan::Shares(_)));
     assert_eq!(plan(16), Plan::Local(LocalReason::NoGain));
@@ -116,7 +121,7 @@ fn threads_of_the_leader_are_not_left_idle_for_one_of_each_member() {
 #[test]
 fn on_demand_everything_is_shared_out() {
     let members = [1, 2, 3];
-    let (map, workers) = (PartitionMap::even(&members), workers(3, 60_000_000));
+    let (map, workers) = (PartitionMap::split_evenly(&members), workers(3, 60_000_000));
     let planner = Planner::default();
     let always = |transactions: &[Transaction], workers: &[Worker]| {
         planner.plan(transactions, &map, workers, (Distribution::Always, 1))
@@ -124,7 +129,7 @@ fn on_demand_everything_is_shared_out() {
     let transfers: Vec<Transaction> = (0..6)
         .map(|from| {
             let to = TxKind::Call(POOL);
-            unsigned(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
+            unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
         })
         .collect();
     let Plan::Shares(shares) = always(&transfers, &workers) else { panic!("not shared") };
@@ -135,7 +140,7 @@ fn on_demand_everything_is_shared_out() {
 
 #[test]
 fn planning_is_deterministic() {
-    let planner = informed(false);
+    let planner = trained_planner(false);
     let transactions: Vec<Transaction> =
         (0..400).map(|i| call(i % 37, POOL, i * 7919 % 101)).collect();
     let first = plan(&planner, &transactions, &workers(4, 1_000));
@@ -148,14 +153,20 @@ fn planning_is_deterministic() {
 fn the_main_account_is_the_called_contract_or_the_sender() {
     assert_eq!(main_account(&call(3, POOL, 0)), POOL);
     let to = TxKind::Call(POOL);
-    assert_eq!(main_account(&unsigned(3, TxEip1559 { to, ..Default::default() })), sender(3));
+    assert_eq!(
+        main_account(&unsigned_transaction(3, TxEip1559 { to, ..Default::default() })),
+        sender(3)
+    );
     let to = TxKind::Create;
-    assert_eq!(main_account(&unsigned(3, TxEip1559 { to, ..Default::default() })), sender(3));
+    assert_eq!(
+        main_account(&unsigned_transaction(3, TxEip1559 { to, ..Default::default() })),
+        sender(3)
+    );
 }
 
 #[test]
 fn partition_costs_are_recorded_and_decay() {
-    let mut planner = informed(false);
+    let mut planner = trained_planner(false);
     planner.record_partitions(&calls(10));
     let at = usize::from(PartitionId::of(POOL).0);
     assert_eq!(planner.partition_costs()[at], 10 * planner.cost_ns(&call(1, POOL, 1)));

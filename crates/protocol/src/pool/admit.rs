@@ -1,7 +1,7 @@
 //! How a transaction enters the pool.
 
 use super::{
-    InFlight, Pool,
+    PendingNonces, Pool,
     sender::{Sender, cost_of},
 };
 use crate::{
@@ -70,7 +70,7 @@ impl Pool {
         rules: &AdmissionRules,
     ) -> Result<(), PoolError> {
         let pooled = self.senders.get(&tx.signer());
-        self.check_outset(tx, account, rules)?;
+        self.check_basics(tx, account, rules)?;
         let gapped = pooled.map_or(account.nonce, |s| s.next);
         // Blobs are too large to wait behind a gap.
         let gap_max = if tx.is_eip4844() { 0 } else { limits::POOL_NONCE_GAP_MAX };
@@ -78,9 +78,9 @@ impl Pool {
             return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped });
         }
         if let Some(sender) = pooled {
-            check_beside_pooled(tx, account.balance, sender)?;
+            check_against_pooled(tx, account.balance, sender)?;
         }
-        self.check_room(tx)
+        self.check_capacity(tx)
     }
 
     /// The leader's check before it proposes a transaction. It refuses only what is certain to be refused when the
@@ -89,15 +89,15 @@ impl Pool {
     /// refuses a transaction that pays less than all others.
     pub fn check_early(
         &self,
-        in_flight: &InFlight,
+        in_flight: &PendingNonces,
         tx: &Transaction,
         account: Account,
         rules: &AdmissionRules,
     ) -> Result<(), PoolError> {
         let nonce = in_flight.next_nonce(tx.signer()).unwrap_or(0).max(account.nonce);
-        self.check_outset(tx, Account { nonce, ..account }, rules)?;
+        self.check_basics(tx, Account { nonce, ..account }, rules)?;
         self.check_rank(tx)?;
-        self.check_room(tx)
+        self.check_capacity(tx)
     }
 
     /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](crate::Leader).
@@ -105,7 +105,7 @@ impl Pool {
     /// (EIP-3607).
     pub fn precheck(
         &self,
-        in_flight: &InFlight,
+        in_flight: &PendingNonces,
         transactions: Vec<Transaction>,
         mut account_of: impl FnMut(Address) -> Account,
         mut is_contract: impl FnMut(&Account) -> bool,
@@ -149,7 +149,7 @@ impl Pool {
             let verdict = self.check(tx, account, rules);
             let entered = verdict.map(|()| self.enter(index, tx, account.nonce, &mut changes));
             if let Ok((_, replaces)) = entered {
-                readied.extend(self.senders[&sender].readied_by(tx.nonce(), replaces).cloned());
+                readied.extend(self.senders[&sender].promotions_by(tx.nonce(), replaces).cloned());
             }
             verdicts.push(entered.map(|(id, _)| id));
         }
@@ -177,7 +177,7 @@ impl Pool {
     }
 
     /// In geth's order, so that of two reasons the same one is given.
-    fn check_outset(
+    fn check_basics(
         &self,
         tx: &Transaction,
         account: Account,
@@ -198,14 +198,14 @@ impl Pool {
         Ok(())
     }
 
-    fn check_room(&self, tx: &Transaction) -> Result<(), PoolError> {
+    fn check_capacity(&self, tx: &Transaction) -> Result<(), PoolError> {
         let full = self.records.len() >= limits::POOL_TX_COUNT_MAX
             || self.bytes + tx.encode_2718_len() > limits::POOL_BYTES_MAX;
         if full { Err(PoolError::PoolFull) } else { Ok(()) }
     }
 }
 
-fn check_beside_pooled(tx: &Transaction, balance: U256, sender: &Sender) -> Result<(), PoolError> {
+fn check_against_pooled(tx: &Transaction, balance: U256, sender: &Sender) -> Result<(), PoolError> {
     let (cost, queued) = (cost_of(tx), sender.executable_cost());
     let blobs = tx.is_eip4844();
     if sender.by_nonce.values().next().is_some_and(|slot| slot.transaction.is_eip4844() != blobs) {

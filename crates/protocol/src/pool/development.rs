@@ -8,7 +8,7 @@ use blockraft_primitives::{Account, AdmissionId, AdmitBatch, PoolChange, Transac
 impl Pool {
     /// All live transactions, in the order of their admission.
     pub fn transactions(&self) -> impl Iterator<Item = &Transaction> {
-        self.live().map(|(_, tx)| tx)
+        self.live_transactions().map(|(_, tx)| tx)
     }
 
     /// Takes the wanted transactions out at log index `index`, and returns their hashes.
@@ -19,7 +19,7 @@ impl Pool {
     ) -> (Vec<B256>, Vec<PoolChange>) {
         let mut changes = Vec::new();
         self.forget_retired(index, &mut changes);
-        let wanted = self.live().filter(|(_, tx)| is_wanted(tx));
+        let wanted = self.live_transactions().filter(|(_, tx)| is_wanted(tx));
         let wanted: Vec<(AdmissionId, B256)> = wanted.map(|(id, tx)| (id, *tx.tx_hash())).collect();
         for (id, _) in &wanted {
             self.drop_one(*id, &mut changes);
@@ -44,7 +44,7 @@ impl Pool {
         changes
     }
 
-    fn live(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
+    fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
         let live = self.records.values().filter(|held| held.record.replaced_at.is_none());
         live.map(|held| (held.record.id, &held.record.transaction))
     }

@@ -56,13 +56,13 @@ impl Pool {
         for dropped in &entry.dropped {
             self.drop_one(dropped.id, &mut changes);
         }
-        self.settle_all(index, &entry.diff, &mut changes);
+        self.update_senders(index, &entry.diff, &mut changes);
         self.forget_retired(entry.pool_index, &mut changes);
         Ok(IncludeResult { transactions, changes })
     }
 
     /// The state has changed by `diff`.
-    pub(super) fn settle_all(
+    pub(super) fn update_senders(
         &mut self,
         index: u64,
         diff: &StateDiff,
@@ -72,10 +72,10 @@ impl Pool {
             match diff.change {
                 AccountChange::Unchanged => {}
                 AccountChange::Deleted => {
-                    self.settle(index, diff.address, Account::default(), changes);
+                    self.update_sender(index, diff.address, Account::default(), changes);
                 }
                 AccountChange::Set(account) => {
-                    self.settle(index, diff.address, account, changes);
+                    self.update_sender(index, diff.address, account, changes);
                 }
             }
         }
@@ -108,7 +108,7 @@ impl Pool {
     /// A sender's account now reads `account`. Transactions with used nonces go at once: no block can
     /// contain them any more. Those that it cannot pay for are retired, because a block that was cut
     /// before this one was applied may fund the sender first.
-    fn settle(
+    fn update_sender(
         &mut self,
         index: u64,
         address: Address,

@@ -53,13 +53,13 @@ impl Offers {
 /// What is in blocks that were cut and are not applied yet: from which nonce on each of their senders
 /// may be offered. The pool stays as it is until such a block is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InFlight {
+pub struct PendingNonces {
     next_nonces: AddressMap<u64>,
     /// Senders of dropped transactions.
     held: AddressSet,
 }
 
-impl InFlight {
+impl PendingNonces {
     /// Nothing is on its way.
     pub fn new() -> Self {
         Self::default()
@@ -98,7 +98,7 @@ impl Pool {
         count_max: usize,
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
-        self.candidates_after(&InFlight::default(), base_fee, count_max, gas_max)
+        self.candidates_after(&PendingNonces::default(), base_fee, count_max, gas_max)
     }
 
     /// Executable transactions in the order of their admission, each sender's in nonce order without a
@@ -109,7 +109,7 @@ impl Pool {
     /// Takes time for what it returns and for the senders it passes over, not for what the pool holds.
     pub fn candidates_after(
         &self,
-        in_flight: &InFlight,
+        in_flight: &PendingNonces,
         base_fee: u128,
         count_max: usize,
         gas_max: u64,

@@ -8,9 +8,9 @@ use blockraft_primitives::{Account, AdmitBatch, PoolChange, StateDiff, Transacti
 impl Pool {
     /// Applies the `Payload` entry at log index `index`, whose block changes the state by `diff`. Removes the
     /// included transactions and those that became invalid.
-    pub fn follow(&mut self, index: u64, diff: &StateDiff) -> Vec<PoolChange> {
+    pub fn apply_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<PoolChange> {
         let mut changes = Vec::new();
-        self.settle_all(index, diff, &mut changes);
+        self.update_senders(index, diff, &mut changes);
         // No block names transactions by their ids any more.
         self.forget_retired(index, &mut changes);
         changes
@@ -20,7 +20,7 @@ impl Pool {
     /// again. `account_of` and `rules` are those of the block that is the head now.
     ///
     /// Blob transactions are lost: a block does not carry their blobs.
-    pub fn take_back(
+    pub fn unwind(
         &mut self,
         index: u64,
         transactions: Vec<Transaction>,
@@ -75,13 +75,13 @@ mod tests {
         store(&mut stored, admitted.changes);
 
         // A block with nonces 0 and 1 comes; whether they were in the pool does not matter.
-        store(&mut stored, pool.follow(2, &nonce_is(2)));
+        store(&mut stored, pool.apply_diff(2, &nonce_is(2)));
         assert_eq!(pool.status(), (1, 0));
         assert!(pool.by_hash(txs[1].tx_hash()).is_none());
 
         // It goes again: its transactions are back, before the one that waited behind them.
         let gone = txs[..2].to_vec();
-        store(&mut stored, pool.take_back(3, gone, |_| account(0, RICH), &rules()));
+        store(&mut stored, pool.unwind(3, gone, |_| account(0, RICH), &rules()));
         assert_eq!(pool.status(), (3, 0));
         assert_eq!(pool.content_from(sender(1)).executable, txs[..3].to_vec());
         // A node that starts again has the same pool.

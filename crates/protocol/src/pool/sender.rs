@@ -80,7 +80,7 @@ impl Sender {
         self.by_nonce.range(self.nonce..self.next).map(|(_, slot)| slot.cost).sum()
     }
 
-    pub(super) fn outline(&self) -> SenderSummary {
+    pub(super) fn summary(&self) -> SenderSummary {
         let head = self.by_nonce.get(&self.nonce);
         let head = head.map(|slot| (slot.id, slot.transaction.max_fee_per_gas()));
         SenderSummary { head, executable: self.executable() }
@@ -99,7 +99,7 @@ impl Sender {
 
     /// What may run since the transaction with this nonce is here: nothing if it waits behind a gap itself, and it
     /// alone if it `replaces` another.
-    pub(super) fn readied_by(
+    pub(super) fn promotions_by(
         &self,
         nonce: u64,
         replaces: bool,

@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     PoolError,
-    testing::{BLOCK_GAS, CHAIN_ID, account, rules, sender, transfer, unsigned},
+    testing::{BLOCK_GAS, CHAIN_ID, account, rules, sender, transfer, unsigned_transaction},
 };
 use alloy_consensus::{
     Header, SignableTransaction, TxEip1559, TxEip4844, TxEnvelope, transaction::Recovered,
@@ -22,13 +22,13 @@ fn id(id: u64) -> AdmissionId {
 
 /// A pool under test, with the state below it and the log index of the last entry.
 #[derive(Clone, Debug, Default)]
-struct Bench {
+struct Fixture {
     pool: Pool,
     accounts: BTreeMap<Address, Account>,
     index: u64,
 }
 
-impl Bench {
+impl Fixture {
     fn new(balances: &[(u64, u64)]) -> Self {
         let accounts = balances.iter().map(|(s, b)| (sender(*s), account(0, *b))).collect();
         Self { accounts, ..Self::default() }
@@ -90,7 +90,7 @@ impl Bench {
         Ok(included)
     }
 
-    fn offered(&self, base_fee: u128, count: usize) -> Vec<u64> {
+    fn candidate_ids(&self, base_fee: u128, count: usize) -> Vec<u64> {
         ids_of(&self.pool.candidates(base_fee, count, BLOCK_GAS))
     }
 }
@@ -111,28 +111,28 @@ fn ids_of(candidates: &[(AdmissionId, Transaction)]) -> Vec<u64> {
 
 #[test]
 fn an_admitted_transaction_is_found_and_offered() {
-    let mut bench = Bench::new(&[(0, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
     let tx = transfer(0, 0, 10);
-    assert_eq!(bench.admit_one(&tx), Ok(id(0)));
-    assert_eq!(bench.pool.by_hash(tx.tx_hash()), Some((id(0), &tx)));
-    assert_eq!(bench.pool.by_id(id(0)), Some(&tx));
-    assert_eq!(bench.pool.next_nonce(sender(0)), Some(1));
-    assert_eq!(bench.pool.next_nonce(sender(1)), None);
-    assert_eq!(bench.pool.status(), (1, 0));
-    assert_eq!((bench.pool.len(), bench.pool.bytes()), (1, tx.encode_2718_len()));
-    assert_eq!(bench.pool.candidates(10, 9, BLOCK_GAS), [(id(0), tx)]);
-    assert!(bench.pool.has_executable(10));
-    assert!(!bench.pool.has_executable(11));
-    assert_eq!(bench.offered(11, 9), [0u64; 0]);
+    assert_eq!(fixture.admit_one(&tx), Ok(id(0)));
+    assert_eq!(fixture.pool.by_hash(tx.tx_hash()), Some((id(0), &tx)));
+    assert_eq!(fixture.pool.by_id(id(0)), Some(&tx));
+    assert_eq!(fixture.pool.next_nonce(sender(0)), Some(1));
+    assert_eq!(fixture.pool.next_nonce(sender(1)), None);
+    assert_eq!(fixture.pool.status(), (1, 0));
+    assert_eq!((fixture.pool.len(), fixture.pool.bytes()), (1, tx.encode_2718_len()));
+    assert_eq!(fixture.pool.candidates(10, 9, BLOCK_GAS), [(id(0), tx)]);
+    assert!(fixture.pool.has_executable(10));
+    assert!(!fixture.pool.has_executable(11));
+    assert_eq!(fixture.candidate_ids(11, 9), [0u64; 0]);
 }
 
 #[test]
 fn refusals_name_what_is_wrong() {
     let cost = U256::from(210_000);
-    let mut bench = Bench::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
-    bench.accounts.insert(sender(2), account(5, RICH));
+    let mut fixture = Fixture::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
+    fixture.accounts.insert(sender(2), account(5, RICH));
     let gas = TxEip1559 { chain_id: CHAIN_ID, gas_limit: BLOCK_GAS + 1, ..TxEip1559::default() };
-    let verdicts = bench.admit(&[
+    let verdicts = fixture.admit(&[
         transfer(0, 0, 10),
         transfer(0, 0, 10),
         transfer(0, 0, 9),
@@ -143,7 +143,7 @@ fn refusals_name_what_is_wrong() {
         transfer(0, 0, 30),
         transfer(1, 0, 10),
         transfer(2, 4, 10),
-        unsigned(2, gas),
+        unsigned_transaction(2, gas),
     ]);
     let queued = U256::from(231_000);
     let balance = cost * U256::from(3);
@@ -177,9 +177,9 @@ fn refusals_name_what_is_wrong() {
 
 #[test]
 fn what_waits_behind_a_gap_does_not_keep_the_gap_from_being_filled() {
-    let mut bench = Bench::new(&[(0, 210_000 * 3)]);
+    let mut fixture = Fixture::new(&[(0, 210_000 * 3)]);
     // Each alone can be paid for, not both.
-    let verdicts = bench.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
+    let verdicts = fixture.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
     let (balance, queued) = (U256::from(630_000), U256::from(840_000));
     let refused = PoolError::QueuedFunds { balance, queued, cost: U256::from(21_000) };
     assert_eq!(verdicts, [Ok(id(0)), Ok(id(1)), Err(refused)]);
@@ -187,7 +187,7 @@ fn what_waits_behind_a_gap_does_not_keep_the_gap_from_being_filled() {
 
 #[test]
 fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
-    let mut bench = Bench::new(&[(0, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
     let [first, second, third, fifth] = [0, 1, 2, 4].map(|nonce| transfer(0, nonce, 10));
     let dearer = transfer(0, 1, 20);
     let rows = [
@@ -196,7 +196,7 @@ fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
         (vec![dearer.clone()], vec![dearer]),
     ];
     for (sent, readied) in rows {
-        let admitted = bench.apply(&sent);
+        let admitted = fixture.apply(&sent);
         assert!(admitted.verdicts.iter().all(Result::is_ok), "{:?}", admitted.verdicts);
         assert_eq!(admitted.readied, readied);
     }
@@ -204,18 +204,18 @@ fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
 
 #[test]
 fn the_early_check_leaves_to_the_log_what_entries_on_their_way_may_change() {
-    let bench = Bench::new(&[]);
-    let early = |in_flight: &InFlight, tx: &Transaction, account| {
-        bench.pool.check_early(in_flight, tx, account, &rules())
+    let fixture = Fixture::new(&[]);
+    let early = |in_flight: &PendingNonces, tx: &Transaction, account| {
+        fixture.pool.check_early(in_flight, tx, account, &rules())
     };
     let rich = account(3, RICH);
-    let none = InFlight::new();
+    let none = PendingNonces::new();
     assert_eq!(early(&none, &transfer(0, 500, 10), rich), Ok(()));
     assert_eq!(
         early(&none, &transfer(0, 2, 10), rich),
         Err(PoolError::NonceTooLow { next: 3, nonce: 2 })
     );
-    let mut in_flight = InFlight::new();
+    let mut in_flight = PendingNonces::new();
     in_flight.add(&[transfer(0, 3, 10), transfer(0, 4, 10)]);
     assert_eq!(
         early(&in_flight, &transfer(0, 4, 99), rich),
@@ -227,11 +227,16 @@ fn the_early_check_leaves_to_the_log_what_entries_on_their_way_may_change() {
 
 #[test]
 fn a_sifted_batch_gets_its_verdicts_in_order() {
-    let bench = Bench::new(&[(0, RICH)]);
-    let account_of = |a| bench.accounts.get(&a).copied().unwrap_or_default();
+    let fixture = Fixture::new(&[(0, RICH)]);
+    let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
     let batch = vec![transfer(1, 0, 10), transfer(0, 0, 10), transfer(1, 1, 10), transfer(0, 1, 1)];
-    let prechecked =
-        bench.pool.precheck(&InFlight::new(), batch.clone(), account_of, |_| false, &rules());
+    let prechecked = fixture.pool.precheck(
+        &PendingNonces::new(),
+        batch.clone(),
+        account_of,
+        |_| false,
+        &rules(),
+    );
     assert_eq!(prechecked.passed, [batch[1].clone(), batch[3].clone()]);
     let funds = || Err(PoolError::Funds { balance: U256::ZERO, cost: U256::from(210_000) });
     assert_eq!(
@@ -259,40 +264,40 @@ fn blob(from: u64, nonce: u64, fee: u128, blob_fee: u128) -> Transaction {
 
 #[test]
 fn a_sender_has_blobs_in_the_pool_or_none() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
-    bench.admit_one(&blob(0, 0, 10, 1)).unwrap();
-    assert_eq!(bench.admit_one(&transfer(0, 1, 10)), Err(PoolError::AddressReserved));
-    bench.admit_one(&transfer(1, 0, 10)).unwrap();
-    assert_eq!(bench.admit_one(&blob(1, 1, 10, 1)), Err(PoolError::AddressReserved));
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    fixture.admit_one(&blob(0, 0, 10, 1)).unwrap();
+    assert_eq!(fixture.admit_one(&transfer(0, 1, 10)), Err(PoolError::AddressReserved));
+    fixture.admit_one(&transfer(1, 0, 10)).unwrap();
+    assert_eq!(fixture.admit_one(&blob(1, 1, 10, 1)), Err(PoolError::AddressReserved));
 }
 
 #[test]
 fn blobs_wait_behind_no_gap_and_are_few() {
-    let mut bench = Bench::new(&[(0, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
     let gap = PoolError::NonceTooHigh { nonce: 1, gapped: 0 };
-    assert_eq!(bench.admit_one(&blob(0, 1, 10, 1)), Err(gap));
+    assert_eq!(fixture.admit_one(&blob(0, 1, 10, 1)), Err(gap));
     for nonce in 0..16 {
-        bench.admit_one(&blob(0, nonce, 10, 1)).unwrap();
+        fixture.admit_one(&blob(0, nonce, 10, 1)).unwrap();
     }
     let full = PoolError::AccountLimit { pooled: 16 };
-    assert_eq!(bench.admit_one(&blob(0, 16, 10, 1)), Err(full));
+    assert_eq!(fixture.admit_one(&blob(0, 16, 10, 1)), Err(full));
 }
 
 #[test]
 fn blobs_cost_what_they_may_cost_at_most() {
     let cost = 21_000 * 10 + 131_072 * 3;
-    let mut bench = Bench::new(&[(0, cost - 1), (1, cost)]);
+    let mut fixture = Fixture::new(&[(0, cost - 1), (1, cost)]);
     let funds = PoolError::Funds { balance: U256::from(cost - 1), cost: U256::from(cost) };
-    assert_eq!(bench.admit_one(&blob(0, 0, 10, 3)), Err(funds));
-    assert_eq!(bench.admit_one(&blob(1, 0, 10, 3)), Ok(id(0)));
+    assert_eq!(fixture.admit_one(&blob(0, 0, 10, 3)), Err(funds));
+    assert_eq!(fixture.admit_one(&blob(1, 0, 10, 3)), Ok(id(0)));
 }
 
 #[test]
 fn a_replacement_with_blobs_must_pay_twice_in_every_fee() {
     let check = |fee, blob_fee, expected| {
-        let mut bench = Bench::new(&[(0, RICH)]);
-        bench.admit_one(&blob(0, 0, 10, 10)).unwrap();
-        assert_eq!(bench.admit_one(&blob(0, 0, fee, blob_fee)), expected, "{fee} {blob_fee}");
+        let mut fixture = Fixture::new(&[(0, RICH)]);
+        fixture.admit_one(&blob(0, 0, 10, 10)).unwrap();
+        assert_eq!(fixture.admit_one(&blob(0, 0, fee, blob_fee)), expected, "{fee} {blob_fee}");
     };
     check(20, 20, Ok(id(1)));
     check(19, 20, Err(PoolError::ReplacementUnderpriced));
@@ -301,13 +306,13 @@ fn a_replacement_with_blobs_must_pay_twice_in_every_fee() {
 
 #[test]
 fn a_contract_sends_nothing() {
-    let bench = Bench::new(&[]);
+    let fixture = Fixture::new(&[]);
     let code_hash = alloy_primitives::B256::repeat_byte(1);
     let account_of = |_| Account { code_hash, ..account(0, RICH) };
     let precheck = |is_contract: bool| {
         let batch = vec![transfer(0, 0, 10)];
         let is_contract = move |_: &Account| is_contract;
-        bench.pool.precheck(&InFlight::new(), batch, account_of, is_contract, &rules())
+        fixture.pool.precheck(&PendingNonces::new(), batch, account_of, is_contract, &rules())
     };
     // A delegation (EIP-7702) is code too.
     assert_eq!(precheck(false).passed.len(), 1);
@@ -319,7 +324,7 @@ fn a_contract_sends_nothing() {
 fn a_replacement_must_pay_a_tenth_more_in_both_fees() {
     let fees = |fee_cap, tip| {
         let (max_fee_per_gas, max_priority_fee_per_gas) = (fee_cap, tip);
-        unsigned(
+        unsigned_transaction(
             0,
             TxEip1559 {
                 chain_id: CHAIN_ID,
@@ -331,9 +336,9 @@ fn a_replacement_must_pay_a_tenth_more_in_both_fees() {
         )
     };
     let check = |fee_cap, tip, expected| {
-        let mut bench = Bench::new(&[(0, RICH)]);
-        bench.admit_one(&fees(100, 50)).unwrap();
-        assert_eq!(bench.admit_one(&fees(fee_cap, tip)), expected, "{fee_cap} {tip}");
+        let mut fixture = Fixture::new(&[(0, RICH)]);
+        fixture.admit_one(&fees(100, 50)).unwrap();
+        assert_eq!(fixture.admit_one(&fees(fee_cap, tip)), expected, "{fee_cap} {tip}");
     };
     check(110, 55, Ok(id(1)));
     check(109, 55, Err(PoolError::ReplacementUnderpriced));
@@ -343,46 +348,46 @@ fn a_replacement_must_pay_a_tenth_more_in_both_fees() {
 
 #[test]
 fn a_replaced_transaction_is_kept_by_id_until_no_block_can_name_it() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let (old, new, other) = (transfer(0, 0, 10), transfer(0, 0, 11), transfer(1, 0, 10));
-    bench.admit(&[old.clone(), other]);
-    let cut_before = bench.entry(&[1], &[], &[]);
-    assert_eq!(bench.admit_one(&new), Ok(id(2)));
-    assert_eq!(bench.pool.by_hash(old.tx_hash()), None);
-    assert_eq!(bench.pool.by_id(id(0)), Some(&old));
-    assert_eq!(bench.offered(1, 9), [1, 2]);
-    assert_eq!(bench.pool.status(), (2, 0));
+    fixture.admit(&[old.clone(), other]);
+    let cut_before = fixture.entry(&[1], &[], &[]);
+    assert_eq!(fixture.admit_one(&new), Ok(id(2)));
+    assert_eq!(fixture.pool.by_hash(old.tx_hash()), None);
+    assert_eq!(fixture.pool.by_id(id(0)), Some(&old));
+    assert_eq!(fixture.candidate_ids(1, 9), [1, 2]);
+    assert_eq!(fixture.pool.status(), (2, 0));
 
-    let included = bench.include(&cut_before).unwrap();
+    let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.changes, [PoolChange::Remove(id(1))]);
-    assert_eq!(bench.pool.by_id(id(0)), Some(&old));
+    assert_eq!(fixture.pool.by_id(id(0)), Some(&old));
 
-    let cut_after = bench.entry(&[], &[], &[]);
-    let included = bench.include(&cut_after).unwrap();
+    let cut_after = fixture.entry(&[], &[], &[]);
+    let included = fixture.include(&cut_after).unwrap();
     assert_eq!(included.changes, [PoolChange::Remove(id(0))]);
-    assert_eq!(bench.pool.by_id(id(0)), None);
-    assert_eq!(bench.offered(1, 9), [2]);
+    assert_eq!(fixture.pool.by_id(id(0)), None);
+    assert_eq!(fixture.candidate_ids(1, 9), [2]);
 }
 
 #[test]
 fn a_block_that_was_cut_before_the_replacement_includes_the_replaced() {
-    let mut bench = Bench::new(&[(0, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
     let old = transfer(0, 0, 10);
-    bench.admit_one(&old).unwrap();
-    let cut_before = bench.entry(&[0], &[], &[]);
-    bench.admit_one(&transfer(0, 0, 11)).unwrap();
-    let included = bench.include(&cut_before).unwrap();
+    fixture.admit_one(&old).unwrap();
+    let cut_before = fixture.entry(&[0], &[], &[]);
+    fixture.admit_one(&transfer(0, 0, 11)).unwrap();
+    let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.transactions, [old]);
     assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Remove(id(1))]);
-    assert!(bench.pool.is_empty());
-    assert_eq!(bench.pool.bytes(), 0);
+    assert!(fixture.pool.is_empty());
+    assert_eq!(fixture.pool.bytes(), 0);
 }
 
 #[test]
 fn changes_tell_storage_of_every_record() {
-    let mut bench = Bench::new(&[(0, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
     let batch = AdmitBatch { transactions: vec![transfer(0, 0, 10), transfer(0, 0, 20)] };
-    let admitted = bench.pool.admit(7, &batch, |_| account(0, RICH), &rules());
+    let admitted = fixture.pool.admit(7, &batch, |_| account(0, RICH), &rules());
     let record = |i: u64, replaced_at| PoolRecord {
         id: id(i),
         admitted_at: 7,
@@ -400,44 +405,47 @@ fn changes_tell_storage_of_every_record() {
 
 #[test]
 fn offers_come_by_admission_and_by_nonce() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
-    bench.admit(&[
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    fixture.admit(&[
         transfer(0, 1, 10), // 0: behind a gap, which 2 closes
         transfer(1, 0, 10), // 1
         transfer(0, 0, 10), // 2
         transfer(1, 1, 10), // 3
         transfer(0, 3, 10), // 4: behind a gap
     ]);
-    assert_eq!(bench.pool.status(), (4, 1));
-    assert_eq!(bench.offered(1, 9), [1, 2, 0, 3]);
-    assert_eq!(bench.offered(1, 2), [1, 2]);
-    assert_eq!(bench.pool.next_nonce(sender(0)), Some(2));
-    let content = bench.pool.content();
+    assert_eq!(fixture.pool.status(), (4, 1));
+    assert_eq!(fixture.candidate_ids(1, 9), [1, 2, 0, 3]);
+    assert_eq!(fixture.candidate_ids(1, 2), [1, 2]);
+    assert_eq!(fixture.pool.next_nonce(sender(0)), Some(2));
+    let content = fixture.pool.content();
     let expected = SenderContent {
         executable: vec![transfer(0, 0, 10), transfer(0, 1, 10)],
         queued: vec![transfer(0, 3, 10)],
     };
     assert_eq!(content[&sender(0)], expected);
-    assert_eq!(bench.pool.content_from(sender(0)), expected);
+    assert_eq!(fixture.pool.content_from(sender(0)), expected);
     assert_eq!(content.keys().copied().collect::<Vec<_>>(), [sender(0), sender(1)]);
 }
 
 #[test]
 fn a_sender_that_pays_too_little_is_passed_over_with_all_that_follows() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
-    bench.admit(&[transfer(0, 0, 5), transfer(0, 1, 50), transfer(1, 0, 50), transfer(1, 1, 5)]);
-    assert_eq!(bench.offered(6, 9), [2]);
-    assert_eq!(bench.offered(5, 9), [0, 1, 2, 3]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    fixture.admit(&[transfer(0, 0, 5), transfer(0, 1, 50), transfer(1, 0, 50), transfer(1, 1, 5)]);
+    assert_eq!(fixture.candidate_ids(6, 9), [2]);
+    assert_eq!(fixture.candidate_ids(5, 9), [0, 1, 2, 3]);
 }
 
 #[test]
 fn offers_stay_within_the_gas_and_pass_over_what_does_not_fit() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH), (2, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
     let big = |from, gas_limit| {
-        unsigned(from, TxEip1559 { chain_id: CHAIN_ID, gas_limit, ..TxEip1559::default() })
+        unsigned_transaction(
+            from,
+            TxEip1559 { chain_id: CHAIN_ID, gas_limit, ..TxEip1559::default() },
+        )
     };
-    bench.admit(&[big(0, 60_000), big(1, 50_000), big(2, 21_000)]);
-    let offered = |gas| ids_of(&bench.pool.candidates(0, 9, gas));
+    fixture.admit(&[big(0, 60_000), big(1, 50_000), big(2, 21_000)]);
+    let offered = |gas| ids_of(&fixture.pool.candidates(0, 9, gas));
     assert_eq!(offered(131_000), [0, 1, 2]);
     assert_eq!(offered(100_000), [0, 2]);
     // Less than any transaction takes in any fork.
@@ -448,46 +456,46 @@ fn offers_stay_within_the_gas_and_pass_over_what_does_not_fit() {
 
 #[test]
 fn what_is_in_flight_is_not_offered_again() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let batch: Vec<_> = (0..4).flat_map(|n| [transfer(0, n, 10), transfer(1, n, 10)]).collect();
-    bench.admit(&batch);
-    let first = bench.pool.candidates(1, 3, BLOCK_GAS);
+    fixture.admit(&batch);
+    let first = fixture.pool.candidates(1, 3, BLOCK_GAS);
     assert_eq!(ids_of(&first), [0, 1, 2]);
-    let mut in_flight = InFlight::new();
+    let mut in_flight = PendingNonces::new();
     in_flight.add(first.iter().map(|(_, tx)| tx));
-    let second = bench.pool.candidates_after(&in_flight, 1, 3, BLOCK_GAS);
+    let second = fixture.pool.candidates_after(&in_flight, 1, 3, BLOCK_GAS);
     assert_eq!(ids_of(&second), [3, 4, 5]);
     in_flight.add(second.iter().map(|(_, tx)| tx));
-    let third = bench.pool.candidates_after(&in_flight, 1, 9, BLOCK_GAS);
+    let third = fixture.pool.candidates_after(&in_flight, 1, 9, BLOCK_GAS);
     assert_eq!(ids_of(&third), [6, 7]);
 
     for ids in [&[0, 1, 2][..], &[3, 4, 5], &[6, 7]] {
-        let entry = bench.entry(ids, &[], &[]);
-        bench.include(&entry).unwrap();
+        let entry = fixture.entry(ids, &[], &[]);
+        fixture.include(&entry).unwrap();
     }
-    assert!(bench.pool.is_empty());
+    assert!(fixture.pool.is_empty());
 }
 
 #[test]
 fn a_nonce_used_elsewhere_makes_transactions_stale() {
-    let mut bench = Bench::new(&[(0, RICH)]);
-    bench.admit(&[transfer(0, 0, 10), transfer(0, 1, 10), transfer(0, 2, 10)]);
+    let mut fixture = Fixture::new(&[(0, RICH)]);
+    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10), transfer(0, 2, 10)]);
     // An EIP-7702 authorization raises the nonce without a transaction of the account's own.
-    let mut entry = bench.entry(&[], &[], &[]);
+    let mut entry = fixture.entry(&[], &[], &[]);
     entry.diff = diff_of(&BTreeMap::from([(sender(0), account(2, RICH))])).into();
-    let included = bench.include(&entry).unwrap();
+    let included = fixture.include(&entry).unwrap();
     assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Remove(id(1))]);
-    assert_eq!(bench.offered(1, 9), [2]);
-    assert_eq!(bench.pool.status(), (1, 0));
+    assert_eq!(fixture.candidate_ids(1, 9), [2]);
+    assert_eq!(fixture.pool.status(), (1, 0));
 }
 
 #[test]
 fn what_a_sender_cannot_pay_for_any_more_is_retired() {
-    let mut bench = Bench::new(&[(0, 21_000 * 30)]);
-    bench.admit(&[transfer(0, 0, 10), transfer(0, 1, 5), transfer(0, 2, 10), transfer(0, 3, 1)]);
-    let cut_before = bench.entry(&[1, 2], &[], &[]);
-    let entry = bench.entry(&[0], &[], &[(0, 21_000 * 5)]);
-    let included = bench.include(&entry).unwrap();
+    let mut fixture = Fixture::new(&[(0, 21_000 * 30)]);
+    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 5), transfer(0, 2, 10), transfer(0, 3, 1)]);
+    let cut_before = fixture.entry(&[1, 2], &[], &[]);
+    let entry = fixture.entry(&[0], &[], &[(0, 21_000 * 5)]);
+    let included = fixture.include(&entry).unwrap();
     let retired = PoolRecord {
         id: id(2),
         admitted_at: 1,
@@ -495,95 +503,95 @@ fn what_a_sender_cannot_pay_for_any_more_is_retired() {
         transaction: transfer(0, 2, 10),
     };
     assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Put(retired)]);
-    assert_eq!(bench.offered(1, 9), [1]);
-    assert_eq!(bench.pool.status(), (1, 1));
-    assert_eq!(bench.pool.by_hash(transfer(0, 2, 10).tx_hash()), None);
+    assert_eq!(fixture.candidate_ids(1, 9), [1]);
+    assert_eq!(fixture.pool.status(), (1, 1));
+    assert_eq!(fixture.pool.by_hash(transfer(0, 2, 10).tx_hash()), None);
 
     // The block on its way funds the sender and runs it all the same.
-    let included = bench.include(&cut_before).unwrap();
+    let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.transactions, [transfer(0, 1, 5), transfer(0, 2, 10)]);
-    assert_eq!(bench.offered(1, 9), [3]);
+    assert_eq!(fixture.candidate_ids(1, 9), [3]);
 }
 
 #[test]
 fn a_dropped_transaction_leaves_a_gap() {
-    let mut bench = Bench::new(&[(0, RICH)]);
-    bench.admit(&[transfer(0, 0, 10), transfer(0, 1, 10)]);
-    let entry = bench.entry(&[], &[0, 77], &[]);
-    let included = bench.include(&entry).unwrap();
+    let mut fixture = Fixture::new(&[(0, RICH)]);
+    fixture.admit(&[transfer(0, 0, 10), transfer(0, 1, 10)]);
+    let entry = fixture.entry(&[], &[0, 77], &[]);
+    let included = fixture.include(&entry).unwrap();
     assert_eq!(included.changes, [PoolChange::Remove(id(0))]);
-    assert_eq!(bench.offered(1, 9), [0u64; 0]);
-    assert_eq!(bench.pool.status(), (0, 1));
-    assert_eq!(bench.admit_one(&transfer(0, 0, 20)), Ok(id(2)));
-    assert_eq!(bench.offered(1, 9), [2, 1]);
+    assert_eq!(fixture.candidate_ids(1, 9), [0u64; 0]);
+    assert_eq!(fixture.pool.status(), (0, 1));
+    assert_eq!(fixture.admit_one(&transfer(0, 0, 20)), Ok(id(2)));
+    assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
 }
 
 #[test]
 fn a_block_that_does_not_fit_changes_nothing() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
-    bench.admit(&[transfer(0, 0, 10), transfer(1, 0, 10)]);
-    let before = bench.pool.clone();
-    let mut unknown = bench.entry(&[0, 1], &[], &[]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
+    fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10)]);
+    let before = fixture.pool.clone();
+    let mut unknown = fixture.entry(&[0, 1], &[], &[]);
     unknown.transactions[1] = id(9);
-    assert_eq!(bench.include(&unknown), Err(IncludeError::Unknown { number: 0, id: id(9) }));
-    let mut unused = bench.entry(&[0, 1], &[], &[]);
+    assert_eq!(fixture.include(&unknown), Err(IncludeError::Unknown { number: 0, id: id(9) }));
+    let mut unused = fixture.entry(&[0, 1], &[], &[]);
     std::sync::Arc::make_mut(&mut unused.diff).accounts.retain(|a| a.address != sender(1));
-    assert_eq!(bench.include(&unused), Err(IncludeError::NonceUnused { number: 0, id: id(1) }));
-    assert_eq!(bench.pool, before);
+    assert_eq!(fixture.include(&unused), Err(IncludeError::NonceUnused { number: 0, id: id(1) }));
+    assert_eq!(fixture.pool, before);
 }
 
 #[test]
 fn limits_hold() {
-    let mut bench = Bench::new(&[(0, u64::MAX)]);
+    let mut fixture = Fixture::new(&[(0, u64::MAX)]);
     let most = limits::POOL_TX_PER_SENDER_MAX as u64;
     let batch: Vec<_> = (0..most).map(|n| transfer(0, n, 10)).collect();
-    assert!(bench.admit(&batch).iter().all(Result::is_ok));
+    assert!(fixture.admit(&batch).iter().all(Result::is_ok));
     assert_eq!(
-        bench.admit_one(&transfer(0, most, 10)),
+        fixture.admit_one(&transfer(0, most, 10)),
         Err(PoolError::AccountLimit { pooled: most })
     );
-    assert_eq!(bench.admit_one(&transfer(0, 5, 20)), Ok(id(most)));
+    assert_eq!(fixture.admit_one(&transfer(0, 5, 20)), Ok(id(most)));
 
     let left = limits::POOL_TX_COUNT_MAX as u64 - most - 1;
-    bench.accounts.extend((1..=left + 1).map(|s| (sender(s), account(0, RICH))));
+    fixture.accounts.extend((1..=left + 1).map(|s| (sender(s), account(0, RICH))));
     let batch: Vec<_> = (1..=left).map(|s| transfer(s, 0, 10)).collect();
-    assert!(bench.admit(&batch).iter().all(Result::is_ok));
-    assert_eq!(bench.pool.len(), limits::POOL_TX_COUNT_MAX);
-    assert_eq!(bench.admit_one(&transfer(left + 1, 0, 10)), Err(PoolError::PoolFull));
-    assert_eq!(bench.admit_one(&transfer(0, 6, 20)), Err(PoolError::PoolFull));
-    assert_eq!(bench.pool.candidates(1, 20_000, u64::MAX).len(), 20_000);
+    assert!(fixture.admit(&batch).iter().all(Result::is_ok));
+    assert_eq!(fixture.pool.len(), limits::POOL_TX_COUNT_MAX);
+    assert_eq!(fixture.admit_one(&transfer(left + 1, 0, 10)), Err(PoolError::PoolFull));
+    assert_eq!(fixture.admit_one(&transfer(0, 6, 20)), Err(PoolError::PoolFull));
+    assert_eq!(fixture.pool.candidates(1, 20_000, u64::MAX).len(), 20_000);
 }
 
 #[test]
 fn the_byte_limit_holds() {
-    let mut bench = Bench::new(&[(0, u64::MAX)]);
+    let mut fixture = Fixture::new(&[(0, u64::MAX)]);
     let big = |nonce| {
         let input = vec![0; 120_000].into();
-        unsigned(
+        unsigned_transaction(
             0,
             TxEip1559 { chain_id: CHAIN_ID, nonce, gas_limit: 1, input, ..TxEip1559::default() },
         )
     };
     let fits = (limits::POOL_BYTES_MAX / big(1000).encode_2718_len()) as u64;
-    let refused = (0..fits + 10).find(|n| bench.admit_one(&big(*n)).is_err());
+    let refused = (0..fits + 10).find(|n| fixture.admit_one(&big(*n)).is_err());
     assert_eq!(refused, Some(fits));
-    assert!(bench.pool.bytes() <= limits::POOL_BYTES_MAX);
-    assert_eq!(bench.admit_one(&big(fits)), Err(PoolError::PoolFull));
+    assert!(fixture.pool.bytes() <= limits::POOL_BYTES_MAX);
+    assert_eq!(fixture.admit_one(&big(fits)), Err(PoolError::PoolFull));
 }
 
 /// Fills the pool with what `next` gives, as long as a leader would propose it, which makes room where that is due.
-fn fill(bench: &mut Bench, mut next: impl FnMut(u64) -> Transaction) {
+fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
     for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
         let tx = next(n);
-        let account = bench.accounts[&tx.signer()];
-        if bench.pool.check_early(&InFlight::new(), &tx, account, &rules()).is_err() {
+        let account = fixture.accounts[&tx.signer()];
+        if fixture.pool.check_early(&PendingNonces::new(), &tx, account, &rules()).is_err() {
             return;
         }
-        bench.admit_one(&tx).unwrap();
-        if bench.pool.is_crowded() {
-            let applied = bench.index;
-            bench.index += 1;
-            bench.pool.make_room(bench.index, applied);
+        fixture.admit_one(&tx).unwrap();
+        if fixture.pool.needs_eviction() {
+            let applied = fixture.index;
+            fixture.index += 1;
+            fixture.pool.make_room(fixture.index, applied);
         }
     }
 }
@@ -593,20 +601,20 @@ fn transactions_behind_gaps_do_not_close_the_pool() {
     let per_sender = limits::POOL_NONCE_GAP_MAX;
     let senders = (limits::POOL_TX_COUNT_MAX as u64 + 10_000).div_ceil(per_sender);
     let balances: Vec<_> = (0..=senders).map(|s| (s, RICH)).collect();
-    let mut bench = Bench::new(&balances);
+    let mut fixture = Fixture::new(&balances);
     // Nonce 0 never comes.
-    fill(&mut bench, |n| transfer(n / per_sender, 1 + n % per_sender, 1_000));
-    let (executable, queued) = bench.pool.status();
+    fill(&mut fixture, |n| transfer(n / per_sender, 1 + n % per_sender, 1_000));
+    let (executable, queued) = fixture.pool.status();
     assert!(executable == 0 && queued <= limits::POOL_GAPPED_TX_COUNT_MAX, "{queued}");
     // The oldest have given way.
-    assert_eq!(bench.pool.content_from(sender(0)), SenderContent::default());
-    assert_eq!(bench.pool.content_from(sender(senders - 2)).queued.len() as u64, per_sender);
-    assert!(bench.admit_one(&transfer(senders, 0, 1)).is_ok());
+    assert_eq!(fixture.pool.content_from(sender(0)), SenderContent::default());
+    assert_eq!(fixture.pool.content_from(sender(senders - 2)).queued.len() as u64, per_sender);
+    assert!(fixture.admit_one(&transfer(senders, 0, 1)).is_ok());
 }
 
 #[test]
 fn one_cheap_account_does_not_close_the_pool() {
-    let mut bench = Bench::new(&[(0, RICH), (1, RICH)]);
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH)]);
     let large = |nonce, fee| {
         let input = vec![0; 120_000].into();
         let tx = TxEip1559 {
@@ -618,13 +626,13 @@ fn one_cheap_account_does_not_close_the_pool() {
             input,
             ..TxEip1559::default()
         };
-        unsigned(0, tx)
+        unsigned_transaction(0, tx)
     };
-    fill(&mut bench, |nonce| large(nonce, 1));
+    fill(&mut fixture, |nonce| large(nonce, 1));
     let mut offer = |tx: &Transaction| {
-        let account = bench.accounts[&tx.signer()];
-        bench.pool.check_early(&InFlight::new(), tx, account, &rules())?;
-        bench.admit_one(tx)
+        let account = fixture.accounts[&tx.signer()];
+        fixture.pool.check_early(&PendingNonces::new(), tx, account, &rules())?;
+        fixture.admit_one(tx)
     };
     assert_eq!(offer(&transfer(1, 0, 1)), Err(PoolError::PoolFull), "it pays no more");
     assert!(offer(&transfer(1, 0, 2)).is_ok());

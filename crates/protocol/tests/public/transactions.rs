@@ -6,7 +6,7 @@ use alloy_primitives::{Address, B256, U256, hex};
 use blockraft_primitives::{ChainSpec, ClusterOptions, network};
 use blockraft_protocol::{
     AdmissionRules, IntrinsicInput, IntrinsicRules, PoolError, SubmissionRules,
-    UnpayableTransaction, decode, intrinsic_gas, unpayable,
+    UnpayableTransaction, check_unpayable, decode, intrinsic_gas,
 };
 use serde_json::Value;
 
@@ -94,7 +94,7 @@ fn is_of_class(error: &PoolError, exception: &str) -> bool {
 /// Hash, sender and intrinsic gas of a valid transaction.
 fn verdict(raw: &[u8], fork: &str) -> Result<(B256, Address, u64), PoolError> {
     let rules = rules(fork);
-    if let Some(judged) = unpayable(raw, &rules) {
+    if let Some(judged) = check_unpayable(raw, &rules) {
         // No block takes it, and a gateway says why.
         let refusal = decode(raw, &rules).unwrap_err();
         let UnpayableTransaction { hash, sender, cost, narrowed } = judged?;

@@ -22,14 +22,14 @@ fn cells() -> BlobTransactionSidecarVariant {
 }
 
 /// The same blob with one proof (EIP-4844).
-fn whole() -> BlobTransactionSidecarVariant {
+fn blob_proofs() -> BlobTransactionSidecarVariant {
     let blobs = vec![Blob::repeat_byte(1)];
     let settings = EnvKzgSettings::Default.get();
     let sidecar = BlobTransactionSidecar::try_from_blobs_with_settings(blobs, settings);
     BlobTransactionSidecarVariant::Eip4844(sidecar.unwrap())
 }
 
-fn carrying(sidecar: BlobTransactionSidecarVariant) -> WithBlobs {
+fn blob_transaction(sidecar: BlobTransactionSidecarVariant) -> WithBlobs {
     let tx = TxEip4844 {
         chain_id: CHAIN_ID,
         gas_limit: 21_000,
@@ -42,29 +42,30 @@ fn carrying(sidecar: BlobTransactionSidecarVariant) -> WithBlobs {
     WithBlobs { tx, sidecar }
 }
 
-fn changed(change: impl FnOnce(&mut WithBlobs)) -> TxEnvelope {
-    let mut tx = carrying(cells());
+fn edit_blobs(change: impl FnOnce(&mut WithBlobs)) -> TxEnvelope {
+    let mut tx = blob_transaction(cells());
     change(&mut tx);
     sign(tx)
 }
 
 #[test]
 fn blobs_come_with_the_proofs_of_their_fork() {
-    let (with_cells, with_whole) = (sign(carrying(cells())), sign(carrying(whole())));
+    let (with_cells, with_whole) =
+        (sign(blob_transaction(cells())), sign(blob_transaction(blob_proofs())));
     let raw = with_cells.encoded_2718();
     let tx = decode(&raw, &rules()).unwrap();
     assert_eq!((tx.inner(), tx.signer()), (&with_cells, signer().address()));
     // The hash is that of the transaction without blobs, whatever comes along.
-    let bare: TxEnvelope = sign(carrying(cells()).tx);
+    let bare: TxEnvelope = sign(blob_transaction(cells()).tx);
     assert_eq!(tx.tx_hash(), bare.tx_hash());
     assert_eq!(hash_of(&raw), *bare.tx_hash());
     assert_eq!(hash_of(&bare.encoded_2718()), *bare.tx_hash());
 
     assert_eq!(verdict(with_whole.clone(), &prague()), Ok(()));
-    refused(with_whole, "unexpected sidecar version, want: 1, got: 0");
+    assert_refusal(with_whole, "unexpected sidecar version, want: 1, got: 0");
     let text = verdict(with_cells.clone(), &prague()).unwrap_err().to_string();
     assert_eq!(text, "unexpected sidecar version, want: 0, got: 1");
-    refused(bare, "missing sidecar in blob transaction");
+    assert_refusal(bare, "missing sidecar in blob transaction");
 
     let shanghai =
         ChainConfig { cancun_time: None, prague_time: None, osaka_time: None, ..osaka() };
@@ -74,17 +75,20 @@ fn blobs_come_with_the_proofs_of_their_fork() {
 
 #[test]
 fn blobs_hashes_and_proofs_are_as_many_as_belong_together() {
-    refused(
-        changed(|tx| tx.tx.max_fee_per_blob_gas = 0),
+    assert_refusal(
+        edit_blobs(|tx| tx.tx.max_fee_per_blob_gas = 0),
         "transaction gas price below minimum: blob fee cap 0, minimum needed 1",
     );
-    refused(changed(|tx| tx.tx.blob_versioned_hashes.clear()), "blobless blob transaction");
-    refused(
-        changed(|tx| tx.tx.blob_versioned_hashes = vec![B256::repeat_byte(1); 7]),
+    assert_refusal(
+        edit_blobs(|tx| tx.tx.blob_versioned_hashes.clear()),
+        "blobless blob transaction",
+    );
+    assert_refusal(
+        edit_blobs(|tx| tx.tx.blob_versioned_hashes = vec![B256::repeat_byte(1); 7]),
         "too many blobs in transaction: have 7, permitted 6",
     );
-    refused(
-        changed(|tx| tx.tx.blob_versioned_hashes.push(B256::ZERO)),
+    assert_refusal(
+        edit_blobs(|tx| tx.tx.blob_versioned_hashes.push(B256::ZERO)),
         "invalid number of 1 blobs compared to 2 blob hashes",
     );
     let cells_of = |tx: &mut WithBlobs, change: fn(&mut BlobTransactionSidecarEip7594)| {
@@ -93,12 +97,12 @@ fn blobs_hashes_and_proofs_are_as_many_as_belong_together() {
         };
         change(sidecar);
     };
-    refused(
-        changed(|tx| cells_of(tx, |sidecar| sidecar.commitments.clear())),
+    assert_refusal(
+        edit_blobs(|tx| cells_of(tx, |sidecar| sidecar.commitments.clear())),
         "invalid number of 0 blob commitments compared to 1 blob hashes",
     );
-    refused(
-        changed(|tx| {
+    assert_refusal(
+        edit_blobs(|tx| {
             cells_of(tx, |sidecar| {
                 let _ = sidecar.cell_proofs.pop();
             })
@@ -109,14 +113,14 @@ fn blobs_hashes_and_proofs_are_as_many_as_belong_together() {
 
 #[test]
 fn blobs_are_those_that_were_committed_to() {
-    let computed = carrying(cells()).tx.blob_versioned_hashes[0];
+    let computed = blob_transaction(cells()).tx.blob_versioned_hashes[0];
     let named = B256::repeat_byte(1);
-    refused(
-        changed(|tx| tx.tx.blob_versioned_hashes[0] = named),
+    assert_refusal(
+        edit_blobs(|tx| tx.tx.blob_versioned_hashes[0] = named),
         &format!("blob 0: computed hash {computed} mismatches transaction one {named}"),
     );
-    for wrong in [cells(), whole()] {
-        let mut tx = carrying(wrong);
+    for wrong in [cells(), blob_proofs()] {
+        let mut tx = blob_transaction(wrong);
         let rules = if tx.sidecar.is_eip7594() { rules() } else { prague() };
         match &mut tx.sidecar {
             BlobTransactionSidecarVariant::Eip4844(sidecar) => sidecar.blobs[0][31] ^= 1,
@@ -129,7 +133,7 @@ fn blobs_are_those_that_were_committed_to() {
 
 #[test]
 fn damaged_blobs_are_refused_and_nothing_panics() {
-    let raw = sign(carrying(cells())).encoded_2718();
+    let raw = sign(blob_transaction(cells())).encoded_2718();
     for len in (0..raw.len()).step_by(997) {
         assert!(decode(&raw[..len], &rules()).is_err());
     }

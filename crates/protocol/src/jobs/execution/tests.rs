@@ -1,8 +1,8 @@
 use super::*;
 use crate::{
     jobs::{Evidence, JobEvent, JobId},
-    testing::{sender, unsigned},
-    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefused},
+    testing::{sender, unsigned_transaction},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use JobCommand::{Alarm, Close, Discard, Keep, RunAlone, RunOwn, Send, Wake};
 use alloy_consensus::TxEip1559;
@@ -21,7 +21,7 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
             input: Bytes::from(vec![1, 2, 3, 4]),
             ..TxEip1559::default()
         };
-        unsigned(from, tx)
+        unsigned_transaction(from, tx)
     };
     let source = BlockSource::Pool(PoolBlock {
         term,
@@ -40,25 +40,25 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
 }
 
 /// The same transactions in a block that a consensus client named.
-fn given(height: u64, count: u64) -> BlockWork {
+fn payload_work(height: u64, count: u64) -> BlockWork {
     let header = Header { number: height, ..Header::default() };
     BlockWork { source: BlockSource::Payload(Arc::new(header)), ..work(0, height, count) }
 }
 
-fn pooled(unit: &Unit) -> &PoolWork {
+fn pool_work(unit: &Unit) -> &PoolWork {
     match &unit.work {
         UnitWork::Pool(work) => work,
         _ => panic!("a given block: {unit:?}"),
     }
 }
 
-pub(super) fn leading(term: u64, others: &[NodeId]) -> JobEvent {
+pub(super) fn role_event(term: u64, others: &[NodeId]) -> JobEvent {
     JobEvent::Role { leading: Some(term), others: others.to_vec() }
 }
 
 fn tracker(others: &[NodeId]) -> JobTracker<Execution> {
     let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Auto);
-    assert_eq!(tracker.step(Micros(0), leading(4, others)), []);
+    assert_eq!(tracker.step(Micros(0), role_event(4, others)), []);
     assert_eq!(tracker.step(Micros(0), JobEvent::Applied { height: 8 }), []);
     tracker
 }
@@ -147,7 +147,7 @@ fn a_block_is_shared_out_and_its_job_closed() {
     };
     assert_eq!((job, *share, &outcomes[..]), (closed, units[&2].id.share, &b"y"[..]));
     let ids: Vec<_> = indices.iter().map(|index| AdmissionId(100 + *index as u64)).collect();
-    assert_eq!(ids, pooled(&units[&2]).transactions);
+    assert_eq!(ids, pool_work(&units[&2]).transactions);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn a_refusal_sends_the_unit_elsewhere_at_once() {
     let (units, _) = open(&mut tracker, Micros(0));
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
     let refusal = UnitRefusal::Lagging { height: 7, applied: 1 };
-    let refused = UnitRefused { echo: units[&3].id, executor: 3, refusal };
+    let refused = UnitRefusalReply { echo: units[&3].id, executor: 3, refusal };
     let commands = tracker.step(Micros(1_500), JobEvent::Refused(refused.clone()));
     let [Send { to: 2, unit }, Wake { .. }] = &commands[..] else { panic!("{commands:?}") };
     assert_eq!(tracker.counters().refusals["lagging"], 1);
@@ -268,7 +268,7 @@ fn two_different_answers_raise_an_alarm_and_both_are_kept() {
     let evidence = Evidence {
         fence: units[&3].id.fence,
         subject: EvidenceSubject::Transactions(
-            pooled(&units[&3]).transactions.iter().map(hash).collect(),
+            pool_work(&units[&3]).transactions.iter().map(hash).collect(),
         ),
         answers: [(2, Bytes::from_static(b"one")), (3, Bytes::from_static(b"two"))],
     };
@@ -309,7 +309,7 @@ fn a_deposed_leader_closes_its_job_and_ignores_old_answers() {
     assert_eq!(tracker.step(Micros(500), deposed), [Close { job: JobId(0) }]);
     assert_eq!(tracker.step(Micros(600), answer(&units[&2], 2, b"x")), []);
     // Nor when it leads again.
-    tracker.step(Micros(700), leading(6, &[2, 3]));
+    tracker.step(Micros(700), role_event(6, &[2, 3]));
     assert_eq!(tracker.step(Micros(800), answer(&units[&3], 3, b"x")), []);
     assert_eq!(units_counted(&tracker, "stray"), 2);
 }
@@ -323,7 +323,7 @@ fn a_follower_shares_out_a_payload() {
     let commands = tracker.begin(Micros(0), own);
     assert_eq!(commands, [RunAlone { reason: LocalReason::Deposed }]);
 
-    let block = given(9, 600);
+    let block = payload_work(9, 600);
     let mut seen = BTreeSet::new();
     for command in tracker.begin(Micros(0), block.clone()) {
         match command {
@@ -424,7 +424,7 @@ fn no_member_is_late_before_the_leader_has_applied_the_parent() {
     tracker.step(Micros(0), answer(&units[&2], 2, b"x"));
     let patience = usual.0;
     tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2] });
-    tracker.step(Micros(0), leading(4, &[2]));
+    tracker.step(Micros(0), role_event(4, &[2]));
     tracker.step(Micros(0), JobEvent::Applied { height: 7 });
 
     let (units, latest) = open(&mut tracker, Micros(0));
@@ -460,11 +460,11 @@ fn a_free_member_takes_what_is_left() {
         let event = match command {
             // Stopped.
             Send { to: 3, unit } => {
-                *run.get_mut(&3).unwrap() += pooled(&unit).transactions.len();
+                *run.get_mut(&3).unwrap() += pool_work(&unit).transactions.len();
                 continue;
             }
             Send { to, unit } => {
-                *run.get_mut(&to).unwrap() += pooled(&unit).transactions.len();
+                *run.get_mut(&to).unwrap() += pool_work(&unit).transactions.len();
                 answer(&unit, to, b"x")
             }
             RunOwn { job, share, part: indices } => {

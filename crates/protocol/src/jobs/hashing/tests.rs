@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     jobs::{JobEvent, JobId},
-    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefused},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use JobCommand::{Alarm, Close, Discard, Keep, RunAlone, RunOwn, Send, Wake};
 use blockraft_primitives::limits;
@@ -15,13 +15,13 @@ fn work(term: u64, height: u64, keys: u32) -> RootWork {
     RootWork { term, height, parent, keys: vec![keys; PARTITION_COUNT] }
 }
 
-fn leading(term: u64, others: &[NodeId]) -> JobEvent {
+fn role_event(term: u64, others: &[NodeId]) -> JobEvent {
     JobEvent::Role { leading: Some(term), others: others.to_vec() }
 }
 
 fn tracker(distribution: Distribution, others: &[NodeId]) -> JobTracker<Hashing> {
     let mut tracker = JobTracker::<Hashing>::new(1, CLUSTER, 1, distribution);
-    assert_eq!(tracker.step(Micros(0), leading(4, others)), []);
+    assert_eq!(tracker.step(Micros(0), role_event(4, others)), []);
     assert_eq!(tracker.step(Micros(0), JobEvent::Applied { height: 20 }), []);
     tracker
 }
@@ -46,7 +46,9 @@ fn content(unit: Unit) -> (UnitId, PartitionSet) {
 type Units = BTreeMap<NodeId, (UnitId, PartitionSet)>;
 
 /// Units by member, the leader's own partitions, and when the timer is to come.
-fn opened(commands: Vec<JobCommand<PartitionSet>>) -> (Units, PartitionSet, Option<Micros>) {
+fn split_commands(
+    commands: Vec<JobCommand<PartitionSet>>,
+) -> (Units, PartitionSet, Option<Micros>) {
     let (mut units, mut own, mut wake) = (Units::new(), PartitionSet::NONE, None);
     for command in commands {
         match command {
@@ -64,7 +66,7 @@ fn open(
     now: Micros,
     height: u64,
 ) -> (Units, PartitionSet, Micros) {
-    let (units, own, wake) = opened(begin(tracker, now, &work(4, height, 100)));
+    let (units, own, wake) = split_commands(begin(tracker, now, &work(4, height, 100)));
     (units, own, wake.expect("a timer"))
 }
 
@@ -73,7 +75,7 @@ fn answer(unit: UnitId, owner: NodeId, roots: &'static [u8]) -> JobEvent {
     JobEvent::Answered(UnitAnswer { echo: unit, executor: owner, run_us: 900, result: roots })
 }
 
-fn counted(tracker: &JobTracker<Hashing>, name: &str) -> u64 {
+fn unit_count(tracker: &JobTracker<Hashing>, name: &str) -> u64 {
     tracker.counters().units.get(name).copied().unwrap_or(0)
 }
 
@@ -120,7 +122,7 @@ fn why_hashing_is_not_shared_out_is_counted() {
     hot.keys[255] = 10_000;
     alone(tracker(Auto, &[2]), hot, LocalReason::NoGain);
     let few = begin(&mut tracker(Always, &[2]), Micros(0), &work(4, 9, 1));
-    assert_eq!(opened(few).0.len(), 1);
+    assert_eq!(split_commands(few).0.len(), 1);
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn a_member_without_changed_partitions_is_not_asked() {
     let mut tracker = tracker(Distribution::Always, &[2, 3]);
     let mut work = work(4, 9, 0);
     work.keys[255] = 5;
-    let (units, own, _) = opened(begin(&mut tracker, Micros(0), &work));
+    let (units, own, _) = split_commands(begin(&mut tracker, Micros(0), &work));
     assert_eq!(units.keys().copied().collect::<Vec<_>>(), [3]);
     assert!(units[&3].1.contains(255) && !own.contains(255));
 }
@@ -145,7 +147,7 @@ fn a_dead_owners_subtries_go_to_another_once_then_to_the_leader_and_stay_away() 
     assert_eq!((same, second.attempt), (partitions, 2));
     let end = tracker.step(Micros(300), JobEvent::Lost { to: 3, unit: second });
     assert_eq!(end, [Close { job: unit.job }]);
-    assert_eq!((counted(&tracker, "hedged"), counted(&tracker, "given_up")), (1, 1));
+    assert_eq!((unit_count(&tracker, "hedged"), unit_count(&tracker, "given_up")), (1, 1));
 
     // Both are left alone for a while; after that the first is, which failed more often.
     let alone = begin(&mut tracker, Micros(400), &work(4, 10, 100));
@@ -161,10 +163,10 @@ fn a_dead_owners_subtries_go_to_another_once_then_to_the_leader_and_stay_away() 
 fn only_partitions_of_a_former_member_move() {
     let mut tracker = tracker(Distribution::Auto, &[2, 3]);
     let (before, own, _) = open(&mut tracker, Micros(0), 9);
-    assert_eq!(tracker.step(Micros(1), leading(4, &[3])), []);
+    assert_eq!(tracker.step(Micros(1), role_event(4, &[3])), []);
     let commands = begin(&mut tracker, Micros(2), &work(4, 10, 100));
     let commands = commands.into_iter().filter(|c| !matches!(c, Close { .. })).collect();
-    let (after, own_after, _) = opened(commands);
+    let (after, own_after, _) = split_commands(commands);
     assert!(after[&3].1.contains_all(&before[&3].1) && own_after.contains_all(&own));
     assert_eq!(after[&3].1.or(&own_after), PartitionSet::ALL);
     assert_eq!(after[&3].0.fence.epoch, 2);
@@ -199,9 +201,9 @@ fn answers_to_a_deposed_leader_count_nothing() {
     let deposed = tracker.step(Micros(1), JobEvent::Role { leading: None, others: vec![2] });
     assert_eq!(deposed, [Close { job: unit.job }]);
     assert_eq!(tracker.step(Micros(2), answer(unit, 2, b"x")), []);
-    tracker.step(Micros(3), leading(6, &[2]));
+    tracker.step(Micros(3), role_event(6, &[2]));
     assert_eq!(tracker.step(Micros(4), answer(unit, 2, b"x")), []);
-    assert_eq!(counted(&tracker, "stray"), 2);
+    assert_eq!(unit_count(&tracker, "stray"), 2);
 }
 
 /// No job is open longer.
@@ -210,7 +212,7 @@ const OPEN_US_MAX: u64 =
 
 /// What a property test does next.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Block {
         always_same_parent: bool,
         keys: u32,
@@ -246,21 +248,21 @@ enum Act {
     },
 }
 
-fn acts() -> impl Strategy<Value = Vec<Act>> {
+fn actions() -> impl Strategy<Value = Vec<Action>> {
     let back = 0..6usize;
     let act = prop_oneof![
         3 => (any::<bool>(), 1..200u32)
-            .prop_map(|(always_same_parent, keys)| Act::Block { always_same_parent, keys }),
+            .prop_map(|(always_same_parent, keys)| Action::Block { always_same_parent, keys }),
         6 => (back.clone(), prop::bool::weighted(0.1), prop::bool::weighted(0.1))
-            .prop_map(|(back, by_another, wrong)| Act::Answer { back, by_another, wrong }),
-        2 => (0..3u64, 0..2_000_000u64).prop_map(|(late, took_us)| Act::Own { late, took_us }),
-        2 => (0..3u64).prop_map(|below| Act::Applied { below }),
-        1 => back.clone().prop_map(|back| Act::Refuse { back }),
-        1 => back.prop_map(|back| Act::Lose { back }),
-        3 => Just(Act::Timer),
-        1 => Just(Act::Depose),
-        2 => prop::collection::vec(2..7u64, 0..5).prop_map(|others| Act::Elect { others }),
-        3 => (0..400_000u64).prop_map(|us| Act::Pass { us }),
+            .prop_map(|(back, by_another, wrong)| Action::Answer { back, by_another, wrong }),
+        2 => (0..3u64, 0..2_000_000u64).prop_map(|(late, took_us)| Action::Own { late, took_us }),
+        2 => (0..3u64).prop_map(|below| Action::Applied { below }),
+        1 => back.clone().prop_map(|back| Action::Refuse { back }),
+        1 => back.prop_map(|back| Action::Lose { back }),
+        3 => Just(Action::Timer),
+        1 => Just(Action::Depose),
+        2 => prop::collection::vec(2..7u64, 0..5).prop_map(|others| Action::Elect { others }),
+        3 => (0..400_000u64).prop_map(|us| Action::Pass { us }),
     ];
     prop::collection::vec(act, 1..120)
 }
@@ -333,54 +335,54 @@ impl Shell {
 
 proptest! {
     #[test]
-    fn whatever_comes_when_the_leader_gets_roots_it_may_count_in_time(acts in acts()) {
+    fn whatever_comes_when_the_leader_gets_roots_it_may_count_in_time(actions in actions()) {
         let mut tracker = JobTracker::<Hashing>::new(1, CLUSTER, 2, Distribution::Always);
         let (mut shell, mut now, mut height) = (Shell::default(), Micros(0), 0);
-        for act in acts {
+        for act in actions {
             let sent = |back: usize| {
                 let len = shell.sent.len();
                 (back < len).then(|| shell.sent[len - 1 - back])
             };
             let event = match act {
-                Act::Block { always_same_parent, keys } => {
+                Action::Block { always_same_parent, keys } => {
                     height += u64::from(!always_same_parent);
                     let commands = begin(&mut tracker, now, &work(shell.term, height, keys));
                     let term = shell.term;
                     shell.carry_out(now, term, commands);
                     None
                 }
-                Act::Answer { back, by_another, wrong } => sent(back).map(|(to, unit, _)| {
+                Action::Answer { back, by_another, wrong } => sent(back).map(|(to, unit, _)| {
                     let owner = if by_another { to + 1 } else { to };
                     answer(unit, owner, if wrong { b"wrong" } else { b"right" })
                 }),
-                Act::Own { late, took_us } => shell.open.as_ref().map(|open| {
+                Action::Own { late, took_us } => shell.open.as_ref().map(|open| {
                     JobEvent::OwnDone { job: JobId(open.job.0.saturating_sub(late)), share: 0, took_us }
                 }),
-                Act::Applied { below } => {
+                Action::Applied { below } => {
                     Some(JobEvent::Applied { height: height.saturating_sub(below) })
                 }
-                Act::Refuse { back } => sent(back).map(|(to, unit, _)| {
+                Action::Refuse { back } => sent(back).map(|(to, unit, _)| {
                     let refusal = UnitRefusal::Busy;
-                    JobEvent::Refused(UnitRefused { echo: unit, executor: to, refusal })
+                    JobEvent::Refused(UnitRefusalReply { echo: unit, executor: to, refusal })
                 }),
-                Act::Lose { back } => {
+                Action::Lose { back } => {
                     sent(back).map(|(to, unit, _)| JobEvent::Lost { to, unit })
                 }
-                Act::Timer => shell.wake.map(|at| {
+                Action::Timer => shell.wake.map(|at| {
                     now = now.max(at);
                     JobEvent::Timer
                 }),
-                Act::Depose => {
+                Action::Depose => {
                     shell.leads = false;
                     Some(JobEvent::Role { leading: None, others: vec![2, 3] })
                 }
-                Act::Elect { others } => {
+                Action::Elect { others } => {
                     shell.term += 1;
                     shell.leads = true;
                     Some(JobEvent::Role { leading: Some(shell.term), others })
                 }
                 // The timer is kept to.
-                Act::Pass { us } => {
+                Action::Pass { us } => {
                     let then = now.after(us);
                     now = shell.wake.map_or(then, |wake| then.min(wake));
                     None

@@ -31,7 +31,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-struct Cut {
+struct ProposedBlock {
     chosen: Vec<(AdmissionId, Transaction)>,
     dropped: Vec<(AdmissionId, Transaction)>,
     pool_index: u64,
@@ -39,18 +39,18 @@ struct Cut {
 
 /// The cluster: two nodes that apply the same log, one of which also leads.
 struct Model {
-    leader: Bench,
+    leader: Fixture,
     follower: Pool,
-    on_their_way: std::collections::VecDeque<Cut>,
+    proposed: std::collections::VecDeque<ProposedBlock>,
 }
 
 impl Model {
     fn new() -> Self {
         let balances: Vec<_> = (0..SENDERS).map(|s| (s, 21_000 * 100)).collect();
         Self {
-            leader: Bench::new(&balances),
+            leader: Fixture::new(&balances),
             follower: Pool::new(),
-            on_their_way: Default::default(),
+            proposed: Default::default(),
         }
     }
 
@@ -80,21 +80,21 @@ impl Model {
     }
 
     fn make_room(&mut self, count: usize, gapped: usize) {
-        let room = room::Room { count, bytes: usize::MAX, gapped };
-        let is_idle = self.on_their_way.is_empty();
+        let room = eviction::Capacity { count, bytes: usize::MAX, gapped };
+        let is_idle = self.proposed.is_empty();
         let pool_index = if is_idle { self.leader.index } else { 0 };
         self.leader.index += 1;
         let index = self.leader.index;
-        let changes = self.leader.pool.make_room_within(&room, index, pool_index);
-        assert_eq!(self.follower.make_room_within(&room, index, pool_index), changes);
+        let changes = self.leader.pool.evict_down_to(&room, index, pool_index);
+        assert_eq!(self.follower.evict_down_to(&room, index, pool_index), changes);
         let (executable, queued) = self.leader.pool.status();
         assert!(executable + queued <= count && queued <= gapped);
         assert!(!is_idle || self.leader.pool.retired.iter().all(|(at, _)| *at == index));
     }
 
     fn cut(&mut self, count: usize, drop_first: bool) {
-        let mut in_flight = InFlight::new();
-        for cut in &self.on_their_way {
+        let mut in_flight = PendingNonces::new();
+        for cut in &self.proposed {
             in_flight.add(cut.chosen.iter().map(|(_, tx)| tx));
             in_flight.add_dropped(cut.dropped.iter().map(|(_, tx)| tx));
         }
@@ -114,11 +114,11 @@ impl Model {
             chosen.retain(|(_, tx)| tx.signer() != first.signer());
             dropped.push((id, first));
         }
-        self.on_their_way.push_back(Cut { chosen, dropped, pool_index: self.leader.index });
+        self.proposed.push_back(ProposedBlock { chosen, dropped, pool_index: self.leader.index });
     }
 
     fn apply(&mut self, touched: u64, worth: u64, extra_nonces: u64) {
-        let Some(cut) = self.on_their_way.pop_front() else { return };
+        let Some(cut) = self.proposed.pop_front() else { return };
         let mut accounts = BTreeMap::new();
         let runnable: Vec<_> = cut
             .chosen
@@ -156,7 +156,7 @@ impl Model {
     }
 
     fn check(&self) {
-        let Bench { pool, accounts, .. } = &self.leader;
+        let Fixture { pool, accounts, .. } = &self.leader;
         assert_eq!(pool, &self.follower, "same entries, same pool");
         let records = pool.records().cloned().collect();
         let restored = Pool::restore(records, pool.next_id(), |a| accounts[&a]);

@@ -1,10 +1,10 @@
 //! A leader and its executors with a network that delays, reorders, repeats and loses, on a chain that
 //! moves, under leaders that change.
 
-use super::{super::*, CLUSTER, OPEN_US_MAX, leading, pooled, work};
+use super::{super::*, CLUSTER, OPEN_US_MAX, pool_work, role_event, work};
 use crate::{
     jobs::{JobEvent, JobId},
-    units::{ExecutorPosition, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefused},
+    units::{ExecutorPosition, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusalReply},
 };
 use alloy_primitives::Bytes;
 use proptest::prelude::*;
@@ -86,14 +86,15 @@ fn hash_at(height: u64) -> B256 {
 
 /// What running a unit gives, wherever it is run.
 fn digest(unit: &Unit) -> Bytes {
-    let of = (unit.id.fence.parent, pooled(unit).transactions.iter().map(|id| id.0).sum::<u64>());
+    let of =
+        (unit.id.fence.parent, pool_work(unit).transactions.iter().map(|id| id.0).sum::<u64>());
     [of.0.as_slice(), &of.1.to_be_bytes()].concat().into()
 }
 
 impl World {
     fn new() -> Self {
         let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Auto);
-        tracker.step(Micros(0), leading(1, &OTHERS));
+        tracker.step(Micros(0), role_event(1, &OTHERS));
         // So heavy that each has several shares of a block.
         let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
         let feedback = BlockFeedback { gas_used, ..BlockFeedback::default() };
@@ -115,11 +116,11 @@ impl World {
     fn event(&mut self, event: JobEvent) {
         let commands = self.tracker.step(self.now, event);
         for command in commands {
-            self.obey(command);
+            self.carry_out(command);
         }
     }
 
-    fn obey(&mut self, command: JobCommand<Vec<usize>>) {
+    fn carry_out(&mut self, command: JobCommand<Vec<usize>>) {
         match command {
             JobCommand::RunAlone { .. } => assert!(self.open.is_none(), "two at once"),
             JobCommand::Send { to, unit } => {
@@ -220,7 +221,7 @@ impl World {
         }
         let work = work(self.term, self.height + 1, 600);
         for command in self.tracker.begin(self.now, work) {
-            self.obey(command);
+            self.carry_out(command);
         }
     }
 
@@ -244,11 +245,12 @@ impl World {
             head: hash_at(executor.height),
             applied: 100,
         };
-        let refuse =
-            |refusal| JobEvent::Refused(UnitRefused { echo: unit.id, executor: node, refusal });
+        let refuse = |refusal| {
+            JobEvent::Refused(UnitRefusalReply { echo: unit.id, executor: node, refusal })
+        };
         match executor.guard.check(unit, &position) {
             UnitDecision::Refuse(refusal) => refuse(refusal),
-            UnitDecision::Wait => refuse(position.lagging()),
+            UnitDecision::Wait => refuse(position.lag_refusal()),
             UnitDecision::Run => {
                 assert_eq!(unit.id.fence.height, executor.height + 1);
                 assert_eq!(unit.id.fence.parent, hash_at(executor.height), "ran on another state");
@@ -286,7 +288,7 @@ impl World {
                 self.event(JobEvent::Role { leading: None, others });
                 assert!(self.open.is_none(), "a deposed leader waits");
                 self.term += 2;
-                self.event(leading(self.term, &OTHERS));
+                self.event(role_event(self.term, &OTHERS));
             }
         }
     }

@@ -11,21 +11,21 @@ use blockraft_primitives::{AdmissionId, PoolChange, Transaction, limits};
 
 /// What a pool may hold before its transactions give way.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
+pub(super) struct Capacity {
     pub(super) count: usize,
     pub(super) bytes: usize,
     pub(super) gapped: usize,
 }
 
-impl Room {
+impl Capacity {
     /// Room is made from here on: before admission refuses everything.
-    const CROWDED: Self = Self {
+    const HIGH_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 32 * 31,
         bytes: limits::POOL_BYTES_MAX / 32 * 31,
         gapped: limits::POOL_GAPPED_TX_COUNT_MAX,
     };
     /// And so much is left then.
-    const KEPT: Self = Self {
+    const LOW_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 16 * 15,
         bytes: limits::POOL_BYTES_MAX / 16 * 15,
         gapped: limits::POOL_GAPPED_TX_COUNT_MAX / 16 * 15,
@@ -34,22 +34,22 @@ impl Room {
 
 impl Pool {
     /// Whether a `MakeRoom` entry is due.
-    pub fn is_crowded(&self) -> bool {
-        let Room { count, bytes, gapped } = Room::CROWDED;
+    pub fn needs_eviction(&self) -> bool {
+        let Capacity { count, bytes, gapped } = Capacity::HIGH_WATERMARK;
         let is_full = self.records.len() > count || self.bytes > bytes;
-        let has_leavers = !self.retired.is_empty() || self.exceeds(&Room::KEPT);
-        self.gapped() > gapped || (is_full && has_leavers)
+        let can_evict = !self.retired.is_empty() || self.exceeds(&Capacity::LOW_WATERMARK);
+        self.gapped_count() > gapped || (is_full && can_evict)
     }
 
     /// Applies the `MakeRoom` entry at log index `index`. Blocks that are applied later were cut when the leader's pool had
     /// applied `pool_index` at least.
     pub fn make_room(&mut self, index: u64, pool_index: u64) -> Vec<PoolChange> {
-        self.make_room_within(&Room::KEPT, index, pool_index)
+        self.evict_down_to(&Capacity::LOW_WATERMARK, index, pool_index)
     }
 
-    pub(super) fn make_room_within(
+    pub(super) fn evict_down_to(
         &mut self,
-        room: &Room,
+        capacity: &Capacity,
         index: u64,
         pool_index: u64,
     ) -> Vec<PoolChange> {
@@ -60,39 +60,40 @@ impl Pool {
             is_live && self.senders.get(&tx.signer()).is_some_and(|s| tx.nonce() > s.next)
         });
         for id in gapped.map(|(id, _)| *id).collect::<Vec<_>>() {
-            if self.gapped() <= room.gapped && !self.exceeds(room) {
+            if self.gapped_count() <= capacity.gapped && !self.exceeds(capacity) {
                 break;
             }
-            self.give_way(id, index, &mut changes);
+            self.evict(id, index, &mut changes);
         }
-        while self.exceeds(room)
+        while self.exceeds(capacity)
             && let Some(id) = self.last_of_cheapest()
         {
-            self.give_way(id, index, &mut changes);
+            self.evict(id, index, &mut changes);
         }
         changes
     }
 
     /// Refuses what would be the next to give way.
     pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let Some((least, _)) = self.offers.by_fee.first().filter(|_| self.exceeds(&Room::KEPT))
+        let Some((least, _)) =
+            self.offers.by_fee.first().filter(|_| self.exceeds(&Capacity::LOW_WATERMARK))
         else {
             return Ok(());
         };
         let sender = self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.nonce);
-        let head = sender.and_then(|sender| sender.outline().head);
+        let head = sender.and_then(|sender| sender.summary().head);
         let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |(_, fee_cap)| fee_cap);
         if fee_cap > *least { Ok(()) } else { Err(PoolError::PoolFull) }
     }
 
     /// Live transactions behind nonce gaps.
-    fn gapped(&self) -> usize {
+    fn gapped_count(&self) -> usize {
         self.by_hash.len() - self.executable
     }
 
     /// Whether the live transactions take more than that.
-    fn exceeds(&self, room: &Room) -> bool {
-        self.by_hash.len() > room.count || self.bytes - self.retired_bytes > room.bytes
+    fn exceeds(&self, capacity: &Capacity) -> bool {
+        self.by_hash.len() > capacity.count || self.bytes - self.retired_bytes > capacity.bytes
     }
 
     fn last_of_cheapest(&self) -> Option<AdmissionId> {
@@ -102,7 +103,7 @@ impl Pool {
     }
 
     /// A transaction leaves as one that was replaced does: a block on its way may have it.
-    fn give_way(&mut self, id: AdmissionId, index: u64, changes: &mut Vec<PoolChange>) {
+    fn evict(&mut self, id: AdmissionId, index: u64, changes: &mut Vec<PoolChange>) {
         let tx = self.by_id(id).expect("it was found in the pool").clone();
         self.edit_sender(tx.signer(), |sender| sender.remove(tx.nonce()).into_iter().collect());
         changes.push(self.retire_record(id, index));

@@ -18,7 +18,7 @@ use std::{
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct NamedPayloads {
+pub struct PayloadStore {
     payloads: B256Map<Arc<NamedPayload>>,
     /// The same by height, to forget the lowest first.
     by_number: BTreeSet<(u64, B256)>,
@@ -28,7 +28,7 @@ pub struct NamedPayloads {
     builds: VecDeque<PayloadBuild>,
 }
 
-impl NamedPayloads {
+impl PayloadStore {
     /// Keeps a payload. The lowest ones go where there is no room.
     pub fn insert(&mut self, payload: NamedPayload) {
         if !self.by_number.insert((payload.number, payload.hash)) {
@@ -117,16 +117,16 @@ mod tests {
         NamedPayload { hash, parent, number, block: vec![0; bytes].into(), access_list: None }
     }
 
-    fn numbers(named: &NamedPayloads) -> Vec<u64> {
-        named.by_number.iter().map(|(number, _)| *number).collect()
+    fn numbers(store: &PayloadStore) -> Vec<u64> {
+        store.by_number.iter().map(|(number, _)| *number).collect()
     }
 
     #[test]
     fn the_way_to_a_payload_begins_at_a_known_block_or_names_what_is_missing() {
-        let mut named = NamedPayloads::default();
-        [3, 4, 5, 8].into_iter().for_each(|number| named.insert(payload(number, 1)));
+        let mut store = PayloadStore::default();
+        [3, 4, 5, 8].into_iter().for_each(|number| store.insert(payload(number, 1)));
         let path = |tip, known| -> Result<Vec<u64>, B256> {
-            let Ok(path) = named.path(hash(tip), |at| Ok::<_, Infallible>(*at == hash(known)));
+            let Ok(path) = store.path(hash(tip), |at| Ok::<_, Infallible>(*at == hash(known)));
             path.map(|path| path.iter().map(|payload| payload.number).collect())
         };
         assert_eq!(path(5, 2), Ok(vec![3, 4, 5]));
@@ -138,19 +138,19 @@ mod tests {
 
     #[test]
     fn the_lowest_give_way_by_height_number_and_size() {
-        let mut named = NamedPayloads::default();
+        let mut store = PayloadStore::default();
         let half = ENGINE_NAMED_BYTES_MAX / 2;
-        [9, 7, 8].into_iter().for_each(|number| named.insert(payload(number, half)));
-        assert_eq!(numbers(&named), [8, 9]);
+        [9, 7, 8].into_iter().for_each(|number| store.insert(payload(number, half)));
+        assert_eq!(numbers(&store), [8, 9]);
         // Named twice, kept once.
-        named.insert(payload(9, half));
-        assert_eq!((numbers(&named), named.bytes), (vec![8, 9], 2 * half));
-        named.prune(8 + ENGINE_REORG_BLOCK_COUNT_MAX);
-        assert_eq!((numbers(&named), named.bytes), (vec![9], half));
-        named.prune(9 + ENGINE_REORG_BLOCK_COUNT_MAX);
-        assert_eq!((numbers(&named), named.bytes), (vec![], 0));
+        store.insert(payload(9, half));
+        assert_eq!((numbers(&store), store.bytes), (vec![8, 9], 2 * half));
+        store.prune(8 + ENGINE_REORG_BLOCK_COUNT_MAX);
+        assert_eq!((numbers(&store), store.bytes), (vec![9], half));
+        store.prune(9 + ENGINE_REORG_BLOCK_COUNT_MAX);
+        assert_eq!((numbers(&store), store.bytes), (vec![], 0));
         let last = ENGINE_PAYLOAD_COUNT_MAX as u64 + 3;
-        (1..=last).for_each(|number| named.insert(payload(number, 1)));
-        assert_eq!(numbers(&named), (4..=last).collect::<Vec<u64>>());
+        (1..=last).for_each(|number| store.insert(payload(number, 1)));
+        assert_eq!(numbers(&store), (4..=last).collect::<Vec<u64>>());
     }
 }
