@@ -27,7 +27,7 @@ pub(crate) const POISON: [u8; 4] = [0xde, 0xad, 0xbe, 0xef];
 
 /// The state machine on disk, as of one log entry.
 #[derive(Clone, Debug)]
-pub(crate) struct Stored {
+pub(crate) struct DiskState {
     /// Index and term of the last entry in it.
     pub(crate) position: (u64, u64),
     pub(crate) state: MemoryState,
@@ -52,7 +52,7 @@ struct Step {
 pub(crate) struct Chain {
     genesis: Rc<ClusterGenesis>,
     mutant: Option<Mutant>,
-    pub(crate) stored: Stored,
+    pub(crate) stored: DiskState,
     /// Applied and not stored.
     steps: VecDeque<Step>,
     pub(crate) position: (u64, u64),
@@ -64,12 +64,12 @@ pub(crate) struct Chain {
     pub(crate) settings: Settings,
     trie: StateTrie,
     /// Blocks that are in the trie and not applied.
-    ahead: VecDeque<Arc<Unapplied>>,
+    ahead: VecDeque<Arc<PendingBlock>>,
 }
 
 /// A block from being built to being applied.
 #[derive(Debug)]
-pub(crate) struct Unapplied {
+pub(crate) struct PendingBlock {
     pub(crate) header: Sealed<Header>,
     pub(crate) transactions: Vec<Transaction>,
     pub(crate) dropped: Vec<Transaction>,
@@ -82,18 +82,18 @@ pub(crate) struct BuildOrder {
     pub(crate) parent: B256,
     pub(crate) timestamp: u64,
     pub(crate) term: u64,
-    pub(crate) unapplied: Vec<Arc<Unapplied>>,
+    pub(crate) unapplied: Vec<Arc<PendingBlock>>,
     pub(crate) in_flight: PendingNonces,
 }
 
 /// A block that was built, ready to be proposed.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    pub(crate) block: Arc<Unapplied>,
+    pub(crate) block: Arc<PendingBlock>,
     pub(crate) entry: Bytes,
 }
 
-impl Unapplied {
+impl PendingBlock {
     pub(crate) fn is_empty(&self) -> bool {
         self.transactions.is_empty() && self.dropped.is_empty()
     }
@@ -106,7 +106,7 @@ impl Unapplied {
 
 /// The result of applying an entry.
 #[derive(Debug)]
-pub(crate) enum Applied {
+pub(crate) enum ApplyResult {
     Blank,
     Admitted {
         verdicts: Vec<Result<(), PoolError>>,
@@ -134,7 +134,7 @@ pub(crate) enum Applied {
     },
 }
 
-impl Stored {
+impl DiskState {
     pub(crate) fn genesis(genesis: &ClusterGenesis) -> Self {
         let mut state = MemoryState::default();
         state.apply(&genesis.state());
@@ -177,7 +177,7 @@ impl Chain {
     /// Opens the state machine over what the disk holds.
     pub(crate) fn open(
         genesis: Rc<ClusterGenesis>,
-        stored: Stored,
+        stored: DiskState,
         mutant: Option<Mutant>,
     ) -> Result<Self, String> {
         let mut records = Vec::new();
@@ -250,21 +250,25 @@ impl Chain {
     }
 
     /// Applies a committed entry.
-    pub(crate) fn apply(&mut self, position: (u64, u64), bytes: &[u8]) -> Result<Applied, String> {
+    pub(crate) fn apply(
+        &mut self,
+        position: (u64, u64),
+        bytes: &[u8],
+    ) -> Result<ApplyResult, String> {
         assert_eq!(position.0, self.position.0 + 1, "entries are applied in order");
         self.position = position;
         if bytes.is_empty() {
             self.record(None, Vec::new(), None);
-            return Ok(Applied::Blank);
+            return Ok(ApplyResult::Blank);
         }
         match LogEntry::decode(bytes).map_err(|error| error.to_string())? {
             LogEntry::Admit(batch) => Ok(self.apply_admit(&batch)),
             LogEntry::Block(entry) => self.apply_block(*entry),
             LogEntry::MakeRoom { pool_index } => {
                 let changes = self.pool.make_room(self.position.0, pool_index);
-                let replaced = retired(&changes);
+                let replaced = retired_hashes(&changes);
                 self.record(None, changes, None);
-                Ok(Applied::Admitted { verdicts: Vec::new(), replaced })
+                Ok(ApplyResult::Admitted { verdicts: Vec::new(), replaced })
             }
             LogEntry::Settings(entry) => Ok(self.apply_settings(&entry)),
             LogEntry::Payload(_)
@@ -288,14 +292,14 @@ impl Chain {
         self.steps.push_back(Step { position, block, pool, next_admission, settings });
     }
 
-    fn apply_settings(&mut self, entry: &SettingsEntry) -> Applied {
+    fn apply_settings(&mut self, entry: &SettingsEntry) -> ApplyResult {
         let applied = self.settings.apply(entry, self.position.0, self.header());
         let record = applied.ok().map(|settings| {
             self.settings = settings;
             self.settings.record().clone()
         });
         self.record(None, Vec::new(), record);
-        Applied::Settings
+        ApplyResult::Settings
     }
 
     /// What a leader writes into the log: the options of its own genesis where there are none yet, then another fee
@@ -317,28 +321,28 @@ impl Chain {
         Some(LogEntry::Settings(Box::new(entry)).encode())
     }
 
-    fn apply_admit(&mut self, batch: &AdmitBatch) -> Applied {
+    fn apply_admit(&mut self, batch: &AdmitBatch) -> ApplyResult {
         let (rules, state) = (self.rules(), &self.state);
         let account_of = |sender| account(state, sender);
         let admitted = self.pool.admit(self.position.0, batch, account_of, &rules);
-        let replaced = retired(&admitted.changes);
+        let replaced = retired_hashes(&admitted.changes);
         self.record(None, admitted.changes, None);
         let verdicts = admitted.verdicts.into_iter().map(|v| v.map(|_| ())).collect();
-        Applied::Admitted { verdicts, replaced }
+        ApplyResult::Admitted { verdicts, replaced }
     }
 
-    fn apply_block(&mut self, entry: BlockEntry) -> Result<Applied, String> {
+    fn apply_block(&mut self, entry: BlockEntry) -> Result<ApplyResult, String> {
         let head = self.head();
         let (number, hash) = (entry.header.number, entry.header.hash_slow());
         if entry.header.parent_hash != head.hash || number != head.number + 1 {
             self.record(None, Vec::new(), None);
-            let built_in_term = built_in_term(&entry.header);
+            let built_in_term = term_of(&entry.header);
             let parent = entry.header.parent_hash;
-            return Ok(Applied::LeftOut { number, hash, parent, built_in_term });
+            return Ok(ApplyResult::LeftOut { number, hash, parent, built_in_term });
         }
         if !self.settings.hold_for(entry.pool_index) {
             self.record(None, Vec::new(), None);
-            return Ok(Applied::Outdated { number, hash });
+            return Ok(ApplyResult::Outdated { number, hash });
         }
         self.move_trie(hash, &entry)?;
         let dropped = entry.dropped.iter().filter_map(|d| self.pool.by_id(d.id));
@@ -361,19 +365,19 @@ impl Chain {
         self.blocks.push(block.clone());
         let used = |tx: &Transaction| tx.nonce() < account(&self.state, tx.signer()).nonce;
         let stale = before.iter().filter(|tx| used(tx) && !self.hashes.contains_key(tx.tx_hash()));
-        let mut replaced = retired(&included.changes);
+        let mut replaced = retired_hashes(&included.changes);
         replaced.extend(stale.map(|tx| *tx.tx_hash()));
         let access_list = entry.access_list;
         let committed = CommittedBlock { block: block.clone(), diff: entry.diff, access_list };
         self.record(Some(committed), included.changes, None);
-        Ok(Applied::Block { block, dropped, replaced })
+        Ok(ApplyResult::Block { block, dropped, replaced })
     }
 
     fn move_trie(&mut self, hash: B256, entry: &BlockEntry) -> Result<(), String> {
         if self.ahead.pop_front_if(|ahead| ahead.header.hash() == hash).is_some() {
             return Ok(());
         }
-        self.take_back();
+        self.revert_trie();
         self.trie.update(&entry.diff);
         let (got, expected) = (self.trie.root(), entry.header.state_root);
         if got != expected {
@@ -385,7 +389,7 @@ impl Chain {
         Ok(())
     }
 
-    fn take_back(&mut self) {
+    fn revert_trie(&mut self) {
         let ahead = std::mem::take(&mut self.ahead);
         let unnamed = |a: &AccountDiff| {
             (a.storage_wiped || a.change == AccountChange::Deleted)
@@ -403,7 +407,7 @@ impl Chain {
     /// Forgets a block that was built and will not be proposed.
     pub(crate) fn abandon(&mut self, hash: B256) {
         if self.ahead.iter().any(|ahead| ahead.header.hash() == hash) {
-            self.take_back();
+            self.revert_trie();
         }
     }
 
@@ -414,7 +418,7 @@ impl Chain {
         proposer: NodeId,
     ) -> Result<Proposal, String> {
         let head = self.header().clone();
-        let above = |block: &&Arc<Unapplied>| block.header.number > head.number;
+        let above = |block: &&Arc<PendingBlock>| block.header.number > head.number;
         let unapplied: Vec<_> = order.unapplied.iter().filter(above).cloned().collect();
         let parent = unapplied.last().map_or(&head, |block| &block.header).clone();
         let first = unapplied.first().map_or(order.parent, |block| block.header.parent_hash);
@@ -442,13 +446,13 @@ impl Chain {
         let dropped = dropped.iter().map(|(i, reason)| (ids[*i], &transactions[*i], *reason));
         let poisoned = poisoned.iter().map(|(id, tx)| (*id, tx, DropReason::Poison));
         let dropped: Vec<_> = dropped.chain(poisoned).collect();
-        self.take_back();
+        self.revert_trie();
         unapplied.iter().for_each(|block| self.trie.update(&block.diff));
         let diff = Arc::new(diff);
         self.trie.update(&diff);
         header.state_root = self.trie.root();
         let header = header.seal_slow();
-        let block = Arc::new(Unapplied {
+        let block = Arc::new(PendingBlock {
             header: header.clone(),
             transactions: included.iter().map(|i| transactions[*i].clone()).collect(),
             dropped: dropped.iter().map(|(_, tx, _)| (*tx).clone()).collect(),
@@ -513,7 +517,7 @@ impl Chain {
     }
 
     /// Whether the pool may hold a transaction that a block after `unapplied` could include.
-    pub(crate) fn has_executable(&self, unapplied: &[Arc<Unapplied>]) -> bool {
+    pub(crate) fn has_executable(&self, unapplied: &[Arc<PendingBlock>]) -> bool {
         let parent = unapplied.last().map_or_else(|| self.header(), |block| &block.header);
         let attributes = self.attributes(parent, parent.timestamp, 0, 0);
         let next = next_header(&self.genesis.spec, parent, &attributes);
@@ -524,12 +528,12 @@ impl Chain {
 }
 
 /// The term in a header's extra data.
-fn built_in_term(header: &Header) -> u64 {
+fn term_of(header: &Header) -> u64 {
     let bytes = header.extra_data.get(9..17).and_then(|bytes| bytes.try_into().ok());
     u64::from_be_bytes(bytes.unwrap_or_default())
 }
 
-fn retired(changes: &[PoolChange]) -> Vec<B256> {
+fn retired_hashes(changes: &[PoolChange]) -> Vec<B256> {
     let retired = changes.iter().filter_map(|change| match change {
         PoolChange::Put(record) if record.replaced_at.is_some() => Some(&record.transaction),
         PoolChange::Put(_) | PoolChange::Remove(_) => None,

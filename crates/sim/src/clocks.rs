@@ -3,7 +3,7 @@
 
 use crate::{
     Mutant,
-    node::{Context, Effect, Local, Node, Packet},
+    node::{Context, Effect, Node, NodeEvent, Packet},
 };
 use blockraft_primitives::{NodeId, limits::PEER_ANSWER_WAIT_MS};
 use blockraft_protocol::{ClockVerdict, Event, is_clock_confirmed, judge_clock};
@@ -67,7 +67,7 @@ impl Node {
         if self.clock.comparison.is_none() {
             self.compare(None, ctx);
         }
-        ctx.later(INTERVAL_MS..=INTERVAL_MS, Local::CompareClocks);
+        ctx.schedule(INTERVAL_MS..=INTERVAL_MS, NodeEvent::CompareClocks);
     }
 
     /// Asks the other voters for their clocks. A new leader's term waits for the verdict.
@@ -84,17 +84,17 @@ impl Node {
         let began_at = ctx.now;
         let comparison = Comparison { round, began_at, wall_ms, others, answers, term };
         self.clock.comparison = Some(comparison);
-        ctx.later(PEER_ANSWER_WAIT_MS..=PEER_ANSWER_WAIT_MS, Local::JudgeClock { round });
+        ctx.schedule(PEER_ANSWER_WAIT_MS..=PEER_ANSWER_WAIT_MS, NodeEvent::JudgeClock { round });
         self.judge_if_answered(ctx);
     }
 
-    pub(crate) fn tell_clock(&self, to: NodeId, round: u64, ctx: &mut Context<'_>) {
+    pub(crate) fn send_clock(&self, to: NodeId, round: u64, ctx: &mut Context<'_>) {
         let unix_ms = ctx.now.cast_signed() + self.clock.wall_ms;
         let packet = Packet::Clock { round, unix_ms, is_fit: self.clock.is_fit };
         ctx.out.push(Effect::Send { to, packet });
     }
 
-    pub(crate) fn hear_clock(
+    pub(crate) fn on_clock(
         &mut self,
         from: NodeId,
         (round, unix_ms, is_fit): (u64, i64, bool),
@@ -144,13 +144,13 @@ impl Node {
         }
         let is_fit = self.clock.is_fit;
         if !is_fit || !was_fit {
-            ctx.later(0..=2, Local::Leader(Event::Fitness { is_fit }));
+            ctx.schedule(0..=2, NodeEvent::Leader(Event::Fitness { is_fit }));
         }
         match comparison.term {
             Some(term) if verdict == ClockVerdict::Unknown => {
-                ctx.later(RETRY_MS..=RETRY_MS, Local::Barrier { term });
+                ctx.schedule(RETRY_MS..=RETRY_MS, NodeEvent::Barrier { term });
             }
-            Some(term) => ctx.later(2..=5, Local::CaughtUp { term, is_fit }),
+            Some(term) => ctx.schedule(2..=5, NodeEvent::CaughtUp { term, is_fit }),
             None => {}
         }
     }

@@ -1,7 +1,7 @@
 //! Takes raw transactions from clients and gets them to the leader, as `node/src/gateway.rs` does.
 
 use crate::{
-    node::{ClientAnswer, Context, Effect, Local, Node, Packet},
+    node::{ClientAnswer, Context, Effect, Node, NodeEvent, Packet},
     producer::{Submitter, Verdicts},
 };
 use alloy_primitives::{B256, Bytes};
@@ -14,30 +14,30 @@ const ATTEMPT_MS: u64 = 800;
 
 #[derive(Debug, Default)]
 pub(crate) struct Gateway {
-    parts: BTreeMap<u64, Part>,
+    batches: BTreeMap<u64, Batch>,
     /// Which part an attempt is about.
     attempts: BTreeMap<u64, u64>,
-    next_part: u64,
+    next_batch: u64,
     /// Never reused, so that an answer to an earlier process is told apart.
     next_attempt: u64,
 }
 
 impl Gateway {
     /// The gateway of the next process on this machine.
-    pub(crate) fn of_next_process(&self) -> Self {
+    pub(crate) fn restart(&self) -> Self {
         Self { next_attempt: self.next_attempt, ..Self::default() }
     }
 }
 
 #[derive(Debug)]
-struct Part {
+struct Batch {
     transactions: Vec<Transaction>,
     deadline: u64,
 }
 
 impl Node {
     /// Raw transactions from a client.
-    pub(crate) fn take_raw(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
+    pub(crate) fn on_raw_transactions(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
         let rules = self.chain.rules();
         let mut transactions = Vec::new();
         for raw in raws {
@@ -46,65 +46,67 @@ impl Node {
                     answer(*tx.tx_hash(), ClientAnswer::Taken, ctx);
                 }
                 Ok(tx) => transactions.push(tx),
-                Err(error) => ctx.watch.fail("workload", error.to_string()),
+                Err(error) => ctx.observer.fail("workload", error.to_string()),
             }
         }
         if !transactions.is_empty() {
-            let part = self.gateway.next_part;
-            self.gateway.next_part += 1;
+            let batch = self.gateway.next_batch;
+            self.gateway.next_batch += 1;
             let deadline = ctx.now + LEADER_WAIT_MS;
-            self.gateway.parts.insert(part, Part { transactions, deadline });
-            self.offer(part, ctx);
+            self.gateway.batches.insert(batch, Batch { transactions, deadline });
+            self.offer(batch, ctx);
         }
         self.flush(ctx);
     }
 
     /// Sends the batch once to the leader that this node knows of.
-    pub(crate) fn offer(&mut self, part: u64, ctx: &mut Context<'_>) {
-        let Some(Part { transactions, .. }) = self.gateway.parts.get(&part) else { return };
+    pub(crate) fn offer(&mut self, batch: u64, ctx: &mut Context<'_>) {
+        let Some(Batch { transactions, .. }) = self.gateway.batches.get(&batch) else { return };
         let transactions = transactions.clone();
         let attempt = self.gateway.next_attempt;
         self.gateway.next_attempt += 1;
-        self.gateway.attempts.insert(attempt, part);
+        self.gateway.attempts.insert(attempt, batch);
         match self.raft.leader() {
             None => self.finish(attempt, Err(Refusal::NotLeader { leader: None }), ctx),
             Some(id) if id == self.id => {
-                self.submitted(transactions, Submitter::Own { attempt }, ctx);
+                self.on_submission(transactions, Submitter::Own { attempt }, ctx);
             }
             Some(to) => {
                 let request = Request::Submit(AdmitBatch { transactions }).encode();
                 ctx.out.push(Effect::Send { to, packet: Packet::Submit { attempt, request } });
-                ctx.later(ATTEMPT_MS..=ATTEMPT_MS, Local::AttemptTimeout { attempt });
+                ctx.schedule(ATTEMPT_MS..=ATTEMPT_MS, NodeEvent::AttemptTimeout { attempt });
             }
         }
     }
 
-    pub(crate) fn attempt_timeout(&mut self, attempt: u64, ctx: &mut Context<'_>) {
+    pub(crate) fn on_attempt_timeout(&mut self, attempt: u64, ctx: &mut Context<'_>) {
         self.finish(attempt, Err(Refusal::OutcomeUnknown), ctx);
     }
 
-    pub(crate) fn answered(&mut self, attempt: u64, response: &[u8], ctx: &mut Context<'_>) {
+    pub(crate) fn on_answer(&mut self, attempt: u64, response: &[u8], ctx: &mut Context<'_>) {
         match Response::decode(response) {
             Ok(Response::Verdicts(verdicts)) => self.finish(attempt, Ok(verdicts), ctx),
             Ok(Response::Refused(refusal)) => self.finish(attempt, Err(refusal), ctx),
-            other => ctx.watch.fail("wire", format!("verdicts arrived as {other:?}")),
+            other => ctx.observer.fail("wire", format!("verdicts arrived as {other:?}")),
         }
     }
 
     pub(crate) fn finish(&mut self, attempt: u64, verdicts: Verdicts, ctx: &mut Context<'_>) {
         let Some(id) = self.gateway.attempts.remove(&attempt) else { return };
-        let Some(part) = self.gateway.parts.get(&id) else { return };
+        let Some(batch) = self.gateway.batches.get(&id) else { return };
         match verdicts {
             Ok(verdicts) => {
-                let part = self.gateway.parts.remove(&id).expect("it was just there");
-                self.answer_all(&part.transactions, verdicts, ctx);
+                let batch = self.gateway.batches.remove(&id).expect("it was just there");
+                self.answer_all(&batch.transactions, verdicts, ctx);
             }
-            Err(Refusal::NotLeader { .. } | Refusal::OutcomeUnknown) if ctx.now < part.deadline => {
-                ctx.later(25..=50, Local::Offer { part: id });
+            Err(Refusal::NotLeader { .. } | Refusal::OutcomeUnknown)
+                if ctx.now < batch.deadline =>
+            {
+                ctx.schedule(25..=50, NodeEvent::Offer { batch: id });
             }
             Err(_) => {
-                let part = self.gateway.parts.remove(&id).expect("it was just there");
-                for hash in part.transactions.iter().map(|tx| *tx.tx_hash()) {
+                let batch = self.gateway.batches.remove(&id).expect("it was just there");
+                for hash in batch.transactions.iter().map(|tx| *tx.tx_hash()) {
                     let known = self.chain.is_known(&hash);
                     let told = if known { ClientAnswer::Taken } else { ClientAnswer::TryAgain };
                     answer(hash, told, ctx);

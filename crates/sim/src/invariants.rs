@@ -74,26 +74,26 @@ pub(crate) enum Fact<'a> {
         block: Option<&'a Arc<SealedBlock>>,
     },
     /// The run is over: faults had stopped and every client was content, or the time was up.
-    End(&'a End<'a>),
+    End(&'a FinalState<'a>),
 }
 
 /// A cluster at rest.
 #[derive(Debug)]
-pub(crate) struct End<'a> {
+pub(crate) struct FinalState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
     pub(crate) nodes: Vec<&'a Chain>,
     /// Height when the faults stopped.
-    pub(crate) height_at_peace: u64,
+    pub(crate) height_after_faults: u64,
     /// Clients that still try.
     pub(crate) unanswered: usize,
     /// Nonces that each sender has used up.
-    pub(crate) planned: Vec<(alloy_primitives::Address, u64)>,
+    pub(crate) planned_nonces: Vec<(alloy_primitives::Address, u64)>,
 }
 
 /// A property of every run.
 pub(crate) trait Invariant: std::fmt::Debug {
     fn name(&self) -> &'static str;
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String>;
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String>;
 }
 
 /// All of them.
@@ -116,9 +116,9 @@ impl Invariants {
     }
 
     /// The name of the first invariant that the fact contradicts, and how.
-    pub(crate) fn see(&mut self, fact: &Fact<'_>) -> Result<(), (&'static str, String)> {
+    pub(crate) fn check(&mut self, fact: &Fact<'_>) -> Result<(), (&'static str, String)> {
         for invariant in &mut self.0 {
-            invariant.see(fact).map_err(|problem| (invariant.name(), problem))?;
+            invariant.check(fact).map_err(|problem| (invariant.name(), problem))?;
         }
         Ok(())
     }

@@ -105,8 +105,8 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
     world.run();
     Outcome {
         summary: world.summary(),
-        violation: world.watch.violation.take(),
-        trace_hash: world.watch.trace.hash,
-        trace: std::mem::take(&mut world.watch.trace.lines).into(),
+        violation: world.observer.violation.take(),
+        trace_hash: world.observer.trace.hash,
+        trace: std::mem::take(&mut world.observer.trace.lines).into(),
     }
 }

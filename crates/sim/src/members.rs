@@ -17,7 +17,7 @@ pub(crate) struct Members {
 
 /// A leader's view of the other members.
 #[derive(Debug)]
-pub(crate) struct View<'a> {
+pub(crate) struct LeaderView<'a> {
     pub(crate) last_index: u64,
     pub(crate) matched: &'a BTreeMap<NodeId, u64>,
     /// Ids that have answered of late.
@@ -52,7 +52,7 @@ impl Members {
     }
 
     /// The next step towards a cluster in which every machine votes, once.
-    pub(crate) fn next(&self, view: &View<'_>) -> Option<Self> {
+    pub(crate) fn next(&self, view: &LeaderView<'_>) -> Option<Self> {
         let (target, learners) = (self.voters.last()?, &self.learners);
         if self.voters.len() > 1 {
             return Some(Self { voters: vec![target.clone()], learners: learners.clone() });

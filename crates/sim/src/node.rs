@@ -3,7 +3,7 @@
 
 use crate::{
     Mutant,
-    chain::{Applied, BuildOrder, Chain, Proposal, Stored},
+    chain::{ApplyResult, BuildOrder, Chain, DiskState, Proposal},
     clocks::Clock,
     gateway::Gateway,
     invariants::{Fact, Invariants},
@@ -23,7 +23,7 @@ const LOG_SLACK: u64 = 25;
 
 /// An event within a node.
 #[derive(Debug)]
-pub(crate) enum Local {
+pub(crate) enum NodeEvent {
     Tick,
     Synced,
     Apply,
@@ -53,14 +53,14 @@ pub(crate) enum Local {
         round: u64,
     },
     /// Mutant: a block that was held back is proposed.
-    LetGo,
+    ProposeDelayedBlock,
     Wake(blockraft_primitives::Tick),
     /// The outcome of the entry proposed at this index will stay unknown.
     LoseOutcome {
         index: u64,
     },
     Offer {
-        part: u64,
+        batch: u64,
     },
     AttemptTimeout {
         attempt: u64,
@@ -104,14 +104,14 @@ pub(crate) enum ClientAnswer {
 
 #[derive(Debug)]
 pub(crate) enum Effect {
-    Later { delay: u64, local: Local },
+    Later { delay: u64, event: NodeEvent },
     Send { to: NodeId, packet: Packet },
     Answer { hash: B256, answer: ClientAnswer },
 }
 
 /// The observers of a run.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct Observer {
     pub(crate) invariants: Invariants,
     pub(crate) trace: Trace,
     /// Blocks that were begun on one which was not applied yet.
@@ -120,10 +120,10 @@ pub(crate) struct Watch {
     pub(crate) violation: Option<(&'static str, String)>,
 }
 
-impl Watch {
-    pub(crate) fn fact(&mut self, fact: &Fact<'_>) {
+impl Observer {
+    pub(crate) fn observe(&mut self, fact: &Fact<'_>) {
         if self.violation.is_none() {
-            self.violation = self.invariants.see(fact).err();
+            self.violation = self.invariants.check(fact).err();
         }
     }
 
@@ -137,7 +137,7 @@ impl Watch {
 pub(crate) struct Context<'a> {
     pub(crate) now: u64,
     pub(crate) rng: &'a mut Rng,
-    pub(crate) watch: &'a mut Watch,
+    pub(crate) observer: &'a mut Observer,
     /// Faults have not stopped.
     pub(crate) faulty: bool,
     /// Everything is settled: no more blocks, so that all nodes come to one log index.
@@ -146,15 +146,15 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    pub(crate) fn later(&mut self, delay: std::ops::RangeInclusive<u64>, local: Local) {
+    pub(crate) fn schedule(&mut self, delay: std::ops::RangeInclusive<u64>, event: NodeEvent) {
         let delay = self.rng.within(delay);
-        self.out.push(Effect::Later { delay, local });
+        self.out.push(Effect::Later { delay, event });
     }
 }
 
 /// The callers that wait for the outcome of a proposal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Proposed {
+pub(crate) enum ProposalId {
     Admit(AdmitId),
     Block(BuildId),
 }
@@ -180,7 +180,7 @@ pub(crate) struct Node {
     sync_due: bool,
     apply_due: bool,
     /// By log index, with the term that it was proposed in.
-    proposals: BTreeMap<u64, (u64, Proposed)>,
+    proposals: BTreeMap<u64, (u64, ProposalId)>,
     /// Term that waits, and the index to be applied.
     barrier: Option<(u64, u64)>,
 }
@@ -194,7 +194,7 @@ impl Node {
         mutant: Option<Mutant>,
     ) -> Result<Self, String> {
         let no_fsync = mutant == Some(Mutant::TailLostAfterAck);
-        let chain = Chain::open(genesis.clone(), Stored::genesis(&genesis), mutant)?;
+        let chain = Chain::open(genesis.clone(), DiskState::genesis(&genesis), mutant)?;
         Ok(Self {
             id,
             mutant,
@@ -233,30 +233,30 @@ impl Node {
     pub(crate) fn wipe(&mut self) {
         self.raft.wipe();
         self.id = self.raft.id();
-        self.chain.stored = Stored::genesis(&self.genesis);
+        self.chain.stored = DiskState::genesis(&self.genesis);
     }
 
     pub(crate) fn start(&mut self, ctx: &mut Context<'_>) -> Result<(), String> {
         self.chain = Chain::open(self.genesis.clone(), self.chain.stored.clone(), self.mutant)?;
         self.raft.restart(self.chain.position, ctx.now, ctx.rng);
         self.producer = Producer::new(self.genesis.options.block_time_ms, self.chain.head());
-        self.gateway = self.gateway.of_next_process();
+        self.gateway = self.gateway.restart();
         self.running = true;
         self.started_at = ctx.now;
         self.clock = Clock::new(self.clock.wall_ms);
         (self.sync_due, self.apply_due) = (false, false);
         self.proposals.clear();
         self.barrier = None;
-        self.tell_position(ctx);
-        ctx.later(0..=10, Local::Tick);
-        ctx.later(50..=400, Local::Store);
-        ctx.later(0..=1000, Local::CompareClocks);
+        self.report_position(ctx);
+        ctx.schedule(0..=10, NodeEvent::Tick);
+        ctx.schedule(50..=400, NodeEvent::Store);
+        ctx.schedule(0..=1000, NodeEvent::CompareClocks);
         Ok(())
     }
 
-    fn tell_position(&self, ctx: &mut Context<'_>) {
+    fn report_position(&self, ctx: &mut Context<'_>) {
         let head = self.chain.head();
-        ctx.watch.fact(&Fact::At {
+        ctx.observer.observe(&Fact::At {
             node: self.id,
             index: self.chain.position.0,
             pool: self.chain.fingerprint(),
@@ -264,43 +264,43 @@ impl Node {
         });
     }
 
-    pub(crate) fn handle(&mut self, local: Local, ctx: &mut Context<'_>) -> Result<(), String> {
-        match local {
-            Local::Tick => {
+    pub(crate) fn handle(&mut self, event: NodeEvent, ctx: &mut Context<'_>) -> Result<(), String> {
+        match event {
+            NodeEvent::Tick => {
                 self.raft.tick(ctx.now, ctx.rng);
-                ctx.later(8..=12, Local::Tick);
+                ctx.schedule(8..=12, NodeEvent::Tick);
             }
-            Local::Synced => {
+            NodeEvent::Synced => {
                 self.sync_due = false;
-                self.raft.sync_done();
+                self.raft.on_sync();
             }
-            Local::Apply => {
+            NodeEvent::Apply => {
                 self.apply_due = false;
                 self.apply(ctx)?;
             }
-            Local::Store => self.store(ctx),
-            Local::RoleChanged => self.role_changed(ctx),
-            Local::Progress => self.progress(ctx),
-            Local::Leader(event) => self.step(event, ctx),
-            Local::Build { .. } if ctx.quiet => {}
-            Local::Build { build, order } => self.build(build, &order, ctx),
-            Local::Built { build, proposal } => self.built(build, proposal, ctx),
-            Local::Barrier { term } => self.begin_barrier(term, ctx),
-            Local::CaughtUp { term, is_fit } => {
+            NodeEvent::Store => self.store(ctx),
+            NodeEvent::RoleChanged => self.on_role_change(ctx),
+            NodeEvent::Progress => self.on_progress(ctx),
+            NodeEvent::Leader(event) => self.step(event, ctx),
+            NodeEvent::Build { .. } if ctx.quiet => {}
+            NodeEvent::Build { build, order } => self.build(build, &order, ctx),
+            NodeEvent::Built { build, proposal } => self.on_block_built(build, proposal, ctx),
+            NodeEvent::Barrier { term } => self.begin_barrier(term, ctx),
+            NodeEvent::CaughtUp { term, is_fit } => {
                 self.step(Event::Fitness { is_fit }, ctx);
                 self.step(Event::CaughtUp { term }, ctx);
             }
-            Local::CompareClocks => self.compare_again(ctx),
-            Local::JudgeClock { round } => self.judge(round, ctx),
-            Local::LetGo => self.let_go(ctx),
-            Local::Wake(at) => self.woken(at, ctx),
-            Local::LoseOutcome { index } => {
+            NodeEvent::CompareClocks => self.compare_again(ctx),
+            NodeEvent::JudgeClock { round } => self.judge(round, ctx),
+            NodeEvent::ProposeDelayedBlock => self.propose_delayed_block(ctx),
+            NodeEvent::Wake(at) => self.on_timer(at, ctx),
+            NodeEvent::LoseOutcome { index } => {
                 if let Some((_, proposed)) = self.proposals.remove(&index) {
-                    self.outcome_unknown(proposed, ctx);
+                    self.abandon_proposal(proposed, ctx);
                 }
             }
-            Local::Offer { part } => self.offer(part, ctx),
-            Local::AttemptTimeout { attempt } => self.attempt_timeout(attempt, ctx),
+            NodeEvent::Offer { batch } => self.offer(batch, ctx),
+            NodeEvent::AttemptTimeout { attempt } => self.on_attempt_timeout(attempt, ctx),
         }
         self.flush(ctx);
         Ok(())
@@ -324,15 +324,15 @@ impl Node {
                 if let Some((stored, members)) = snapshot {
                     self.install(&stored, members, ctx)?;
                 }
-                self.tell_lost_proposals(ctx);
+                self.fail_lost_proposals(ctx);
             }
             Packet::Submit { attempt, request } => {
-                self.submitted_by_peer(from, attempt, &request, ctx)
+                self.on_peer_submission(from, attempt, &request, ctx)
             }
-            Packet::Answer { attempt, response } => self.answered(attempt, &response, ctx),
-            Packet::AskClock { round } => self.tell_clock(from, round, ctx),
+            Packet::Answer { attempt, response } => self.on_answer(attempt, &response, ctx),
+            Packet::AskClock { round } => self.send_clock(from, round, ctx),
             Packet::Clock { round, unix_ms, is_fit } => {
-                self.hear_clock(from, (round, unix_ms, is_fit), ctx);
+                self.on_clock(from, (round, unix_ms, is_fit), ctx);
             }
         }
         self.flush(ctx);
@@ -341,18 +341,20 @@ impl Node {
 
     fn install(
         &mut self,
-        stored: &Stored,
+        stored: &DiskState,
         members: Rc<Members>,
         ctx: &mut Context<'_>,
     ) -> Result<(), String> {
         if stored.position.0 > self.chain.position.0 {
-            ctx.watch.trace.line(ctx.now, self.id, || format!("snapshot at {:?}", stored.position));
+            ctx.observer
+                .trace
+                .line(ctx.now, self.id, || format!("snapshot at {:?}", stored.position));
             self.chain = Chain::open(self.genesis.clone(), stored.clone(), self.mutant_of_chain())?;
-            self.tell_position(ctx);
-            ctx.later(0..=2, Local::Progress);
-            self.raft.installed(stored.position, members);
+            self.report_position(ctx);
+            ctx.schedule(0..=2, NodeEvent::Progress);
+            self.raft.on_snapshot(stored.position, members);
         }
-        self.raft.covered(stored.position.0);
+        self.raft.mark_applied(stored.position.0);
         Ok(())
     }
 
@@ -366,17 +368,19 @@ impl Node {
                 }
                 Output::Sync => {
                     if !std::mem::replace(&mut self.sync_due, true) {
-                        ctx.later(self.sync_ms.clone(), Local::Synced);
+                        ctx.schedule(self.sync_ms.clone(), NodeEvent::Synced);
                     }
                 }
                 Output::Role => {
                     if self.raft.is_leader() {
                         let term = self.raft.term();
-                        ctx.watch.trace.line(ctx.now, self.id, || format!("leads in term {term}"));
-                        ctx.watch.fact(&Fact::Elected { node: self.id, term });
+                        ctx.observer
+                            .trace
+                            .line(ctx.now, self.id, || format!("leads in term {term}"));
+                        ctx.observer.observe(&Fact::Elected { node: self.id, term });
                     }
                     self.check_barrier(ctx);
-                    ctx.later(0..=3, Local::RoleChanged);
+                    ctx.schedule(0..=3, NodeEvent::RoleChanged);
                 }
                 Output::NeedSnapshot { to } => {
                     let stored = Rc::new(self.chain.stored.clone());
@@ -387,15 +391,15 @@ impl Node {
                 }
             }
         }
-        let behind = self.raft.appliable() > self.chain.position.0;
+        let behind = self.raft.apply_limit() > self.chain.position.0;
         if behind && !std::mem::replace(&mut self.apply_due, true) {
-            ctx.later(0..=4, Local::Apply);
+            ctx.schedule(0..=4, NodeEvent::Apply);
         }
     }
 
     /// Applies some of what is committed.
     fn apply(&mut self, ctx: &mut Context<'_>) -> Result<(), String> {
-        let last = self.raft.appliable();
+        let last = self.raft.apply_limit();
         let count = ctx.rng.within(1..=8);
         for _ in 0..count {
             let index = self.chain.position.0 + 1;
@@ -406,54 +410,62 @@ impl Node {
                 return Err(format!("entry {index} is to be applied and not in the log"));
             };
             let applied = self.chain.apply((index, entry.term), &entry.payload)?;
-            self.tell_applied(index, entry.term, &applied, ctx);
+            self.report_result(index, entry.term, &applied, ctx);
             let block = match &applied {
-                Applied::Block { block, .. } => Some(block),
+                ApplyResult::Block { block, .. } => Some(block),
                 _ => None,
             };
-            ctx.watch.fact(&Fact::Settings { index, settings: &self.chain.settings, block });
-            self.tell_position(ctx);
+            ctx.observer.observe(&Fact::Settings { index, settings: &self.chain.settings, block });
+            self.report_position(ctx);
             if let Some((term, proposed)) = self.proposals.remove(&index) {
                 if term == entry.term {
-                    self.outcome_known(proposed, applied, ctx);
+                    self.complete_proposal(proposed, applied, ctx);
                 } else {
-                    self.outcome_unknown(proposed, ctx);
+                    self.abandon_proposal(proposed, ctx);
                 }
             }
         }
         self.check_barrier(ctx);
-        ctx.later(0..=2, Local::Progress);
+        ctx.schedule(0..=2, NodeEvent::Progress);
         Ok(())
     }
 
-    fn tell_applied(&self, index: u64, term: u64, applied: &Applied, ctx: &mut Context<'_>) {
+    fn report_result(&self, index: u64, term: u64, applied: &ApplyResult, ctx: &mut Context<'_>) {
         let (now, node) = (ctx.now, self.id);
-        let watch = &mut ctx.watch;
+        let observer = &mut ctx.observer;
         match applied {
-            Applied::Settings => watch.trace.line(now, node, || format!("{index}: settings")),
-            Applied::Outdated { number, hash } => {
-                watch.trace.line(now, node, || format!("{index}: block {number} {hash} outdated"));
-                watch.fact(&Fact::BlockOutdated { hash: *hash });
+            ApplyResult::Settings => {
+                observer.trace.line(now, node, || format!("{index}: settings"))
             }
-            Applied::Blank => watch.trace.line(now, node, || format!("{index}: blank {term}")),
-            Applied::Admitted { verdicts, replaced } => {
-                watch.trace.line(now, node, || format!("{index}: admit {verdicts:?}"));
-                replaced.iter().for_each(|hash| watch.fact(&Fact::Replaced { hash: *hash }));
+            ApplyResult::Outdated { number, hash } => {
+                observer
+                    .trace
+                    .line(now, node, || format!("{index}: block {number} {hash} outdated"));
+                observer.observe(&Fact::BlockOutdated { hash: *hash });
             }
-            Applied::Block { block, dropped, replaced } => {
-                watch.trace.line(now, node, || {
+            ApplyResult::Blank => {
+                observer.trace.line(now, node, || format!("{index}: blank {term}"))
+            }
+            ApplyResult::Admitted { verdicts, replaced } => {
+                observer.trace.line(now, node, || format!("{index}: admit {verdicts:?}"));
+                replaced.iter().for_each(|hash| observer.observe(&Fact::Replaced { hash: *hash }));
+            }
+            ApplyResult::Block { block, dropped, replaced } => {
+                observer.trace.line(now, node, || {
                     let (number, count) = (block.number(), block.transactions.len());
                     format!("{index}: block {number} {} with {count}", block.hash())
                 });
-                watch.fact(&Fact::BlockApplied { block, unix_ms: EPOCH_MS + now });
-                replaced.iter().for_each(|hash| watch.fact(&Fact::Replaced { hash: *hash }));
-                dropped.iter().for_each(|hash| watch.fact(&Fact::Dropped { hash: *hash }));
+                observer.observe(&Fact::BlockApplied { block, unix_ms: EPOCH_MS + now });
+                replaced.iter().for_each(|hash| observer.observe(&Fact::Replaced { hash: *hash }));
+                dropped.iter().for_each(|hash| observer.observe(&Fact::Dropped { hash: *hash }));
             }
-            Applied::LeftOut { number, hash, parent, built_in_term } => {
-                watch.trace.line(now, node, || format!("{index}: block {number} {hash} left out"));
+            ApplyResult::LeftOut { number, hash, parent, built_in_term } => {
+                observer
+                    .trace
+                    .line(now, node, || format!("{index}: block {number} {hash} left out"));
                 let (built_in_term, logged_in_term) = (*built_in_term, term);
                 let (number, hash, parent) = (*number, *hash, *parent);
-                watch.fact(&Fact::BlockLeftOut {
+                observer.observe(&Fact::BlockLeftOut {
                     number,
                     hash,
                     parent,
@@ -471,56 +483,61 @@ impl Node {
         if stored > self.raft.base_index() + self.log_kept + LOG_SLACK {
             self.raft.compact(stored - self.log_kept);
         }
-        ctx.later(50..=400, Local::Store);
+        ctx.schedule(50..=400, NodeEvent::Store);
     }
 
     /// Puts an entry into the log, if this node leads; its fate is told as an event.
-    pub(crate) fn propose(&mut self, entry: Bytes, proposed: Proposed, ctx: &mut Context<'_>) {
+    pub(crate) fn propose(&mut self, entry: Bytes, proposed: ProposalId, ctx: &mut Context<'_>) {
         // A leader whose lease has run out refuses too.
         if !self.raft.is_leader() || ctx.faulty && ctx.rng.chance(5) {
             let failure = ProposalFailure::NotProposed { leader: self.raft.leader() };
-            return ctx.later(0..=2, Local::Leader(failed(proposed, failure)));
+            return ctx.schedule(0..=2, NodeEvent::Leader(failure_event(proposed, failure)));
         }
         let index = self.raft.append(entry);
         self.proposals.insert(index, (self.raft.term(), proposed));
         // Some callers give up on an answer that does not come soon.
         if ctx.faulty && ctx.rng.chance(300) {
-            ctx.later(20..=250, Local::LoseOutcome { index });
+            ctx.schedule(20..=250, NodeEvent::LoseOutcome { index });
         }
     }
 
-    fn outcome_known(&mut self, proposed: Proposed, applied: Applied, ctx: &mut Context<'_>) {
+    fn complete_proposal(
+        &mut self,
+        proposed: ProposalId,
+        applied: ApplyResult,
+        ctx: &mut Context<'_>,
+    ) {
         let event = match (proposed, applied) {
-            (Proposed::Admit(admit), Applied::Admitted { verdicts, .. }) => {
+            (ProposalId::Admit(admit), ApplyResult::Admitted { verdicts, .. }) => {
                 Event::AdmitApplied { admit, verdicts }
             }
             // The head's change tells the producer.
-            (Proposed::Block(_), Applied::Block { .. }) => return,
-            (proposed, _) => failed(proposed, ProposalFailure::NotProposed { leader: None }),
+            (ProposalId::Block(_), ApplyResult::Block { .. }) => return,
+            (proposed, _) => failure_event(proposed, ProposalFailure::NotProposed { leader: None }),
         };
-        ctx.later(0..=3, Local::Leader(event));
+        ctx.schedule(0..=3, NodeEvent::Leader(event));
     }
 
-    fn outcome_unknown(&mut self, proposed: Proposed, ctx: &mut Context<'_>) {
+    fn abandon_proposal(&mut self, proposed: ProposalId, ctx: &mut Context<'_>) {
         let failure = match (self.mutant, proposed) {
-            (Some(Mutant::SecondBlock), Proposed::Block(_)) => {
+            (Some(Mutant::SecondBlock), ProposalId::Block(_)) => {
                 ProposalFailure::NotProposed { leader: None }
             }
             _ => ProposalFailure::Unknown,
         };
-        ctx.later(0..=3, Local::Leader(failed(proposed, failure)));
+        ctx.schedule(0..=3, NodeEvent::Leader(failure_event(proposed, failure)));
     }
 
     /// Proposals whose entries were overwritten, or are covered by a snapshot.
-    fn tell_lost_proposals(&mut self, ctx: &mut Context<'_>) {
+    fn fail_lost_proposals(&mut self, ctx: &mut Context<'_>) {
         let applied = self.chain.position.0;
-        let lost = |(index, (term, _)): &(&u64, &(u64, Proposed))| {
+        let lost = |(index, (term, _)): &(&u64, &(u64, ProposalId))| {
             **index <= applied || self.raft.entry(**index).is_none_or(|entry| entry.term != *term)
         };
         let lost: Vec<u64> = self.proposals.iter().filter(lost).map(|(index, _)| *index).collect();
         for index in lost {
             if let Some((_, proposed)) = self.proposals.remove(&index) {
-                self.outcome_unknown(proposed, ctx);
+                self.abandon_proposal(proposed, ctx);
             }
         }
     }
@@ -528,7 +545,7 @@ impl Node {
     /// Waits until all that is in a new leader's log is applied.
     pub(crate) fn begin_barrier(&mut self, term: u64, ctx: &mut Context<'_>) {
         if self.mutant == Some(Mutant::NoBarrier) {
-            return ctx.later(0..=2, Local::Leader(Event::CaughtUp { term }));
+            return ctx.schedule(0..=2, NodeEvent::Leader(Event::CaughtUp { term }));
         }
         self.barrier = Some((term, self.raft.last_index()));
         self.check_barrier(ctx);
@@ -539,7 +556,7 @@ impl Node {
         if !self.raft.is_leader() || self.raft.term() != term {
             self.barrier = None;
             let event = Event::Deposed { leader: self.raft.leader() };
-            ctx.later(2..=5, Local::Leader(event));
+            ctx.schedule(2..=5, NodeEvent::Leader(event));
         } else if self.chain.position.0 >= index {
             self.barrier = None;
             self.compare(Some(term), ctx);
@@ -547,9 +564,9 @@ impl Node {
     }
 }
 
-fn failed(proposed: Proposed, failure: ProposalFailure) -> Event {
+fn failure_event(proposed: ProposalId, failure: ProposalFailure) -> Event {
     match proposed {
-        Proposed::Admit(admit) => Event::AdmitFailed { admit, failure },
-        Proposed::Block(build) => Event::ProposalFailed { build, failure },
+        ProposalId::Admit(admit) => Event::AdmitFailed { admit, failure },
+        ProposalId::Block(build) => Event::ProposalFailed { build, failure },
     }
 }

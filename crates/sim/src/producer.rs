@@ -2,8 +2,8 @@
 
 use crate::{
     Mutant,
-    chain::{BuildOrder, Proposal, Unapplied},
-    node::{Context, Effect, Local, Node, Packet, Proposed},
+    chain::{BuildOrder, PendingBlock, Proposal},
+    node::{Context, Effect, Node, NodeEvent, Packet, ProposalId},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::Bytes;
@@ -31,7 +31,7 @@ pub(crate) enum Submitter {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingSubmission {
     prechecked: PrecheckedBatch,
     submitter: Submitter,
 }
@@ -40,15 +40,15 @@ struct Waiting {
 pub(crate) struct Producer {
     leader: Leader,
     /// Blocks that are proposed and not applied, oldest first, and what is in them.
-    proposed: VecDeque<(BuildId, Arc<Unapplied>)>,
+    proposed: VecDeque<(BuildId, Arc<PendingBlock>)>,
     in_flight: PendingNonces,
     /// The term that the proposed blocks are of.
     term: Option<u64>,
     head: Head,
     built: Option<(BuildId, Proposal)>,
     /// Mutant: a block that waits to be proposed after the next one.
-    held_back: Option<(BuildId, Bytes)>,
-    waiting: BTreeMap<Ticket, Waiting>,
+    delayed_block: Option<(BuildId, Bytes)>,
+    waiting: BTreeMap<Ticket, PendingSubmission>,
     next_ticket: Ticket,
     wake_at: Option<Tick>,
     /// Term and index of the settings that were last to be changed.
@@ -64,7 +64,7 @@ impl Producer {
             term: None,
             head,
             built: None,
-            held_back: None,
+            delayed_block: None,
             waiting: BTreeMap::new(),
             next_ticket: 0,
             wake_at: None,
@@ -74,11 +74,11 @@ impl Producer {
 }
 
 impl Producer {
-    fn unapplied(&self) -> Vec<Arc<Unapplied>> {
+    fn pending_blocks(&self) -> Vec<Arc<PendingBlock>> {
         self.proposed.iter().map(|(_, block)| block.clone()).collect()
     }
 
-    fn keep_proposed(&mut self, keep: impl FnMut(&(BuildId, Arc<Unapplied>)) -> bool) {
+    fn retain_proposals(&mut self, keep: impl FnMut(&(BuildId, Arc<PendingBlock>)) -> bool) {
         self.proposed.retain(keep);
         self.in_flight = PendingNonces::new();
         for (_, block) in &self.proposed {
@@ -100,11 +100,11 @@ impl Node {
         }
     }
 
-    pub(crate) fn role_changed(&mut self, ctx: &mut Context<'_>) {
+    pub(crate) fn on_role_change(&mut self, ctx: &mut Context<'_>) {
         let term = self.raft.is_leader().then(|| self.raft.term());
         if self.producer.term != term {
             self.producer.term = term;
-            self.producer.keep_proposed(|_| false);
+            self.producer.retain_proposals(|_| false);
         }
         if let Some(term) = term {
             self.step(Event::Elected { term }, ctx);
@@ -113,14 +113,14 @@ impl Node {
         }
     }
 
-    pub(crate) fn progress(&mut self, ctx: &mut Context<'_>) {
+    pub(crate) fn on_progress(&mut self, ctx: &mut Context<'_>) {
         let head = self.chain.head();
         if head != self.producer.head {
             self.producer.head = head;
-            self.producer.keep_proposed(|(_, block)| block.header.number > head.number);
+            self.producer.retain_proposals(|(_, block)| block.header.number > head.number);
             self.step(Event::BlockApplied { head }, ctx);
         }
-        let unapplied = self.producer.unapplied();
+        let unapplied = self.producer.pending_blocks();
         if self.producer.leader.leading_term().is_some() && self.chain.has_executable(&unapplied) {
             self.step(Event::PoolReady, ctx);
         }
@@ -140,14 +140,14 @@ impl Node {
         }
     }
 
-    pub(crate) fn woken(&mut self, at: Tick, ctx: &mut Context<'_>) {
+    pub(crate) fn on_timer(&mut self, at: Tick, ctx: &mut Context<'_>) {
         if self.producer.wake_at == Some(at) {
             self.producer.wake_at = None;
             self.step(Event::Timer, ctx);
         }
     }
 
-    pub(crate) fn submitted_by_peer(
+    pub(crate) fn on_peer_submission(
         &mut self,
         node: NodeId,
         attempt: u64,
@@ -156,13 +156,13 @@ impl Node {
     ) {
         match Request::decode(request) {
             Ok(Request::Submit(batch)) => {
-                self.submitted(batch.transactions, Submitter::Peer { node, attempt }, ctx);
+                self.on_submission(batch.transactions, Submitter::Peer { node, attempt }, ctx);
             }
-            other => ctx.watch.fail("wire", format!("a submission arrived as {other:?}")),
+            other => ctx.observer.fail("wire", format!("a submission arrived as {other:?}")),
         }
     }
 
-    pub(crate) fn submitted(
+    pub(crate) fn on_submission(
         &mut self,
         transactions: Vec<Transaction>,
         submitter: Submitter,
@@ -172,7 +172,7 @@ impl Node {
         let ticket = self.producer.next_ticket;
         self.producer.next_ticket += 1;
         let transactions = prechecked.passed.clone();
-        self.producer.waiting.insert(ticket, Waiting { prechecked, submitter });
+        self.producer.waiting.insert(ticket, PendingSubmission { prechecked, submitter });
         self.step(Event::Submitted { ticket, transactions }, ctx);
     }
 
@@ -184,58 +184,58 @@ impl Node {
                     self.raft.append(batch.encode_entry());
                     let verdicts = vec![Ok(()); batch.transactions.len()];
                     let event = Event::AdmitApplied { admit, verdicts };
-                    return ctx.later(0..=0, Local::Leader(event));
+                    return ctx.schedule(0..=0, NodeEvent::Leader(event));
                 }
-                self.propose(batch.encode_entry(), Proposed::Admit(admit), ctx);
+                self.propose(batch.encode_entry(), ProposalId::Admit(admit), ctx);
             }
             Command::BuildBlock { build, parent, timestamp } => {
-                let unapplied = self.producer.unapplied();
-                ctx.watch.pipelined += u64::from(!unapplied.is_empty());
+                let unapplied = self.producer.pending_blocks();
+                ctx.observer.pipelined += u64::from(!unapplied.is_empty());
                 let in_flight = self.producer.in_flight.clone();
                 let (parent, term) = (parent.hash, build.term);
                 let order = BuildOrder { parent, timestamp, term, unapplied, in_flight };
-                ctx.later(0..=15, Local::Build { build, order });
+                ctx.schedule(0..=15, NodeEvent::Build { build, order });
             }
             Command::ProposeBlock { build } => self.propose_block(build, ctx),
             Command::DiscardBlock { build } => {
-                let built = self.take_built(build).map(|(_, proposal)| proposal.block);
+                let built = self.take_proposal(build).map(|(_, proposal)| proposal.block);
                 let proposed = self.producer.proposed.iter().find(|(id, _)| *id == build);
                 let proposed = proposed.map(|(_, block)| block.clone());
-                self.producer.keep_proposed(|(id, _)| *id != build);
+                self.producer.retain_proposals(|(id, _)| *id != build);
                 if let Some(block) = built.or(proposed) {
                     self.chain.abandon(block.header.hash());
                 }
             }
             Command::Reply { ticket, verdicts } => {
                 if let Some(waiting) = self.producer.waiting.remove(&ticket) {
-                    let Waiting { prechecked, submitter } = waiting;
+                    let PendingSubmission { prechecked, submitter } = waiting;
                     let is_known = |hash: &_| self.chain.is_known(hash);
                     let verdicts = prechecked.verdicts(verdicts, is_known);
-                    self.tell(submitter, Ok(verdicts), ctx);
+                    self.reply(submitter, Ok(verdicts), ctx);
                 }
             }
             Command::Refuse { tickets, refusal } => {
                 for ticket in tickets {
                     if let Some(waiting) = self.producer.waiting.remove(&ticket) {
-                        self.tell(waiting.submitter, Err(refusal), ctx);
+                        self.reply(waiting.submitter, Err(refusal), ctx);
                     }
                 }
             }
             Command::Wake { at } => {
                 self.producer.wake_at = Some(at);
                 let delay = (self.started_at + at.0).saturating_sub(ctx.now);
-                ctx.later(delay..=delay, Local::Wake(at));
+                ctx.schedule(delay..=delay, NodeEvent::Wake(at));
             }
             // The pools of these clusters are never crowded.
             Command::MakeRoom { .. } => {}
             Command::StepDown { term } => {
-                ctx.watch.trace.line(ctx.now, self.id, || format!("steps down from {term}"));
+                ctx.observer.trace.line(ctx.now, self.id, || format!("steps down from {term}"));
                 self.raft.hand_over(self.clock.successors());
             }
         }
     }
 
-    fn tell(&mut self, submitter: Submitter, verdicts: Verdicts, ctx: &mut Context<'_>) {
+    fn reply(&mut self, submitter: Submitter, verdicts: Verdicts, ctx: &mut Context<'_>) {
         match submitter {
             Submitter::Own { attempt } => self.finish(attempt, verdicts, ctx),
             Submitter::Peer { node, attempt } => {
@@ -249,12 +249,12 @@ impl Node {
     pub(crate) fn build(&mut self, build: BuildId, order: &BuildOrder, ctx: &mut Context<'_>) {
         let proposal = self.chain.build(order, self.id);
         if let Err(error) = &proposal {
-            ctx.watch.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
+            ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
         }
-        ctx.later(0..=10, Local::Built { build, proposal: proposal.ok() });
+        ctx.schedule(0..=10, NodeEvent::Built { build, proposal: proposal.ok() });
     }
 
-    pub(crate) fn built(
+    pub(crate) fn on_block_built(
         &mut self,
         build: BuildId,
         proposal: Option<Proposal>,
@@ -268,30 +268,30 @@ impl Node {
         self.step(Event::BlockBuilt { build, head, empty }, ctx);
     }
 
-    fn take_built(&mut self, build: BuildId) -> Option<(BuildId, Proposal)> {
+    fn take_proposal(&mut self, build: BuildId) -> Option<(BuildId, Proposal)> {
         self.producer.built.take_if(|(built, _)| *built == build)
     }
 
     fn propose_block(&mut self, build: BuildId, ctx: &mut Context<'_>) {
-        let Some((_, Proposal { block, entry })) = self.take_built(build) else {
+        let Some((_, Proposal { block, entry })) = self.take_proposal(build) else {
             let failure = ProposalFailure::NotProposed { leader: None };
             let event = Event::ProposalFailed { build, failure };
-            return ctx.later(0..=0, Local::Leader(event));
+            return ctx.schedule(0..=0, NodeEvent::Leader(event));
         };
         self.producer.proposed.push_back((build, block));
-        self.producer.keep_proposed(|_| true);
-        if self.mutant == Some(Mutant::ChildBeforeParent) && self.producer.held_back.is_none() {
-            self.producer.held_back = Some((build, entry));
-            return ctx.later(30..=30, Local::LetGo);
+        self.producer.retain_proposals(|_| true);
+        if self.mutant == Some(Mutant::ChildBeforeParent) && self.producer.delayed_block.is_none() {
+            self.producer.delayed_block = Some((build, entry));
+            return ctx.schedule(30..=30, NodeEvent::ProposeDelayedBlock);
         }
-        self.propose(entry, Proposed::Block(build), ctx);
-        self.let_go(ctx);
+        self.propose(entry, ProposalId::Block(build), ctx);
+        self.propose_delayed_block(ctx);
     }
 
     /// Mutant: proposes what was held back.
-    pub(crate) fn let_go(&mut self, ctx: &mut Context<'_>) {
-        if let Some((build, entry)) = self.producer.held_back.take() {
-            self.propose(entry, Proposed::Block(build), ctx);
+    pub(crate) fn propose_delayed_block(&mut self, ctx: &mut Context<'_>) {
+        if let Some((build, entry)) = self.producer.delayed_block.take() {
+            self.propose(entry, ProposalId::Block(build), ctx);
         }
     }
 }

@@ -7,8 +7,8 @@
 
 use crate::{
     Mutant,
-    chain::Stored,
-    members::{Members, View},
+    chain::DiskState,
+    members::{LeaderView, Members},
     rng::Rng,
 };
 use alloy_primitives::Bytes;
@@ -54,7 +54,7 @@ pub(crate) enum Message {
         index: u64,
     },
     Snapshot {
-        stored: Rc<Stored>,
+        stored: Rc<DiskState>,
         members: Rc<Members>,
     },
     /// Leadership is handed over.
@@ -213,8 +213,8 @@ impl Raft {
     }
 
     /// The last entry that may be applied: committed, and durable here.
-    pub(crate) fn appliable(&self) -> u64 {
-        self.commit.min(self.durable())
+    pub(crate) fn apply_limit(&self) -> u64 {
+        self.commit.min(self.durable_index())
     }
 
     pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
@@ -225,7 +225,7 @@ impl Raft {
         if index == self.base.0 { Some(self.base.1) } else { self.entry(index).map(|e| e.term) }
     }
 
-    fn durable(&self) -> u64 {
+    fn durable_index(&self) -> u64 {
         let trusts_unsynced = self.mutant == Some(Mutant::TailLostAfterAck);
         if trusts_unsynced { self.last_index() } else { self.synced }
     }
@@ -293,7 +293,7 @@ impl Raft {
             if now >= self.heartbeat_at {
                 self.heartbeat_at = now + HEARTBEAT_MS;
                 self.replicate();
-                self.keep_members(now);
+                self.update_members(now);
             }
         } else if self.members().all().is_empty() || self.is_left_out(now) {
             if now >= self.heartbeat_at {
@@ -321,7 +321,7 @@ impl Raft {
     }
 
     /// Changes the members, one step after the other.
-    fn keep_members(&mut self, now: u64) {
+    fn update_members(&mut self, now: u64) {
         let is_settled =
             self.members.0 <= self.commit && self.term_at(self.commit) == Some(self.term);
         if !is_settled {
@@ -330,7 +330,7 @@ impl Raft {
         let heard = self.heard_at.iter().filter(|(_, at)| now - **at < SILENCE_MS);
         let present = heard.map(|(id, _)| *id).chain([self.id]).collect();
         let (last_index, matched, newcomers) = (self.last_index(), &self.matched, &self.newcomers);
-        let view = View { last_index, matched, present, newcomers };
+        let view = LeaderView { last_index, matched, present, newcomers };
         if let Some(next) = self.members().next(&view) {
             self.log(Bytes::new(), Some(Rc::new(next)));
         }
@@ -401,7 +401,7 @@ impl Raft {
     }
 
     /// The log is on disk.
-    pub(crate) fn sync_done(&mut self) {
+    pub(crate) fn on_sync(&mut self) {
         self.synced = self.last_index();
         match (self.role, self.leader) {
             (Role::Leader, _) => self.advance_commit(),
@@ -411,13 +411,13 @@ impl Raft {
     }
 
     fn acknowledge(&mut self, leader: NodeId) {
-        let index = self.verified.min(self.durable());
+        let index = self.verified.min(self.durable_index());
         self.send(leader, Message::Appended { matches: true, index });
     }
 
     fn advance_commit(&mut self) {
         let durable = |id| match id == self.id {
-            true => self.durable(),
+            true => self.durable_index(),
             false => self.matched.get(&id).copied().unwrap_or_default(),
         };
         let on_quorum = |voters: &BTreeSet<NodeId>| {
@@ -489,11 +489,11 @@ impl Raft {
                 if self.needs == Some(u64::MAX) {
                     self.needs = Some(commit);
                 }
-                self.take_entries(from, (prev_index, prev_term), entries, commit);
+                self.append_entries(from, (prev_index, prev_term), entries, commit);
             }
             Message::Appended { matches, index } => {
                 if current && self.role == Role::Leader {
-                    self.appended(from, matches, index);
+                    self.on_append_reply(from, matches, index);
                 }
             }
             Message::Introduction => {}
@@ -511,7 +511,7 @@ impl Raft {
         }
     }
 
-    fn take_entries(
+    fn append_entries(
         &mut self,
         leader: NodeId,
         (prev_index, prev_term): (u64, u64),
@@ -543,7 +543,7 @@ impl Raft {
         self.acknowledge(leader);
     }
 
-    fn appended(&mut self, from: NodeId, matches: bool, index: u64) {
+    fn on_append_reply(&mut self, from: NodeId, matches: bool, index: u64) {
         let end = self.last_index() + 1;
         let next = self.next.get(&from).copied().unwrap_or(end);
         let mut matched = self.matched.get(&from).copied().unwrap_or_default();
@@ -567,7 +567,7 @@ impl Raft {
     }
 
     /// The state machine was replaced by a snapshot of `(index, term)`, with the members as of it.
-    pub(crate) fn installed(&mut self, (index, term): (u64, u64), members: Rc<Members>) {
+    pub(crate) fn on_snapshot(&mut self, (index, term): (u64, u64), members: Rc<Members>) {
         if self.term_at(index) == Some(term) {
             self.compact(index);
         } else {
@@ -580,7 +580,7 @@ impl Raft {
     }
 
     /// All up to `index` is committed, and applied here.
-    pub(crate) fn covered(&mut self, index: u64) {
+    pub(crate) fn mark_applied(&mut self, index: u64) {
         self.commit = self.commit.max(index);
         self.verified = self.verified.max(index);
         if let (Role::Follower, Some(leader)) = (self.role, self.leader) {

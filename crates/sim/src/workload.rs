@@ -48,7 +48,7 @@ pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesi
 
 /// A transaction as its client knows it.
 #[derive(Clone, Debug)]
-pub(crate) struct Signed {
+pub(crate) struct RawTransaction {
     pub(crate) hash: B256,
     pub(crate) raw: Bytes,
 }
@@ -82,33 +82,38 @@ impl Workload {
     }
 
     /// The nonces that are used up once everything is included.
-    pub(crate) fn planned(&self) -> Vec<(Address, u64)> {
+    pub(crate) fn planned_nonces(&self) -> Vec<(Address, u64)> {
         self.senders.iter().map(|sender| (sender.key.address(), sender.next_nonce)).collect()
     }
 
     /// The transactions that one client sends now, and those that must follow later to close nonce gaps.
-    pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<Signed>, Vec<Signed>) {
-        let who = rng.index(self.senders.len());
+    pub(crate) fn burst(&mut self, rng: &mut Rng) -> (Vec<RawTransaction>, Vec<RawTransaction>) {
+        let sender_index = rng.index(self.senders.len());
         let (mut now, mut later) = (Vec::new(), Vec::new());
         for _ in 0..rng.within(1..=4) {
-            let nonce = self.senders[who].next_nonce;
-            self.senders[who].next_nonce += 1;
+            let nonce = self.senders[sender_index].next_nonce;
+            self.senders[sender_index].next_nonce += 1;
             let fee = 20 + u128::from(rng.below(20));
             let poison = rng.chance(25);
-            now.push(self.sign(rng, who, (nonce, fee), poison));
+            now.push(self.sign(rng, sender_index, (nonce, fee), poison));
             if poison {
-                later.push(self.sign(rng, who, (nonce, fee * 2), false));
+                later.push(self.sign(rng, sender_index, (nonce, fee * 2), false));
             }
         }
         if rng.chance(300) {
             rng.shuffle(&mut now);
         }
         if rng.chance(250) {
-            let recent: Vec<(u64, u128)> =
-                self.senders[who].fees.iter().rev().take(6).map(|(n, fee)| (*n, *fee)).collect();
+            let recent: Vec<(u64, u128)> = self.senders[sender_index]
+                .fees
+                .iter()
+                .rev()
+                .take(6)
+                .map(|(n, fee)| (*n, *fee))
+                .collect();
             let (nonce, fee) = recent[rng.index(recent.len())];
             if fee < 1 << 20 {
-                now.push(self.sign(rng, who, (nonce, fee * 2), false));
+                now.push(self.sign(rng, sender_index, (nonce, fee * 2), false));
             }
         }
         // Later nonces first: the others are sent when these have been in the pool for a while.
@@ -119,11 +124,11 @@ impl Workload {
     }
 
     /// Another transaction of every sender.
-    pub(crate) fn last_round(&mut self, rng: &mut Rng) -> Vec<Signed> {
-        let round = (0..self.senders.len()).map(|who| {
-            let nonce = self.senders[who].next_nonce;
-            self.senders[who].next_nonce += 1;
-            self.sign(rng, who, (nonce, 50), false)
+    pub(crate) fn last_round(&mut self, rng: &mut Rng) -> Vec<RawTransaction> {
+        let round = (0..self.senders.len()).map(|sender_index| {
+            let nonce = self.senders[sender_index].next_nonce;
+            self.senders[sender_index].next_nonce += 1;
+            self.sign(rng, sender_index, (nonce, 50), false)
         });
         round.collect()
     }
@@ -131,10 +136,10 @@ impl Workload {
     fn sign(
         &mut self,
         rng: &mut Rng,
-        who: usize,
+        sender_index: usize,
         (nonce, fee): (u64, u128),
         poison: bool,
-    ) -> Signed {
+    ) -> RawTransaction {
         let random = |rng: &mut Rng| self.senders[rng.index(self.senders.len())].key.address();
         let (to, value, input) = match rng.below(10) {
             _ if poison => (TxKind::Call(COUNTER), 0, Bytes::copy_from_slice(&POISON)),
@@ -154,11 +159,11 @@ impl Workload {
             input,
             ..TxEip1559::default()
         };
-        let sender = &mut self.senders[who];
+        let sender = &mut self.senders[sender_index];
         sender.fees.insert(nonce, fee);
         let signature =
             sender.key.sign_hash_sync(&tx.signature_hash()).expect("a key in memory signs");
         let envelope = TxEnvelope::from(tx.into_signed(signature));
-        Signed { hash: *envelope.tx_hash(), raw: envelope.encoded_2718().into() }
+        RawTransaction { hash: *envelope.tx_hash(), raw: envelope.encoded_2718().into() }
     }
 }

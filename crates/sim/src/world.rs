@@ -3,13 +3,13 @@
 use crate::{
     Options,
     faults::{self, CLOCK_ERROR_MS_MAX, Fault},
-    invariants::{End, Fact, Invariants},
+    invariants::{Fact, FinalState, Invariants},
     members::Members,
     network::Network,
-    node::{ClientAnswer, Context, Effect, Local, Node, Packet, Watch},
+    node::{ClientAnswer, Context, Effect, Node, NodeEvent, Observer, Packet},
     rng::Rng,
     trace::Trace,
-    workload::{Signed, Workload, genesis, genesis_of},
+    workload::{RawTransaction, Workload, genesis, genesis_of},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
@@ -17,16 +17,16 @@ use blockraft_protocol::PoolError;
 use std::{collections::BTreeMap, rc::Rc};
 
 /// When faults stop.
-const PEACE_MS: u64 = 5_000;
+const FAULTS_END_MS: u64 = 5_000;
 /// When the cluster must have settled.
 const END_MS: u64 = 40_000;
 
 #[derive(Debug)]
 enum Event {
-    Local {
+    Node {
         node: NodeId,
         incarnation: u64,
-        local: Local,
+        event: NodeEvent,
     },
     Packet {
         from: NodeId,
@@ -52,20 +52,20 @@ enum Event {
         answer: ClientAnswer,
     },
     Fault,
-    Peace,
+    StopFaults,
     /// Is everything settled?
-    Look,
+    CheckSettled,
 }
 
 /// A client's record of its transaction.
 #[derive(Debug)]
 struct Submission {
     raw: Bytes,
-    state: State,
+    state: SubmissionState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum SubmissionState {
     Open,
     Acked,
     /// Refused for good.
@@ -83,8 +83,8 @@ pub(crate) struct World {
     submissions: BTreeMap<B256, Submission>,
     queue: BTreeMap<(u64, u64), Event>,
     next_event: u64,
-    pub(crate) watch: Watch,
-    height_at_peace: Option<u64>,
+    pub(crate) observer: Observer,
+    height_after_faults: Option<u64>,
     quiet: bool,
     founders: u64,
     wipes: u64,
@@ -117,13 +117,13 @@ impl World {
             submissions: BTreeMap::new(),
             queue: BTreeMap::new(),
             next_event: 0,
-            watch: Watch {
+            observer: Observer {
                 invariants: Invariants::new(),
                 trace: Trace::new(options.whole_trace),
                 pipelined: 0,
                 violation: None,
             },
-            height_at_peace: None,
+            height_after_faults: None,
             quiet: false,
             founders,
             wipes: 0,
@@ -141,16 +141,17 @@ impl World {
         }
         self.schedule(300, Event::Burst);
         self.schedule(600, Event::Fault);
-        self.schedule(PEACE_MS, Event::Peace);
-        while self.watch.violation.is_none()
+        self.schedule(FAULTS_END_MS, Event::StopFaults);
+        while self.observer.violation.is_none()
             && let Some(((time, _), event)) = self.queue.pop_first()
         {
             self.now = time;
-            let at_rest = matches!(event, Event::Look) && self.quiet && self.is_level();
+            let at_rest =
+                matches!(event, Event::CheckSettled) && self.quiet && self.is_log_applied();
             if at_rest || time > END_MS {
                 return self.end();
             }
-            self.take(event);
+            self.handle(event);
         }
     }
 
@@ -159,17 +160,17 @@ impl World {
         self.next_event += 1;
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Local { node, incarnation, local } => {
+            Event::Node { node, incarnation, event } => {
                 let at = &self.nodes[node as usize];
                 if !at.running || at.incarnation != incarnation {
                     return;
                 }
                 if let Some(delay) = self.pause_left(node) {
-                    return self.schedule(delay, Event::Local { node, incarnation, local });
+                    return self.schedule(delay, Event::Node { node, incarnation, event });
                 }
-                self.with_node(node, |node, ctx| node.handle(local, ctx));
+                self.with_node(node, |node, ctx| node.handle(event, ctx));
             }
             Event::Packet { from, to, packet } => {
                 let machine = node_number(to);
@@ -185,7 +186,7 @@ impl World {
             Event::Start { node, incarnation } => {
                 let at = &self.nodes[node as usize];
                 if !at.running && at.incarnation == incarnation {
-                    self.watch.trace.line(self.now, node, || "starts".to_owned());
+                    self.observer.trace.line(self.now, node, || "starts".to_owned());
                     self.with_node(node, Node::start);
                 }
             }
@@ -195,25 +196,25 @@ impl World {
                 }
                 if self.nodes[node as usize].running {
                     self.with_node(node, |node, ctx| {
-                        node.take_raw(&raws, ctx);
+                        node.on_raw_transactions(&raws, ctx);
                         Ok(())
                     });
                 }
             }
             Event::Burst => self.burst(),
             Event::Try { hash } => self.try_again(hash),
-            Event::Answer { hash, answer } => self.answered(hash, answer),
-            Event::Fault if self.height_at_peace.is_none() => {
+            Event::Answer { hash, answer } => self.on_answer(hash, answer),
+            Event::Fault if self.height_after_faults.is_none() => {
                 let fault = Fault::draw(&mut self.rng, &self.nodes);
-                self.strike(fault);
+                self.inject(fault);
                 let delay = self.rng.within(50..=600);
                 self.schedule(delay, Event::Fault);
             }
             Event::Fault => {}
-            Event::Peace => self.make_peace(),
-            Event::Look => {
+            Event::StopFaults => self.stop_faults(),
+            Event::CheckSettled => {
                 self.quiet |= self.is_settled();
-                self.schedule(100, Event::Look);
+                self.schedule(100, Event::CheckSettled);
             }
         }
     }
@@ -231,8 +232,8 @@ impl World {
         let mut ctx = Context {
             now: self.now,
             rng: &mut self.rng,
-            watch: &mut self.watch,
-            faulty: self.height_at_peace.is_none(),
+            observer: &mut self.observer,
+            faulty: self.height_after_faults.is_none(),
             quiet: self.quiet,
             out: Vec::new(),
         };
@@ -240,12 +241,12 @@ impl World {
         let done = act(node, &mut ctx);
         let (out, incarnation, from) = (ctx.out, node.incarnation, node.id);
         if let Err(problem) = done {
-            self.watch.fail("applies", format!("node {id}: {problem}"));
+            self.observer.fail("applies", format!("node {id}: {problem}"));
         }
         for effect in out {
             match effect {
-                Effect::Later { delay, local } => {
-                    self.schedule(delay, Event::Local { node: id, incarnation, local });
+                Effect::Later { delay, event } => {
+                    self.schedule(delay, Event::Node { node: id, incarnation, event });
                 }
                 Effect::Send { to, packet } => {
                     let machine = node_number(to);
@@ -259,7 +260,7 @@ impl World {
                 }
                 Effect::Answer { hash, answer } => {
                     // A client's connection breaks now and then.
-                    if self.height_at_peace.is_some() || !self.rng.chance(50) {
+                    if self.height_after_faults.is_some() || !self.rng.chance(50) {
                         let delay = self.rng.within(1..=10);
                         self.schedule(delay, Event::Answer { hash, answer });
                     }
@@ -269,7 +270,7 @@ impl World {
     }
 
     fn burst(&mut self) {
-        if self.height_at_peace.is_some() {
+        if self.height_after_faults.is_some() {
             return;
         }
         let (now, later) = self.workload.burst(&mut self.rng);
@@ -288,16 +289,16 @@ impl World {
         self.schedule(pause, Event::Burst);
     }
 
-    fn submit(&mut self, tx: Signed, try_after: u64) {
+    fn submit(&mut self, tx: RawTransaction, try_after: u64) {
         self.schedule(try_after, Event::Try { hash: tx.hash });
-        self.submissions.insert(tx.hash, Submission { raw: tx.raw, state: State::Open });
+        self.submissions.insert(tx.hash, Submission { raw: tx.raw, state: SubmissionState::Open });
     }
 
     /// A client that has no answer tries another node; some try again although they have one.
     fn try_again(&mut self, hash: B256) {
         let submission = &self.submissions[&hash];
-        let open = submission.state == State::Open;
-        if open || submission.state == State::Acked && self.rng.chance(200) {
+        let open = submission.state == SubmissionState::Open;
+        if open || submission.state == SubmissionState::Acked && self.rng.chance(200) {
             let (raw, node) = (submission.raw.clone(), self.rng.below(self.nodes.len() as u64));
             let delay = self.rng.within(1..=10);
             self.schedule(delay, Event::Raw { node, raws: vec![raw] });
@@ -308,32 +309,32 @@ impl World {
         }
     }
 
-    fn answered(&mut self, hash: B256, answer: ClientAnswer) {
+    fn on_answer(&mut self, hash: B256, answer: ClientAnswer) {
         let Some(submission) = self.submissions.get_mut(&hash) else { return };
         match answer {
             ClientAnswer::Taken => {
-                submission.state = State::Acked;
-                self.watch.fact(&Fact::Acked { hash });
+                submission.state = SubmissionState::Acked;
+                self.observer.observe(&Fact::Acked { hash });
             }
             ClientAnswer::Refused(error) => {
                 use PoolError as E;
                 let for_good = matches!(error, E::NonceTooLow { .. } | E::ReplacementUnderpriced);
                 if !for_good && !matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. }) {
-                    self.watch.fail("workload", format!("{hash}: {error}"));
+                    self.observer.fail("workload", format!("{hash}: {error}"));
                 }
-                if for_good && submission.state == State::Open {
-                    submission.state = State::Refused;
+                if for_good && submission.state == SubmissionState::Open {
+                    submission.state = SubmissionState::Refused;
                 }
                 if for_good {
-                    self.watch.fact(&Fact::Refused { hash, error: error.to_string() });
+                    self.observer.observe(&Fact::Refused { hash, error: error.to_string() });
                 }
             }
             ClientAnswer::TryAgain => {}
         }
     }
 
-    fn strike(&mut self, fault: Fault) {
-        self.watch.trace.line(self.now, 9, || format!("{fault:?}"));
+    fn inject(&mut self, fault: Fault) {
+        self.observer.trace.line(self.now, 9, || format!("{fault:?}"));
         faults::cut(&mut self.network, &fault, self.nodes.len() as u64);
         match fault {
             Fault::Crash { nodes, down_ms } => {
@@ -346,7 +347,7 @@ impl World {
                     }
                 }
             }
-            Fault::Wipe { node, down_ms } if self.may_lose(node) => {
+            Fault::Wipe { node, down_ms } if self.may_wipe(node) => {
                 self.wipes += 1;
                 let at = &mut self.nodes[node as usize];
                 at.crash(&mut self.rng);
@@ -376,7 +377,7 @@ impl World {
 
     /// Whether a majority lives without the disk of a machine, whatever members any node goes by. One that gets the log may
     /// vote before its loss is noticed.
-    fn may_lose(&self, machine: NodeId) -> bool {
+    fn may_wipe(&self, machine: NodeId) -> bool {
         let lives = |id| {
             let at = node_number(id);
             at != machine && self.nodes[at as usize].id == id
@@ -393,11 +394,11 @@ impl World {
     }
 
     /// Faults stop: the network is whole, all nodes run, and every sender has one more transaction.
-    fn make_peace(&mut self) {
-        self.watch.trace.line(self.now, 9, || "peace".to_owned());
+    fn stop_faults(&mut self) {
+        self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
         self.network.heal();
         let heights = self.nodes.iter().map(|node| node.chain.head().number);
-        self.height_at_peace = heights.max();
+        self.height_after_faults = heights.max();
         for node in 0..self.nodes.len() as u64 {
             let at = &mut self.nodes[node as usize];
             at.paused_until = 0;
@@ -407,16 +408,19 @@ impl World {
         for tx in self.workload.last_round(&mut self.rng) {
             self.submit(tx, 10);
         }
-        self.schedule(100, Event::Look);
+        self.schedule(100, Event::CheckSettled);
     }
 
     fn open_count(&self) -> usize {
-        self.submissions.values().filter(|submission| submission.state == State::Open).count()
+        self.submissions
+            .values()
+            .filter(|submission| submission.state == SubmissionState::Open)
+            .count()
     }
 
     /// All clients are content, and nothing waits in a pool.
     fn is_settled(&self) -> bool {
-        let grown = self.height_at_peace.unwrap_or_default() + 1;
+        let grown = self.height_after_faults.unwrap_or_default() + 1;
         let done = |node: &Node| {
             node.running && node.chain.pool.status() == (0, 0) && node.chain.head().number >= grown
         };
@@ -424,7 +428,7 @@ impl World {
     }
 
     /// All nodes have applied the whole of one log.
-    fn is_level(&self) -> bool {
+    fn is_log_applied(&self) -> bool {
         let position = self.nodes[0].chain.position;
         self.nodes
             .iter()
@@ -432,16 +436,16 @@ impl World {
     }
 
     fn end(&mut self) {
-        let end = End {
+        let end = FinalState {
             genesis: &self.genesis,
             nodes: self.nodes.iter().map(|node| &node.chain).collect(),
-            height_at_peace: self.height_at_peace.unwrap_or_default(),
+            height_after_faults: self.height_after_faults.unwrap_or_default(),
             unanswered: self.open_count(),
-            planned: self.workload.planned(),
+            planned_nonces: self.workload.planned_nonces(),
         };
         let (height, now) = (end.nodes[0].head().number, self.now);
-        self.watch.trace.line(now, 9, || format!("end at height {height}"));
-        self.watch.fact(&Fact::End(&end));
+        self.observer.trace.line(now, 9, || format!("end at height {height}"));
+        self.observer.observe(&Fact::End(&end));
     }
 
     pub(crate) fn summary(&self) -> crate::Summary {
@@ -449,7 +453,7 @@ impl World {
         crate::Summary {
             blocks: chain.head().number,
             transactions: chain.blocks.iter().map(|block| block.transactions.len()).sum(),
-            pipelined: self.watch.pipelined,
+            pipelined: self.observer.pipelined,
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
             wipes: self.wipes,
             wrong_clocks: self.wrong_clocks,

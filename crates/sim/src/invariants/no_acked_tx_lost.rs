@@ -20,7 +20,7 @@ impl Invariant for NoAckedTxLost {
         "no_acked_tx_lost"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Acked { hash } => {
                 self.acked.insert(*hash);

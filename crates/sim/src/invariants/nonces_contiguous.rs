@@ -16,7 +16,7 @@ impl Invariant for NoncesContiguous {
         "nonces_contiguous"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::BlockApplied { block, .. } = fact else { return Ok(()) };
         if block.number() <= self.height {
             return Ok(());

@@ -33,7 +33,7 @@ impl Invariant for OneBlockAtAHeight {
         "one_block_at_a_height"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::BlockApplied { block, .. } if self.missing.contains(&block.hash()) => {
                 let (number, hash) = (block.number(), block.hash());

@@ -48,7 +48,7 @@ impl Invariant for PoolsEqual {
         "pools_equal"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::At { node, index, pool, .. } => {
                 let first = *self.pools.entry(*index).or_insert(*pool);

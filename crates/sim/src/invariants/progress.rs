@@ -11,7 +11,7 @@ impl Invariant for Progress {
         "progress"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::End(end) = fact else { return Ok(()) };
         if end.unanswered > 0 {
             return Err(format!("{} transactions are not settled", end.unanswered));
@@ -24,13 +24,15 @@ impl Invariant for Progress {
                     head.number, first.number
                 ));
             }
-            if head.number <= end.height_at_peace {
-                return Err(format!("no block after {}", end.height_at_peace));
+            if head.number <= end.height_after_faults {
+                return Err(format!("no block after {}", end.height_after_faults));
             }
-            for (sender, planned) in &end.planned {
+            for (sender, planned_nonces) in &end.planned_nonces {
                 let nonce = chain.state.accounts.get(sender).map_or(0, |account| account.nonce);
-                if nonce != *planned {
-                    return Err(format!("{sender} has used nonces to {nonce}, not {planned}"));
+                if nonce != *planned_nonces {
+                    return Err(format!(
+                        "{sender} has used nonces to {nonce}, not {planned_nonces}"
+                    ));
                 }
             }
             if chain.pool.status() != (0, 0) {

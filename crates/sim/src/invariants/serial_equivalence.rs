@@ -1,7 +1,7 @@
 //! The final chain, executed serially from genesis, gives every receipt and every state root that its
 //! blocks carry, and the state that every node ended with.
 
-use super::{End, Fact, Invariant};
+use super::{Fact, FinalState, Invariant};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
 use blockraft_trie::StateTrie;
@@ -14,7 +14,7 @@ impl Invariant for SerialEquivalence {
         "serial_equivalence"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::End(end) = fact else { return Ok(()) };
         let state = replay(end)?;
         for (node, chain) in end.nodes.iter().enumerate() {
@@ -26,7 +26,7 @@ impl Invariant for SerialEquivalence {
     }
 }
 
-fn replay(end: &End<'_>) -> Result<MemoryState, String> {
+fn replay(end: &FinalState<'_>) -> Result<MemoryState, String> {
     let mut state = MemoryState::default();
     let mut trie = StateTrie::new();
     let allocation = end.genesis.state();

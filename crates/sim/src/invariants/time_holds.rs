@@ -14,7 +14,7 @@ impl Invariant for TimeHolds {
         "time_holds"
     }
 
-    fn see(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+    fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::BlockApplied { block, unix_ms } = fact else { return Ok(()) };
         let ahead_ms = (block.header.timestamp * 1000).saturating_sub(*unix_ms);
         if ahead_ms > AHEAD_MS_MAX {
