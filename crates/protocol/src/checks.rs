@@ -51,7 +51,7 @@ pub struct AdmissionRules {
     pub min_priority_fee: u128,
     /// The next block's base fee, wei a gas, where a transaction that offers less is refused at once. Elsewhere it waits.
     pub base_fee: Option<u64>,
-    /// What transactions of a development chain need not keep.
+    /// The rules that a development chain waives.
     pub exemptions: Exemptions,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
@@ -135,7 +135,7 @@ pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError
         Ok(tx) => tx,
         Err(error) => return Err(wide::refusal(raw, rules).unwrap_or(error)),
     };
-    // What geth's RPC looks at before its pool does, in the same order.
+    // The checks that geth makes in its RPC layer, before the pool, in the same order.
     let fee = U256::from(tx.max_fee_per_gas()).saturating_mul(U256::from(tx.gas_limit()));
     check_fee_cap(fee, rules.submission)?;
     check_unprotected(&tx, rules.submission)?;
@@ -148,15 +148,14 @@ pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError
     Ok(tx)
 }
 
-/// What the next block's fork and gas limit ask of a transaction: a leader looks again at what a member behind it has passed.
+/// Checks a transaction against the next block's fork and gas limit. The leader repeats this, because the gateway may lag.
 pub(crate) fn check_fork(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     check_type(tx, rules)?;
     check_limits(tx, rules)?;
     check_gas(tx, rules)
 }
 
-/// Recovers the sender (from Homestead on a high s is no signature, EIP-2), computes the hash, and checks
-/// the proofs of blobs.
+/// Recovers the sender (from Homestead on a high s is invalid, EIP-2), computes the hash, and checks the proofs of blobs.
 pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, PoolError> {
     if let Some(sender) = unsigned_sender(&tx, rules) {
         return with_sender(tx, sender, rules);
@@ -189,13 +188,13 @@ pub fn with_sender(
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
 
-/// Whether a high s is no signature.
+/// Whether a high s is invalid.
 pub(crate) const fn is_strict(rules: &AdmissionRules) -> bool {
     rules.forks.homestead
 }
 
-/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that are no
-/// transaction have the hash of bytes.
+/// The hash of a raw transaction. That of a blob transaction does not cover its blobs; bytes that do not decode are hashed
+/// as they are.
 pub fn hash_of(raw: &[u8]) -> B256 {
     if raw.first() == Some(&(TxType::Eip4844 as u8))
         && let Ok(tx) = TxEnvelope::decode_2718(&mut &*raw)
@@ -205,8 +204,7 @@ pub fn hash_of(raw: &[u8]) -> B256 {
     keccak256(raw)
 }
 
-/// The bytes must be the one encoding of what they say: the hash that a client computes over what it
-/// sent is then the hash that the chain knows.
+/// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the chain.
 fn decode_envelope(raw: &[u8]) -> Result<TxEnvelope, PoolError> {
     let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
     let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { limits::TX_SIZE_MAX };
@@ -236,7 +234,7 @@ fn decode_envelope(raw: &[u8]) -> Result<TxEnvelope, PoolError> {
     Ok(tx)
 }
 
-/// geth's words where its decoder has the same case.
+/// Converts a decoding error, to geth's text where geth has the same case.
 fn rlp_error(error: Eip2718Error) -> PoolError {
     use alloy_rlp::Error as E;
     let error = match error {
@@ -335,7 +333,7 @@ fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     }
     check_block_gas(tx, rules)?;
     if forks.amsterdam {
-        // What the sender decides follows when it is known.
+        // The part that depends on the sender is checked after recovery.
         return check_amsterdam_gas(tx, Recipient::Sender);
     }
     let input = intrinsic_input(tx);
@@ -362,7 +360,7 @@ pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Res
     if tip < needed { Err(PoolError::PriorityFee { tip, needed }) } else { Ok(()) }
 }
 
-/// What of a transaction costs gas before anything runs.
+/// The fields of a transaction that determine its intrinsic gas.
 fn intrinsic_input(tx: &TxEnvelope) -> IntrinsicInput<'_> {
     IntrinsicInput {
         data: tx.input(),
@@ -380,7 +378,7 @@ fn recipient_of(tx: &TxEnvelope, sender: Address) -> Recipient {
     }
 }
 
-/// EIP-2780, EIP-7976, EIP-7981. What must be paid before anything runs is bound by the cap of EIP-7825, the gas limit is not.
+/// EIP-2780, EIP-7976, EIP-7981. Intrinsic gas is bound by the cap of EIP-7825, the gas limit is not.
 fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
     let (intrinsic, floor) = amsterdam_gas(intrinsic_input(tx), recipient);

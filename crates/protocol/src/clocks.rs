@@ -1,18 +1,18 @@
-//! Whose clock is right: members compare theirs, because a block's time never goes back.
+//! Compares a member's clock with the other voters', because a block's time never goes back.
 
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
 /// A member's verdict on its own clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockVerdict {
-    /// It is the cluster's.
+    /// It is close to the cluster's.
     Right,
     /// It is too far from the cluster's for a leader.
     Wrong {
         /// Milliseconds that it is ahead.
         ahead_ms: i64,
     },
-    /// Too few voters have told theirs.
+    /// Too few voters have reported their clocks.
     Unknown,
 }
 

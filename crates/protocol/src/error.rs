@@ -19,7 +19,7 @@ pub enum PoolError {
         /// Bytes.
         limit: u64,
     },
-    /// Nothing there, or a type byte and no more.
+    /// Empty, or only a type byte.
     #[error("typed transaction too short")]
     TooShort,
     /// Not the RLP of a transaction.
@@ -53,7 +53,7 @@ pub enum PoolError {
         /// This chain's.
         want: u64,
     },
-    /// The signature is not one, or has a high s (EIP-2).
+    /// The signature is malformed, or has a high s (EIP-2).
     #[error("invalid sender: invalid transaction v, r, s values")]
     Signature,
 
@@ -193,7 +193,7 @@ pub enum PoolError {
     },
 
     // What is special to blobs.
-    /// The blobs that came along.
+    /// The blob sidecar is invalid.
     #[error(transparent)]
     Blob(#[from] BlobError),
     /// A sender has either blob transactions in the pool or others, as in geth.

@@ -56,11 +56,10 @@ use submissions::Submissions;
 const BUILD_RETRY_MS: u64 = 100;
 /// Blocks that fail to build one after another before a leader asks to be replaced.
 const BUILD_FAILURE_COUNT_MAX: u32 = 3;
-/// How long a leader waits before it makes room in the pool again, milliseconds: what gives way is only gone with a later
-/// block.
+/// How long a leader waits between evictions, milliseconds: evicted records are only removed with a later block.
 const ROOM_PAUSE_MS: u64 = 250;
 
-/// Names a submitted batch; unique among those that wait at this node.
+/// Identifies a submitted batch; unique among those that wait at this node.
 pub type Ticket = u64;
 
 /// The time, as the shell reads it just before a step.
@@ -72,7 +71,7 @@ pub struct ClockReading {
     pub unix_ms: u64,
 }
 
-/// A block that another can be built on: the last one applied on this node, or one on its way.
+/// A block that another can be built on: the last one applied on this node, or a proposed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// Height.
@@ -83,7 +82,7 @@ pub struct Head {
     pub timestamp: u64,
 }
 
-/// Names a proposed batch.
+/// Identifies a proposed batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AdmitId {
     /// The term that it was proposed in.
@@ -92,7 +91,7 @@ pub struct AdmitId {
     pub seq: u64,
 }
 
-/// Names a block that is being made.
+/// Identifies a block that is being built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BuildId {
     /// The term that it is built in.
@@ -109,7 +108,7 @@ pub enum ProposalFailure {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// It may be committed one day, or not.
+    /// It may still be committed.
     Unknown,
 }
 
@@ -133,62 +132,62 @@ pub enum Event {
     },
     /// Transactions came in, from this node's gateway or another's.
     Submitted {
-        /// To answer to.
+        /// Identifies the submission in the reply.
         ticket: Ticket,
         /// In the order to be kept.
         transactions: Vec<Transaction>,
     },
     /// A proposed batch is committed and applied.
     AdmitApplied {
-        /// Which one.
+        /// Its id.
         admit: AdmitId,
-        /// One a transaction.
+        /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
     /// A proposed batch was not applied, as far as is known.
     AdmitFailed {
-        /// Which one.
+        /// Its id.
         admit: AdmitId,
-        /// What is known.
+        /// Whether it may still be committed.
         failure: ProposalFailure,
     },
     /// The pool has something executable.
     PoolReady,
-    /// Some of the pool's transactions should give way to others.
+    /// The pool needs eviction.
     PoolCrowded,
     /// Whether this node is fit to lead: its clock is right, and its disks have room. It counts as fit until it is told
     /// otherwise.
     Fitness {
-        /// It is.
+        /// True if it may lead.
         is_fit: bool,
     },
     /// A block was built.
     BlockBuilt {
-        /// Which one.
+        /// Its id.
         build: BuildId,
-        /// What the block after it stands on.
+        /// The block, as the parent of the next one.
         head: Head,
         /// It has no transactions and drops none.
         empty: bool,
     },
     /// A block could not be built.
     BuildFailed {
-        /// Which one.
+        /// Its id.
         build: BuildId,
     },
     /// A block is applied on this node.
     BlockApplied {
-        /// It.
+        /// The new head.
         head: Head,
     },
     /// A proposed block was not applied, as far as is known.
     ProposalFailed {
-        /// Which one.
+        /// Its id.
         build: BuildId,
-        /// What is known.
+        /// Whether it may still be committed.
         failure: ProposalFailure,
     },
-    /// Blocks are so far apart from now on.
+    /// The intervals between blocks have changed.
     Pace(Pace),
     /// A client of a development chain wants blocks at once. Sent with every change of the head, before it.
     Owed {
@@ -211,40 +210,40 @@ pub enum Command {
     },
     /// Put a batch into the log.
     ProposeAdmit {
-        /// To name it by.
+        /// Its id in later events.
         admit: AdmitId,
         /// The entry.
         batch: AdmitBatch,
     },
     /// Make a block.
     BuildBlock {
-        /// To name it by.
+        /// Its id in later events.
         build: BuildId,
-        /// What it stands on: the last block applied or the last one proposed.
+        /// Its parent: the last block applied or the last one proposed.
         parent: Head,
         /// Its timestamp, seconds since 1970.
         timestamp: u64,
     },
     /// Put a built block into the log.
     ProposeBlock {
-        /// Which one.
+        /// Its id.
         build: BuildId,
     },
     /// Forget a built block: it will not be part of the chain.
     DiscardBlock {
-        /// Which one.
+        /// Its id.
         build: BuildId,
     },
     /// Answer a ticket: its batch is committed and applied.
     Reply {
-        /// Which one.
+        /// Its id.
         ticket: Ticket,
-        /// One a transaction.
+        /// One verdict for each transaction.
         verdicts: Vec<Result<(), PoolError>>,
     },
-    /// Turn tickets away.
+    /// Refuse submissions.
     Refuse {
-        /// Which ones.
+        /// Their ids.
         tickets: Vec<Ticket>,
         /// Why.
         refusal: Refusal,
@@ -254,9 +253,9 @@ pub enum Command {
         /// When.
         at: Tick,
     },
-    /// Have transactions leave the pool for others.
+    /// Propose an entry that evicts transactions from the pool.
     MakeRoom {
-        /// No block is on its way that may name a transaction which has been replaced or has given way.
+        /// No block is being built or proposed, so none can contain a replaced or evicted transaction.
         is_idle: bool,
     },
     /// This node cannot make progress: let another one lead.
@@ -294,7 +293,7 @@ pub struct Leader {
     build_failures: u32,
     wake_at: Option<Tick>,
     is_fit: bool,
-    /// When room may be made in the pool again.
+    /// Earliest time of the next eviction.
     room_at: Tick,
     /// Blocks that are wanted at once on top of the head.
     owed: u64,
@@ -325,7 +324,7 @@ impl Leader {
         self
     }
 
-    /// Leaves the chain as it is until clients can reach this node, and for a moment more.
+    /// Delays the first block until shortly after clients can reach this node.
     pub fn with_start_delay(mut self) -> Self {
         self.schedule.wait_for_clients();
         self
@@ -358,7 +357,7 @@ impl Leader {
                 if self.role == (Role::CatchingUp { term }) {
                     self.role = Role::Leading { term };
                     self.schedule.start(now, self.head);
-                    // The old leader's pool is this node's too: whether it has something is found out.
+                    // The replicated pool may hold executable transactions: the first build shows whether it does.
                     self.ready = true;
                 }
             }
@@ -417,7 +416,7 @@ impl Leader {
         self.submissions.refuse_queued(Refusal::NotLeader { leader }, out);
     }
 
-    /// What was begun in an earlier term does not count; its results are told by their term.
+    /// Forgets the blocks of the previous term. Late results carry that term and are ignored.
     fn reset_blocks(&mut self) {
         self.pipeline = Pipeline::default();
         self.ready = false;
@@ -436,7 +435,7 @@ impl Leader {
             Role::Leading { .. } if self.is_fit => {
                 return self.submissions.add(ticket, transactions, out);
             }
-            // The batch was checked against a state that may lack what was committed before: it comes again.
+            // The batch was checked against a state that may lack what was committed before: the gateway sends it again.
             Role::CatchingUp { .. } | Role::Leading { .. } => None,
             Role::Follower { leader } => leader,
         };
@@ -444,8 +443,8 @@ impl Leader {
         out.push(Command::Refuse { tickets: vec![ticket], refusal });
     }
 
-    /// A leader that is not fit changes nothing and asks to be replaced, each time that it is told. Where no other can take
-    /// over, it goes on once it is fit again.
+    /// Records fitness. An unfit leader proposes nothing and asks to be replaced at every such event. If no member takes
+    /// over, it resumes once it is fit again.
     fn set_fitness(&mut self, is_fit: bool, out: &mut Vec<Command>) {
         self.is_fit = is_fit;
         let (Role::CatchingUp { term } | Role::Leading { term }) = self.role else { return };
@@ -512,8 +511,8 @@ impl Leader {
                     self.schedule.retry_at(now.tick.after(BUILD_RETRY_MS));
                 }
             }
-            // A second block on the same parent while the first may still be committed: never. The next
-            // leader's barrier tells which it is.
+            // The block may still be committed, so no second one may be built on its parent. The next leader's barrier
+            // settles the outcome.
             ProposalFailure::Unknown => {
                 if self.pipeline.mark_unknown(build) {
                     out.push(Command::StepDown { term: build.term });

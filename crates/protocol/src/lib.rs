@@ -3,9 +3,9 @@
 //!
 //! **Door**: a gateway calls [`decode`] on raw transactions; every node applies log entries to its [`Pool`]; nodes exchange
 //! [`Request`]s and [`Response`]s; each node's shell feeds events to a [`Leader`] and carries out its commands. Where a
-//! consensus client drives the chain, [`Payloads`] holds the payloads that it has named and [`plan_head`] finds the way to the
-//! head that it wants. A [`JobTracker`] shares a block's execution or hashing out to other members; a [`UnitGuard`] decides
-//! there which units may run. [`RecoveryBalancer`] choose the members that recover a gateway's senders.
+//! consensus client drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to
+//! the head that it wants. A [`JobTracker`] shares a block's execution or hashing out to other members; a [`UnitGuard`]
+//! decides there which units may run. A [`RecoveryBalancer`] chooses the members that recover a gateway's senders.
 //!
 //! **Invariants**: the same entries give the same pool on every node; the same events give the same
 //! commands; nothing iterates a hash map into output; every queue has a limit from

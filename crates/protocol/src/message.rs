@@ -44,7 +44,7 @@ const KIND_PAYLOAD: u8 = 51;
 /// A request between nodes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Take these transactions on. For the leader; another node answers [`Response::Refused`].
+    /// Admit these transactions. For the leader; another node answers [`Response::Refused`].
     Submit(AdmitBatch),
     /// Report identity and position.
     Status,
@@ -55,10 +55,9 @@ pub enum Request {
     Work(Unit),
     /// Recover the signers of these hashes.
     Recover(Vec<SignedHash>),
-    /// Name the log index up to which a member must have applied the log to know all that is committed now. For the leader, as
-    /// above.
+    /// Return the read index: a member that has applied it has everything that is committed now. For the leader, as above.
     Barrier,
-    /// Give the payload with this hash, which a consensus client has named.
+    /// Give the payload with this hash, which a consensus client has sent.
     FetchPayload(B256),
 }
 
@@ -67,7 +66,7 @@ pub enum Request {
 pub enum Response {
     /// The batch is committed and applied: one verdict a transaction, in its order.
     Verdicts(Vec<Result<(), PoolError>>),
-    /// The batch was not looked at, or its fate is unknown.
+    /// The batch was not checked, or its outcome is unknown.
     Refused(Refusal),
     /// To [`Request::Status`].
     Status(NodeStatus),

@@ -1,5 +1,4 @@
-//! What a consensus client said to any member, as the log tells all of them: payloads that may become the head, and blocks
-//! that are to be built.
+//! The payloads and build requests that consensus clients sent to any member. The log replicates them to all members.
 //!
 //! A payload here is on the disks of a majority. Members execute it when they need it.
 
@@ -16,20 +15,20 @@ use std::{
     sync::Arc,
 };
 
-/// See the module.
+/// The payloads and build requests from the log, bounded in number and bytes.
 #[derive(Debug, Default)]
 pub struct PayloadStore {
     payloads: B256Map<Arc<NamedPayload>>,
     /// The same by height, to forget the lowest first.
     by_number: BTreeSet<(u64, B256)>,
-    /// What they weigh.
+    /// Total size of the payloads.
     bytes: usize,
     /// Oldest first.
     builds: VecDeque<PayloadBuild>,
 }
 
 impl PayloadStore {
-    /// Keeps a payload. The lowest ones go where there is no room.
+    /// Keeps a payload. Beyond the limits, those with the lowest height are evicted.
     pub fn insert(&mut self, payload: NamedPayload) {
         if !self.by_number.insert((payload.number, payload.hash)) {
             return;
@@ -43,7 +42,7 @@ impl PayloadStore {
         }
     }
 
-    /// Forgets what lies too deep below the head to matter again.
+    /// Removes payloads that are deeper below the head than any reorganisation reaches.
     pub fn prune(&mut self, head: u64) {
         let floor = head.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX);
         while self.by_number.first().is_some_and(|(number, _)| *number <= floor) {
@@ -80,7 +79,7 @@ impl PayloadStore {
         Ok(Ok(path))
     }
 
-    /// Keeps a block that is to be built, unless it is known.
+    /// Stores a build request, unless it is known.
     pub fn begin(&mut self, build: PayloadBuild) {
         if self.builds.contains(&build) {
             return;
@@ -91,7 +90,7 @@ impl PayloadStore {
         self.builds.push_back(build);
     }
 
-    /// The blocks that are to be built, oldest first.
+    /// The build requests, oldest first.
     pub fn builds(&self) -> impl Iterator<Item = &PayloadBuild> {
         self.builds.iter()
     }
@@ -142,7 +141,7 @@ mod tests {
         let half = ENGINE_NAMED_BYTES_MAX / 2;
         [9, 7, 8].into_iter().for_each(|number| store.insert(payload(number, half)));
         assert_eq!(numbers(&store), [8, 9]);
-        // Named twice, kept once.
+        // Inserted twice, kept once.
         store.insert(payload(9, half));
         assert_eq!((numbers(&store), store.bytes), (vec![8, 9], 2 * half));
         store.prune(8 + ENGINE_REORG_BLOCK_COUNT_MAX);

@@ -1,5 +1,5 @@
-//! The payloads that a consensus client has named and that may still become the chain: a bounded tree over
-//! the committed blocks, and the decision how the chain gets to where the client wants it.
+//! The payloads that a consensus client has sent and that may still become the chain: a bounded tree over the committed
+//! blocks, and the steps from the present head to the one that the client asks for.
 //!
 //! A payload enters when it has been executed and found valid, on a committed block or on another payload.
 //! It stays when it becomes the head, so that a branch that was left can be taken again.
@@ -41,16 +41,16 @@ pub struct InvalidPayload {
     pub reason: String,
 }
 
-/// A way from a committed block to a payload.
+/// A path from a committed block to a payload.
 #[derive(Clone, Debug)]
 pub struct Branch {
     /// Height and hash of the committed block.
     pub ancestor: (u64, B256),
-    /// What comes after it, oldest first.
+    /// The payloads after it, oldest first.
     pub payloads: Vec<Candidate>,
 }
 
-/// See the module.
+/// The tree of valid payloads, and the hashes of invalid ones.
 #[derive(Debug, Default)]
 pub struct Payloads {
     valid: B256Map<Candidate>,
@@ -66,23 +66,23 @@ pub struct Payloads {
 /// The steps that bring the chain to the head of a consensus client.
 #[derive(Clone, Debug)]
 pub enum HeadPlan {
-    /// Nothing here leads there.
+    /// No known payloads connect the chain to that head.
     Unknown,
-    /// The block wanted lies below what is final: nothing moves, and nothing is built there.
+    /// The requested head is below the finalized block: the head stays, and no block is built.
     Behind,
-    /// More blocks would have to be taken back than may be.
+    /// The reorganisation is deeper than the limit.
     TooDeep {
         /// Blocks above the common ancestor.
         depth: u64,
     },
-    /// The safe or the final block is not on the way there.
+    /// The safe or the finalized block is not in the chain of that head.
     Inconsistent {
         /// `safe` or `finalized`.
         which: &'static str,
         /// The block.
         hash: B256,
     },
-    /// Take back what is above `ancestor`, if anything is, and apply these payloads, oldest first.
+    /// Unwind any blocks above `ancestor` and apply these payloads, oldest first.
     Move(Branch),
 }
 
@@ -91,9 +91,9 @@ pub enum HeadPlan {
 pub struct HeadGoal {
     /// The block that shall be the head.
     pub head: B256,
-    /// Zero where none is named.
+    /// Hash of that block; zero if the client gave none.
     pub safe: B256,
-    /// Zero where none is named.
+    /// Hash of that block; zero if the client gave none.
     pub finalized: B256,
     /// Height of the head now.
     pub head_now: u64,
@@ -102,7 +102,7 @@ pub struct HeadGoal {
 }
 
 impl Payloads {
-    /// Keeps a valid payload. The oldest ones go where there is no room.
+    /// Keeps a valid payload. Beyond the limits, the oldest ones are evicted.
     pub fn insert(&mut self, candidate: Candidate) {
         let hash = candidate.header.hash();
         let keys = candidate.entry.diff.key_count();
@@ -117,7 +117,7 @@ impl Payloads {
         }
     }
 
-    /// Forgets what lies too deep below the head to matter again.
+    /// Removes payloads that are deeper below the head than any reorganisation reaches.
     pub fn prune(&mut self, head: u64) {
         let floor = head.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX);
         while self.by_number.keys().next().is_some_and(|(number, _)| *number <= floor) {
@@ -153,7 +153,7 @@ impl Payloads {
         self.invalid.get(hash)
     }
 
-    /// The way to `tip`; `None` where there is none. `committed` gives the height of a block of the chain.
+    /// The path to `tip`; `None` where there is none. `committed` gives the height of a block of the chain.
     pub fn branch<E>(
         &self,
         tip: B256,

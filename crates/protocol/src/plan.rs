@@ -29,7 +29,7 @@ const GAIN_PERCENT_MIN: u64 = 10;
 /// How much later than the least loaded worker the owner of a main account may finish and still get the work, percent of an
 /// equal share.
 const OWNER_SLACK_PERCENT: u64 = 25;
-/// Decay of a partition's recorded cost: each block takes one part of this away.
+/// Decay of a partition's recorded cost: each block removes 1 / `COST_MEMORY` of it.
 const COST_MEMORY: u64 = 16;
 
 /// A member that may get work.

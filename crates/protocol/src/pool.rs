@@ -1,13 +1,13 @@
-//! The replicated pool: which transactions the cluster has taken on, and in which order it offers them.
+//! The replicated pool: which transactions the cluster has accepted, and in which order they are offered to blocks.
 //!
 //! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called when
 //! a log entry is applied, on every node, and are functions of the pool, the entry and the state that
 //! the log has led to; everything else only reads. [`Pool::restore`] makes the same pool from what storage kept.
 //!
-//! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its own
-//! are in the pool, else *queued*; *live* when it may still be offered, *retired* when it was replaced,
-//! it gave way to others, or its sender can no longer pay for it. A retired transaction keeps its id until no block that was
-//! cut before can come any more (`BlockEntry::pool_index`), because such a block may contain it.
+//! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its own are in the pool,
+//! else *queued*; *live* when it may still be offered, *retired* when it was replaced, it was evicted, or its sender can no
+//! longer pay for it. A retired transaction keeps its id as long as a block that was cut earlier can still be applied
+//! (`BlockEntry::pool_index`), because such a block may contain it.
 //!
 //! **Invariants**: one live transaction a sender and nonce; live nonces are never below the state's;
 //! what is offered has no nonce gap; counts and bytes never pass the limits.
@@ -42,17 +42,17 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Pool {
     next_id: AdmissionId,
     records: BTreeMap<AdmissionId, PoolItem>,
-    /// Of live transactions.
+    /// Ids of live transactions.
     by_hash: B256Map<AdmissionId>,
     /// Senders of live transactions.
     senders: AddressMap<Sender>,
     /// When each retired transaction was retired: the index of the log entry that did it.
     retired: BTreeSet<(u64, AdmissionId)>,
-    /// What may be offered next, derived from `senders`.
+    /// Each sender's next executable transaction, derived from `senders`.
     offers: Offers,
     executable: usize,
     bytes: usize,
-    /// Of retired transactions.
+    /// Size of the retired transactions.
     retired_bytes: usize,
 }
 
@@ -78,8 +78,8 @@ impl Pool {
         Self::default()
     }
 
-    /// The pool that has these records, when the next transaction gets `next_id` and `account_of` reads
-    /// the state that the records belong to.
+    /// Rebuilds a pool from stored records. The next transaction gets `next_id`; `account_of` reads the state that the
+    /// records belong to.
     pub fn restore(
         records: Vec<PoolRecord>,
         next_id: AdmissionId,
@@ -115,7 +115,7 @@ impl Pool {
         self.senders.get(&sender).map(|s| s.next)
     }
 
-    /// Executable and queued transactions, counted.
+    /// The numbers of executable and of queued transactions.
     pub fn status(&self) -> (usize, usize) {
         (self.executable, self.by_hash.len() - self.executable)
     }
@@ -186,7 +186,7 @@ impl Pool {
         PoolChange::Put(held.record.clone())
     }
 
-    /// Gives the transaction its place in the sender's queue and returns what stood there.
+    /// Inserts the transaction into its sender's queue and returns the one that it replaces.
     fn put_live(&mut self, id: AdmissionId, tx: &Transaction, state_nonce: u64) -> Option<Slot> {
         let slot = Slot::new(id, tx.clone());
         self.by_hash.insert(*tx.tx_hash(), id);
@@ -201,8 +201,8 @@ impl Pool {
         replaced
     }
 
-    /// Changes a sender's queue, which `edit` answers with the slots that it took out, and keeps what is
-    /// derived from it up to date. Records are the caller's business.
+    /// Applies `edit` to a sender's queue and updates the indexes. `edit` returns the slots that it removed; the caller
+    /// removes or retires their records.
     fn edit_sender(
         &mut self,
         address: Address,
@@ -223,7 +223,7 @@ impl Pool {
     }
 }
 
-/// Two pools are equal when they will do the same for ever: everything else is derived from this.
+/// Compares the fields that decide a pool's behaviour; the others are derived from them.
 impl PartialEq for Pool {
     fn eq(&self, other: &Self) -> bool {
         self.next_id == other.next_id

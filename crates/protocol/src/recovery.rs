@@ -14,13 +14,13 @@ use blockraft_primitives::{
 use blockraft_recovery::SignedHash;
 use std::collections::BTreeMap;
 
-/// A smaller batch is recovered where it is: the way to another member would take longer.
+/// A smaller batch is recovered locally: the round trip to another member would take longer.
 const BATCH_LEN_MIN: usize = 16;
 /// Bytes of a [`SignedHash`] between members.
 const SIGNED_HASH_BYTES: usize = 32 + 65;
 /// Offset of the recovery id in Ethereum's signatures.
 const ID_OFFSET: u8 = 27;
-/// Bytes of an answer to one.
+/// Bytes of a recovered sender between members.
 const SENDER_BYTES: usize = 1 + 20;
 
 /// Most doublings of the pause after repeated failures.
@@ -29,10 +29,10 @@ const PAUSE_DOUBLINGS_MAX: u32 = 5;
 /// Which member recovers senders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecoveryPolicy {
-    /// The one that the transactions came to, and for a leader the others, as far as they keep up.
+    /// The gateway; a leader delegates to other members as long as they keep up.
     #[default]
     Auto,
-    /// The one that the transactions came to.
+    /// The member that received the transactions.
     Gateway,
     /// The leader.
     Leader,
@@ -57,7 +57,7 @@ pub(crate) fn encode_signed(all: &[SignedHash]) -> Vec<u8> {
     all.iter().flat_map(encode).collect()
 }
 
-/// `None` for bytes that are no whole number of them.
+/// Decodes the list; `None` if the length is not a multiple of the item size.
 pub(crate) fn decode_signed(bytes: &[u8]) -> Option<Vec<SignedHash>> {
     let (chunks, []) = bytes.as_chunks::<SIGNED_HASH_BYTES>() else { return None };
     let decode = |chunk: &[u8; SIGNED_HASH_BYTES]| {
@@ -81,7 +81,7 @@ pub(crate) fn encode_senders(senders: &[Option<Address>]) -> Vec<u8> {
     senders.iter().flat_map(encode).collect()
 }
 
-/// `None` for bytes that are no whole number of them.
+/// Decodes the list; `None` if the length is not a multiple of the item size.
 pub(crate) fn decode_senders(bytes: &[u8]) -> Option<Vec<Option<Address>>> {
     let (chunks, []) = bytes.as_chunks::<SENDER_BYTES>() else { return None };
     let decode = |[known, address @ ..]: &[u8; SENDER_BYTES]| match known {
@@ -112,7 +112,7 @@ struct Peer {
 }
 
 impl RecoveryBalancer {
-    /// Nothing is on its way.
+    /// Creates one with nothing pending.
     pub fn new(recover_at: RecoveryPolicy) -> Self {
         Self { recover_at, ..Self::default() }
     }
@@ -147,14 +147,14 @@ impl RecoveryBalancer {
         Some(chosen)
     }
 
-    /// A batch has come back, or will not.
+    /// Records that a peer has recovered a batch, or failed to.
     pub fn record_result(&mut self, now: Micros, peer: NodeId, recovered: bool) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         peer.in_flight = peer.in_flight.saturating_sub(1);
         if recovered {
             peer.failures = 0;
         } else if peer.avoided_until <= now {
-            // What was on its way together fails together, and once.
+            // Batches that were in flight together count as one failure.
             peer.avoided_until = now.after(RECOVERY_PAUSE_US << peer.failures);
             peer.failures = (peer.failures + 1).min(PAUSE_DOUBLINGS_MAX);
         }

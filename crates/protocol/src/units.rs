@@ -4,8 +4,8 @@
 //! block, the epoch of the partition map, the share and the attempt. A member refuses a unit that does not fit its own state;
 //! the sender counts an answer only if it repeats the unit's id.
 //!
-//! A payload that a consensus client names may be shared out by the member that is asked about it, leader or not. Such a unit
-//! carries header and transactions, so its result does not depend on leadership or pool.
+//! A payload that a consensus client sends may be shared out by the member that is asked about it, leader or not. Such a
+//! unit carries header and transactions, so its result does not depend on leadership or pool.
 
 use crate::jobs::JobId;
 use alloy_consensus::Header;

@@ -58,7 +58,7 @@ pub(crate) struct Chain {
     pub(crate) position: (u64, u64),
     pub(crate) state: MemoryState,
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
-    /// Of included transactions.
+    /// Block height by hash of each included transaction.
     hashes: BTreeMap<B256, u64>,
     pub(crate) pool: Pool,
     pub(crate) settings: Settings,
@@ -302,8 +302,8 @@ impl Chain {
         ApplyResult::Settings
     }
 
-    /// What a leader writes into the log: the options of its own genesis where there are none yet, then another fee
-    /// recipient every ten blocks.
+    /// The next settings entry that a leader proposes: the options of its own genesis where there are none yet, then
+    /// another fee recipient every ten blocks.
     pub(crate) fn next_settings(&self) -> Option<Bytes> {
         let (record, number) = (self.settings.record(), self.header().number);
         let content = if record.genesis.is_none() {

@@ -28,7 +28,7 @@ pub(crate) struct Clock {
     rounds: u64,
 }
 
-/// A question to all other voters.
+/// A round of asking all other voters for their clocks.
 #[derive(Debug)]
 struct Comparison {
     round: u64,

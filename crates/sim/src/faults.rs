@@ -1,11 +1,11 @@
-//! What goes wrong, and when: drawn from the seed, until the peace that every run ends with.
+//! The faults of a run's first phase, drawn from the seed.
 
 use crate::{network::Network, node::Node, rng::Rng};
 use blockraft_primitives::{NodeId, node_number};
 
 /// How far a wrong clock is from the true time.
 const MONTH_MS: i64 = 30 * 86_400_000;
-/// How far a clock is that still counts as right.
+/// Largest error of a clock that counts as right.
 pub(crate) const CLOCK_ERROR_MS_MAX: i64 = 20_000;
 
 /// One fault.
@@ -25,7 +25,7 @@ pub(crate) enum Fault {
     Heal,
     /// The process stops and goes on later, as at a SIGSTOP or a long page fault.
     Pause { node: NodeId, ms: u64 },
-    /// The wall clock is so far from the true time from now on.
+    /// The wall clock is set `ms` ahead of the true time.
     ClockJump { node: NodeId, ms: i64 },
 }
 
@@ -64,7 +64,7 @@ impl Fault {
     }
 }
 
-/// Applies what concerns the network alone.
+/// Applies a network fault; ignores others.
 pub(crate) fn cut(network: &mut Network, fault: &Fault, members: u64) {
     let mut both = |a: NodeId, b: NodeId| {
         network.cut(a, b);

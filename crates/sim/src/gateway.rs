@@ -15,7 +15,7 @@ const ATTEMPT_MS: u64 = 800;
 #[derive(Debug, Default)]
 pub(crate) struct Gateway {
     batches: BTreeMap<u64, Batch>,
-    /// Which part an attempt is about.
+    /// The batch of each attempt.
     attempts: BTreeMap<u64, u64>,
     next_batch: u64,
     /// Never reused, so that an answer to an earlier process is told apart.

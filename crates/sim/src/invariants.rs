@@ -26,11 +26,11 @@ pub(crate) enum Fact<'a> {
         node: NodeId,
         term: u64,
     },
-    /// A client was told that its transaction is taken on.
+    /// A client was told that its transaction is accepted.
     Acked {
         hash: B256,
     },
-    /// A client was told that its transaction cannot be taken on.
+    /// A client was told that its transaction is refused.
     Refused {
         hash: B256,
         error: String,
@@ -73,7 +73,7 @@ pub(crate) enum Fact<'a> {
         settings: &'a Settings,
         block: Option<&'a Arc<SealedBlock>>,
     },
-    /// The run is over: faults had stopped and every client was content, or the time was up.
+    /// The run is over: faults had stopped and every client had a final answer, or the time was up.
     End(&'a FinalState<'a>),
 }
 
@@ -96,7 +96,7 @@ pub(crate) trait Invariant: std::fmt::Debug {
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String>;
 }
 
-/// All of them.
+/// All invariants.
 #[derive(Debug)]
 pub(crate) struct Invariants(Vec<Box<dyn Invariant>>);
 

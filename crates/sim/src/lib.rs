@@ -1,9 +1,9 @@
 //! Whole clusters in one thread, from one seed.
 //!
-//! **Door**: [`run`] plays one seed and answers what came of it. The real pure crates run: the protocol's
-//! `Leader` and `Pool`, block building and serial execution, the state trie, and the encodings of log
-//! entries, pool records and messages. Raft, disks, network, clocks and clients are simulated; the shell
-//! between (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`) mirrors the `node` crate, as small as can be.
+//! **Door**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader` and `Pool`,
+//! block building and serial execution, the state trie, and the encodings of log entries, pool records and messages. Raft,
+//! disks, network, clocks and clients are simulated; the shell between (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`)
+//! mirrors the `node` crate, as small as can be.
 //!
 //! A run has two phases, as TigerBeetle's simulator has: first anything goes wrong (crashes with an unsynced tail
 //! lost, restarts, disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that
@@ -91,11 +91,11 @@ pub struct Summary {
 pub struct Outcome {
     /// The first invariant that was violated, and how; `None` after a good run.
     pub violation: Option<(&'static str, String)>,
-    /// Of all that happened: equal for equal runs.
+    /// Hash of the whole trace: equal for equal runs.
     pub trace_hash: u64,
     /// The trace, or its end.
     pub trace: Vec<String>,
-    /// How much happened.
+    /// Counts of events.
     pub summary: Summary,
 }
 

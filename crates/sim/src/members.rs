@@ -20,7 +20,7 @@ pub(crate) struct Members {
 pub(crate) struct LeaderView<'a> {
     pub(crate) last_index: u64,
     pub(crate) matched: &'a BTreeMap<NodeId, u64>,
-    /// Ids that have answered of late.
+    /// Ids that have answered recently.
     pub(crate) present: BTreeSet<NodeId>,
     /// Nodes without a log.
     pub(crate) newcomers: &'a BTreeSet<NodeId>,

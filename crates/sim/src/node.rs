@@ -152,7 +152,7 @@ impl Context<'_> {
     }
 }
 
-/// The callers that wait for the outcome of a proposal.
+/// Identifies a proposed entry to the `Leader`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ProposalId {
     Admit(AdmitId),
@@ -171,7 +171,7 @@ pub(crate) struct Node {
     pub(crate) producer: Producer,
     pub(crate) gateway: Gateway,
     pub(crate) running: bool,
-    /// Counts starts of the process: what an earlier one set in motion is void.
+    /// Counts starts of the process. Events that an earlier process scheduled are ignored.
     pub(crate) incarnation: u64,
     pub(crate) paused_until: u64,
     pub(crate) clock: Clock,
@@ -181,7 +181,7 @@ pub(crate) struct Node {
     apply_due: bool,
     /// By log index, with the term that it was proposed in.
     proposals: BTreeMap<u64, (u64, ProposalId)>,
-    /// Term that waits, and the index to be applied.
+    /// A new leader's term, and the index that it must apply before it builds blocks.
     barrier: Option<(u64, u64)>,
 }
 
@@ -217,7 +217,7 @@ impl Node {
         })
     }
 
-    /// A snapshot is installed as it came, whatever is wrong with restarts.
+    /// The mutant for installing a snapshot; `PoolNotRestored` affects restarts only.
     fn mutant_of_chain(&self) -> Option<Mutant> {
         self.mutant.filter(|mutant| *mutant != Mutant::PoolNotRestored)
     }
@@ -229,7 +229,7 @@ impl Node {
         self.raft.crash(rng);
     }
 
-    /// The disk of a process that is dead is lost.
+    /// Erases the disk of a crashed node.
     pub(crate) fn wipe(&mut self) {
         self.raft.wipe();
         self.id = self.raft.id();
@@ -358,7 +358,7 @@ impl Node {
         Ok(())
     }
 
-    /// Carries out what Raft wants.
+    /// Carries out Raft's outputs.
     pub(crate) fn flush(&mut self, ctx: &mut Context<'_>) {
         for output in std::mem::take(&mut self.raft.out) {
             match output {
@@ -486,7 +486,7 @@ impl Node {
         ctx.schedule(50..=400, NodeEvent::Store);
     }
 
-    /// Puts an entry into the log, if this node leads; its fate is told as an event.
+    /// Puts an entry into the log, if this node leads; the outcome arrives as an event.
     pub(crate) fn propose(&mut self, entry: Bytes, proposed: ProposalId, ctx: &mut Context<'_>) {
         // A leader whose lease has run out refuses too.
         if !self.raft.is_leader() || ctx.faulty && ctx.rng.chance(5) {
@@ -528,7 +528,7 @@ impl Node {
         ctx.schedule(0..=3, NodeEvent::Leader(failure_event(proposed, failure)));
     }
 
-    /// Proposals whose entries were overwritten, or are covered by a snapshot.
+    /// Fails the proposals whose entries were overwritten, or are covered by a snapshot.
     fn fail_lost_proposals(&mut self, ctx: &mut Context<'_>) {
         let applied = self.chain.position.0;
         let lost = |(index, (term, _)): &(&u64, &(u64, ProposalId))| {

@@ -23,7 +23,7 @@ pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
 /// The verdicts on a batch, or why it was not looked at.
 pub(crate) type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
 
-/// The callers that wait for verdicts.
+/// The gateway that waits for a batch's verdicts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Submitter {
     Own { attempt: u64 },
@@ -51,7 +51,7 @@ pub(crate) struct Producer {
     waiting: BTreeMap<Ticket, PendingSubmission>,
     next_ticket: Ticket,
     wake_at: Option<Tick>,
-    /// Term and index of the settings that were last to be changed.
+    /// Term and settings index at the last proposal of a change.
     settings_changed: Option<(u64, u64)>,
 }
 
@@ -127,7 +127,7 @@ impl Node {
         self.change_settings(ctx);
     }
 
-    /// An operator changes something now and then. What becomes of it is for the log to say.
+    /// Proposes a change of settings now and then, as an operator would, without waiting for the outcome.
     fn change_settings(&mut self, ctx: &Context<'_>) {
         let Some(term) = self.producer.leader.leading_term().filter(|_| !ctx.quiet) else { return };
         let change = Some((term, self.chain.settings.record().index));

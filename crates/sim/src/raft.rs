@@ -18,7 +18,7 @@ use std::{
     rc::Rc,
 };
 
-/// Entries in one append message: a log comes in pieces, and each may end with members of long ago.
+/// Entries in one append message: few, so that a node that catches up passes through old memberships.
 const APPEND_ENTRY_COUNT_MAX: usize = 8;
 const HEARTBEAT_MS: u64 = 40;
 const ELECTION_MS: std::ops::RangeInclusive<u64> = 150..=300;
@@ -93,12 +93,12 @@ enum Role {
 pub(crate) struct Raft {
     id: NodeId,
     mutant: Option<Mutant>,
-    /// Of this machine before, for the next id.
+    /// Logs that this machine has lost; part of its next id.
     logs_lost: u64,
     // Durable.
     term: u64,
     voted_for: Option<NodeId>,
-    /// What lies before the first entry: index and term.
+    /// Index and term of the last compacted entry.
     base: (u64, u64),
     base_members: Rc<Members>,
     entries: VecDeque<Entry>,
@@ -106,7 +106,7 @@ pub(crate) struct Raft {
     /// Mutant: the last entry that a member under an old id needs before it takes part in elections.
     needs: Option<u64>,
     // Volatile.
-    /// The newest in the log, committed or not, and where they are.
+    /// Index and content of the last membership in the log, committed or not.
     members: (u64, Rc<Members>),
     role: Role,
     leader: Option<NodeId>,
@@ -298,7 +298,7 @@ impl Raft {
         } else if self.members().all().is_empty() || self.is_left_out(now) {
             if now >= self.heartbeat_at {
                 self.heartbeat_at = now + HEARTBEAT_MS;
-                // To machines, whatever ids they have.
+                // Addressed to machines, because their Raft ids are unknown.
                 (0..MACHINE_COUNT_MAX)
                     .for_each(|machine| self.send(machine, Message::Introduction));
             }
@@ -367,7 +367,7 @@ impl Raft {
         self.out.push(Output::Role);
     }
 
-    /// Puts an entry into the log of a leader, and answers its index.
+    /// Puts an entry into the log of a leader, and returns its index.
     pub(crate) fn append(&mut self, payload: Bytes) -> u64 {
         self.log(payload, None)
     }

@@ -37,7 +37,7 @@ enum Event {
         node: NodeId,
         incarnation: u64,
     },
-    /// Clients think of something new to send.
+    /// A client sends new transactions.
     Burst,
     /// A client sends a transaction, again if there was no answer.
     Try {
@@ -53,7 +53,7 @@ enum Event {
     },
     Fault,
     StopFaults,
-    /// Is everything settled?
+    /// Checks whether the cluster has settled.
     CheckSettled,
 }
 
@@ -178,7 +178,7 @@ impl World {
                     return self.schedule(delay, Event::Packet { from, to, packet });
                 }
                 let at = &self.nodes[machine as usize];
-                // To one log, or to whatever the machine has.
+                // A packet is addressed to a Raft id, or to a machine whatever its id.
                 if at.running && (to == at.id || to == machine) {
                     self.with_node(machine, |node, ctx| node.receive(from, packet, ctx));
                 }
@@ -364,7 +364,7 @@ impl World {
         }
     }
 
-    /// Whether most voters' clocks are right when this one is set, whatever members any node goes by.
+    /// Whether most voters' clocks are right when this one is set, in the membership of every node.
     fn may_jump(&self, machine: NodeId, ms: i64) -> bool {
         let are_many = |node: &Node| {
             let voters = &node.raft.members().voters;
@@ -375,7 +375,7 @@ impl World {
         ms.abs() <= CLOCK_ERROR_MS_MAX || self.nodes.iter().all(are_many) && others().all(is_right)
     }
 
-    /// Whether a majority lives without the disk of a machine, whatever members any node goes by. One that gets the log may
+    /// Whether a majority lives without the disk of a machine, in the membership of every node. One that gets the log may
     /// vote before its loss is noticed.
     fn may_wipe(&self, machine: NodeId) -> bool {
         let lives = |id| {
@@ -418,7 +418,7 @@ impl World {
             .count()
     }
 
-    /// All clients are content, and nothing waits in a pool.
+    /// Whether every client has a final answer, all pools are empty, and the chain has grown.
     fn is_settled(&self) -> bool {
         let grown = self.height_after_faults.unwrap_or_default() + 1;
         let done = |node: &Node| {
@@ -427,7 +427,7 @@ impl World {
         self.open_count() == 0 && self.nodes.iter().all(done)
     }
 
-    /// All nodes have applied the whole of one log.
+    /// Whether all nodes have the same log and have applied all of it.
     fn is_log_applied(&self) -> bool {
         let position = self.nodes[0].chain.position;
         self.nodes

@@ -56,7 +56,7 @@ struct WideTransaction {
     /// `None`: more than 256 bits.
     fee_cap: Option<U256>,
     tip: Option<U256>,
-    /// What was signed.
+    /// The hash that the signature covers.
     signed: B256,
 }
 
@@ -123,13 +123,13 @@ impl WideTransaction {
         };
         let sender = recover(tx.signature(), self.signed).map_err(|_| PoolError::Signature)?;
         let cost = fee_cap.checked_mul(gas).and_then(|fee| fee.checked_add(tx.value()));
-        // A cost that does not fit 256 bits has no number.
+        // A cost beyond 256 bits is reported as the maximum.
         let cost = cost.ok_or(PoolError::Unpayable { cost: U256::MAX })?;
         Ok((sender, cost))
     }
 }
 
-/// A fee; inside, `None` for more than 256 bits. `None` for what is not the encoding of a number.
+/// Decodes a fee: `None` if the field is not a number, `Some(None)` if it exceeds 256 bits.
 fn fee(mut field: &[u8]) -> Option<Option<U256>> {
     let header = Header::decode(&mut field).ok().filter(|header| !header.list)?;
     if header.payload_length != field.len() || field.first() == Some(&0) {

@@ -1,5 +1,5 @@
-//! Jobs that execute a block: a leader plans its block and has members run shares of it on the parent state. A payload that a
-//! consensus client names is shared out in the same way by the member that was asked about it.
+//! Jobs that execute a block: a leader plans its block and has members run shares of it on the parent state. A payload that
+//! a consensus client sends is shared out in the same way by the member that was asked about it.
 //!
 //! The shell runs what has no outcome at the end, and then reports how the block came out ([`JobTracker::learn`]). The
 //! commands and events stand in `jobs.rs`.
@@ -42,7 +42,7 @@ pub struct BlockWork {
 pub enum BlockSource {
     /// This node builds the block from the pool, as leader.
     Pool(PoolBlock),
-    /// A consensus client has named the block or ordered it. Any member may share it out, leader or not.
+    /// A consensus client has sent the block or ordered it. Any member may share it out, leader or not.
     Payload(Arc<Header>),
 }
 
@@ -96,7 +96,7 @@ pub struct Execution {
     blocks: u64,
 }
 
-/// A block on its way through the members; its fence says the rest.
+/// A block that members are executing. Height and parent are in its fence.
 #[derive(Debug)]
 pub struct SharedBlock {
     source: BlockSource,

@@ -25,7 +25,7 @@ const KEY_NS_DEFAULT: u64 = 4_000;
 const SEND_NS: u64 = 300;
 /// Least part of the time that must be saved, percent.
 const GAIN_PERCENT_MIN: u64 = 10;
-/// Weight of a single measurement: one part of this.
+/// A new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
 /// Own hashing of fewer keys says nothing about speed.
 const SAMPLE_KEY_COUNT_MIN: u64 = 200;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 const OVERHEAD_US_DEFAULT: u64 = 1_000;
 /// Round trips kept for each member; with this few, the 99th percentile is the longest.
 const SAMPLE_COUNT_MAX: usize = 64;
-/// Weight of a single measurement: one part of this.
+/// A new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
 /// Slowness of a member that is as fast as this node.
 const EQUAL_PERMILLE: u64 = 1_000;

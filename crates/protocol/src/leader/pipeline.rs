@@ -24,7 +24,7 @@ struct ProposedBlock {
 }
 
 impl Pipeline {
-    /// What the next block stands on.
+    /// The parent of the next block.
     pub(super) fn tip(&self, head: Head) -> Head {
         self.proposed.back().map_or(head, |block| block.head)
     }
@@ -47,7 +47,7 @@ impl Pipeline {
         self.proposed.len() as u64
     }
 
-    /// Whether no block is on its way.
+    /// Whether no block is being built or proposed.
     pub(super) fn is_idle(&self) -> bool {
         self.building.is_none() && self.proposed.is_empty()
     }
@@ -57,7 +57,7 @@ impl Pipeline {
         self.building = Some(build);
     }
 
-    /// Whether it is this block that is being built; it is no more.
+    /// Ends a build. Returns false if it is not the current one.
     pub(super) fn finish(&mut self, build: BuildId) -> bool {
         self.building.take_if(|building| *building == build).is_some()
     }
@@ -87,7 +87,7 @@ impl Pipeline {
         })
     }
 
-    /// Notes that the fate of a block in the log is unknown. Returns whether it was one of these.
+    /// Notes that the outcome of a block in the log is unknown. Returns whether it was one of these.
     pub(super) fn mark_unknown(&mut self, build: BuildId) -> bool {
         let block = self.proposed.iter_mut().find(|block| block.build == build);
         block.is_some_and(|block| {
@@ -96,9 +96,9 @@ impl Pipeline {
         })
     }
 
-    /// The newest first: each is the end of what is there when it goes.
+    /// Discards the proposed blocks from position `at` on, children before parents.
     fn discard_from(&mut self, at: usize, out: &mut Vec<Command>) {
-        // What is being built stands on these; its result is discarded when it comes.
+        // The current build descends from these blocks; its result is discarded when it comes.
         self.building = None;
         let void = self.proposed.drain(at..).rev();
         out.extend(void.map(|block| Command::DiscardBlock { build: block.build }));

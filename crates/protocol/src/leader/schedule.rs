@@ -3,8 +3,8 @@
 use super::{ClockReading, Head};
 use blockraft_primitives::Tick;
 
-/// How long a node that has just started leaves the chain as it was, milliseconds: a block that fell due while the node was
-/// down comes no sooner after clients can reach it, unless blocks are closer together.
+/// Delay of a block that fell due while the node was down, from when clients can reach it, milliseconds. The block time
+/// caps it.
 const START_PAUSE_MS: u64 = 30_000;
 
 /// How far blocks are apart.
@@ -26,15 +26,15 @@ pub(super) struct Schedule {
     pace: Pace,
     /// When the next block of the grid is due; `None` while not leading.
     due: Option<Tick>,
-    /// When it is due with nothing in it; `None` where it never is.
+    /// When an empty block is due; `None` if there are no empty blocks.
     empty_due: Option<Tick>,
-    /// What that was when the last block was begun.
+    /// The value of `empty_due` when the last block was begun.
     empty_due_before: Option<Tick>,
-    /// Whether that block is wanted with nothing in it.
+    /// Whether that block is proposed even if it is empty.
     keeps_empty: bool,
-    /// When a block that came to nothing is begun again.
+    /// When a failed or discarded block is built again.
     retry_at: Option<Tick>,
-    /// No overdue block comes before; `None` until clients can reach the node.
+    /// Earliest time of an overdue block; `None` until clients can reach the node.
     first_at: Option<Tick>,
     /// Blocks come from elsewhere: none is ever due.
     off: bool,
@@ -77,8 +77,8 @@ impl Schedule {
         }
     }
 
-    /// The block that was begun last is empty. Says whether it is wanted so; if not, it changes nothing about when
-    /// an empty one is due.
+    /// Returns whether the last block, which turned out empty, is proposed. If not, restores the time at which an empty one
+    /// is due.
     pub(super) fn keep_empty(&mut self) -> bool {
         if !self.keeps_empty {
             self.empty_due = self.empty_due_before;
@@ -141,13 +141,13 @@ impl Schedule {
         if self.pace.on_demand && !owed {
             return None;
         }
-        // An empty block that was not wanted leaves its own time behind the next block's.
+        // After an empty block was discarded, `empty_due` may be earlier than `due`.
         let empty_due = self.due.zip(self.empty_due).map(|(due, empty_due)| due.max(empty_due));
         let due = if ready { self.due } else { empty_due };
         self.retry_at.or(due)
     }
 
-    /// Seconds. Never below the parent's; above it where blocks are a second or more apart.
+    /// The next block's timestamp, seconds. Never below the parent's; above it where blocks are a second or more apart.
     pub(super) fn timestamp(&self, now: ClockReading, head: Head) -> u64 {
         let floor = head.timestamp + u64::from(self.pace.block_time_ms >= 1000);
         floor.max(now.unix_ms / 1000)
@@ -155,7 +155,7 @@ impl Schedule {
 }
 
 impl Pace {
-    /// Milliseconds from a block to an empty one; `None` where nothing is never a reason for a block.
+    /// Milliseconds from a block to an empty one; `None` if there are no empty blocks.
     fn empty_interval_ms(self) -> Option<u64> {
         let interval_ms = self.block_time_ms.max(self.empty_block_time_ms);
         (interval_ms > 0).then_some(interval_ms)

@@ -7,7 +7,7 @@ use super::{
 use crate::{PoolError, Refusal};
 use blockraft_primitives::{AdmitBatch, Transaction, limits};
 
-/// `Admit` entries on their way at a time: one is being made durable while the next one fills.
+/// `Admit` entries in flight at a time: one is being made durable while the next one fills.
 const ADMIT_IN_FLIGHT_MAX: usize = 2;
 
 #[derive(Clone, Debug, Default)]
@@ -41,8 +41,8 @@ impl Submissions {
         }
     }
 
-    /// Group commit: an entry takes all transactions that have arrived when there is room for it. Entries of earlier
-    /// terms take no room, because their fate may stay unknown for long.
+    /// Group commit: an entry takes all transactions that have arrived when there is room for it. Entries of earlier terms
+    /// do not count, because their outcome may stay unknown for long.
     pub(super) fn propose(&mut self, term: u64, out: &mut Vec<Command>) {
         let of_term = AdmitId { term, seq: 0 }..=AdmitId { term, seq: u64::MAX };
         let mut in_flight = self.in_log.range(of_term).count();
@@ -102,7 +102,7 @@ impl Submissions {
         refuse(tickets.into_iter().map(|(ticket, _)| ticket).collect(), refusal, out);
     }
 
-    /// What is queued goes; what is in the log waits for its fate.
+    /// Refuses the queued submissions. Proposed ones keep waiting for their outcome.
     pub(super) fn refuse_queued(&mut self, refusal: Refusal, out: &mut Vec<Command>) {
         let queue = std::mem::take(&mut self.queue);
         self.waiting -= queue.iter().map(|(_, transactions, _)| transactions.len()).sum::<usize>();

@@ -6,7 +6,7 @@ use blockraft_primitives::NodeId;
 
 /// Work below which a piece is not worth a message of its own, nanoseconds.
 const PIECE_NS_MIN: u64 = 10_000_000;
-/// Most pieces of one thread's work. The last piece delays the end by at most one part of this.
+/// Most pieces of one thread's work. The last piece delays the end by at most 1 / `PIECE_COUNT_MAX`.
 const PIECE_COUNT_MAX: u64 = 8;
 
 /// A transaction as placement sees it.

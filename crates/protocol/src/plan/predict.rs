@@ -29,7 +29,7 @@ const CONFIDENCE_NEW: u8 = 2;
 const CONFIDENCE_MAX: u8 = 6;
 /// Approximate number of transactions of a measurement whose kinds are corrected.
 const CALIBRATED_COUNT: usize = 256;
-/// Weight of a single measurement in the long run: one part of this.
+/// In the long run, a new measurement has the weight 1 / `SMOOTHING`.
 const SMOOTHING: u64 = 8;
 /// Greatest predicted cost of a transaction, nanoseconds.
 const COST_NS_MAX: u64 = 20_000_000_000;

@@ -20,13 +20,13 @@ use blockraft_primitives::{
 pub struct AdmitResult {
     /// One for each transaction of the batch, in its order.
     pub verdicts: Vec<Result<AdmissionId, PoolError>>,
-    /// What storage writes.
+    /// The changes for storage to write.
     pub changes: Vec<PoolChange>,
     /// Transactions that became executable: new ones, and older ones that waited for them.
     pub readied: Vec<Transaction>,
 }
 
-/// A batch whose certain refusals are known before it is proposed.
+/// A batch after the leader's early check, split into transactions to propose and refusals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PrecheckedBatch {
     /// The transactions that are proposed, in order.
@@ -156,7 +156,7 @@ impl Pool {
         AdmitResult { verdicts, changes, readied }
     }
 
-    /// Also returns whether the transaction replaces another.
+    /// Inserts a checked transaction. Returns its id and whether it replaces another.
     fn enter(
         &mut self,
         index: u64,
@@ -176,7 +176,7 @@ impl Pool {
         (id, replaced.is_some())
     }
 
-    /// In geth's order, so that of two reasons the same one is given.
+    /// Checks a transaction apart from its sender's others. The order is geth's, so that both report the same error.
     fn check_basics(
         &self,
         tx: &Transaction,
@@ -250,7 +250,7 @@ fn tip_cap(tx: &Transaction) -> u128 {
     tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas())
 }
 
-/// geth's price bump: more, and at least the bump, rounded down.
+/// Whether `new` exceeds `old` by geth's price bump: strictly more, and by at least `percent`, rounded down.
 fn outbids(new: u128, old: u128, percent: u128) -> bool {
     let bumped = U256::from(old) * U256::from(100 + percent);
     new > old && U256::from(new) >= bumped / U256::from(100)

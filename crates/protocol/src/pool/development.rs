@@ -1,4 +1,4 @@
-//! What clients of a development chain do to the pool. No block that was cut before joins the chain any more.
+//! Changes to the pool by clients of a development chain. Blocks that were cut before such a change are not applied.
 
 use super::Pool;
 use crate::AdmissionRules;
@@ -11,7 +11,7 @@ impl Pool {
         self.live_transactions().map(|(_, tx)| tx)
     }
 
-    /// Takes the wanted transactions out at log index `index`, and returns their hashes.
+    /// Removes the selected transactions at log index `index`, and returns their hashes.
     pub fn drop_transactions(
         &mut self,
         index: u64,
@@ -27,8 +27,8 @@ impl Pool {
         (wanted.into_iter().map(|(_, hash)| hash).collect(), changes)
     }
 
-    /// Holds these transactions alone from log index `index` on, as far as they are valid. `account_of` reads the state of
-    /// the last block, and `rules` are those on top of it.
+    /// Replaces the pool's content with the valid ones of these transactions, at log index `index`. `account_of` reads the
+    /// state of the last block, and `rules` are those on top of it.
     pub fn replace(
         &mut self,
         index: u64,

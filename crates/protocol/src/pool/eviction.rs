@@ -1,15 +1,15 @@
-//! How transactions give way to others, so that no sender can close the pool.
+//! Eviction from a nearly full pool, so that no sender can lock others out.
 //!
-//! The leader proposes a `MakeRoom` entry when the pool is crowded; what then leaves is the same on every node. First go
-//! those behind nonce gaps, the oldest before the others: they had the most time to have their gap closed. Then go the
-//! last transactions of the sender whose next one pays least: it is what waits longest.
+//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those behind nonce gaps go first,
+//! oldest first: they had the most time to have their gap closed. Then go the highest nonces of the sender whose next
+//! transaction pays least, because they would wait longest.
 
 use super::Pool;
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{AdmissionId, PoolChange, Transaction, limits};
 
-/// What a pool may hold before its transactions give way.
+/// Bounds on a pool's transactions: their number, their bytes, and the number behind nonce gaps.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Capacity {
     pub(super) count: usize,
@@ -18,13 +18,13 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// Room is made from here on: before admission refuses everything.
+    /// Eviction starts above this, before admission has to refuse everything.
     const HIGH_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 32 * 31,
         bytes: limits::POOL_BYTES_MAX / 32 * 31,
         gapped: limits::POOL_GAPPED_TX_COUNT_MAX,
     };
-    /// And so much is left then.
+    /// Eviction stops here.
     const LOW_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 16 * 15,
         bytes: limits::POOL_BYTES_MAX / 16 * 15,
@@ -73,7 +73,7 @@ impl Pool {
         changes
     }
 
-    /// Refuses what would be the next to give way.
+    /// Refuses a transaction that would be the next one evicted.
     pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
         let Some((least, _)) =
             self.offers.by_fee.first().filter(|_| self.exceeds(&Capacity::LOW_WATERMARK))
@@ -91,7 +91,7 @@ impl Pool {
         self.by_hash.len() - self.executable
     }
 
-    /// Whether the live transactions take more than that.
+    /// Whether the live transactions exceed the capacity in number or bytes.
     fn exceeds(&self, capacity: &Capacity) -> bool {
         self.by_hash.len() > capacity.count || self.bytes - self.retired_bytes > capacity.bytes
     }
@@ -102,7 +102,7 @@ impl Pool {
         sender.by_nonce.values().next_back().map(|slot| slot.id)
     }
 
-    /// A transaction leaves as one that was replaced does: a block on its way may have it.
+    /// Retires a transaction. Its record stays, because a proposed block may contain it.
     fn evict(&mut self, id: AdmissionId, index: u64, changes: &mut Vec<PoolChange>) {
         let tx = self.by_id(id).expect("it was found in the pool").clone();
         self.edit_sender(tx.signer(), |sender| sender.remove(tx.nonce()).into_iter().collect());

@@ -13,7 +13,7 @@ use blockraft_primitives::{
 pub struct IncludeResult {
     /// The block's transactions, in block order.
     pub transactions: Vec<Transaction>,
-    /// What storage writes.
+    /// The changes for storage to write.
     pub changes: Vec<PoolChange>,
 }
 
@@ -29,7 +29,7 @@ pub enum IncludeError {
         /// The transaction.
         id: AdmissionId,
     },
-    /// The state does not say that a transaction ran.
+    /// The block's diff does not advance the nonce of an included transaction.
     #[error("block {number} includes transaction {id} and leaves its nonce unused")]
     NonceUnused {
         /// Height.
@@ -40,8 +40,8 @@ pub enum IncludeError {
 }
 
 impl Pool {
-    /// Applies the `Block` entry at log index `index`: what it includes or drops leaves, and with it what
-    /// it makes stale. Changes nothing when it fails.
+    /// Applies the `Block` entry at log index `index`: removes the transactions that it includes, drops or makes stale.
+    /// Changes nothing when it fails.
     pub fn include(
         &mut self,
         index: u64,
@@ -61,7 +61,7 @@ impl Pool {
         Ok(IncludeResult { transactions, changes })
     }
 
-    /// The state has changed by `diff`.
+    /// Updates the queue of every sender whose account `diff` changes.
     pub(super) fn update_senders(
         &mut self,
         index: u64,
@@ -93,7 +93,7 @@ impl Pool {
         entry.transactions.iter().map(resolve).collect()
     }
 
-    /// An id that is not here was made stale before: nothing to do.
+    /// Removes a transaction. An unknown id was already removed as stale.
     pub(super) fn drop_one(&mut self, id: AdmissionId, changes: &mut Vec<PoolChange>) {
         let Some(record) = self.remove_record(id) else { return };
         changes.push(PoolChange::Remove(id));
@@ -105,9 +105,9 @@ impl Pool {
         }
     }
 
-    /// A sender's account now reads `account`. Transactions with used nonces go at once: no block can
-    /// contain them any more. Those that it cannot pay for are retired, because a block that was cut
-    /// before this one was applied may fund the sender first.
+    /// Updates a sender's queue for its new `account`. Transactions with used nonces go at once: no block can contain them
+    /// any more. Those that it cannot pay for are retired, because a block that was cut before this one was applied may
+    /// fund the sender first.
     fn update_sender(
         &mut self,
         index: u64,
@@ -131,7 +131,7 @@ impl Pool {
         }
     }
 
-    /// Every block from now on was cut when the leader's pool had applied `pool_index` at least.
+    /// Removes the transactions that were retired up to `pool_index`. No later block can contain them.
     pub(super) fn forget_retired(&mut self, pool_index: u64, changes: &mut Vec<PoolChange>) {
         while let Some(&(at, id)) = self.retired.first()
             && at <= pool_index

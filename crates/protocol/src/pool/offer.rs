@@ -1,4 +1,4 @@
-//! Which transactions a block is cut from.
+//! Selects the candidate transactions of a block.
 
 use super::{
     Pool,
@@ -17,8 +17,7 @@ use std::{
 
 /// No transaction is cheaper: a block with less gas left is full.
 const TX_GAS_MIN: u64 = 12_000;
-/// How many transactions that do not fit into the gas that is left are passed over before a block
-/// counts as full.
+/// Transactions that are skipped for lack of gas before a block counts as full.
 const MISFIT_COUNT_MAX: usize = 256;
 
 /// Each sender's first executable transaction, by age and by fee.
@@ -50,8 +49,8 @@ impl Offers {
     }
 }
 
-/// What is in blocks that were cut and are not applied yet: from which nonce on each of their senders
-/// may be offered. The pool stays as it is until such a block is applied.
+/// Each sender's next nonce after the blocks that are proposed and not applied yet. The pool stays as it is until such a
+/// block is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingNonces {
     next_nonces: AddressMap<u64>,
@@ -60,7 +59,7 @@ pub struct PendingNonces {
 }
 
 impl PendingNonces {
-    /// Nothing is on its way.
+    /// Creates one with nothing pending.
     pub fn new() -> Self {
         Self::default()
     }
@@ -73,13 +72,13 @@ impl PendingNonces {
         }
     }
 
-    /// Adds what a block drops. Their senders are not offered at all until that block is applied: what
-    /// they have left is behind a gap then.
+    /// Adds the transactions that a block drops. Their senders are skipped until that block is applied, because their later
+    /// transactions will be behind a gap.
     pub fn add_dropped<'a>(&mut self, transactions: impl IntoIterator<Item = &'a Transaction>) {
         self.held.extend(transactions.into_iter().map(|tx| tx.signer()));
     }
 
-    /// The sender's nonce behind its transactions in these blocks.
+    /// The sender's nonce after its transactions in these blocks.
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {
         self.next_nonces.get(&sender).copied()
     }
@@ -91,7 +90,7 @@ impl Pool {
         self.offers.by_fee.last().is_some_and(|(fee_cap, _)| *fee_cap >= base_fee)
     }
 
-    /// What the next block is cut from when no other is on its way: [`Self::candidates_after`].
+    /// The candidates of the next block when no block is pending; see [`Self::candidates_after`].
     pub fn candidates(
         &self,
         base_fee: u128,
@@ -101,12 +100,12 @@ impl Pool {
         self.candidates_after(&PendingNonces::default(), base_fee, count_max, gas_max)
     }
 
-    /// Executable transactions in the order of their admission, each sender's in nonce order without a
-    /// gap, up to `count_max` of them and `gas_max` of their gas limits. A sender whose next one does not
-    /// pay `base_fee`, or does not fit into the gas left, is passed over. A transaction that asks for
-    /// more than `gas_max` by itself counts for nothing: the engine refuses it, and it is dropped on record.
+    /// Executable transactions in the order of their admission, each sender's in nonce order without a gap, up to
+    /// `count_max` of them and `gas_max` of their gas limits. A sender whose next one does not pay `base_fee`, or does not
+    /// fit into the gas left, is passed over. A transaction that asks for more than `gas_max` by itself is returned without
+    /// counting its gas: the engine refuses it, and the block lists it as dropped.
     ///
-    /// Takes time for what it returns and for the senders it passes over, not for what the pool holds.
+    /// The cost grows with the transactions returned and the senders skipped, not with the size of the pool.
     pub fn candidates_after(
         &self,
         in_flight: &PendingNonces,
@@ -119,7 +118,7 @@ impl Pool {
         let mut chosen = Vec::new();
         let (mut gas_left, mut misfits) = (gas_max, 0);
         while chosen.len() < count_max && gas_left >= TX_GAS_MIN && misfits < MISFIT_COUNT_MAX {
-            // A head enters when it is older than every run: then the oldest run is the oldest of all.
+            // A sender joins the heap once its first transaction is older than the top, so the top is always the oldest.
             while let Some(&(id, head)) = heads.peek()
                 && runs.peek().is_none_or(|run| *id < run.slot.id)
             {

@@ -1,4 +1,4 @@
-//! What blocks of a consensus client do to the pool.
+//! Updates the pool for blocks that come from a consensus client.
 
 use super::Pool;
 use crate::AdmissionRules;
@@ -16,8 +16,8 @@ impl Pool {
         changes
     }
 
-    /// Takes blocks back at log index `index`: their transactions, oldest first, are offered to the pool
-    /// again. `account_of` and `rules` are those of the block that is the head now.
+    /// Unwinds blocks at log index `index`: their transactions, oldest first, are offered to the pool again. `account_of`
+    /// and `rules` are those of the block that is the head now.
     ///
     /// Blob transactions are lost: a block does not carry their blobs.
     pub fn unwind(

@@ -18,18 +18,18 @@ pub(super) struct Slot {
 /// A sender's queue. `next` and `cost` are derived from `by_nonce`.
 #[derive(Clone, Debug)]
 pub(super) struct Sender {
-    /// In the state.
+    /// The account's nonce in the state.
     pub(super) nonce: u64,
     /// The first nonce, from `nonce` on, that is not here.
     pub(super) next: u64,
     pub(super) by_nonce: BTreeMap<u64, Slot>,
-    /// Of all slots, wei. Each costs no more than the balance at its admission, so that no chain's ether overflows it.
+    /// Total cost of all slots, wei. It cannot overflow: each slot cost at most the balance at its admission.
     cost: U256,
-    /// No slot costs more. It only spares a scan, so it is not lowered when the dearest leaves.
+    /// Upper bound on the cost of a slot. It only saves a scan, so it is not lowered when a slot is removed.
     cost_bound: U256,
 }
 
-/// What the pool derives from a sender.
+/// The values of a sender that the pool's indexes depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderSummary {
     /// Id and fee cap of the transaction with the state nonce.
@@ -37,8 +37,7 @@ pub(super) struct SenderSummary {
     pub(super) executable: usize,
 }
 
-/// Gas limit times fee cap, the same for blob gas, and the value, wei; the greatest number where that does
-/// not fit.
+/// Gas limit times fee cap, the same for blob gas, and the value, wei; saturates on overflow.
 pub(super) fn cost_of(tx: &Transaction) -> U256 {
     let gas = U256::from(tx.gas_limit()) * U256::from(tx.max_fee_per_gas());
     let blobs = tx.blob_versioned_hashes().map_or(0, <[_]>::len);
@@ -72,7 +71,7 @@ impl Sender {
         (self.next - self.nonce) as usize
     }
 
-    /// What the executable slots cost, wei. Those behind a gap may never run.
+    /// Total cost of the executable slots, wei. Those behind a gap may never run.
     pub(super) fn executable_cost(&self) -> U256 {
         if self.executable() == self.by_nonce.len() {
             return self.cost;
@@ -97,8 +96,8 @@ impl Sender {
         replaced
     }
 
-    /// What may run since the transaction with this nonce is here: nothing if it waits behind a gap itself, and it
-    /// alone if it `replaces` another.
+    /// The transactions that became executable by the one with this nonce: none if it is behind a gap, and only itself if
+    /// it `replaces` another.
     pub(super) fn promotions_by(
         &self,
         nonce: u64,
@@ -115,7 +114,7 @@ impl Sender {
         Some(slot)
     }
 
-    /// The state nonce is now `nonce`: takes out what is below.
+    /// Sets the state nonce and removes the slots below it.
     pub(super) fn set_nonce(&mut self, nonce: u64) -> Vec<Slot> {
         let kept = self.by_nonce.split_off(&nonce);
         let stale = std::mem::replace(&mut self.by_nonce, kept);
@@ -128,7 +127,7 @@ impl Sender {
         stale
     }
 
-    /// Takes out what costs more than `balance` by itself.
+    /// Removes the slots that each cost more than `balance`.
     pub(super) fn remove_unaffordable(&mut self, balance: U256) -> Vec<Slot> {
         if self.cost_bound <= balance {
             return Vec::new();

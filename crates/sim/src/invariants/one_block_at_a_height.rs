@@ -1,9 +1,9 @@
 //! Every node has the same block at a height. The hash covers the state root, and applying a block
 //! checks the root against the node's own trie, so the same hash is the same state.
 //!
-//! Stronger, because applying forgives it: of the blocks that a leader proposes in its own term, the log
-//! never has two on one parent (such a leader ignored the barrier, or its first block), and none before
-//! its parent. What stands on a block that the log has refused is left out, and that is all right.
+//! A stronger property is checked too, because applying hides its violations: of the blocks that a leader proposes in its
+//! own term, the log never has two on one parent (such a leader ignored the barrier, or its first block), and none before
+//! its parent. Descendants of a block that the log has refused are rightly left out.
 
 use super::{Fact, Invariant};
 use alloy_primitives::B256;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
     blocks: BTreeMap<u64, B256>,
-    /// What blocks stand on that were left out before their parent came.
+    /// Parents of blocks that were left out because the parent was not applied yet.
     missing: BTreeSet<B256>,
     /// Blocks that were outdated, and what was proposed behind them.
     outdated: BTreeSet<B256>,

@@ -10,7 +10,7 @@ pub(super) struct PoolsEqual {
     pools: BTreeMap<u64, Fingerprint>,
 }
 
-/// All that a pool's future depends on, in few bytes.
+/// A hash of everything that decides a pool's behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     records: usize,

@@ -23,7 +23,7 @@ impl Invariant for SettingsHold {
         if first != record {
             return Err(format!("at index {index}: {record:?}, before {first:?}"));
         }
-        // Before the first entry each leader has but its own file.
+        // Before the first entry each leader has only its own genesis file.
         let Some(block) = block.filter(|_| record.genesis.is_some()) else { return Ok(()) };
         let (got, expected) = (block.header.beneficiary, settings.at(block.number()).fee_recipient);
         if got != expected {
