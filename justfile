@@ -28,7 +28,7 @@ package *args:
     etc/package.sh {{ args }}
 
 # The seeded whole-cluster simulator; a failure prints the line that replays it.
-sim seeds="32" first="0":
+sim seeds="50" first="0":
     BLOCKRAFT_SIM_SEEDS={{ seeds }} BLOCKRAFT_SIM_FIRST={{ first }} cargo test --release --workspace --test seeds -- --nocapture
 
 # The load generator: `just bench send --help`.

@@ -3,7 +3,7 @@
 
 use blockraft_sim::{Options, Outcome, run};
 
-const FIXED_COUNT: u64 = 32;
+const FIXED_COUNT: u64 = 50;
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -14,7 +14,7 @@ fn check(seed: u64, outcome: &Outcome) {
     if let Some((invariant, problem)) = &outcome.violation {
         panic!(
             "seed {seed} violates {invariant}: {problem}\n{}\nreplay: BLOCKRAFT_SIM_SEED={seed} \
-             cargo test --release -p blockraft-sim --test seeds -- --nocapture",
+             cargo test --release --workspace --test seeds -- --nocapture",
             outcome.trace.join("\n"),
         );
     }
@@ -31,9 +31,13 @@ fn every_invariant_holds_for_every_seed() {
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
     let (mut wipes, mut wrong_clocks) = (0, 0);
+    let mut first_failure = None;
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
-        check(seed, &outcome);
+        if let Some((invariant, problem)) = &outcome.violation {
+            eprintln!("seed {seed} violates {invariant}: {problem}");
+            first_failure.get_or_insert_with(|| (seed, outcome.clone()));
+        }
         blocks += outcome.summary.blocks;
         pipelined += outcome.summary.pipelined;
         transactions += outcome.summary.transactions;
@@ -45,6 +49,9 @@ fn every_invariant_holds_for_every_seed() {
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
          {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong"
     );
+    if let Some((seed, outcome)) = first_failure {
+        check(seed, &outcome);
+    }
     // A simulator in which nothing happens proves nothing.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
