@@ -15,6 +15,7 @@ use alloy_primitives::Bytes;
 use blockraft_primitives::{NodeId, node_number, raft_id};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt,
     rc::Rc,
 };
 
@@ -121,6 +122,17 @@ pub(crate) struct Raft {
     election_at: u64,
     heartbeat_at: u64,
     pub(crate) out: Vec<Output>,
+}
+
+impl fmt::Display for Raft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { role, id, term, commit, members: (index, members), .. } = self;
+        let last = (self.last_index(), self.last_term());
+        write!(
+            f,
+            "{role:?} {id} in term {term}, {members:?} since {index}, last {last:?}, commit {commit}"
+        )
+    }
 }
 
 impl Raft {

@@ -436,6 +436,12 @@ impl World {
     }
 
     fn end(&mut self) {
+        for node in &self.nodes {
+            let (raft, applied, pool) =
+                (&node.raft, node.chain.position.0, node.chain.pool.status());
+            let line = || format!("ends as {raft}, applied {applied}, pool {pool:?}");
+            self.observer.trace.line(self.now, node.id, line);
+        }
         let end = FinalState {
             genesis: &self.genesis,
             nodes: self.nodes.iter().map(|node| &node.chain).collect(),
