@@ -427,11 +427,11 @@ impl Producer {
                         tokio::time::sleep(BARRIER_RETRY).await;
                         let status = raft.status().borrow().clone();
                         if !status.is_leader() || status.term != term {
-                            return Input::Event(Event::Deposed { leader });
+                            return Input::Event(Event::BarrierFailed { term, leader });
                         }
                     }
                     Err(BarrierError::Fatal) => {
-                        return Input::Event(Event::Deposed { leader: None });
+                        return Input::Event(Event::BarrierFailed { term, leader: None });
                     }
                 }
             }

@@ -8,7 +8,7 @@
 //!
 //! | Command | What the shell does | Event that follows |
 //! |---|---|---|
-//! | `Barrier` | waits until all that was committed when the term began is applied (a read index, or a blank entry) | `CaughtUp` |
+//! | `Barrier` | waits until all that was committed when the term began is applied (a read index, or a blank entry) | `CaughtUp` or `BarrierFailed` |
 //! | `ProposeAdmit` | proposes `LogEntry::Admit` | `AdmitApplied` once applied here, else `AdmitFailed` |
 //! | `BuildBlock` | takes candidates from the pool, without those in proposed blocks, and runs them on the parent | `BlockBuilt` or `BuildFailed` |
 //! | `ProposeBlock` | proposes what was built, behind what was proposed before | `BlockApplied` once applied here, else `ProposalFailed` |
@@ -124,6 +124,13 @@ pub enum Event {
     CaughtUp {
         /// The barrier's term.
         term: u64,
+    },
+    /// The term ended before its barrier was passed. This node may lead in a later term by now.
+    BarrierFailed {
+        /// The barrier's term.
+        term: u64,
+        /// The leader, if known.
+        leader: Option<NodeId>,
     },
     /// This node does not lead. Also sent when a follower learns of a new leader.
     Deposed {
@@ -361,6 +368,11 @@ impl Leader {
                     self.ready = true;
                 }
             }
+            Event::BarrierFailed { term, leader } => {
+                if self.role == (Role::CatchingUp { term }) {
+                    self.on_deposed(leader, out);
+                }
+            }
             Event::Deposed { leader } => self.on_deposed(leader, out),
             Event::Submitted { ticket, transactions } => {
                 self.on_submitted(ticket, transactions, out)
@@ -477,7 +489,7 @@ impl Leader {
         if empty && !self.schedule.keep_empty() {
             out.push(Command::DiscardBlock { build });
         } else if self.pipeline.are_outcomes_known() && self.is_fit {
-            self.pipeline.propose(build, head, empty && self.is_owed());
+            self.pipeline.propose(build, head, empty && self.has_requested_blocks());
             out.push(Command::ProposeBlock { build });
         } else {
             out.push(Command::DiscardBlock { build });

@@ -153,6 +153,9 @@ fn event_of(line: &Line, begun: &BTreeMap<BuildId, Head>) -> Event {
     match line.name.as_str() {
         "elected" => Event::Elected { term: line.number("term") },
         "caught_up" => Event::CaughtUp { term: line.number("term") },
+        "barrier_failed" => {
+            Event::BarrierFailed { term: line.number("term"), leader: line.node("leader") }
+        }
         "deposed" => Event::Deposed { leader: line.node("leader") },
         "submitted" => {
             let ticket = line.number("ticket");

@@ -547,16 +547,28 @@ impl Node {
         if self.mutant == Some(Mutant::NoBarrier) {
             return ctx.schedule(0..=2, NodeEvent::Leader(Event::CaughtUp { term }));
         }
+        // A retry of an earlier term must not replace the barrier of the present one.
+        if !self.leads_in(term) {
+            return self.fail_barrier(term, ctx);
+        }
         self.barrier = Some((term, self.raft.last_index()));
         self.check_barrier(ctx);
     }
 
+    fn leads_in(&self, term: u64) -> bool {
+        self.raft.is_leader() && self.raft.term() == term
+    }
+
+    fn fail_barrier(&self, term: u64, ctx: &mut Context<'_>) {
+        let event = Event::BarrierFailed { term, leader: self.raft.leader() };
+        ctx.schedule(2..=5, NodeEvent::Leader(event));
+    }
+
     fn check_barrier(&mut self, ctx: &mut Context<'_>) {
         let Some((term, index)) = self.barrier else { return };
-        if !self.raft.is_leader() || self.raft.term() != term {
+        if !self.leads_in(term) {
             self.barrier = None;
-            let event = Event::Deposed { leader: self.raft.leader() };
-            ctx.schedule(2..=5, NodeEvent::Leader(event));
+            self.fail_barrier(term, ctx);
         } else if self.chain.position.0 >= index {
             self.barrier = None;
             self.compare(Some(term), ctx);
