@@ -1,13 +1,13 @@
-//! What clients send: signed transfers among few accounts, contract calls, creations, replacements,
+//! What clients send: transfers among few accounts, contract calls, creations, replacements,
 //! nonces out of order, and transactions that stand for ones which make the executor panic.
+//!
+//! A signature names its sender, as on a development chain: signing and recovering would take half of a run's time.
 
 use crate::{chain::POISON, rng::Rng};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
-use alloy_signer::SignerSync;
-use alloy_signer_local::PrivateKeySigner;
-use blockraft_primitives::ClusterGenesis;
+use blockraft_primitives::{ClusterGenesis, impersonated_signature};
 use std::collections::BTreeMap;
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
@@ -61,7 +61,7 @@ pub(crate) struct Workload {
 
 #[derive(Debug)]
 struct Sender {
-    key: PrivateKeySigner,
+    address: Address,
     next_nonce: u64,
     /// Fee caps of recent nonces, gwei: what a replacement has to outbid.
     fees: BTreeMap<u64, u128>,
@@ -70,20 +70,19 @@ struct Sender {
 impl Workload {
     pub(crate) fn new(sender_count: u64) -> Self {
         let senders = (1..=sender_count).map(|number| {
-            let secret = B256::from(U256::from(0xb10c_0000 + number));
-            let key = PrivateKeySigner::from_bytes(&secret).expect("a small number is a key");
-            Sender { key, next_nonce: 0, fees: BTreeMap::new() }
+            let address = Address::left_padding_from(&(0xb10c_0000 + number).to_be_bytes());
+            Sender { address, next_nonce: 0, fees: BTreeMap::new() }
         });
         Self { chain_id: 1337, senders: senders.collect() }
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {
-        self.senders.iter().map(|sender| sender.key.address()).collect()
+        self.senders.iter().map(|sender| sender.address).collect()
     }
 
     /// The nonces that are used up once everything is included.
     pub(crate) fn planned_nonces(&self) -> Vec<(Address, u64)> {
-        self.senders.iter().map(|sender| (sender.key.address(), sender.next_nonce)).collect()
+        self.senders.iter().map(|sender| (sender.address, sender.next_nonce)).collect()
     }
 
     /// The transactions that one client sends now, and those that must follow later to close nonce gaps.
@@ -140,7 +139,7 @@ impl Workload {
         (nonce, fee): (u64, u128),
         poison: bool,
     ) -> RawTransaction {
-        let random = |rng: &mut Rng| self.senders[rng.index(self.senders.len())].key.address();
+        let random = |rng: &mut Rng| self.senders[rng.index(self.senders.len())].address;
         let (to, value, input) = match rng.below(10) {
             _ if poison => (TxKind::Call(COUNTER), 0, Bytes::copy_from_slice(&POISON)),
             0..=4 => (TxKind::Call(random(rng)), rng.below(1000), Bytes::new()),
@@ -161,8 +160,7 @@ impl Workload {
         };
         let sender = &mut self.senders[sender_index];
         sender.fees.insert(nonce, fee);
-        let signature =
-            sender.key.sign_hash_sync(&tx.signature_hash()).expect("a key in memory signs");
+        let signature = impersonated_signature(sender.address);
         let envelope = TxEnvelope::from(tx.into_signed(signature));
         RawTransaction { hash: *envelope.tx_hash(), raw: envelope.encoded_2718().into() }
     }
