@@ -424,17 +424,28 @@ const NO_MEMORY: i32 = 12;
 /// `ENOSPC` and `EDQUOT`, as MDBX hands them through.
 const NO_SPACE: i32 = 28;
 const QUOTA_EXCEEDED: i32 = 122;
+/// `EIO`. MDBX also reports it for a write of several pages of which the disk took only some.
+const IO_ERROR: i32 = 5;
 
 fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageError {
     let path = path.to_owned();
     match source {
         MdbxError::MapFull => StorageError::MapFull { path },
         MdbxError::Other(NO_SPACE | QUOTA_EXCEEDED) => StorageError::DiskFull { path },
+        // A failed sync is never repeated: the kernel may have dropped its pages.
+        MdbxError::Other(IO_ERROR) if action != "sync" && is_disk_full(&path) => {
+            StorageError::DiskFull { path }
+        }
         MdbxError::Invalid | MdbxError::Corrupted | MdbxError::PageNotFound => {
             StorageError::corrupt(path.display().to_string(), source.to_string())
         }
         source => StorageError::Mdbx { path, action, source },
     }
+}
+
+/// Whether the disk has less space left than a file grows by.
+fn is_disk_full(path: &Path) -> bool {
+    disk_space(path).is_ok_and(|space| space.free < GROWTH_BYTES as u64)
 }
 
 #[cfg(test)]
@@ -449,6 +460,12 @@ mod tests {
         for (disk_gib, map_gib) in [(1, 256), (256, 256), (900, 900), (20_000, 20_000)] {
             assert_eq!(map_bytes(disk_gib * GIB) as u64, map_gib * GIB);
         }
+    }
+
+    #[test]
+    fn an_io_error_on_a_disk_with_space_is_fatal() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!mdbx_error(dir.path(), "commit", MdbxError::Other(IO_ERROR)).is_full());
     }
 
     #[test]

@@ -168,6 +168,32 @@ fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
     assert_eq!(log.read(next..next + 1, 1).unwrap(), [record(next)]);
 }
 
+#[test]
+fn a_write_that_fits_in_part_counts_as_a_full_disk() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        eprintln!("SKIPPED: a partial write needs the right to mount a tmpfs");
+        return;
+    };
+    let datadir = disk.path().join("data");
+    Chain::new(35, 1).init(&datadir);
+    let store = Store::open(&datadir).unwrap();
+    let log = store.raft_log();
+    let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
+    fs::write(&spare, vec![7; 40_000]).unwrap();
+    fill(&filler);
+    fs::remove_file(&spare).unwrap();
+    // Small records make single pages, which MDBX writes with one `pwritev`.
+    let record = |index| LogRecord { index, bytes: vec![index as u8; 1000].into() };
+    let records: Vec<_> = (0..500).map(record).collect();
+    let error = log.append(&records).unwrap_err();
+    assert!(error.is_full(), "{error}");
+    fs::remove_file(&filler).unwrap();
+    log.append(&records).unwrap();
+    drop((log, store));
+    let log = Store::open(&datadir).unwrap().raft_log();
+    assert_eq!(log.read(0..500, 1 << 20).unwrap(), records);
+}
+
 /// Writes until not even one byte more fits.
 fn fill(path: &Path) {
     use std::io::Write;
