@@ -3,3 +3,4 @@
 pub(crate) mod block_state;
 pub(crate) mod commit_state;
 pub(crate) mod selection;
+mod sort;

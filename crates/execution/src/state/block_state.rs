@@ -1,6 +1,7 @@
 //! The state of a block that one thread runs, alone or as one of several workers: a cache over the parent state, with what the
 //! thread's transactions wrote.
 
+use super::sort::sort;
 use crate::{
     evm::{
         codes::{CodeCache, code_of},
@@ -226,7 +227,7 @@ impl<'a> BlockState<'a> {
             }
             accounts.extend(account.into_diff(address));
         }
-        accounts.sort_unstable_by_key(|account: &AccountDiff| account.address);
+        sort(&mut accounts);
         StateDiff { accounts, codes: codes.into_values().collect() }
     }
 
@@ -367,12 +368,11 @@ impl CachedAccount {
         };
         let is_unchanged = self.before == Some(now);
         let changed = self.slots.into_iter().filter(|(_, value)| value.now != value.before);
-        let mut storage: Vec<SlotChange> =
+        let storage: Vec<SlotChange> =
             changed.map(|(slot, value)| SlotChange { slot, value: value.now }).collect();
         if is_unchanged && !self.is_wiped && storage.is_empty() {
             return None;
         }
-        storage.sort_unstable_by_key(|change| change.slot);
         let change = if is_unchanged { AccountChange::Unchanged } else { AccountChange::Set(now) };
         Some(AccountDiff { address, change, storage_wiped: self.is_wiped, storage })
     }
