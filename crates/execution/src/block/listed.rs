@@ -36,8 +36,10 @@ use state::{ListedState, ListedView};
 use std::sync::Arc;
 use steps::{StepResult, StepRunner};
 
-/// Transactions that one thread runs in a row.
+/// Transactions that one thread runs in a row, at most.
 const RUN_TOGETHER: usize = 4 * TOGETHER;
+/// Parts of a short block for each thread.
+const PARTS_PER_THREAD: usize = 16;
 
 /// A block with its access list, and the values of the parent state that the list names.
 #[derive(Debug)]
@@ -84,7 +86,7 @@ impl<'a> ListedBlock<'a> {
             || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
             || self.run_transactions(),
         );
-        let (before, (receipts, gas_used)) = (before?, transactions?);
+        let (before, (receipts, gas_used, change_count)) = (before?, transactions?);
         let BlockInput { spec, header, transactions, ommers, withdrawals } = self.input;
         let roots = receipts_root_and_bloom(transactions, &receipts);
         let view = ListedView { state: &self.state, step: transactions.len() as u64 + 1 };
@@ -92,7 +94,7 @@ impl<'a> ListedBlock<'a> {
         let runner = Runner::without_system_calls(spec, self.env.clone(), &view, header, options);
         let (runner, requests) = runner.end(&receipts, ommers, withdrawals).ok()?;
         let after = self.state.confirm_list(&runner.into_access_list()?)?;
-        if !self.state.is_confirmed(before + after) {
+        if !self.state.is_confirmed(before + change_count + after) {
             return None;
         }
         let blob_gas = transactions.iter().filter_map(|tx| tx.blob_gas_used());
@@ -117,27 +119,30 @@ impl<'a> ListedBlock<'a> {
         self.state.confirm_list(&runner.into_access_list()?)
     }
 
-    fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed)> {
+    /// Returns the receipts, their gas, and how many changes of the list the transactions made.
+    fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed, usize)> {
         let transactions = self.input.transactions;
         let new_runner = || StepRunner::new(&self.state, &self.env, self.input.header);
-        let parts = transactions.par_chunks(RUN_TOGETHER).enumerate();
+        // Few, heavy transactions make short parts, so that threads end together.
+        let len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
+            .clamp(1, RUN_TOGETHER);
+        let parts = transactions.par_chunks(len).enumerate();
         let ran = parts
-            .map_init(new_runner, |runner, (part, part_txs)| {
-                runner.run(part * RUN_TOGETHER, part_txs)
-            })
+            .map_init(new_runner, |runner, (part, part_txs)| runner.run(part * len, part_txs))
             .collect::<Option<Vec<Vec<StepResult>>>>()?;
         let mut gas = BlockGas::new(&self.env);
-        let mut receipts = Vec::with_capacity(ran.len());
+        let (mut receipts, mut change_count) = (Vec::with_capacity(transactions.len()), 0);
         for (tx, ran) in transactions.iter().zip(ran.into_iter().flatten()) {
             gas.check_room(tx.gas_limit()).ok()?;
             gas.used += ran.gas_used;
+            change_count += ran.change_count;
             receipts.push(Receipt {
                 status: Eip658Value::Eip658(ran.success),
                 cumulative_gas_used: gas.used.paid,
                 logs: ran.logs,
             });
         }
-        Some((receipts, gas.used))
+        Some((receipts, gas.used, change_count))
     }
 }
 

@@ -20,7 +20,7 @@ use revm::state::{Account as EvmAccount, Bytecode};
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 /// The values of the parent state that the list names, and their changes by step.
@@ -34,8 +34,6 @@ pub(super) struct ListedState<'a> {
     codes: B256Map<(Bytes, Bytecode)>,
     code_cache: Option<CodeCache>,
     change_count: usize,
-    /// Changes of the list that transactions have made.
-    confirmed: AtomicUsize,
 }
 
 /// A value before the block and after each step that changes it, by the list.
@@ -101,8 +99,11 @@ impl<T: Copy + PartialEq> Values<T> {
 
     /// The number of changes of a step that ends with this value, 0 or 1. `None` if the list has another value.
     fn confirm(&self, step: u64, value: T) -> Option<usize> {
-        let changes = usize::from(self.changes.binary_search_by_key(&step, |(at, _)| *at).is_ok());
-        (self.at(step + 1) == value).then_some(changes)
+        let later = self.changes.partition_point(|(at, _)| *at <= step);
+        match self.changes[..later].last() {
+            Some((at, listed)) => (*listed == value).then_some(usize::from(*at == step)),
+            None => (self.before == value).then_some(0),
+        }
     }
 }
 
@@ -157,7 +158,7 @@ impl ListedAccount {
 
     /// Compares the account after a step with the list. Returns the number of its changes, `None` if the list has other values.
     fn confirm(&self, step: u64, now: &Account) -> Option<usize> {
-        self.is_loaded.store(true, Ordering::Relaxed);
+        set(&self.is_loaded);
         Some(
             self.balance.confirm(step, now.balance)?
                 + self.nonce.confirm(step, now.nonce)?
@@ -231,8 +232,7 @@ impl<'a> ListedState<'a> {
         });
         let codes = codes.collect();
         let change_count = accounts.iter().map(ListedAccount::change_count).sum();
-        let confirmed = AtomicUsize::new(0);
-        Ok(Some(Self { reader, accounts, positions, codes, code_cache, change_count, confirmed }))
+        Ok(Some(Self { reader, accounts, positions, codes, code_cache, change_count }))
     }
 
     /// The parent state.
@@ -290,43 +290,25 @@ impl<'a> ListedState<'a> {
         }
     }
 
-    /// Compares the accounts after a plain transfer with the list. Returns `false` if they differ.
+    /// Compares an account after a plain transfer with the list. Returns the number of its changes, `None` if they differ.
     pub(super) fn confirm_transfer(
         &self,
         step: u64,
-        accounts: &[(Address, Option<Account>)],
-    ) -> bool {
-        let changes = accounts
-            .iter()
-            .map(|(address, now)| self.find(address)?.confirm(step, &now.unwrap_or_default()));
-        self.count_changes(changes)
+        address: &Address,
+        now: Option<Account>,
+    ) -> Option<usize> {
+        self.find(address)?.confirm(step, &now.unwrap_or_default())
     }
 
-    /// Compares the accounts that a transaction loaded, as revm leaves them, with the list. Returns `false` if they differ.
-    pub(super) fn confirm<'e>(
-        &self,
-        step: u64,
-        left: impl Iterator<Item = (&'e Address, &'e EvmAccount)>,
-    ) -> bool {
-        self.count_changes(
-            left.map(|(address, account)| self.confirm_account(step, address, account)),
-        )
-    }
-
-    fn count_changes(&self, changes: impl Iterator<Item = Option<usize>>) -> bool {
-        let Some(changes) = changes.sum::<Option<usize>>() else { return false };
-        self.confirmed.fetch_add(changes, Ordering::Relaxed);
-        true
-    }
-
-    fn confirm_account(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
+    /// The same for an account that a transaction loaded, as revm leaves it.
+    pub(super) fn confirm(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
         let listed = self.find(address)?;
         let is_gone = left.is_selfdestructed();
         let now = if is_gone { Account::default() } else { account_of(&left.info) };
         let mut changes = listed.confirm(step, &now)?;
         for (slot, value) in &left.storage {
             let listed = listed.slots.get(slot)?;
-            listed.is_loaded.store(true, Ordering::Relaxed);
+            set(&listed.is_loaded);
             let now = if is_gone { U256::ZERO } else { value.present_value };
             changes += listed.values.confirm(step, now)?;
         }
@@ -339,7 +321,7 @@ impl<'a> ListedState<'a> {
         let mut changes = 0;
         for account in own {
             let listed = self.find(&account.address)?;
-            listed.is_loaded.store(true, Ordering::Relaxed);
+            set(&listed.is_loaded);
             for change in &account.balance_changes {
                 let step = change.block_access_index.get();
                 changes += listed.balance.confirm(step, change.post_balance)?;
@@ -353,11 +335,11 @@ impl<'a> ListedState<'a> {
                 changes += listed.code_hash.confirm(step, hash_of(change.new_code()))?;
             }
             for slot in &account.storage_reads {
-                listed.slots.get(slot)?.is_loaded.store(true, Ordering::Relaxed);
+                set(&listed.slots.get(slot)?.is_loaded);
             }
             for slot in &account.storage_changes {
                 let listed = listed.slots.get(&slot.slot)?;
-                listed.is_loaded.store(true, Ordering::Relaxed);
+                set(&listed.is_loaded);
                 for change in &slot.changes {
                     let step = change.block_access_index.get();
                     changes += listed.values.confirm(step, change.new_value)?;
@@ -367,15 +349,14 @@ impl<'a> ListedState<'a> {
         Some(changes)
     }
 
-    /// Whether everything in the list was loaded, and every change made: by transactions, or as one of the `beside` changes of system calls.
-    pub(super) fn is_confirmed(&self, beside: usize) -> bool {
+    /// Whether everything in the list was loaded, and all its changes were made.
+    pub(super) fn is_confirmed(&self, changes_made: usize) -> bool {
         let is_loaded = |account: &ListedAccount| {
             let slots = account.slots.values();
             account.is_loaded.load(Ordering::Relaxed)
                 && slots.into_iter().all(|slot| slot.is_loaded.load(Ordering::Relaxed))
         };
-        self.confirmed.load(Ordering::Relaxed) + beside == self.change_count
-            && self.accounts.iter().all(is_loaded)
+        changes_made == self.change_count && self.accounts.iter().all(is_loaded)
     }
 }
 
@@ -413,4 +394,11 @@ impl StateReader for ListedView<'_> {
 
 fn hash_of(code: &Bytes) -> B256 {
     if code.is_empty() { KECCAK256_EMPTY } else { keccak256(code) }
+}
+
+/// Sets a flag. Most are set already, and a write would take their memory from the other threads' caches.
+fn set(flag: &AtomicBool) {
+    if !flag.load(Ordering::Relaxed) {
+        flag.store(true, Ordering::Relaxed);
+    }
 }

@@ -15,7 +15,10 @@ use crate::{
 };
 use alloy_consensus::Header;
 use alloy_evm::EvmEnv;
-use alloy_primitives::{Address, B256, Log, U256};
+use alloy_primitives::{
+    Address, B256, Log, U256,
+    map::{B256Map, Entry},
+};
 use blockraft_primitives::Transaction;
 use revm::{
     database_interface::Database,
@@ -31,6 +34,8 @@ pub(super) struct StepResult {
     pub(super) success: bool,
     pub(super) gas_used: GasUsed,
     pub(super) logs: Vec<Log>,
+    /// Changes of the list that the transaction made.
+    pub(super) change_count: usize,
 }
 
 /// Runs transactions in any order, with the shortcuts of a worker.
@@ -46,12 +51,19 @@ struct StepState<'a> {
     parent: ParentBlock,
     step: u64,
     watch: Watch,
+    /// Codes that this thread has run.
+    codes: B256Map<Bytecode>,
 }
 
 impl<'a> StepRunner<'a> {
     pub(super) fn new(state: &'a ListedState<'a>, env: &EvmEnv, header: &Header) -> Self {
-        let state =
-            StepState { state, parent: ParentBlock::of(header), step: 0, watch: Watch::default() };
+        let state = StepState {
+            state,
+            parent: ParentBlock::of(header),
+            step: 0,
+            watch: Watch::default(),
+            codes: B256Map::default(),
+        };
         Self {
             transfers: TransferRules::new(&env.cfg_env, &env.block_env),
             prices: CallPrices::new(&env.cfg_env.gas_params),
@@ -81,14 +93,17 @@ impl<'a> StepRunner<'a> {
         let transfer = self.transfers.run(tx, |address| state.account(address, step)).ok()?;
         if let Some(TransferResult { accounts, logs }) = transfer {
             let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
-            let is_confirmed = state.confirm_transfer(step, &accounts);
-            return is_confirmed.then_some(StepResult { success: true, gas_used, logs });
+            let changes =
+                accounts.iter().map(|(address, now)| state.confirm_transfer(step, address, *now));
+            let change_count = changes.sum::<Option<usize>>()?;
+            return Some(StepResult { success: true, gas_used, logs, change_count });
         }
         let result = handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByEvm).ok()?;
         let EvmResult { success, gas_used, logs, state: left } = result;
-        let is_confirmed = state.confirm(step, left.iter());
+        let changes = left.iter().map(|(address, account)| state.confirm(step, address, account));
+        let change_count = changes.sum::<Option<usize>>()?;
         handler::recycle_state(&mut self.evm, left);
-        is_confirmed.then_some(StepResult { success, gas_used, logs })
+        Some(StepResult { success, gas_used, logs, change_count })
     }
 }
 
@@ -107,7 +122,10 @@ impl Database for StepState<'_> {
     }
 
     fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
-        self.state.bytecode(code_hash)
+        Ok(match self.codes.entry(code_hash) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => entry.insert(self.state.bytecode(code_hash)?).clone(),
+        })
     }
 
     fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
