@@ -9,18 +9,24 @@ use crate::{
     sends,
     server::Message,
 };
-use alloy_primitives::Bytes;
+use alloy_primitives::{Bytes, map::HashMap};
 use blockraft_primitives::limits::{
     RPC_BATCH_LEN_MAX, RPC_BATCH_TIMEOUT_MS, RPC_RESPONSE_BYTES_MAX,
 };
 use futures::{Stream, StreamExt, stream};
-use metrics::{counter, histogram};
+use metrics::{Counter, Histogram, counter, histogram};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, IgnoredAny, SeqAccess, Visitor},
 };
 use serde_json::value::RawValue;
-use std::{borrow::Cow, fmt, pin::pin, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    fmt,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Calls of one batch that run at the same time when they only read. More would only hold more answers
@@ -33,9 +39,16 @@ pub(crate) const SEND: &str = "eth_sendRawTransaction";
 /// The calls that one port answers.
 pub(crate) struct Calls {
     pub(crate) api: Arc<Api>,
-    pub(crate) methods: Methods,
+    methods: HashMap<&'static str, (Arc<Method>, OnceLock<CallMetrics>)>,
     /// Longest answer to a batch.
-    pub(crate) answer_bytes_max: usize,
+    answer_bytes_max: usize,
+}
+
+/// The metrics of one method, looked up at its first call.
+struct CallMetrics {
+    started: Counter,
+    successful: Counter,
+    duration: Histogram,
 }
 
 /// One call. Its id goes back as it came.
@@ -55,6 +68,11 @@ enum Entry<'a> {
 }
 
 impl Calls {
+    pub(crate) fn new(api: Arc<Api>, methods: Methods, answer_bytes_max: usize) -> Self {
+        let methods = methods.into_iter().map(|(name, method)| (name, (method, OnceLock::new())));
+        Self { api, methods: methods.collect(), answer_bytes_max }
+    }
+
     /// The answer to a call or batch; `None` where there are only notifications. `message` is the one that brought it over
     /// a WebSocket.
     pub(crate) async fn answer(
@@ -64,7 +82,8 @@ impl Calls {
     ) -> Option<String> {
         let text = text.trim_ascii_start();
         if text.first() == Some(&b'[') {
-            return self.answer_batch(text, message).await;
+            // Boxed, because every single call would move the large future of a batch.
+            return Box::pin(self.answer_batch(text, message)).await;
         }
         match Entry::read(text) {
             Some(entry) => self.answer_entry(&entry, message).await,
@@ -90,12 +109,17 @@ impl Calls {
     }
 
     async fn run(&self, call: &Call<'_>, message: Option<&Message<'_>>) -> Answer {
-        let Some((name, method)) = self.methods.get_key_value(&*call.method) else {
+        let Some((name, (method, metrics))) = self.methods.get_key_value(&*call.method) else {
             counter!("blockraft_rpc_server_calls_unknown_total").increment(1);
             return Err(RpcError::method_not_found(&call.method));
         };
         let name = *name;
-        counter!("blockraft_rpc_server_calls_started_total", "method" => name).increment(1);
+        let metrics = metrics.get_or_init(|| CallMetrics {
+            started: counter!("blockraft_rpc_server_calls_started_total", "method" => name),
+            successful: counter!("blockraft_rpc_server_calls_successful_total", "method" => name),
+            duration: histogram!("blockraft_rpc_server_call_duration_seconds", "method" => name),
+        });
+        metrics.started.increment(1);
         let started = Instant::now();
         let result = match (&**method, message) {
             (Method::Subscribe, Some(message)) => message.subscribe(&self.api, call.params),
@@ -110,10 +134,9 @@ impl Calls {
             }
             (Method::Wait(method), _) => method(call.params).await,
         };
-        histogram!("blockraft_rpc_server_call_duration_seconds", "method" => name)
-            .record(started.elapsed().as_secs_f64());
+        metrics.duration.record(started.elapsed().as_secs_f64());
         if result.is_ok() {
-            counter!("blockraft_rpc_server_calls_successful_total", "method" => name).increment(1);
+            metrics.successful.increment(1);
         } else {
             counter!("blockraft_rpc_server_calls_failed_total", "method" => name).increment(1);
         }

@@ -10,7 +10,12 @@ use blockraft_primitives::limits::{ENGINE_RESPONSE_BYTES_MAX, RPC_RESPONSE_BYTES
 use futures::{FutureExt, future::BoxFuture};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use std::{collections::BTreeMap, future::Future, io, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    future::{Future, ready},
+    io,
+    sync::Arc,
+};
 
 /// The result of a method: JSON, encoded by the worker thread.
 pub(crate) type Answer = RpcResult<String>;
@@ -19,6 +24,8 @@ pub(crate) type Answer = RpcResult<String>;
 type SyncHandler = dyn Fn(Option<&RawValue>) -> Answer + Send + Sync;
 /// A method that answers later.
 type AsyncHandler = dyn Fn(Option<&RawValue>) -> BoxFuture<'static, Answer> + Send + Sync;
+/// A read with its encoding. All reads have this one type, so the code around them is compiled once.
+type ReadFn = dyn Fn(&Api, &Args) -> Answer + Send + Sync;
 
 /// A method as it is called, with the `params` of the call.
 pub(crate) enum Method {
@@ -63,14 +70,13 @@ impl<C: Send + Sync + 'static> RpcModule<C> {
     /// A method as [`Method::Read`] and [`Method::Wait`] have it.
     fn async_handler<F, Fut>(&self, arg_count_max: usize, method: F) -> Box<AsyncHandler>
     where
-        F: Fn(Arc<C>, Args) -> Fut + Copy + Send + Sync + 'static,
+        F: Fn(Arc<C>, Args) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Answer> + Send + 'static,
     {
         let context = self.context.clone();
-        Box::new(move |params| {
-            let args = Args::parse(params, arg_count_max);
-            let context = context.clone();
-            async move { method(context, args?).await }.boxed()
+        Box::new(move |params| match Args::parse(params, arg_count_max) {
+            Ok(args) => method(context.clone(), args).boxed(),
+            Err(error) => ready(Err(error)).boxed(),
         })
     }
 }
@@ -96,7 +102,7 @@ impl RpcModule<Api> {
         T: Serialize,
         F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let read = self.read_handler(arg_count_max, |_, _| true, method);
+        let read = self.read_handler(arg_count_max, |_, _| true, read_fn(method));
         self.insert(name, Method::Wait(read));
     }
 
@@ -111,7 +117,7 @@ impl RpcModule<Api> {
         T: Serialize,
         F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
     {
-        let read = self.read_handler(arg_count_max, is_short, method);
+        let read = self.read_handler(arg_count_max, is_short, read_fn(method));
         self.insert(name, Method::Read(read));
     }
 
@@ -125,34 +131,25 @@ impl RpcModule<Api> {
     }
 
     /// A read that runs again if the head changes meanwhile in several steps; only a worker thread waits for the end of that.
-    fn read_handler<T, F>(
+    fn read_handler(
         &self,
         arg_count_max: usize,
         is_short: fn(&Api, &Args) -> bool,
-        method: F,
-    ) -> Box<AsyncHandler>
-    where
-        T: Serialize,
-        F: Fn(&Api, &Args) -> RpcResult<T> + Copy + Send + Sync + 'static,
-    {
-        self.async_handler(arg_count_max, move |api, args| async move {
-            let args = Arc::new(args);
-            if is_short(&api, &args) {
-                let (reader, args) = (api.clone(), args.clone());
-                let read = move || {
-                    let answer = reader.store.try_read_stable(|| method(&reader, &args));
-                    Ok(answer.map(|answer| json(&answer?, RPC_RESPONSE_BYTES_MAX)))
-                };
-                if let Some(answer) = api.workers.short_read(read).await? {
-                    return answer;
+        method: Arc<ReadFn>,
+    ) -> Box<AsyncHandler> {
+        self.async_handler(arg_count_max, move |api, args| {
+            let method = method.clone();
+            async move {
+                let read = || api.store.try_read_stable(|| method(&api, &args)).transpose();
+                if is_short(&api, &args)
+                    && let Some(answer) = api.workers.short_read(read).await?
+                {
+                    return Ok(answer);
                 }
+                let reader = api.clone();
+                let read = move || reader.store.read_stable(|| method(&reader, &args));
+                Box::pin(api.workers.read(read)).await
             }
-            let reader = api.clone();
-            let read = move || {
-                let answer = reader.store.read_stable(|| method(&reader, &args))?;
-                json(&answer, RPC_RESPONSE_BYTES_MAX)
-            };
-            api.workers.read(read).await
         })
     }
 
@@ -203,6 +200,12 @@ impl RpcModule<Api> {
     }
 }
 
+fn read_fn<T: Serialize>(
+    method: impl Fn(&Api, &Args) -> RpcResult<T> + Send + Sync + 'static,
+) -> Arc<ReadFn> {
+    Arc::new(move |api, args| json(&method(api, args)?, RPC_RESPONSE_BYTES_MAX))
+}
+
 /// Registers a method of the Engine API, which waits for something.
 pub(crate) fn add<C, T, F, Fut>(
     module: &mut RpcModule<C>,
@@ -223,7 +226,7 @@ pub(crate) fn add<C, T, F, Fut>(
 
 /// The JSON of a value. It is given up as soon as it is longer than an answer may be.
 pub(crate) fn json(value: &impl Serialize, bytes_max: u32) -> Answer {
-    let mut text = BoundedText { bytes: Vec::with_capacity(128), bytes_max: bytes_max as usize };
+    let mut text = BoundedText { bytes: Vec::with_capacity(256), bytes_max: bytes_max as usize };
     match serde_json::to_writer(&mut text, value) {
         Ok(()) => Ok(String::from_utf8(text.bytes).expect("JSON is UTF-8")),
         Err(error) if error.is_io() => Err(RpcError::new(RESPONSE_TOO_LARGE, "response too large")),
@@ -243,11 +246,15 @@ struct BoundedText {
 
 impl io::Write for BoundedText {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.bytes.len() + bytes.len() > self.bytes_max {
             return Err(io::Error::other("the text is too long"));
         }
         self.bytes.extend_from_slice(bytes);
-        Ok(bytes.len())
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -28,12 +28,11 @@ use crate::{
 use blockraft_primitives::limits;
 use connections::Connections;
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
-use port::{Port, ShutdownTokens, answer_calls};
-use std::{collections::BTreeSet, convert::Infallible, fmt, io, net::SocketAddr, sync::Arc};
+use port::{Port, ShutdownTokens};
+use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc};
 use tls::Tls;
 use tokio::{net::TcpListener, time::Instant};
 use tokio_util::task::TaskTracker;
-use tower::{Layer, service_fn, util::BoxCloneSyncService};
 use tower_http::cors::{AllowOrigin, CorsLayer};
 
 /// Why the server did not start.
@@ -171,33 +170,20 @@ impl PortServer {
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.methods.keys().copied().collect();
         let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
-        let calls = Arc::new(Calls {
-            api: config.gate.api.clone(),
-            methods: config.methods,
-            answer_bytes_max: config.answer_bytes_max as usize,
-        });
+        let calls = Arc::new(Calls::new(
+            config.gate.api.clone(),
+            config.methods,
+            config.answer_bytes_max as usize,
+        ));
         let for_members = MemberCalls(Arc::downgrade(&calls));
         let request_bytes_max = config.request_bytes_max as usize;
-        let (answering, no_sockets) = (calls.clone(), stop.sockets.clone());
-        let answer = service_fn(move |request| {
-            let (calls, no_sockets) = (answering.clone(), no_sockets.clone());
-            async move {
-                Ok::<_, Infallible>(
-                    answer_calls(calls, request_bytes_max, no_sockets, request).await,
-                )
-            }
-        });
-        let service = match config.cors {
-            Some(cors) => BoxCloneSyncService::new(cors.layer(answer)),
-            None => BoxCloneSyncService::new(answer),
-        };
         let port = Arc::new(Port {
             gate: config.gate,
             auth: config.auth,
             tls: config.tls,
             calls,
             request_bytes_max,
-            service,
+            cors: config.cors,
             connections: Connections::new(config.connection_count_max, stop.connections.clone()),
             tasks: tasks.clone(),
             stop: stop.clone(),

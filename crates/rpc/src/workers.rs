@@ -139,6 +139,9 @@ impl Drop for CancelGuard {
     }
 }
 
+/// Boxed, so that the runtime's code for a task is not compiled again for each method.
+type Work<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
+
 impl Workers {
     pub(crate) fn new(runtime: Handle, read_count: usize, call_count: usize) -> Self {
         let short_read_count = runtime.metrics().num_workers() - 1;
@@ -151,17 +154,18 @@ impl Workers {
     }
 
     /// Runs a read of microseconds on the caller's thread: to hand it to another one takes longer.
-    pub(crate) async fn short_read<T: Send + 'static>(
+    /// Returns `None` if the read does, or if the threads stay busy with other short reads.
+    pub(crate) async fn short_read<T>(
         &self,
-        work: impl FnOnce() -> RpcResult<T> + Send + 'static,
-    ) -> RpcResult<T> {
+        work: impl FnOnce() -> RpcResult<Option<T>>,
+    ) -> RpcResult<Option<T>> {
         for _ in 0..SHORT_READ_TRIES {
             if let Ok(_permit) = self.short_reads.try_acquire() {
                 return catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(panic_error()));
             }
             tokio::task::yield_now().await;
         }
-        self.read(work).await
+        Ok(None)
     }
 
     /// Runs a read that is short for any arguments.
@@ -178,7 +182,8 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        self.run_with_timeout(RPC_READ_TIMEOUT_MS, &self.reads, work, read_timeout_error).await
+        self.run_with_timeout(RPC_READ_TIMEOUT_MS, &self.reads, Box::new(work), read_timeout_error)
+            .await
     }
 
     /// Runs something that may take long and looks at its [`CancelToken`]; answers geth's text when the time
@@ -187,7 +192,7 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        self.run_with_timeout(RPC_EVM_TIMEOUT_MS, &self.calls, work, timeout_error).await
+        self.run_with_timeout(RPC_EVM_TIMEOUT_MS, &self.calls, Box::new(work), timeout_error).await
     }
 
     /// Runs `work` for `running_ms` at most. The time in which it waits for a thread does not count, but has a limit of its
@@ -196,7 +201,7 @@ impl Workers {
         &self,
         running_ms: u64,
         threads: &Arc<Threads>,
-        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+        work: Work<T>,
         timeout_error: fn() -> RpcError,
     ) -> RpcResult<T> {
         let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
@@ -315,7 +320,8 @@ mod tests {
             let _nobody_listens = stopped.send(());
             Ok(())
         };
-        let read = workers.run_with_timeout(5, &workers.reads, work, read_timeout_error).await;
+        let read =
+            workers.run_with_timeout(5, &workers.reads, Box::new(work), read_timeout_error).await;
         assert_eq!(read.expect_err("timed out").parts(), (-32002, "request timed out"));
         heard.await.expect("the work ends");
     }
@@ -323,7 +329,7 @@ mod tests {
     #[tokio::test]
     async fn long_calls_let_short_ones_run_and_do_not_lose_time() {
         let workers = Workers::new(Handle::current(), 1, 1);
-        let long = || workers.run_with_timeout(400, &workers.calls, spin, timeout_error);
+        let long = || workers.run_with_timeout(400, &workers.calls, Box::new(spin), timeout_error);
         let short = async {
             // The long ones have the thread, and each would keep it for its whole time.
             for _ in 0..3 {
@@ -349,14 +355,17 @@ mod tests {
     async fn short_reads_stay_on_their_thread_and_leave_one_to_others() {
         let workers = Workers::new(Handle::current(), 1, 1);
         let here = std::thread::current().id();
-        let thread = || Ok(std::thread::current().id());
+        let thread = || Ok(Some(std::thread::current().id()));
         // Run as a task, the future may move at an await, but there is none before the read.
         let mut read = Box::pin(workers.short_read(thread));
-        assert!(matches!(futures::poll!(&mut read), Poll::Ready(Ok(thread)) if thread == here));
+        assert!(
+            matches!(futures::poll!(&mut read), Poll::Ready(Ok(Some(thread))) if thread == here)
+        );
         let _all = workers.short_reads.try_acquire().expect("one of two threads may read");
-        assert!(workers.short_read(thread).await.is_ok_and(|thread| thread != here));
+        assert!(workers.short_read(thread).await.is_ok_and(|thread| thread.is_none()));
         drop(_all);
-        let broken = workers.short_read(|| -> RpcResult<()> { panic!("as asked for") }).await;
+        let broken =
+            workers.short_read(|| -> RpcResult<Option<()>> { panic!("as asked for") }).await;
         let error = broken.expect_err("panicked");
         assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
         assert_eq!(workers.short_reads.available_permits(), 1);

@@ -120,6 +120,11 @@ impl Database {
         let head = header.filter(|header| header.hash() == meta.head.1);
         let head =
             head.ok_or_else(|| StorageError::corrupt(place(), "the head block is missing"))?;
+        // Most requests are for the head. If its body cannot be read, they report that.
+        let mut recent = RecentBlocks::default();
+        if let Ok(Some(block)) = chain.block(head.number) {
+            recent.insert(block);
+        }
         let live = CurrentState {
             head,
             applied: meta.applied.clone(),
@@ -134,7 +139,7 @@ impl Database {
             shards,
             overlay: Overlay::default(),
             live: RwLock::new(live),
-            recent: RwLock::default(),
+            recent: RwLock::new(recent),
             durable: RwLock::new(meta),
             oldest: AtomicU64::new(oldest),
             writer: Mutex::default(),

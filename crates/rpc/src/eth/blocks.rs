@@ -12,7 +12,7 @@ use alloy_consensus::{
 };
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718, eip4895::Withdrawals};
 use alloy_primitives::{B256, Bloom, Bytes, U64};
-use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
+use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_primitives::{SealedBlock, Transaction};
 use blockraft_protocol::SenderContent;
 use serde::Serialize;
@@ -23,7 +23,7 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.block_read("eth_getBlockByHash", 2, is_short, get_block_by_hash);
     registry.block_read("eth_getHeaderByNumber", 1, is_short, get_header_by_number);
     registry.block_read("eth_getHeaderByHash", 1, is_short, get_header_by_hash);
-    registry.read("eth_getBlockReceipts", 1, get_block_receipts);
+    registry.block_read("eth_getBlockReceipts", 1, is_short, get_block_receipts);
     registry.block_read("eth_getBlockTransactionCountByNumber", 1, is_short, transaction_count);
     registry.block_read("eth_getBlockTransactionCountByHash", 1, is_short, transaction_count);
     registry.read("eth_getUncleCountByBlockNumber", 1, uncle_count);
@@ -35,30 +35,32 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.read("debug_getRawReceipts", 1, raw_receipts);
 }
 
-/// Whether the block that the first argument names is.
+/// Whether the block that the first argument names is read in microseconds.
 fn is_short(api: &Api, args: &Args) -> bool {
     args.required(0).is_ok_and(|id| api.is_short(id))
 }
 
-fn get_block_by_number(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
+#[derive(Serialize)]
+#[serde(untagged)]
+enum BlockAnswer {
+    Sealed(Box<Block>),
+    /// Has `null` in fields where alloy's type cannot.
+    Pending(Value),
+}
+
+fn get_block_by_number(api: &Api, args: &Args) -> RpcResult<Option<BlockAnswer>> {
     let tag: BlockNumberOrTag = args.required(0)?;
     let full = args.optional(1)?.unwrap_or(false);
     if tag == BlockNumberOrTag::Pending {
-        return pending_block(api, full).map(Some);
+        return Ok(Some(BlockAnswer::Pending(pending_block(api, full)?)));
     }
-    match api.block(tag.into())? {
-        Some(block) => json(&convert::block(&block, full)).map(Some),
-        None => Ok(None),
-    }
+    Ok(api.block(tag.into())?.map(|block| BlockAnswer::Sealed(convert::block(&block, full).into())))
 }
 
-fn get_block_by_hash(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
+fn get_block_by_hash(api: &Api, args: &Args) -> RpcResult<Option<Block>> {
     let hash: B256 = args.required(0)?;
     let full = args.optional(1)?.unwrap_or(false);
-    match api.block(hash.into())? {
-        Some(block) => json(&convert::block(&block, full)).map(Some),
-        None => Ok(None),
-    }
+    Ok(api.block(hash.into())?.map(|block| convert::block(&block, full)))
 }
 
 fn get_header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Value>> {

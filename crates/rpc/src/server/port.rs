@@ -18,7 +18,11 @@ use crate::{
     members::{Freshness, stale_state_error},
 };
 use blockraft_primitives::limits::RPC_IDLE_MS;
-use http::{Method, StatusCode, header::CONTENT_TYPE};
+use futures::{FutureExt, future::BoxFuture};
+use http::{
+    Method, StatusCode,
+    header::{CONTENT_TYPE, ORIGIN},
+};
 use hyper::{body::Body, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use soketto::handshake::http::is_upgrade_request;
@@ -30,7 +34,8 @@ use std::{
 };
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tower::{ServiceExt, util::BoxCloneSyncService};
+use tower::{Layer, ServiceExt};
+use tower_http::cors::CorsLayer;
 
 /// Pause after a connection that could not be accepted: the process may have too many files open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
@@ -45,8 +50,8 @@ pub(crate) struct Port {
     pub(super) tls: Option<Arc<Tls>>,
     pub(crate) calls: Arc<Calls>,
     pub(super) request_bytes_max: usize,
-    /// JSON-RPC behind the rules for browsers.
-    pub(super) service: BoxCloneSyncService<HttpRequest, HttpResponse, Infallible>,
+    /// The rules for browsers.
+    pub(super) cors: Option<CorsLayer>,
     pub(super) connections: Arc<Connections>,
     /// A task for each connection and each subscription.
     pub(super) tasks: TaskTracker,
@@ -120,11 +125,12 @@ impl Port {
                 Err(error) => return tracing::debug!(%error, "a client did not agree on keys"),
             },
         };
-        let (port, asking) = (self.clone(), connection.clone());
-        let service = service_fn(move |request| {
-            let (port, connection) = (port.clone(), asking.clone());
-            async move { Ok::<_, Infallible>(port.answer(request, connection).await) }
+        let port = &*self;
+        let service = service_fn(move |request| async move {
+            Ok::<_, Infallible>(port.answer(request, connection).await)
         });
+        // Each poll of a token takes its lock, so connections do not share one.
+        let no_requests = self.stop.requests.child_token();
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
             // From the end of one request to the end of the next one's head.
@@ -134,7 +140,7 @@ impl Port {
         let mut http = pin!(http);
         let ended = tokio::select! {
             ended = http.as_mut() => ended,
-            () = self.stop.requests.cancelled() => {
+            () = no_requests.cancelled() => {
                 if !connection.has_asked() {
                     return;
                 }
@@ -149,11 +155,11 @@ impl Port {
         if let Some(upgrade) = upgrade
             && let Ok(socket) = upgrade.await
         {
-            websocket::serve(self, socket, connection.clone()).await;
+            websocket::serve(self.clone(), socket, connection.clone()).await;
         }
     }
 
-    async fn answer(&self, mut request: HttpRequest, connection: Arc<Connection>) -> HttpResponse {
+    async fn answer(&self, request: HttpRequest, connection: &Arc<Connection>) -> HttpResponse {
         connection.record_request();
         connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
         let refused = self.auth.as_ref().and_then(|auth| auth.refuse(&request));
@@ -164,8 +170,12 @@ impl Port {
         let response = if let Some(other) = other {
             other
         } else {
-            request.extensions_mut().insert(connection.clone());
-            let Ok(mut response) = self.service.clone().oneshot(request).await;
+            let is_of_browser =
+                request.headers().contains_key(ORIGIN) || request.method() == Method::OPTIONS;
+            let mut response = match self.cors.as_ref().filter(|_| is_of_browser) {
+                Some(cors) => answer_browser(self, cors, request, connection).await,
+                None => answer_calls(self, request, connection).await,
+            };
             self.gate.name_state(&mut response);
             response
         };
@@ -175,31 +185,40 @@ impl Port {
     }
 }
 
+/// Answers JSON-RPC with the headers of CORS, which other clients than browsers do not need.
+fn answer_browser<'a>(
+    port: &'a Port,
+    cors: &CorsLayer,
+    request: HttpRequest,
+    connection: &'a Arc<Connection>,
+) -> BoxFuture<'a, HttpResponse> {
+    let calls = move |request| answer_calls(port, request, connection).map(Ok::<_, Infallible>);
+    cors.layer(tower::service_fn(calls)).oneshot(request).map(|Ok(response)| response).boxed()
+}
+
 /// Answers JSON-RPC, by HTTP or by a WebSocket that begins here.
-pub(super) async fn answer_calls(
-    calls: Arc<Calls>,
-    request_bytes_max: usize,
-    no_sockets: CancellationToken,
-    mut request: HttpRequest,
+async fn answer_calls(
+    port: &Port,
+    request: HttpRequest,
+    connection: &Arc<Connection>,
 ) -> HttpResponse {
-    let connection = request.extensions_mut().remove::<Arc<Connection>>();
-    let connection = connection.expect("the port adds it to every request");
+    let Port { ref calls, request_bytes_max, .. } = *port;
     let freshness = match Freshness::from_headers(request.headers()) {
         Ok(freshness) => freshness,
         Err(text) => return page(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
     };
     if freshness != Freshness::default() {
         let _busy = connection.begin_call();
-        if let Err(reason) = freshness.reach(&calls.api).await {
+        if let Err(reason) = Box::pin(freshness.reach(&calls.api)).await {
             return failure(StatusCode::SERVICE_UNAVAILABLE, &stale_state_error(&reason));
         }
     }
     if is_upgrade_request(&request) {
-        if no_sockets.is_cancelled() {
+        if port.stop.sockets.is_cancelled() {
             let text = "this node is stopping\n";
             return page(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
         }
-        return websocket::upgrade(&connection, request);
+        return websocket::upgrade(connection, request);
     }
     if request.method() != Method::POST {
         let text = "JSON-RPC is asked by POST\n";
@@ -209,7 +228,7 @@ pub(super) async fn answer_calls(
         let text = "the content type of JSON-RPC is application/json\n";
         return page(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
     }
-    let text = match RequestText::read(request, request_bytes_max, &connection).await {
+    let text = match RequestText::read(request, request_bytes_max, connection).await {
         Ok(text) => text,
         Err(reason) => return body_error_response(&reason, request_bytes_max),
     };
@@ -223,7 +242,7 @@ pub(super) async fn answer_calls(
     if answer.len() < LONG_BYTES {
         return page(StatusCode::OK, JSON, answer);
     }
-    match connection.hold_answer(answer.len()).await {
+    match Box::pin(connection.hold_answer(answer.len())).await {
         Some(held) => page(StatusCode::OK, JSON, "").map(|_| AnswerBody::long(answer, held)),
         None => no_room(),
     }
