@@ -27,12 +27,18 @@ def environment(resources, name="test"):
     return {entry["name"]: entry.get("value") for entry in container["env"]}
 
 
+def secrets(resources):
+    volumes = resources["StatefulSet", "test"]["spec"]["template"]["spec"]["volumes"]
+    return [volume["secret"]["secretName"] for volume in volumes if "secret" in volume]
+
+
 findings = helm.lint(str(HERE / "blockraft"))
 assert not findings["errors"], findings
 
 plain = render({})
 assert set(plain) == {
     ("StatefulSet", "test"), ("Service", "test"), ("Service", "test-members"), ("PodDisruptionBudget", "test"),
+    ("Secret", "test-authority"), ("Secret", "test-certificates"),
 }, set(plain)
 members = environment(plain)["BLOCKRAFT_MEMBERS"].split(",")
 assert members == [f"{i}=test-{i}.test-members:8645/test-{i}.test-members:8545" for i in (1, 2, 3)], members
@@ -51,7 +57,10 @@ assert environment(more)["BLOCKRAFT_GENESIS"] == "/etc/blockraft/genesis.json"
 assert environment(more)["BLOCKRAFT_HTTP_VHOSTS"].endswith(",rpc.example.org")
 assert environment(more)["BLOCKRAFT_HISTORY"] == "full"
 assert environment(more)["BLOCKRAFT_RAFT_TLS_KEY"] == "/certificates/node-$(BLOCKRAFT_NODE_ID).key"
-assert "BLOCKRAFT_RAFT_TLS_CA" not in environment(plain)
+assert (secrets(plain), secrets(more)) == (["test-certificates"], ["pems"])
+assert not any(kind == "Secret" for kind, _ in more)
+files = {"ca.pem"} | {f"node-{i}.{end}" for i in (1, 2, 3) for end in ("pem", "key")}
+assert set(plain["Secret", "test-certificates"]["data"]) == files
 assert more["ConfigMap", "test-genesis"]["data"]["genesis.json"] == genesis
 
 try:

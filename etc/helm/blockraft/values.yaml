@@ -13,7 +13,8 @@ founders: 3
 # public keys.
 genesis: ""
 
-# A Secret with ca.pem and, for each member, node-1.pem and node-1.key (`blockraft cluster cert`): members then talk encrypted.
+# A Secret with ca.pem and, for each member, node-1.pem and node-1.key (`blockraft cluster cert`). When empty, the chart
+# makes its own. Name one where the chart is rendered without a cluster (`helm template`, Argo CD): each run would make new ones.
 certificates: ""
 
 # Further names by which clients reach the cluster, an Ingress's for example.

@@ -52,11 +52,9 @@ spec:
             - { name: BLOCKRAFT_RAFT_ADDR, value: "0.0.0.0:8645" }
             - { name: BLOCKRAFT_MEMBERS, value: {{ include "blockraft.members" . | quote }} }
             - { name: BLOCKRAFT_HTTP_VHOSTS, value: {{ include "blockraft.hosts" . | quote }} }
-            {{- if .Values.certificates }}
             - { name: BLOCKRAFT_RAFT_TLS_CA, value: /certificates/ca.pem }
             - { name: BLOCKRAFT_RAFT_TLS_CERT, value: "/certificates/node-$(BLOCKRAFT_NODE_ID).pem" }
             - { name: BLOCKRAFT_RAFT_TLS_KEY, value: "/certificates/node-$(BLOCKRAFT_NODE_ID).key" }
-            {{- end }}
             {{- range $name, $value := .Values.env }}
             - { name: {{ $name }}, value: {{ $value | quote }} }
             {{- end }}
@@ -85,17 +83,13 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: tmp, mountPath: /tmp }
-            {{- if .Values.certificates }}
             - { name: certificates, mountPath: /certificates, readOnly: true }
-            {{- end }}
             {{- if .Values.genesis }}
             - { name: genesis, mountPath: /etc/blockraft, readOnly: true }
             {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
-        {{- with .Values.certificates }}
-        - { name: certificates, secret: { secretName: {{ . }} } }
-        {{- end }}
+        - { name: certificates, secret: { secretName: {{ .Values.certificates | default (print (include "blockraft.name" .) "-certificates") }} } }
         {{- if .Values.genesis }}
         - { name: genesis, configMap: { name: {{ include "blockraft.name" . }}-genesis } }
         {{- end }}
