@@ -71,7 +71,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         virtual_hosts: vec!["*".to_owned()],
         engine_api: None,
         // Hardhat's helpers look at how it begins.
-        client_version: format!("anvil/{}", version::client_version()),
+        client_version: version::client_version(Some("anvil")),
         activity: lines,
     };
     runtime()?.block_on(async {

@@ -220,6 +220,9 @@ pub(crate) struct DevArgs {
     /// Print no lines for transactions and blocks.
     #[arg(long, env = "BLOCKRAFT_SILENT", value_parser = BoolishValueParser::new())]
     pub(crate) silent: bool,
+    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
+    pub(crate) client_name: Option<String>,
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
@@ -239,6 +242,9 @@ pub(crate) struct DevnetArgs {
     /// Port of the first node for other nodes; the RPC port + 100 when absent.
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
+    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
+    pub(crate) client_name: Option<String>,
     /// The Engine API.
     #[command(flatten)]
     pub(crate) authrpc: AuthRpcArgs,
@@ -357,6 +363,9 @@ pub(crate) struct NodeArgs {
     /// Receives priority fees of the blocks that this node builds, unless a recipient is set for the cluster; the chain's when absent.
     #[arg(long, env = "BLOCKRAFT_FEE_RECIPIENT")]
     pub(crate) fee_recipient: Option<Address>,
+    /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
+    #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
+    pub(crate) client_name: Option<String>,
     /// Browser origins that may call (CORS), comma separated; none by default.
     #[arg(
         long,
@@ -619,6 +628,7 @@ impl NodeArgs {
             bootstrap: self.bootstrap.or(file.bootstrap),
             block_time: self.block_time.or(file.block_time),
             fee_recipient: self.fee_recipient.or(file.fee_recipient),
+            client_name: self.client_name.or(file.client_name),
             http_corsdomain: self.http_corsdomain.or(file.http_corsdomain),
             http_vhosts: self.http_vhosts.or(file.http_vhosts),
             http_api: self.http_api.or(file.http_api),

@@ -48,7 +48,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         history_blocks: args.chain.history.blocks(),
         cors_domains: vec!["*".to_owned()],
         virtual_hosts: Vec::new(),
-        client_version: version::client_version(),
+        client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
     };
     runtime()?.block_on(async move {

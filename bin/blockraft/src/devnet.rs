@@ -57,6 +57,7 @@ struct Plan {
     mnemonic: String,
     nodes: Vec<PlannedNode>,
     history: History,
+    client_name: Option<String>,
 }
 
 struct PlannedNode {
@@ -103,6 +104,7 @@ impl Plan {
             mnemonic: args.chain.mnemonic.clone(),
             nodes,
             history: args.chain.history,
+            client_name: args.client_name.clone(),
         })
     }
 }
@@ -124,6 +126,7 @@ struct ConfigFile<'a> {
     block_time: f64,
     history: History,
     members: Vec<MemberArg>,
+    client_name: Option<&'a str>,
     /// Any page may ask a development chain.
     http_corsdomain: [&'a str; 1],
     /// The live page.
@@ -152,6 +155,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         rpc_addr: node.rpc_addr,
         block_time: plan.genesis.options.block_time_ms as f64 / 1000.0,
         history: plan.history,
+        client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
         http_corsdomain: ["*"],
         ui: true,

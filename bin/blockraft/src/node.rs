@@ -163,7 +163,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         block_time_ms: args.block_time.map(|t| t.0),
         fee_recipient: args.fee_recipient,
         submission,
-        client_version: version::client_version(),
+        client_version: version::client_version(args.client_name.as_deref()),
         commit: version::COMMIT.to_owned(),
         ui: args.ui.unwrap_or(false),
         signers: Vec::new(),

@@ -6,8 +6,9 @@ pub(crate) const COMMIT: &str = env!("BLOCKRAFT_COMMIT");
 /// The version, with the commit if it is known: `0.1.0 (1a2b3c4d)`.
 pub(crate) const VERSION: &str = env!("BLOCKRAFT_VERSION");
 
-/// The answer of `web3_clientVersion`: `blockraft/v0.1.0-1a2b3c4d`.
-pub(crate) fn client_version() -> String {
-    let version = concat!("blockraft/v", env!("CARGO_PKG_VERSION"));
-    if COMMIT.is_empty() { version.to_owned() } else { format!("{version}-{COMMIT}") }
+/// The answer of `web3_clientVersion`: `blockraft/v0.1.0-1a2b3c4d`, behind `name/` if there is a name.
+pub(crate) fn client_version(name: Option<&str>) -> String {
+    let prefix = name.map_or_else(String::new, |name| format!("{name}/"));
+    let version = format!("{prefix}blockraft/v{}", env!("CARGO_PKG_VERSION"));
+    if COMMIT.is_empty() { version } else { format!("{version}-{COMMIT}") }
 }

@@ -66,8 +66,10 @@ async fn mine(client: &HttpClient, rng: &mut SmallRng) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_takes_the_methods_of_test_suites() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0", "--client-name", "anvil"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let version = ask(&clients[2], "web3_clientVersion", json!([])).await;
+    assert!(version.as_str().unwrap().starts_with("anvil/blockraft/v"), "{version}");
     let mut rng = SmallRng::seed_from_u64(41);
     let mut snapshots = Vec::<(Value, Value)>::new();
     for _ in 0..STEP_COUNT {
