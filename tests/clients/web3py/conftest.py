@@ -6,6 +6,7 @@ keys: the client signs, and says itself which accounts there are, as a wallet do
 """
 
 import os
+import re
 import time
 
 import pytest
@@ -22,6 +23,7 @@ from web3.middleware import SignAndSendRawMiddlewareBuilder, Web3Middleware
 
 URL = os.environ["SUITE_URL"]
 ACCOUNT = Web3().eth.account.from_key(os.environ["PRIVATE_KEY"])
+NEEDS_POOL = re.compile("_unmined|_modify_transaction|_replace_transaction(?!_already_mined)")
 CONTRACTS = {
     "math": MATH_CONTRACT_DATA,
     "emitter": EMITTER_CONTRACT_DATA,
@@ -84,6 +86,24 @@ def settled_pool(chain):
         time.sleep(0.01)
 
 
+@pytest.fixture(autouse=True)
+def mining_pause(request, chain, settled_pool):
+    """Makes no block during a test that expects its transaction to stay in the pool."""
+    rpc = chain["w3"].manager.request_blocking
+    pauses = NEEDS_POOL.search(request.node.name) and rpc("anvil_getAutomine", [])
+    if pauses:
+        rpc("evm_setAutomine", [False])
+    yield
+    if pauses:
+        rpc("evm_setAutomine", [True])
+
+
+@pytest.fixture(autouse=True, scope="class")
+def empty_account_storage(chain):
+    """The EIP-7702 test of each class counts from zero in the account's own storage."""
+    chain["w3"].manager.request_blocking("anvil_setStorageAt", [ACCOUNT.address, "0x0", "0x0"])
+
+
 @pytest.fixture
 def w3(chain):
     return sync_client()
@@ -140,7 +160,6 @@ for fixture_name, fixture_function in FIXTURES.items():
 OUTCOMES = {}
 # Tests that say nothing here, or not the same twice.
 NOT_COUNTED = (
-    "_unmined",  # race with the block that includes the transaction
     "eth_accounts",  # answered above
     # Unsubscribes at once; jsonrpsee registers a subscription after it has answered with its id.
     "test_async_logs_subscription_with_and_or_topic_patterns",
