@@ -154,3 +154,17 @@ async fn exactly_the_blocks_that_are_asked_for_are_mined() {
     }
     node.stop();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_that_is_only_called_is_not_modified() {
+    let node = Anvil::start(&["--hardfork", "shanghai"]);
+    let accounts = node.ask("eth_accounts", json!([])).await;
+    for to in [&accounts[1], &json!("0x00000000000000000000000000000000000c0de5")] {
+        node.ask("eth_sendTransaction", json!([{ "to": to, "maxPriorityFeePerGas": "0x1" }])).await;
+    }
+    let expected = json!([node.ask("eth_coinbase", json!([])).await, accounts[0]]);
+    for blocks in [json!([1]), json!([0, 2]), json!(["0x2", null])] {
+        assert_eq!(node.ask("debug_getModifiedAccountsByNumber", blocks).await, expected);
+    }
+    node.stop();
+}

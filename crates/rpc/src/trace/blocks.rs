@@ -9,7 +9,7 @@ use crate::{
     api::Api,
     args::Args,
     errors::{RpcError, RpcResult},
-    eth::{evm::Simulation, simulate::changes},
+    eth::simulate::changes,
     registry::Registry,
     workers::{CancelToken, timeout_error},
 };
@@ -21,8 +21,10 @@ use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
+use blockraft_execution::execute_block;
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use revm::DatabaseCommit;
+use serde::de::IgnoredAny;
 use std::{collections::BTreeSet, sync::Arc};
 
 pub(super) fn register(registry: &mut Registry) {
@@ -59,23 +61,6 @@ fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<
     trace_transactions(api, &Arc::new(block), args.optional(1)?.unwrap_or_default(), cancel)
 }
 
-/// Runs a block's transactions one after the other and looks at the state after each.
-fn run<'a>(
-    api: &Api,
-    block: &SealedBlock,
-    cancel: &'a CancelToken,
-    mut after_each: impl FnMut(&Simulation<'_>) -> RpcResult<()>,
-) -> RpcResult<Simulation<'a>> {
-    let mut simulation = state_before_block(api, block, cancel)?;
-    for tx in &block.transactions {
-        let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(replay_error)?;
-        simulation.state.commit(ran.state);
-        after_each(&simulation)?;
-    }
-    Ok(simulation)
-}
-
 /// The state root after each transaction.
 fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<B256>> {
     let hash: B256 = args.required(0)?;
@@ -86,26 +71,32 @@ fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult
     }
     let keeps_empty = !api.spec().is_spurious_dragon_active_at_block(block.number());
     let mut roots = Vec::with_capacity(block.transactions.len());
-    run(api, &block, cancel, |simulation| {
+    let mut simulation = state_before_block(api, &block, cancel)?;
+    for tx in &block.transactions {
+        let mut stopper = simulation.stopper();
+        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(replay_error)?;
+        simulation.state.commit(ran.state);
         if cancel.is_set() {
             return Err(timeout_error());
         }
         roots.push((api.roots)(block.number() - 1, &changes(&simulation.state, keeps_empty))?);
-        Ok(())
-    })?;
+    }
     Ok(roots)
 }
 
 /// Accounts that changed after the first block up to the second; those of the first block alone where there is no
 /// second.
 fn modified_accounts(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<BTreeSet<Address>> {
-    let number = |index: usize, id: BlockId| {
+    let number = |index: usize| {
+        // geth takes plain numbers here.
+        let id =
+            args.required::<u64>(index).map(BlockId::from).or_else(|_| args.required(index))?;
         let number = api.known_number(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
     };
-    let first = number(0, args.required(0)?)?;
-    let (from, to) = match args.optional(1)? {
-        Some(last) => (first + 1, number(1, last)?),
+    let first = number(0)?;
+    let (from, to) = match args.optional::<IgnoredAny>(1)? {
+        Some(_) => (first + 1, number(1)?),
         None => (first, first),
     };
     if from > to {
@@ -116,12 +107,16 @@ fn modified_accounts(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<
     let mut modified = BTreeSet::new();
     for number in from.max(1)..=to {
         let Some(block) = api.store.block(number)? else { continue };
-        let ran = run(api, &block, cancel, |_| Ok(()))?;
-        modified.extend(changes(&ran.state, true).accounts.iter().map(|account| account.address));
-        let withdrawals = block.withdrawals.iter().flat_map(|withdrawals| withdrawals.iter());
-        modified.extend(withdrawals.filter(|w| w.amount > 0).map(|withdrawal| withdrawal.address));
-        modified
-            .extend(super::rewards(&api.spec(), &block).next().map(|_| block.header.beneficiary));
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
+        let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+        let parent = api.state((number - 1).into())?.view;
+        let executed =
+            execute_block(&api.spec(), &parent, header, transactions, ommers, withdrawals)
+                .map_err(|error| RpcError::server(error.to_string()))?;
+        modified.extend(executed.diff.accounts.iter().map(|account| account.address));
         if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
             let text =
                 format!("more than {RPC_TRACE_FILTER_COUNT_MAX} accounts: ask for fewer blocks");
