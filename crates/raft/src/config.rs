@@ -39,6 +39,10 @@ pub struct RaftConfig {
     pub snapshot_entry_interval: u64,
     /// Entries that stay in the log behind a snapshot.
     pub log_entries_kept: u64,
+    /// Entries that one replication request carries.
+    pub append_entry_count_max: u64,
+    /// Bytes of a snapshot that one request carries; not zero.
+    pub snapshot_chunk_bytes: usize,
 }
 
 impl Default for RaftConfig {
@@ -49,6 +53,8 @@ impl Default for RaftConfig {
             election_max_ms: 600,
             snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
+            append_entry_count_max: limits::APPEND_ENTRY_COUNT_MAX,
+            snapshot_chunk_bytes: limits::SNAPSHOT_CHUNK_BYTES,
         }
     }
 }
@@ -67,10 +73,10 @@ impl RaftConfig {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             install_snapshot_timeout: SNAPSHOT_INSTALL_TIMEOUT.as_millis() as u64,
-            max_payload_entries: limits::APPEND_ENTRY_COUNT_MAX,
+            max_payload_entries: self.append_entry_count_max,
             replication_lag_threshold: self.snapshot_entry_interval + self.log_entries_kept,
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_entry_interval),
-            snapshot_max_chunk_size: limits::SNAPSHOT_CHUNK_BYTES as u64,
+            snapshot_max_chunk_size: self.snapshot_chunk_bytes as u64,
             max_in_snapshot_log_to_keep: self.log_entries_kept,
             // A purge is a write to the log: not one for every entry.
             purge_batch_size: self.log_entries_kept.clamp(1, 256),

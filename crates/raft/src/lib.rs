@@ -21,6 +21,7 @@
 //!   [`RaftNode::failed`] resolves, and nothing is acknowledged afterwards.
 //! - Votes and heartbeats, log replication, snapshots, the data plane and units of work use separate
 //!   connections: bulk traffic cannot delay a heartbeat.
+//! - Clock, tasks, threads, sockets and files come from `runtime.rs`, so that the simulator runs this very code.
 //! - Nothing that arrives from the network is allocated for before its length is checked.
 //!
 //! # Terms
@@ -37,6 +38,7 @@ mod log;
 mod metric;
 mod network;
 mod node;
+mod runtime;
 mod state_machine;
 mod status;
 mod survivor;

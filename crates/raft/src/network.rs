@@ -11,3 +11,6 @@ pub(crate) use client::NetworkFactory;
 pub(crate) use contact::Contact;
 pub(crate) use handler::RaftHandler;
 pub(crate) use snapshot::Receiver;
+
+#[cfg(test)]
+pub(crate) use message::{PRE_VOTE, VOTE};

@@ -15,13 +15,14 @@ use crate::{
     RaftStatus, Spawner, Transport,
     log::LogStore,
     network::{Contact, NetworkFactory, RaftHandler, Receiver},
+    runtime,
     state_machine::StateMachine,
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
 use failover::Failover;
 use openraft::{
-    Instant as _, Raft,
+    Instant, Raft,
     async_runtime::watch::WatchReceiver,
     errors::{Fatal, InitializeError, RaftError as OpenraftError},
 };
@@ -65,9 +66,9 @@ impl RaftNode {
         let openraft_config = config.to_openraft()?;
         let failure = Failure::default();
         let store = {
-            let (spawner, failure) = (spawner.clone(), failure.clone());
+            let (owner, failure) = (spawner.clone(), failure.clone());
             let opened =
-                spawner.tasks.clone().spawn_blocking(move || LogStore::open(log, spawner, failure));
+                runtime::run_blocking(&spawner.tasks, move || LogStore::open(log, owner, failure));
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
         let machine =
@@ -75,6 +76,7 @@ impl RaftNode {
         let network = NetworkFactory {
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
+            snapshot_chunk_bytes: config.snapshot_chunk_bytes,
         };
         let raft = Raft::new(id, openraft_config, network, store, machine)
             .await
@@ -133,7 +135,7 @@ impl RaftNode {
             return leader.map(|leader| (leader, self.contact.silence())).into_iter().collect();
         };
         let others = heard.iter().filter(|(id, _)| **id != metrics.id);
-        others.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect()
+        others.filter_map(|(id, at)| Some((*id, Instant::elapsed(at.as_deref()?)))).collect()
     }
 
     /// Builds a snapshot now. Returns at once; [`RaftStatus::snapshot_index`] tells when it is done.

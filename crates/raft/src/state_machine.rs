@@ -10,6 +10,7 @@ use crate::{
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
     metric,
     node::Failure,
+    runtime::{self, Instant, sleep},
     types::{
         Entry, EntryPayload, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id,
         position,
@@ -22,11 +23,8 @@ use openraft::{
     OptionalSend,
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
-use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
-use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc, oneshot},
-    time::{Instant, sleep},
-};
+use std::{fmt, io, ops::ControlFlow, path::PathBuf, sync::Arc, time::Duration};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 /// A snapshot on disk: read when it is sent, installed when it has arrived.
 #[derive(Clone, Debug)]
@@ -67,9 +65,8 @@ impl StateMachine {
         failure: Failure,
     ) -> Self {
         let (work, queue) = mpsc::channel(1);
-        let worker =
-            Worker { application: Arc::clone(&application), queue, failure: failure.clone() };
-        spawner.tasks.spawn_blocking(move || worker.run());
+        let worker = Worker { application: Arc::clone(&application), failure: failure.clone() };
+        runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
         Self { application, work, spawner, failure }
     }
 
@@ -99,8 +96,8 @@ async fn ask<T: Send + 'static>(
     query: impl FnOnce(&dyn Application) -> Result<T, ApplicationError> + Send + 'static,
 ) -> io::Result<T> {
     let application = Arc::clone(application);
-    let asked = spawner.tasks.spawn_blocking(move || query(&*application));
-    asked.await.map_err(io::Error::other)?.map_err(|error| fail(failure, error))
+    let asked = runtime::run_blocking(&spawner.tasks, move || query(&*application));
+    asked.await?.map_err(|error| fail(failure, error))
 }
 
 /// Every failure of the application is final.
@@ -113,36 +110,31 @@ fn fail(failure: &Failure, error: ApplicationError) -> io::Error {
 
 struct Worker {
     application: Arc<dyn Application>,
-    queue: mpsc::Receiver<Work>,
     failure: Failure,
 }
 
 impl Worker {
-    /// The thread's body.
-    fn run(mut self) {
-        while let Some(work) = self.queue.blocking_recv() {
-            // The caller may have gone; the work is done all the same.
-            let failed = match work {
-                Work::Apply { entries, done } => {
-                    let applied = self.apply(entries);
-                    let failed = applied.is_err();
-                    let _ = done.send(applied);
-                    failed
-                }
-                Work::Install { snapshot, done } => {
-                    let installed = self
-                        .application
-                        .install_snapshot(&snapshot.path)
-                        .map_err(|error| fail(&self.failure, error));
-                    let failed = installed.is_err();
-                    let _ = done.send(installed);
-                    failed
-                }
-            };
-            if failed {
-                return;
+    /// Does one piece of work. Breaks after a failure.
+    fn step(&self, work: Work) -> ControlFlow<()> {
+        // The caller may have gone; the work is done all the same.
+        let failed = match work {
+            Work::Apply { entries, done } => {
+                let applied = self.apply(entries);
+                let failed = applied.is_err();
+                let _ = done.send(applied);
+                failed
             }
-        }
+            Work::Install { snapshot, done } => {
+                let installed = self
+                    .application
+                    .install_snapshot(&snapshot.path)
+                    .map_err(|error| fail(&self.failure, error));
+                let failed = installed.is_err();
+                let _ = done.send(installed);
+                failed
+            }
+        };
+        if failed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<ApplyResponse>> {

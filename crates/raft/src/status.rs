@@ -100,7 +100,7 @@ impl RaftStatus {
         let leads = metrics.state == ServerState::Leader;
         let answered = metrics.last_quorum_acked.as_deref();
         let is_cut_off = if leads {
-            voters.len() > 1 && answered.is_some_and(|at| at.elapsed() > PATIENCE)
+            voters.len() > 1 && answered.is_some_and(|at| Instant::elapsed(at) > PATIENCE)
         } else {
             silence > PATIENCE
         };

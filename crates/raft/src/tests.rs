@@ -1,10 +1,12 @@
-//! Tests over whole members: openraft's own suite, clusters over loopback, hostile connections.
+//! Tests over whole members: openraft's own suite, clusters over loopback and in a simulator, hostile connections.
 
 mod cluster;
 mod harness;
 mod hostile;
 mod memory;
+pub(crate) mod runtime;
 mod security;
+mod sim;
 mod suite;
 mod transport;
 mod writer;

@@ -17,6 +17,7 @@ pub use hello::{PROTOCOL_VERSION, Plane, Rejection};
 pub use secure::{Security, TlsOptions};
 pub use server::{Handler, HandlerError};
 
+use crate::runtime;
 use std::{future::Future, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -41,7 +42,7 @@ impl Spawner {
         task: impl Future<Output = ()> + Send + 'static,
     ) {
         let guard = Guard { name, lasts: true, spawner: self.clone() };
-        self.tasks.spawn(async move {
+        runtime::spawn(&self.tasks, async move {
             // Stopped or ended by itself: the guard tells.
             let _ = guard.spawner.stop.run_until_cancelled(task).await;
         });

@@ -16,6 +16,7 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = Member,
         LeaderId = leader_id_std::LeaderId<u64, NodeId>,
+        AsyncRuntime = crate::runtime::Runtime,
 );
 
 pub(crate) type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;

@@ -75,5 +75,6 @@ fn raft_config(config: &NodeConfig) -> RaftConfig {
         election_max_ms: 2 * config.raft_election_ms,
         snapshot_entry_interval: config.snapshot_entry_interval,
         log_entries_kept: config.log_entries_kept,
+        ..RaftConfig::default()
     }
 }

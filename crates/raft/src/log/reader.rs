@@ -5,6 +5,7 @@ use crate::{
     Spawner,
     codec::decode_entry,
     config::{APPEND_BYTES_MAX, APPLY_BYTES_MAX},
+    runtime,
     types::{Entry, TypeConfig, Vote},
 };
 use blockraft_storage::{LogRecord, StorageError};
@@ -62,7 +63,7 @@ impl LogReader {
 
     async fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let device = Arc::clone(&self.device);
-        let read = self.spawner.tasks.spawn_blocking(move || {
+        let read = runtime::run_blocking(&self.spawner.tasks, move || {
             let records = device.read(range, bytes_max)?;
             let decode = |record: &LogRecord| {
                 decode_entry(record.index, &record.bytes)
@@ -70,7 +71,7 @@ impl LogReader {
             };
             records.iter().map(decode).collect::<Result<Vec<Entry>, StorageError>>()
         });
-        read.await.map_err(io::Error::other)?.map_err(io::Error::other)
+        read.await?.map_err(io::Error::other)
     }
 
     /// Like [`Self::read`], of a range that the log must hold: starts with its first entry.

@@ -11,6 +11,7 @@ use crate::{
     codec::{CodecError, decode, decode_entry, encode, encode_entry},
     config::LOG_WRITE_QUEUE_LEN_MAX,
     node::Failure,
+    runtime,
     types::{Entry, LogId, TypeConfig, Vote},
 };
 use blockraft_storage::{LogRecord, StorageError};
@@ -41,8 +42,8 @@ impl LogStore {
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
         let stop = spawner.stop.clone();
         let writer =
-            Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, jobs, stop };
-        spawner.tasks.spawn_blocking(move || writer.run());
+            Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, stop };
+        runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| writer.step(first, jobs));
         let reader = LogReader::new(device, Arc::clone(&cache), spawner);
         Ok(Self { reader, cache, jobs: sender })
     }

@@ -2,16 +2,14 @@
 
 use super::{cache::LogCache, device::LogDevice};
 use crate::{
-    config::LOG_WRITE_BYTES_MAX, error::RaftError, metric, node::Failure, types::TypeConfig,
+    config::LOG_WRITE_BYTES_MAX, error::RaftError, metric, node::Failure, runtime::Instant,
+    types::TypeConfig,
 };
 use blockraft_storage::{LogRecord, StorageError};
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use std::{io, sync::Arc, thread, time::Duration};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use std::{io, ops::ControlFlow, sync::Arc, thread, time::Duration};
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Pause before a write is repeated that found the disk full.
@@ -36,7 +34,6 @@ pub(super) struct Writer {
     pub(super) device: Arc<dyn LogDevice>,
     pub(super) cache: Arc<Mutex<LogCache>>,
     pub(super) failure: Failure,
-    pub(super) jobs: mpsc::Receiver<Job>,
     /// Cancelled when the node stops.
     pub(super) stop: CancellationToken,
 }
@@ -50,26 +47,30 @@ struct Group {
 }
 
 impl Writer {
-    /// The thread's body.
-    pub(super) fn run(mut self) {
-        while let Some(first) = self.jobs.blocking_recv() {
-            let mut group = Group::default();
-            let mut next = Some(first);
-            while let Some(job) = next {
-                if let Err(error) = self.take(job, &mut group) {
-                    return self.fail(error, group);
-                }
-                next = if group.bytes < LOG_WRITE_BYTES_MAX {
-                    self.jobs.try_recv().ok()
-                } else {
-                    None
-                };
-            }
-            if let Err(error) = self.flush(&mut group) {
-                return self.fail(error, group);
-            }
-            metric::log_queue(self.jobs.len());
+    /// Does `first` and the jobs that wait behind it. Breaks after a failure.
+    pub(super) fn step(&self, first: Job, jobs: &mut mpsc::Receiver<Job>) -> ControlFlow<()> {
+        let mut group = Group::default();
+        if let Err(error) = self.write_group(first, jobs, &mut group) {
+            self.fail(error, group, jobs);
+            return ControlFlow::Break(());
         }
+        metric::log_queue(jobs.len());
+        ControlFlow::Continue(())
+    }
+
+    fn write_group(
+        &self,
+        first: Job,
+        jobs: &mut mpsc::Receiver<Job>,
+        group: &mut Group,
+    ) -> Result<(), StorageError> {
+        self.take(first, group)?;
+        while group.bytes < LOG_WRITE_BYTES_MAX
+            && let Ok(job) = jobs.try_recv()
+        {
+            self.take(job, group)?;
+        }
+        self.flush(group)
     }
 
     fn take(&self, job: Job, group: &mut Group) -> Result<(), StorageError> {
@@ -142,7 +143,7 @@ impl Writer {
     }
 
     /// The first failure is the last write: everything that waits is told so, and the queue closes.
-    fn fail(mut self, error: StorageError, group: Group) {
+    fn fail(&self, error: StorageError, group: Group, jobs: &mut mpsc::Receiver<Job>) {
         tracing::error!(%error, "the raft log failed, raft stops");
         let text = error.to_string();
         let refused = || io::Error::other(text.clone());
@@ -150,8 +151,8 @@ impl Writer {
         for callback in group.callbacks {
             callback.io_completed(Err(refused()));
         }
-        self.jobs.close();
-        while let Ok(job) = self.jobs.try_recv() {
+        jobs.close();
+        while let Ok(job) = jobs.try_recv() {
             match job {
                 Job::Append { callback, .. } => callback.io_completed(Err(refused())),
                 Job::Vote { done, .. } | Job::Truncate { done, .. } => {

@@ -34,6 +34,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
     /// For requests that carry entries.
     pub(crate) append_timeout: Duration,
+    pub(crate) snapshot_chunk_bytes: usize,
 }
 
 impl NetworkFactory {
@@ -214,9 +215,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let transport = self.transport().clone();
+        let chunk_bytes = self.factory.snapshot_chunk_bytes;
         tokio::select! {
+            biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = snapshot::send(&transport, self.target, vote, snapshot) => match sent {
+            sent = snapshot::send(&transport, self.target, vote, snapshot, chunk_bytes) => match sent {
                 Ok(response) => Ok(response),
                 Err(snapshot::SendError::Transport(error)) => {
                     let action = RPCTypes::InstallSnapshot;

@@ -1,9 +1,9 @@
 //! When this node last heard from its leader. openraft tells that of a leader and its followers, not the other way round.
 
+use crate::runtime::Instant;
 use blockraft_primitives::NodeId;
 use parking_lot::Mutex;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// See the module.
 #[derive(Debug)]

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// Kinds on the control and replication planes.
 pub(super) const APPEND: u8 = 1;
-pub(super) const VOTE: u8 = 2;
-pub(super) const PRE_VOTE: u8 = 3;
+pub(crate) const VOTE: u8 = 2;
+pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 
 /// Kinds on the snapshot plane.

@@ -10,16 +10,16 @@ use crate::{
     Application, ApplicationError, Plane, Spawner, Transport, TransportError,
     codec::{CodecError, decode, encode},
     config::{SNAPSHOT_CHUNK_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT},
+    runtime::{self, File},
     state_machine::SnapshotFile,
     types::{Snapshot, TypeConfig, Vote},
 };
 use alloy_primitives::{B256, Keccak256};
-use blockraft_primitives::{NodeId, limits::SNAPSHOT_CHUNK_BYTES, node_number};
+use blockraft_primitives::{NodeId, node_number};
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 use std::{io, path::PathBuf, sync::Arc};
 use tokio::{
-    fs::File,
     io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt, SeekFrom},
     sync::{Mutex, OwnedSemaphorePermit, Semaphore},
 };
@@ -44,6 +44,7 @@ pub(super) async fn send(
     target: NodeId,
     vote: Vote,
     snapshot: Snapshot,
+    chunk_bytes: usize,
 ) -> Result<SnapshotResponse<TypeConfig>, SendError> {
     let SnapshotFile { path, bytes, hash, .. } = snapshot.snapshot;
     // Opened first: should a newer snapshot replace it meanwhile, this one stays readable.
@@ -56,7 +57,7 @@ pub(super) async fn send(
     let mut offset: u64 = decode(&answer)?;
     tracing::info!(target = node_number(target), bytes, offset, "sending a snapshot");
     file.seek(SeekFrom::Start(offset)).await?;
-    let mut buffer = vec![0; SNAPSHOT_CHUNK_BYTES];
+    let mut buffer = vec![0; chunk_bytes];
     while offset < bytes {
         let length = buffer.len().min(usize::try_from(bytes - offset).unwrap_or(usize::MAX));
         file.read_exact(&mut buffer[..length]).await?;
@@ -134,12 +135,10 @@ impl Receiver {
         let arrival = Arc::clone(&self.arrivals);
         let arrival = arrival.try_acquire_owned().map_err(|_| ReceiveError::Installing)?;
         let (application, bytes) = (Arc::clone(&self.application), begin.bytes);
-        let path = self
-            .spawner
-            .tasks
-            .spawn_blocking(move || application.receive_snapshot_path(bytes))
-            .await
-            .map_err(io::Error::other)??;
+        let path = runtime::run_blocking(&self.spawner.tasks, move || {
+            application.receive_snapshot_path(bytes)
+        })
+        .await??;
         let file = File::create(&path).await?;
         tracing::info!(bytes = begin.bytes, position = ?begin.meta.last_log_id, "a snapshot is coming in");
         let (hasher, trailer) = (Keccak256::new(), Vec::new());

@@ -7,6 +7,7 @@
 use crate::{
     RaftConfig, Transport,
     network::Contact,
+    runtime::{sleep, timeout},
     state_machine::StateMachine,
     types::{TypeConfig, Vote},
 };
@@ -15,7 +16,6 @@ use openraft::{
     Raft, async_runtime::watch::WatchReceiver, errors::Fatal, raft::TransferLeaderRequest,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::time::{sleep, timeout};
 
 /// The task that watches the leader's connection.
 pub(super) struct Failover {

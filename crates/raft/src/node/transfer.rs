@@ -1,10 +1,9 @@
 //! Handing leadership over.
 
 use super::RaftNode;
-use crate::{RaftStatus, TransferError};
+use crate::{RaftStatus, TransferError, runtime::timeout};
 use blockraft_primitives::NodeId;
 use std::time::Duration;
-use tokio::time::timeout;
 
 impl RaftNode {
     /// Hands leadership to `to`, or to the voter whose log is longest, and waits until this node

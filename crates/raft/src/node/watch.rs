@@ -2,18 +2,16 @@
 
 use super::Failure;
 use crate::{
-    LeaderChange, RaftError, RaftStatus, Spawner, Transport, metric, network::Contact,
-    state_machine::StateMachine, types::TypeConfig,
+    LeaderChange, RaftError, RaftStatus, Spawner, Transport, metric,
+    network::Contact,
+    runtime::{self, Instant, timeout},
+    state_machine::StateMachine,
+    types::TypeConfig,
 };
 use blockraft_primitives::node_number;
-use openraft::{
-    Instant as _, Raft, ServerState, async_runtime::watch::WatchReceiver, errors::Fatal,
-};
+use openraft::{Raft, ServerState, async_runtime::watch::WatchReceiver, errors::Fatal};
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::sync::watch;
 
 /// Silence is no change: it is looked for so often.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +33,7 @@ pub(super) fn spawn(
     // When a majority last followed this node.
     let mut quorum_heard: Option<Instant> = None;
     let guard = spawner.guard("raft status task");
-    spawner.tasks.spawn(async move {
+    runtime::spawn(&spawner.tasks, async move {
         let _guard = guard;
         loop {
             let ended = matches!(timeout(LISTENING_INTERVAL, metrics.changed()).await, Ok(Err(_)));
@@ -45,7 +43,7 @@ pub(super) fn spawn(
                     contact.expect();
                 }
                 if let Some(at) = metrics.last_quorum_acked.as_deref() {
-                    quorum_heard = Some(Instant::now() - at.elapsed());
+                    quorum_heard = Some(Instant::now() - openraft::Instant::elapsed(at));
                 }
                 let now = RaftStatus::from_metrics(&metrics, contact.silence());
                 (now, metrics.running_state.clone().err())

@@ -3,7 +3,7 @@
 use super::memory::MemoryApplication;
 use crate::{
     Application as _, Handler, HandlerError, Member, Plane, RaftConfig, RaftNode, RaftStatus,
-    Spawner, Survivor, Transport, TransportConfig, go_alone, survey,
+    Spawner, Survivor, Transport, TransportConfig, go_alone, runtime::TcpListener, survey,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 use tempfile::TempDir;
-use tokio::{net::TcpListener, time::timeout};
+use tokio::time::timeout;
 
 /// Long enough for two busy cores; nothing waits for all of it unless it fails.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);

@@ -9,17 +9,16 @@ use super::{
     secure::Security,
     server::{self, Callers},
 };
-use crate::metric;
+use crate::{
+    metric,
+    runtime::{self, Instant, TcpListener, timeout, timeout_at},
+};
 use blockraft_primitives::{NodeId, limits, node_number};
 use blockraft_storage::Identity;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::{
-    net::TcpListener,
-    sync::{broadcast, mpsc, oneshot},
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::sync::{broadcast, mpsc, oneshot};
 
 /// Requests that wait for one link to write them.
 const LINK_QUEUE_LEN_MAX: usize = 1024;
@@ -304,7 +303,7 @@ impl Transport {
             stop: spawner.stop.clone(),
         };
         let guard = spawner.guard("connection to another node");
-        spawner.tasks.spawn(async move {
+        runtime::spawn(&spawner.tasks, async move {
             let _guard = guard;
             task.run(queue).await;
         });

@@ -5,14 +5,12 @@
 //! verdict, and closes unless it is 0.
 
 use super::secure::Channel;
+use crate::runtime::timeout;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::Identity;
 use std::{fmt, io, time::Duration};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The version of the wire format. Both sides must speak the same.
 pub const PROTOCOL_VERSION: u16 = 1;

@@ -8,6 +8,7 @@ use super::{
     outages::Outages,
     secure,
 };
+use crate::runtime::{Instant, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::Identity;
 use bytes::Bytes;
@@ -17,7 +18,6 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncWriteExt, BufWriter, split},
     sync::{mpsc, oneshot},
-    time::{Instant, interval, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -147,9 +147,10 @@ impl Link {
             Mutex::new(PendingRequests { requests: BTreeMap::new(), heard_at: Instant::now() });
         let (read, write) = split(stream);
         let ended = tokio::select! {
-            result = self.write_requests(BufWriter::new(write), first, queue, &pending) => result,
+            biased;
             result = self.read_answers(read, &pending) => result,
             result = self.watch(&pending) => result,
+            result = self.write_requests(BufWriter::new(write), first, queue, &pending) => result,
         };
         let lost = std::mem::take(&mut pending.lock().requests);
         if let Err(error) = ended {
@@ -223,18 +224,17 @@ impl Link {
     /// Forgets requests that ran out of time. When the peer has been silent meanwhile, the
     /// connection may be half open: ends it, so that the next request dials anew.
     async fn watch(&self, pending: &Mutex<PendingRequests>) -> io::Result<()> {
-        let mut ticks = interval(self.config.silence_max / 4);
         loop {
-            ticks.tick().await;
+            sleep(self.config.silence_max / 4).await;
             let now = Instant::now();
             let mut pending = pending.lock();
             let before = pending.requests.len();
             pending.requests.retain(|_, waiter| waiter.until > now);
             let overdue = pending.requests.len() < before;
-            if overdue && now.duration_since(pending.heard_at) > self.config.silence_max {
+            if overdue && now - pending.heard_at > self.config.silence_max {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("nothing heard for {:?}", now.duration_since(pending.heard_at)),
+                    format!("nothing heard for {:?}", now - pending.heard_at),
                 ));
             }
         }

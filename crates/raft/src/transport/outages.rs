@@ -1,10 +1,10 @@
 //! What the log says of members that cannot be reached: a line a minute for each, however often they are tried.
 
 use super::TransportError;
+use crate::runtime::Instant;
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
-use tokio::time::Instant;
 
 /// Members start and stop one after the other: nothing is said of one that comes within this time.
 const GRACE: Duration = Duration::from_secs(3);

@@ -4,7 +4,10 @@
 //! member is there, and its certificate must be one for that member: it names `node-3` for number 3.
 
 use super::{Rejection, hello::HandshakeError};
-use crate::metric;
+use crate::{
+    metric,
+    runtime::{TcpStream, timeout},
+};
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
 use std::{
@@ -16,11 +19,7 @@ use std::{
     task::{Context, Poll},
     time::{Duration, SystemTime},
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector, TlsStream,
     rustls::{

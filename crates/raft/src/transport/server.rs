@@ -6,6 +6,7 @@ use super::{
     hello::{self, HandshakeError},
     secure,
 };
+use crate::runtime::{self, Instant, TcpListener, TcpStream, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_storage::Identity;
 use bytes::Bytes;
@@ -20,10 +21,8 @@ use std::{
 };
 use tokio::{
     io::{AsyncWriteExt, BufWriter, split},
-    net::{TcpListener, TcpStream},
     sync::{Semaphore, broadcast, mpsc},
     task::coop::unconstrained,
-    time::{Instant, sleep, timeout},
 };
 
 /// Answers that wait to be written on one connection.
@@ -128,7 +127,7 @@ impl Server {
             };
             let server = self.clone();
             let stop = self.spawner.stop.clone();
-            self.spawner.tasks.spawn(async move {
+            runtime::spawn(&self.spawner.tasks, async move {
                 // When stopped, the connection just closes.
                 let _ = stop.run_until_cancelled(server.connection(stream, from)).await;
                 drop(permit);
@@ -196,8 +195,9 @@ impl Server {
         let (read, write) = split(stream);
         let (answers, queue) = mpsc::channel(ANSWER_QUEUE_LEN_MAX);
         tokio::select! {
-            result = self.answer_requests(read, peer, plane, answers) => result,
+            biased;
             result = write_answers(BufWriter::new(write), queue) => result,
+            result = self.answer_requests(read, peer, plane, answers) => result,
         }
     }
 

@@ -1,0 +1,106 @@
+//! Clock and timers.
+
+use crate::{
+    runtime::system,
+    tests::sim::executor::{self, Timer, is_simulated},
+};
+use futures::{FutureExt, future::Either};
+use std::{
+    io,
+    ops::{Add, AddAssign, Sub, SubAssign},
+    pin::Pin,
+    sync::LazyLock,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+/// The instant at which every simulation begins.
+static EPOCH: LazyLock<system::Instant> = LazyLock::new(system::Instant::now);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Instant(system::Instant);
+
+impl Instant {
+    pub(crate) fn now() -> Self {
+        Self(if is_simulated() { *EPOCH + executor::now() } else { system::Instant::now() })
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        Self::now() - *self
+    }
+}
+
+impl openraft::Instant for Instant {
+    fn now() -> Self {
+        Self::now()
+    }
+}
+
+impl Add<Duration> for Instant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + duration)
+    }
+}
+
+impl AddAssign<Duration> for Instant {
+    fn add_assign(&mut self, duration: Duration) {
+        self.0 += duration;
+    }
+}
+
+impl Sub<Duration> for Instant {
+    type Output = Self;
+
+    fn sub(self, duration: Duration) -> Self {
+        Self(self.0 - duration)
+    }
+}
+
+impl SubAssign<Duration> for Instant {
+    fn sub_assign(&mut self, duration: Duration) {
+        self.0 -= duration;
+    }
+}
+
+impl Sub for Instant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.0 - earlier.0
+    }
+}
+
+pub(crate) type Sleep = Either<Timer, Pin<Box<tokio::time::Sleep>>>;
+
+pub(crate) fn sleep(duration: Duration) -> Sleep {
+    match is_simulated() {
+        true => Either::Left(Timer::at(executor::now() + duration)),
+        false => Either::Right(Box::pin(system::sleep(duration))),
+    }
+}
+
+pub(crate) struct Timeout<F> {
+    future: Pin<Box<F>>,
+    deadline: Sleep,
+}
+
+pub(crate) fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
+    Timeout { future: Box::pin(future), deadline: sleep(duration) }
+}
+
+pub(crate) fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
+    timeout(deadline - Instant::now(), future)
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = io::Result<F::Output>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Poll::Ready(output) = self.future.poll_unpin(cx) {
+            return Poll::Ready(Ok(output));
+        }
+        self.deadline.poll_unpin(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}

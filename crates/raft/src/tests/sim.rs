@@ -1,0 +1,79 @@
+//! This crate and openraft in a simulator: whole clusters on one thread, from one seed. See `docs/internals/simulators.md`.
+//!
+//! [`executor`], [`network`] and [`disk`] stand behind `crate::runtime`. Their state is local to the thread, and each run has
+//! a new one. [`faults`] is the schedule, [`history`] has the invariants.
+
+mod application;
+mod cluster;
+pub(super) mod disk;
+pub(super) mod executor;
+mod failover;
+mod faults;
+mod history;
+mod mutants;
+pub(super) mod network;
+mod process;
+pub(super) mod rng;
+mod seeds;
+
+use std::{
+    cell::Cell, collections::BTreeMap, ops::RangeInclusive, panic::catch_unwind, rc::Rc, thread,
+};
+
+/// The number of a machine.
+type Host = u64;
+
+const HOSTS: RangeInclusive<Host> = 1..=5;
+
+/// A bug in what surrounds the crate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutant {
+    /// A machine that lost its log comes back under its old id and votes.
+    OldIdWithoutLog,
+    /// A machine that lost its log comes back under its old id. It waits for the log before it votes, but leads at once
+    /// when it comes to entries of a cluster in which it was alone.
+    OldIdLeadsInReplay,
+    /// Log entries count as durable before they are synced.
+    TailLostAfterAck,
+    /// A leader answers reads without a barrier.
+    NoBarrier,
+}
+
+/// The result of a seed.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Outcome {
+    /// The first invariant that was violated, and how.
+    violation: Option<(&'static str, String)>,
+    /// One line for each event: microseconds, machine, kind, detail.
+    trace: Vec<String>,
+    /// The number of events of each kind.
+    counts: BTreeMap<&'static str, u64>,
+}
+
+/// Plays `scenario` until it ends or an invariant is violated.
+fn run<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    scenario: impl FnOnce() -> F + Send,
+) -> Outcome {
+    thread::scope(|scope| scope.spawn(|| play(seed, scenario())).join().unwrap())
+}
+
+fn play(seed: u64, scenario: impl Future<Output = ()> + 'static) -> Outcome {
+    rng::seed(seed);
+    executor::start();
+    let has_ended = Rc::new(Cell::new(false));
+    let end = Rc::clone(&has_ended);
+    executor::spawn(async move {
+        scenario.await;
+        end.set(true);
+    });
+    while !has_ended.get() && !history::is_violated() {
+        if let Err(panic) = catch_unwind(executor::step) {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+            history::violate("no_member_fails", text.unwrap_or("a panic").to_owned());
+        }
+    }
+    HOSTS.chain([0]).for_each(executor::kill);
+    history::take_outcome()
+}

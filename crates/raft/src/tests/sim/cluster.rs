@@ -1,0 +1,149 @@
+//! Simulated machines: their disks, and the start and end of their processes.
+
+use super::{
+    HOSTS, Host, Mutant,
+    application::Ledger,
+    disk::Log,
+    executor::{self, now},
+    history, network, process, rng,
+};
+use crate::{Member, RaftConfig, RaftNode, runtime::sleep};
+use blockraft_primitives::{NodeId, node_number};
+use std::{
+    cell::{RefCell, RefMut},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+/// The time that a cluster without faults has to reach a state.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+pub(super) struct Cluster {
+    pub(super) config: RaftConfig,
+    pub(super) mutant: Option<Mutant>,
+    /// The machines that the operator wants as voters. Leaders work towards it.
+    pub(super) roster: RefCell<BTreeSet<Host>>,
+    /// For [`Mutant::OldIdLeadsInReplay`].
+    pub(super) replays: Arc<process::Replays>,
+    machines: BTreeMap<Host, RefCell<Machine>>,
+}
+
+#[derive(Default)]
+pub(super) struct Machine {
+    /// `None` before the first start.
+    pub(super) id: Option<NodeId>,
+    pub(super) log: Arc<Log>,
+    pub(super) ledger: Arc<Ledger>,
+    /// `None` unless it serves.
+    pub(super) raft: Option<RaftNode>,
+}
+
+pub(super) fn member(host: Host) -> Member {
+    Member { raft_addr: network::address(host).to_string(), rpc_addr: String::new() }
+}
+
+impl Cluster {
+    /// Founds a cluster of `size` voters, and waits until it works.
+    pub(super) async fn found(size: u64, config: RaftConfig, mutant: Option<Mutant>) -> Rc<Self> {
+        history::event("cluster", format_args!("of {size}, {config:?}"));
+        let machines = HOSTS.map(|host| (host, RefCell::default())).collect();
+        let roster = RefCell::new((1..=size).collect());
+        let cluster = Rc::new(Self { config, mutant, roster, replays: Arc::default(), machines });
+        (1..=size).for_each(|host| cluster.restart(host, Duration::ZERO));
+        cluster.until("all serve", || (1..=size).all(|host| cluster.raft(host).is_some())).await;
+        let members = cluster.roster_ids().into_iter().map(|id| (id, member(node_number(id))));
+        cluster.raft(1).unwrap().initialize(members.collect()).await.unwrap();
+        cluster.settle().await;
+        cluster
+    }
+
+    pub(super) fn machine(&self, host: Host) -> RefMut<'_, Machine> {
+        self.machines[&host].borrow_mut()
+    }
+
+    pub(super) fn raft(&self, host: Host) -> Option<RaftNode> {
+        self.machine(host).raft.clone()
+    }
+
+    /// The machine that was elected last.
+    pub(super) fn leader(&self) -> Host {
+        node_number(history::last_leader().unwrap().1)
+    }
+
+    pub(super) fn hosts(&self) -> Vec<Host> {
+        self.roster.borrow().iter().copied().collect()
+    }
+
+    pub(super) fn roster_ids(&self) -> BTreeSet<NodeId> {
+        self.roster.borrow().iter().filter_map(|host| self.machine(*host).id).collect()
+    }
+
+    /// Whether the machines of the roster are the voters, each with its log.
+    pub(super) fn is_complete(&self) -> bool {
+        history::has_voters(&self.roster_ids())
+            && self.replays.lock().is_empty()
+            && self.hosts().into_iter().all(|host| self.machine(host).ledger.entry_count() > 0)
+    }
+
+    /// Kills the process of `host`, if there is one, and starts another after `downtime`.
+    pub(super) fn restart(self: &Rc<Self>, host: Host, downtime: Duration) {
+        let raft = self.machine(host).raft.take();
+        // The handle is dropped as a part of its process.
+        executor::spawn_on(host, async move { drop(raft) });
+        executor::kill(host);
+        let machine = self.machine(host);
+        machine.log.crash();
+        machine.ledger.crash();
+        if self.mutant == Some(Mutant::TailLostAfterAck) {
+            machine.log.lose_tail(rng::index(8));
+        }
+        let cluster = Rc::clone(self);
+        executor::spawn_on(host, async move {
+            sleep(downtime).await;
+            process::run(cluster, host).await;
+        });
+    }
+
+    /// Like [`Self::restart`], and other machines get no sign of it.
+    pub(super) fn cut_power(self: &Rc<Self>, host: Host, downtime: Duration) {
+        network::forget_connections(host);
+        HOSTS.for_each(|other| network::partition(other, host, downtime));
+        self.restart(host, downtime);
+    }
+
+    /// Like [`Self::restart`], with a new disk.
+    pub(super) fn wipe(self: &Rc<Self>, host: Host, downtime: Duration) {
+        self.restart(host, downtime);
+        let mut machine = self.machine(host);
+        *machine = Machine { id: machine.id, ..Machine::default() };
+        if self.mutant == Some(Mutant::OldIdLeadsInReplay) {
+            self.replays.lock().insert(host, history::acked_len());
+        }
+    }
+
+    /// Waits until the roster votes, a new write is acknowledged, and every voter has applied it.
+    pub(super) async fn settle(&self) {
+        self.until("the roster votes", || self.is_complete()).await;
+        let before = history::acked_len();
+        self.until("a write is acknowledged", || history::acked_len() > before).await;
+        let acked_len = history::acked_len();
+        let has_all = |host| self.machine(host).ledger.entry_count() >= acked_len;
+        self.until("all voters apply it", || self.hosts().into_iter().all(has_all)).await;
+    }
+
+    /// Waits for a state. It violates `progress` if that does not come.
+    pub(super) async fn until(&self, wish: &str, is_reached: impl Fn() -> bool) {
+        let deadline = now() + PATIENCE;
+        while !is_reached() {
+            if now() > deadline {
+                for raft in HOSTS.filter_map(|host| self.raft(host)) {
+                    history::event("status", format_args!("{raft:?}"));
+                }
+                history::violate("progress", format!("not within {PATIENCE:?}: {wish}"));
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}

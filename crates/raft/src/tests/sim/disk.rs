@@ -1,0 +1,169 @@
+//! Simulated disks: their latency, files, and a log that keeps the contract of [`LogDevice`] and no more.
+
+use super::{executor, history, rng};
+use crate::LogDevice;
+use blockraft_storage::{LogBounds, LogRecord, StorageError};
+use parking_lot::Mutex;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+thread_local! {
+    static STALL_PERMILLE: Cell<u64> = const { Cell::new(0) };
+    static FILES: RefCell<BTreeMap<PathBuf, Vec<u8>>> = RefCell::default();
+}
+
+/// Sets how many operations of a thousand stall.
+pub(super) fn set_stalls(permille: u64) {
+    STALL_PERMILLE.set(permille);
+}
+
+/// The time that one operation takes.
+pub(crate) fn latency() -> Duration {
+    rng::millis(0..=if rng::chance(STALL_PERMILLE.get()) { 400 } else { 3 })
+}
+
+pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    Ok(FILES.with_borrow(|files| files.get(path).cloned()).ok_or(io::ErrorKind::NotFound)?)
+}
+
+pub(crate) fn write_file(path: &Path, bytes: Vec<u8>) {
+    FILES.with_borrow_mut(|files| files.insert(path.to_owned(), bytes));
+}
+
+pub(super) fn remove_file(path: &Path) {
+    FILES.with_borrow_mut(|files| files.remove(path));
+}
+
+/// The log of one machine.
+#[derive(Default)]
+pub(super) struct Log(Mutex<LogState>);
+
+#[derive(Default)]
+struct LogState {
+    content: Content,
+    /// The commit mark that the next append or vote writes.
+    committed: Option<Vec<u8>>,
+    /// The number of writes before the one during which the power fails.
+    writes_left: Option<u64>,
+    /// The content when it did.
+    remains: Option<Content>,
+}
+
+#[derive(Clone, Default)]
+struct Content {
+    records: Vec<LogRecord>,
+    vote: Option<Vec<u8>>,
+    committed: Option<Vec<u8>>,
+    purged: Option<(u64, Vec<u8>)>,
+    needed: Option<u64>,
+}
+
+impl Log {
+    /// Stops the machine in the write that follows `write_count` others. The caller then ends its process.
+    pub(super) fn fail_after(&self, write_count: u64) {
+        self.0.lock().writes_left = Some(write_count);
+    }
+
+    /// Drops what was not synced.
+    pub(super) fn crash(&self) {
+        let mut log = self.0.lock();
+        let content = log.remains.take().unwrap_or_else(|| log.content.clone());
+        *log = LogState { committed: content.committed.clone(), content, ..LogState::default() };
+    }
+
+    /// Drops the last records, although they were synced.
+    pub(super) fn lose_tail(&self, count: usize) {
+        let records = &mut self.0.lock().content.records;
+        records.truncate(records.len().saturating_sub(count).max(1));
+    }
+
+    fn write(&self, change: impl FnOnce(&mut Content)) -> Result<(), StorageError> {
+        let mut log = self.0.lock();
+        let before = (log.writes_left == Some(0)).then(|| log.content.clone());
+        log.writes_left = log.writes_left.and_then(|count| count.checked_sub(1));
+        change(&mut log.content);
+        if let Some(mut torn) = before {
+            let appended = log.content.records.get(torn.records.len()..).unwrap_or_default();
+            torn.records.extend_from_slice(&appended[..rng::index(appended.len() + 1)]);
+            log.remains = Some(if rng::chance(300) { log.content.clone() } else { torn });
+            history::event("write torn", "");
+            executor::pause(executor::host(), Duration::from_secs(3600));
+        }
+        Ok(())
+    }
+}
+
+impl LogDevice for Log {
+    fn append(&self, records: &[LogRecord]) -> Result<(), StorageError> {
+        let committed = self.read_committed();
+        self.write(|log| {
+            let purged = log.purged.as_ref().map(|(index, _)| *index);
+            for record in records {
+                let last = log.records.last().map(|record| record.index).or(purged);
+                assert!(last.is_none_or(|last| last + 1 == record.index), "a gap behind {last:?}");
+                log.records.push(record.clone());
+            }
+            log.committed = committed;
+        })
+    }
+
+    fn read(&self, range: Range<u64>, _bytes_max: usize) -> Result<Vec<LogRecord>, StorageError> {
+        let records = &self.0.lock().content.records;
+        Ok(records.iter().filter(|record| range.contains(&record.index)).cloned().collect())
+    }
+
+    fn bounds(&self) -> Result<LogBounds, StorageError> {
+        let records = &self.0.lock().content.records;
+        let index = |record: &LogRecord| record.index;
+        Ok(LogBounds { first: records.first().map(index), last: records.last().map(index) })
+    }
+
+    fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
+        history::event("log truncated", index);
+        self.write(|log| log.records.retain(|record| record.index < index))
+    }
+
+    fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
+        history::event("log purged", index);
+        self.write(|log| {
+            log.records.retain(|record| record.index > index);
+            log.purged = log.purged.take().max(Some((index, mark.to_vec())));
+        })
+    }
+
+    fn purged(&self) -> Option<Vec<u8>> {
+        self.0.lock().content.purged.clone().map(|(_, mark)| mark)
+    }
+
+    fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
+        let committed = self.read_committed();
+        self.write(|log| (log.vote, log.committed) = (Some(vote.to_vec()), committed))
+    }
+
+    fn read_vote(&self) -> Option<Vec<u8>> {
+        self.0.lock().content.vote.clone()
+    }
+
+    fn save_committed(&self, committed: &[u8]) -> Result<(), StorageError> {
+        self.0.lock().committed = Some(committed.to_vec());
+        Ok(())
+    }
+
+    fn read_committed(&self) -> Option<Vec<u8>> {
+        self.0.lock().committed.clone()
+    }
+
+    fn save_needed(&self, index: u64) -> Result<(), StorageError> {
+        self.write(|log| log.needed = Some(index))
+    }
+
+    fn read_needed(&self) -> Option<u64> {
+        self.0.lock().content.needed
+    }
+}

@@ -1,0 +1,61 @@
+//! How soon a leader is replaced, and when it is not, with the default timers.
+
+use super::{
+    HOSTS, Host,
+    cluster::Cluster,
+    executor::{self, now},
+    history, network, rng, run,
+};
+use crate::{RaftConfig, runtime::sleep};
+use std::{rc::Rc, time::Duration};
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Strikes the leader. Another one must be elected within `limit_ms`, or none at all.
+fn check(limit_ms: Option<u64>, fault: fn(&Rc<Cluster>, Host)) {
+    for seed in 0..10 {
+        let outcome = run(seed, || async move {
+            network::set_latency(1);
+            let cluster = Cluster::found(rng::pick(&[3, 5]), RaftConfig::default(), None).await;
+            sleep(rng::millis(100..=300)).await;
+            let before = history::last_leader();
+            fault(&cluster, cluster.leader());
+            sleep(Duration::from_millis(limit_ms.unwrap_or(2000))).await;
+            assert_eq!(history::last_leader() != before, limit_ms.is_some(), "at {:?}", now());
+        });
+        assert_eq!(outcome.violation, None, "seed {seed}:\n{}", outcome.trace.join("\n"));
+    }
+}
+
+#[test]
+fn a_leader_that_is_killed_is_replaced_within_four_heartbeats() {
+    check(Some(200), |cluster, leader| cluster.restart(leader, LONG));
+}
+
+#[test]
+fn a_leader_whose_address_ends_with_it_is_replaced_before_its_lease_ends() {
+    check(Some(500), |cluster, leader| {
+        cluster.restart(leader, LONG);
+        HOSTS.for_each(|other| network::partition(other, leader, LONG));
+    });
+}
+
+#[test]
+fn a_leader_without_power_is_replaced_by_the_timers() {
+    check(Some(2000), |cluster, leader| cluster.cut_power(leader, LONG));
+}
+
+#[test]
+fn a_leader_that_stalls_stays() {
+    check(None, |_, leader| executor::pause(leader, Duration::from_millis(750)));
+}
+
+#[test]
+fn a_leader_whose_connections_are_reset_stays() {
+    check(None, |_, leader| HOSTS.for_each(|other| network::reject(leader, other, Duration::ZERO)));
+}
+
+#[test]
+fn a_leader_that_a_minority_takes_for_dead_stays() {
+    check(None, |_, leader| network::reject(leader, leader % 3 + 1, LONG));
+}

@@ -1,0 +1,164 @@
+//! A schedule: a cluster of a random shape, faults that overlap, then peace.
+
+use super::{
+    HOSTS, Host, Mutant,
+    cluster::Cluster,
+    disk,
+    executor::{self, Timer, now},
+    history, network, rng,
+};
+use crate::{RaftConfig, runtime::sleep};
+use std::{rc::Rc, time::Duration};
+
+/// The time in which faults begin.
+const FAULT_PHASE: Duration = Duration::from_secs(10);
+
+/// Strikes a machine for some time.
+type Fault = fn(&Rc<Cluster>, Host, Duration);
+
+pub(super) const FAULTS: [(&str, Fault); 13] = [
+    ("kill", Cluster::restart),
+    ("power cut", Cluster::cut_power),
+    ("power cut in a write", tear_write),
+    ("power cut of all", |cluster, _, time| {
+        cluster.hosts().into_iter().for_each(|host| cluster.cut_power(host, time))
+    }),
+    ("pause", pause),
+    ("partition", split),
+    ("partition of one route", |cluster, host, time| {
+        network::partition(host, rng::pick(&cluster.hosts()), time)
+    }),
+    ("partition of what arrives", |_, host, time| {
+        HOSTS.for_each(|other| network::partition(other, host, time))
+    }),
+    ("congestion", |_, host, time| HOSTS.for_each(|other| network::congest(host, other, time))),
+    ("firewall", firewall),
+    ("hand-over", hand_over),
+    ("attempt to wipe", wipe),
+    ("attempt to resize", resize),
+];
+
+pub(super) async fn schedule(mutant: Option<Mutant>) {
+    // Small limits, so that a few hundred entries reach them.
+    let config = RaftConfig {
+        snapshot_entry_interval: rng::pick(&[10, 40, 10_000]),
+        log_entries_kept: rng::pick(&[0, 4, 20]),
+        append_entry_count_max: rng::pick(&[2, 8, 256]),
+        snapshot_chunk_bytes: rng::pick(&[100, 500, 10_000]),
+        ..RaftConfig::default()
+    };
+    network::set_latency(rng::pick(&[1, 4, 12]));
+    // With a single founder this mutant would be found by the fault of the other old id.
+    let sizes: &[u64] =
+        if mutant == Some(Mutant::OldIdWithoutLog) { &[3] } else { &[1, 1, 3, 3, 3, 5] };
+    let cluster = Cluster::found(rng::pick(sizes), config, mutant).await;
+    if cluster.hosts().len() == 1 {
+        sleep(rng::millis(0..=1000)).await;
+        (2..=3).for_each(|host| enrol(&cluster, host));
+    }
+    disk::set_stalls(rng::pick(&[0, 5, 50]));
+    // Each schedule has a few kinds of faults, so that rare combinations of them are frequent in some.
+    let kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
+    let end = now() + FAULT_PHASE;
+    executor::spawn(cut_snapshots(Rc::clone(&cluster), end));
+    let mut peace = end;
+    while now() < end {
+        let (name, fault) = rng::pick(&kinds);
+        let host = if rng::chance(400) { cluster.leader() } else { rng::pick(&cluster.hosts()) };
+        let time = rng::millis(0..=rng::pick(&[100, 1500, 4000]));
+        history::event(name, format_args!("at n{host} for {time:?}"));
+        fault(&cluster, host, time);
+        peace = peace.max(now() + time);
+        sleep(rng::millis(0..=rng::pick(&[50, 700, 2000]))).await;
+    }
+    Timer::at(peace).await;
+    disk::set_stalls(0);
+    history::event("peace", "");
+    cluster.settle().await;
+}
+
+fn pause(_: &Rc<Cluster>, host: Host, time: Duration) {
+    executor::pause(host, time);
+}
+
+fn tear_write(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+    cluster.machine(host).log.fail_after(rng::within(0..=3));
+    let cluster = Rc::clone(cluster);
+    executor::spawn(async move {
+        sleep(time / 2).await;
+        cluster.cut_power(host, time / 2);
+    });
+}
+
+fn split(_: &Rc<Cluster>, host: Host, time: Duration) {
+    let (inside, outside): (Vec<_>, Vec<_>) =
+        HOSTS.partition(|other| *other == host || rng::chance(200));
+    for one in inside {
+        for other in &outside {
+            network::partition(one, *other, time);
+            network::partition(*other, one, time);
+        }
+    }
+}
+
+/// Makes a living machine look dead to most others.
+fn firewall(_: &Rc<Cluster>, host: Host, time: Duration) {
+    HOSTS.filter(|_| rng::chance(750)).for_each(|other| network::reject(host, other, time));
+}
+
+fn hand_over(cluster: &Rc<Cluster>, to: Host, _: Duration) {
+    let leader = cluster.leader();
+    let to = cluster.machine(to).id.filter(|_| to != leader);
+    let Some(raft) = cluster.raft(leader) else { return };
+    executor::spawn_on(leader, async move {
+        if raft.transfer_leadership(to).await.is_ok() {
+            history::event("handed over", "");
+        }
+    });
+}
+
+/// Takes a disk away, unless the rest would be no majority.
+fn wipe(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+    if cluster.is_complete() && cluster.hosts().len() >= 3 {
+        history::event("disk wiped", host);
+        cluster.wipe(host, time / 4);
+    }
+}
+
+/// Adds a machine to the roster, or takes `host` off it. A removed member keeps running.
+fn resize(cluster: &Rc<Cluster>, host: Host, _: Duration) {
+    if !cluster.is_complete() {
+        return;
+    }
+    let (hosts, other) = (cluster.hosts(), rng::within(HOSTS));
+    if !hosts.contains(&other) {
+        enrol(cluster, other);
+    } else if hosts.len() > 1 {
+        history::event("member removed", host);
+        cluster.roster.borrow_mut().remove(&host);
+    }
+}
+
+fn enrol(cluster: &Rc<Cluster>, host: Host) {
+    history::event("member added", host);
+    cluster.roster.borrow_mut().insert(host);
+    cluster.restart(host, Duration::ZERO);
+}
+
+/// Strikes the receiver, the sender or the connection while a snapshot is on its way.
+async fn cut_snapshots(cluster: Rc<Cluster>, end: Duration) {
+    while now() < end {
+        let receiver = HOSTS.into_iter().find(|host| cluster.machine(*host).ledger.is_receiving());
+        if let Some(host) = receiver.filter(|_| rng::chance(200)) {
+            history::event("snapshot cut off", host);
+            let time = rng::millis(0..=200);
+            match rng::index(3) {
+                0 => cluster.cut_power(host, time),
+                1 => cluster.restart(cluster.leader(), time),
+                _ => network::reject(host, cluster.leader(), time),
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        sleep(rng::millis(0..=30)).await;
+    }
+}

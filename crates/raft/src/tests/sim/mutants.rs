@@ -1,0 +1,35 @@
+//! Planted bugs are found within 200 seeds, by the harm that they do to clients.
+
+use super::{Mutant, faults::schedule, run};
+
+const SEED_COUNT: u64 = 200;
+
+fn check(mutant: Mutant, expected: &str) {
+    let found = (0..SEED_COUNT).find_map(|seed| {
+        let (invariant, problem) = run(seed, || schedule(Some(mutant))).violation?;
+        (invariant == expected).then_some((seed, problem))
+    });
+    let (seed, problem) =
+        found.unwrap_or_else(|| panic!("{mutant:?} is not found in {SEED_COUNT} seeds"));
+    eprintln!("raft crate, {mutant:?}: seed {seed}, {expected}: {problem}");
+}
+
+#[test]
+fn an_old_id_that_votes_without_its_log_is_found() {
+    check(Mutant::OldIdWithoutLog, "no_acked_write_lost");
+}
+
+#[test]
+fn an_old_id_that_leads_while_it_gets_its_log_again_is_found() {
+    check(Mutant::OldIdLeadsInReplay, "no_acked_write_lost");
+}
+
+#[test]
+fn a_log_that_is_not_synced_is_found() {
+    check(Mutant::TailLostAfterAck, "no_acked_write_lost");
+}
+
+#[test]
+fn a_leader_that_ignores_the_barrier_is_found() {
+    check(Mutant::NoBarrier, "reads_are_linearizable");
+}

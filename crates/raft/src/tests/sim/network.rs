@@ -1,0 +1,214 @@
+//! TCP between simulated machines. Bytes of a connection arrive in order, late and in pieces; a partition holds them back
+//! until it ends. A machine without power says nothing, and resets a connection only when it is written to afterwards.
+
+use super::{
+    Host,
+    executor::{self, Timer, now},
+    rng,
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, VecDeque},
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::{Arc, Weak},
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+use tokio::{io::ReadBuf, sync::mpsc};
+
+thread_local! {
+    static NETWORK: RefCell<Network> = RefCell::default();
+}
+
+#[derive(Default)]
+struct Network {
+    latency_max_ms: u64,
+    routes: BTreeMap<(Host, Host), Route>,
+    listeners: BTreeMap<Host, mpsc::Sender<Socket>>,
+    pipes: Vec<Weak<Mutex<Pipe>>>,
+}
+
+/// The times at which the faults of one direction between two machines end.
+#[derive(Default)]
+struct Route {
+    partition_end: Duration,
+    congestion_end: Duration,
+    rejection_end: Duration,
+}
+
+/// One direction of a connection.
+#[derive(Debug, Default)]
+struct Pipe {
+    from: Host,
+    to: Host,
+    /// With the times of their arrival. An empty one ends the stream.
+    segments: VecDeque<(Duration, Bytes)>,
+    reader: Option<Waker>,
+    /// The writing machine has lost power since it connected.
+    is_orphan: bool,
+}
+
+/// A name for `host`; no socket of the system is opened.
+pub(super) fn address(host: Host) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, host as u16).into()
+}
+
+pub(super) fn set_latency(max_ms: u64) {
+    NETWORK.with_borrow_mut(|network| network.latency_max_ms = max_ms);
+}
+
+/// Holds back what `from` sends to `to`.
+pub(super) fn partition(from: Host, to: Host, duration: Duration) {
+    with_route(from, to, |route| route.partition_end = route.partition_end.max(now() + duration));
+}
+
+/// Delays what `from` sends to `to` by up to several heartbeats.
+pub(super) fn congest(from: Host, to: Host, duration: Duration) {
+    with_route(from, to, |route| route.congestion_end = now() + duration);
+}
+
+/// Resets the connections between two machines and refuses new ones, as a firewall does.
+pub(super) fn reject(one: Host, other: Host, duration: Duration) {
+    for (from, to) in [(one, other), (other, one)] {
+        with_route(from, to, |route| route.rejection_end = now() + duration);
+        for_pipes_of(from, |pipe| {
+            if pipe.to == to {
+                pipe.segments.truncate(rng::index(pipe.segments.len() + 1));
+                pipe.push(now(), Bytes::new());
+            }
+        });
+    }
+}
+
+/// Makes `host` forget its connections without closing them.
+pub(super) fn forget_connections(host: Host) {
+    for_pipes_of(host, |pipe| pipe.is_orphan = true);
+}
+
+fn with_route<T>(from: Host, to: Host, visit: impl FnOnce(&mut Route) -> T) -> T {
+    NETWORK.with_borrow_mut(|network| visit(network.routes.entry((from, to)).or_default()))
+}
+
+fn for_pipes_of(from: Host, visit: impl Fn(&mut Pipe)) {
+    NETWORK.with_borrow(|network| {
+        for pipe in network.pipes.iter().filter_map(Weak::upgrade) {
+            let mut pipe = pipe.lock();
+            if pipe.from == from {
+                visit(&mut pipe);
+            }
+        }
+    });
+}
+
+/// When a segment that is sent now arrives.
+fn arrival(from: Host, to: Host) -> Duration {
+    let usual_ms = NETWORK.with_borrow(|network| network.latency_max_ms);
+    with_route(from, to, |route| {
+        let max_ms = if route.congestion_end > now() { 300 } else { usual_ms };
+        now().max(route.partition_end) + rng::millis(0..=max_ms)
+    })
+}
+
+impl Pipe {
+    fn open(from: Host, to: Host) -> Arc<Mutex<Self>> {
+        let pipe = Arc::new(Mutex::new(Self { from, to, ..Self::default() }));
+        NETWORK.with_borrow_mut(|network| network.pipes.push(Arc::downgrade(&pipe)));
+        pipe
+    }
+
+    fn push(&mut self, at: Duration, bytes: Bytes) {
+        self.segments.push_back((at, bytes));
+        if let Some(reader) = self.reader.take() {
+            executor::wake_at(at, reader);
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Listener {
+    pub(crate) address: SocketAddr,
+    backlog: tokio::sync::Mutex<mpsc::Receiver<Socket>>,
+}
+
+impl Listener {
+    pub(crate) fn bind(address: &str) -> Self {
+        let (sender, backlog) = mpsc::channel(128);
+        NETWORK.with_borrow_mut(|network| network.listeners.insert(executor::host(), sender));
+        Self { address: address.parse().unwrap(), backlog: backlog.into() }
+    }
+
+    pub(crate) async fn accept(&self) -> (Socket, SocketAddr) {
+        let socket = self.backlog.lock().await.recv().await.unwrap();
+        let from = socket.input.lock().from;
+        (socket, address(from))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Socket {
+    input: Arc<Mutex<Pipe>>,
+    output: Arc<Mutex<Pipe>>,
+}
+
+impl Socket {
+    pub(crate) async fn connect(address: &str) -> io::Result<Self> {
+        let from = executor::host();
+        let to = Host::from(address.parse::<SocketAddr>().unwrap().port());
+        Timer::at(arrival(from, to)).await;
+        Timer::at(arrival(to, from)).await;
+        let is_open = with_route(from, to, |route| route.rejection_end <= now());
+        let listener = NETWORK.with_borrow(|network| network.listeners.get(&to).cloned());
+        let place =
+            listener.filter(|_| is_open).and_then(|backlog| backlog.try_reserve_owned().ok());
+        let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
+        let (output, input) = (Pipe::open(from, to), Pipe::open(to, from));
+        place.send(Self { input: Arc::clone(&output), output: Arc::clone(&input) });
+        Ok(Self { input, output })
+    }
+
+    pub(crate) fn poll_read(
+        &self,
+        cx: &Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut pipe = self.input.lock();
+        match pipe.segments.front_mut() {
+            Some((at, bytes)) if *at <= now() => {
+                let piece = bytes.split_to(bytes.len().min(buffer.remaining()));
+                buffer.put_slice(&piece);
+                if bytes.is_empty() && !piece.is_empty() {
+                    pipe.segments.pop_front();
+                }
+                return Poll::Ready(Ok(()));
+            }
+            Some((at, _)) => executor::wake_at(*at, cx.waker().clone()),
+            None => pipe.reader = Some(cx.waker().clone()),
+        }
+        Poll::Pending
+    }
+
+    /// Sends some of `bytes`, and returns how many.
+    pub(crate) fn write(&self, bytes: &[u8]) -> usize {
+        let (mut input, mut output) = (self.input.lock(), self.output.lock());
+        let len = if rng::chance(50) { 1 + rng::index(bytes.len()) } else { bytes.len() };
+        let at = arrival(output.from, output.to);
+        output.push(at, Bytes::copy_from_slice(&bytes[..len]));
+        if input.is_orphan {
+            input.push(at, Bytes::new());
+        }
+        len
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let mut output = self.output.lock();
+        if !output.is_orphan {
+            let at = arrival(output.from, output.to);
+            output.push(at, Bytes::new());
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The process of a simulated machine: a [`RaftNode`], its clients, and the upkeep of the membership that the `node` crate has.
+
+use super::{
+    Host, Mutant,
+    application::Ledger,
+    cluster::{Cluster, member},
+    executor, history, rng,
+};
+use crate::{
+    Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode, RaftStatus,
+    Spawner, Transport, TransportConfig, needs_new_id,
+    network::{PRE_VOTE, VOTE},
+    runtime::{sleep, timeout},
+    tests::harness::{CLUSTER, Echo},
+};
+use blockraft_primitives::{NodeId, node_number, raft_id};
+use blockraft_storage::Identity;
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+/// Machines that get their log again under their old id, with the number of entries that they need.
+pub(super) type Replays = Mutex<BTreeMap<Host, usize>>;
+
+pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
+    let (id, log, ledger) = {
+        let mut machine = cluster.machine(host);
+        let keeps_id =
+            matches!(cluster.mutant, Some(Mutant::OldIdWithoutLog | Mutant::OldIdLeadsInReplay));
+        let old = machine.id.filter(|id| keeps_id || !needs_new_id(&*machine.log, *id).unwrap());
+        machine.id = old.or_else(|| raft_id(host, rng::next()));
+        (machine.id.unwrap(), Arc::clone(&machine.log), Arc::clone(&machine.ledger))
+    };
+    history::event("start", format_args!("as {id:x}"));
+    let spawner = Spawner::default();
+    let identity = Identity { cluster_id: CLUSTER, node_id: id };
+    let transport = Transport::new(identity, TransportConfig::default(), spawner.clone());
+    let listener = Transport::bind(&member(host).raft_addr).await.unwrap();
+    let raft =
+        RaftNode::start(cluster.config.clone(), log, ledger.clone(), transport.clone(), spawner);
+    let raft = raft.await.expect("a member starts after any crash");
+    let guard =
+        ReplayGuard { raft: raft.handler(Arc::new(Echo)), replays: Arc::clone(&cluster.replays) };
+    transport.serve(listener, Arc::new(guard)).unwrap();
+    cluster.machine(host).raft = Some(raft.clone());
+
+    executor::spawn(observe(raft.clone(), Arc::clone(&cluster.replays)));
+    executor::spawn(serve_clients(raft.clone(), ledger, cluster.mutant));
+    executor::spawn(keep_up(raft.clone(), cluster));
+    history::violate("no_member_fails", format!("{:?}", raft.failed().await));
+}
+
+async fn observe(raft: RaftNode, replays: Arc<Replays>) {
+    let mut changes = raft.status();
+    while changes.changed().await.is_ok() {
+        let status = changes.borrow_and_update();
+        if status.is_leader() {
+            history::check_leader(status.term, status.id);
+        }
+        replays.lock().retain(|host, needed| {
+            *host != executor::host() || status.applied_index < Some(*needed as u64)
+        });
+    }
+}
+
+/// Writes and reads at a member that takes itself for the leader, and now and then at another.
+async fn serve_clients(raft: RaftNode, ledger: Arc<Ledger>, mutant: Option<Mutant>) {
+    loop {
+        sleep(rng::millis(1..=120)).await;
+        let leads = raft.status().borrow().is_leader();
+        if !leads && rng::chance(950) {
+            continue;
+        }
+        if rng::chance(750) {
+            (0..rng::pick(&[1, 1, 1, 5])).for_each(|_| executor::spawn(write(raft.clone())));
+            continue;
+        }
+        let (raft, ledger, acked_len) = (raft.clone(), Arc::clone(&ledger), history::acked_len());
+        executor::spawn(async move {
+            if (leads && mutant == Some(Mutant::NoBarrier)) || raft.barrier().await.is_ok() {
+                history::check_read(acked_len, ledger.entry_count());
+            }
+        });
+    }
+}
+
+async fn write(raft: RaftNode) {
+    let write = rng::next();
+    match raft.propose(Bytes::copy_from_slice(&write.to_be_bytes())).await {
+        Ok(_) => history::check_ack(write),
+        Err(ProposeError::NotLeader { .. }) => history::check_refusal(write),
+        Err(ProposeError::Unknown | ProposeError::Fatal) => history::event("write unknown", write),
+    }
+}
+
+async fn keep_up(raft: RaftNode, cluster: Rc<Cluster>) {
+    loop {
+        sleep(rng::millis(50..=300)).await;
+        let status = raft.status().borrow().clone();
+        if status.is_leader() {
+            // The next look shows what came of it.
+            let _ = timeout(Duration::from_secs(2), approach(&raft, &status, cluster.roster_ids()))
+                .await;
+        }
+    }
+}
+
+/// Takes one step towards a membership of `roster`.
+async fn approach(
+    raft: &RaftNode,
+    status: &RaftStatus,
+    roster: BTreeSet<NodeId>,
+) -> Result<(), MembershipChangeError> {
+    if status.is_changing {
+        return raft.complete_change().await;
+    }
+    let surplus = || status.members.iter().filter(|member| !roster.contains(&member.id));
+    for id in roster.iter().copied() {
+        let host = node_number(id);
+        let former = |voter| {
+            surplus()
+                .filter(|m| m.voter == voter && node_number(m.id) == host)
+                .map(|m| m.id)
+                .collect()
+        };
+        match status.members.iter().find(|member| member.id == id) {
+            None => return raft.add_learner(id, member(host), former(false)).await,
+            Some(known) if known.voter => {}
+            Some(known) if known.matched_index.is_none() => return Ok(()),
+            Some(_) => return raft.promote(id, former(true)).await,
+        }
+    }
+    match surplus().next() {
+        Some(member) => raft.remove(BTreeSet::from([member.id])).await,
+        None => Ok(()),
+    }
+}
+
+/// The guard of [`Mutant::OldIdLeadsInReplay`]: a machine neither gives nor gets votes before it has its log again.
+struct ReplayGuard {
+    raft: Arc<dyn Handler>,
+    replays: Arc<Replays>,
+}
+
+impl Handler for ReplayGuard {
+    fn handle(
+        &self,
+        peer: NodeId,
+        plane: Plane,
+        kind: u8,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+        let is_vote = plane == Plane::Control && matches!(kind, VOTE | PRE_VOTE);
+        let replays = |host| self.replays.lock().contains_key(&host);
+        if is_vote && (replays(executor::host()) || replays(node_number(peer))) {
+            return async { Err(HandlerError("the log is not complete".to_owned())) }.boxed();
+        }
+        self.raft.handle(peer, plane, kind, payload)
+    }
+}

@@ -1,0 +1,66 @@
+//! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs as many instead of the fixed ones, from `BLOCKRAFT_SIM_FIRST` on;
+//! `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
+
+use super::{
+    faults::{FAULTS, schedule},
+    run,
+};
+use std::collections::BTreeMap;
+
+const FIXED_COUNT: u64 = 50;
+
+fn number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
+}
+
+#[test]
+fn every_invariant_holds_for_every_seed() {
+    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
+        let outcome = run(seed, || schedule(None));
+        eprintln!("{}", outcome.trace.join("\n"));
+        return assert_eq!(outcome.violation, None);
+    }
+    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
+    let mut totals = BTreeMap::<_, u64>::new();
+    for seed in first..first + count {
+        let outcome = run(seed, || schedule(None));
+        if let Some((invariant, problem)) = outcome.violation {
+            eprintln!("seed {seed} violates {invariant}: {problem}");
+        }
+        for (kind, events) in outcome.counts {
+            *totals.entry(kind).or_default() += events;
+        }
+    }
+    eprintln!("{count} seeds of the raft crate: {totals:#?}");
+    let total = |kind| totals.get(kind).copied().unwrap_or(0);
+    assert_eq!(
+        total("violation"),
+        0,
+        "replay: BLOCKRAFT_SIM_SEED=N cargo test --release --workspace --lib sim::seeds::every -- --nocapture"
+    );
+    // A simulator in which nothing happens proves nothing.
+    let effects = [
+        "disk wiped",
+        "handed over",
+        "log truncated",
+        "member added",
+        "member removed",
+        "read",
+        "snapshot cut off",
+        "snapshot installed",
+        "write torn",
+    ];
+    for kind in FAULTS.map(|(name, _)| name).into_iter().chain(effects) {
+        assert!(total(kind) >= count / 20, "too seldom: {kind}");
+    }
+    assert!(total("write acked") > 50 * count && total("leader") > 2 * count);
+}
+
+#[test]
+fn one_seed_is_one_run() {
+    for seed in 0..5 {
+        assert_eq!(run(seed, || schedule(None)), run(seed, || schedule(None)));
+    }
+}
