@@ -22,6 +22,8 @@ pub(crate) const LOG_WRITE_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Checking and installing a snapshot that has arrived.
 pub(crate) const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Pause between two tests of the connection while a snapshot is installed.
+pub(crate) const SNAPSHOT_PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Proposals and messages of other members that wait for Raft's core.
 const PROPOSAL_QUEUE_LEN_MAX: u64 = 8192;

@@ -3,8 +3,8 @@
 use super::{
     Contact,
     message::{
-        APPEND, PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, TRANSFER, VOTE,
-        decode_append, decode_chunk,
+        APPEND, PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING, TRANSFER,
+        VOTE, decode_append, decode_chunk,
     },
     snapshot::Receiver,
 };
@@ -82,6 +82,7 @@ async fn snapshot_request(
     match kind {
         SNAPSHOT_BEGIN => answer(receiver.begin(decode(&payload).map_err(refused)?).await),
         SNAPSHOT_CHUNK => answer(receiver.chunk(decode_chunk(payload).map_err(refused)?).await),
+        SNAPSHOT_PING if payload.is_empty() => Ok(Bytes::new()),
         SNAPSHOT_END => {
             let (vote, snapshot) = receiver.end().await.map_err(refused)?;
             answer(raft.install_full_snapshot(vote, snapshot).await)

@@ -19,6 +19,8 @@ pub(super) const TRANSFER: u8 = 4;
 pub(super) const SNAPSHOT_BEGIN: u8 = 1;
 pub(super) const SNAPSHOT_CHUNK: u8 = 2;
 pub(super) const SNAPSHOT_END: u8 = 3;
+/// Only tests the connection. Earlier releases refuse it, which does as well.
+pub(super) const SNAPSHOT_PING: u8 = 4;
 
 /// Bytes before a chunk's data: the snapshot's hash and the offset.
 const CHUNK_HEADER_BYTES: usize = 40;

@@ -4,13 +4,14 @@
 //! order, and ends; the receiver then checks the hash of the whole file and installs it.
 
 use super::message::{
-    SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, SnapshotChunk, encode_chunk,
+    SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING, SnapshotBegin, SnapshotChunk,
+    encode_chunk,
 };
 use crate::{
     Application, ApplicationError, Plane, Spawner, Transport, TransportError,
     codec::{CodecError, decode, encode},
-    config::{SNAPSHOT_CHUNK_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT},
-    runtime::{self, File},
+    config::{SNAPSHOT_CHUNK_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT, SNAPSHOT_PING_INTERVAL},
+    runtime::{self, File, sleep},
     state_machine::SnapshotFile,
     types::{Snapshot, TypeConfig, Vote},
 };
@@ -65,8 +66,19 @@ pub(super) async fn send(
         ask(SNAPSHOT_CHUNK, chunk, SNAPSHOT_CHUNK_TIMEOUT).await?;
         offset += length as u64;
     }
-    let answer = ask(SNAPSHOT_END, Bytes::new(), SNAPSHOT_INSTALL_TIMEOUT).await?;
-    Ok(decode(&answer)?)
+    // A machine that loses power closes no connection: only a write finds that out.
+    let pings = async {
+        loop {
+            sleep(SNAPSHOT_PING_INTERVAL).await;
+            // A broken connection fails the other request, too.
+            let _ = ask(SNAPSHOT_PING, Bytes::new(), SNAPSHOT_CHUNK_TIMEOUT).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        answer = ask(SNAPSHOT_END, Bytes::new(), SNAPSHOT_INSTALL_TIMEOUT) => Ok(decode(&answer?)?),
+        never = pings => never,
+    }
 }
 
 /// Why a snapshot was not taken.

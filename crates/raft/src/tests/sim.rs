@@ -13,6 +13,7 @@ mod history;
 mod mutants;
 pub(super) mod network;
 mod process;
+mod regressions;
 pub(super) mod rng;
 mod seeds;
 

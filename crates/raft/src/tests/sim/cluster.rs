@@ -143,7 +143,7 @@ impl Cluster {
                 }
                 history::violate("progress", format!("not within {PATIENCE:?}: {wish}"));
             }
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(2)).await;
         }
     }
 }
