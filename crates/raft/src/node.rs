@@ -28,6 +28,7 @@ use openraft::{
 };
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch as tokio_watch};
+use tokio_util::task::TaskTracker;
 
 /// One member's Raft; cheap to clone. It runs until [`Self::shutdown`], or until it fails.
 #[derive(Clone)]
@@ -38,6 +39,8 @@ pub struct RaftNode {
     contact: Arc<Contact>,
     /// The lock for changes of the membership, which take two steps.
     change: Arc<Mutex<()>>,
+    /// Has a token for each read barrier that is under way; the network looks at it.
+    barriers: TaskTracker,
     failure: Failure,
     config: RaftConfig,
 }
@@ -73,7 +76,9 @@ impl RaftNode {
         };
         let machine =
             StateMachine::start(Arc::clone(&application), spawner.clone(), failure.clone());
+        let barriers = TaskTracker::new();
         let network = NetworkFactory {
+            barriers: barriers.clone(),
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
             snapshot_chunk_bytes: config.snapshot_chunk_bytes,
@@ -96,7 +101,7 @@ impl RaftNode {
         let status = watch::spawn(&raft, transport, heard, failure.clone(), election_min, &spawner);
         let receiver = Arc::new(Receiver::new(application, spawner));
         let change = Arc::default();
-        Ok(Self { raft, status, receiver, contact, change, failure, config })
+        Ok(Self { raft, status, receiver, contact, change, barriers, failure, config })
     }
 
     /// The handler for the transport: Raft's own planes, and `data` for the data plane.

@@ -23,8 +23,15 @@ use openraft::{
         TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use std::{future::Future, time::Duration};
+use std::{
+    collections::VecDeque,
+    future::{Future, ready},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_util::task::TaskTracker;
 
 type Error = RPCError<TypeConfig>;
 
@@ -32,9 +39,11 @@ type Error = RPCError<TypeConfig>;
 #[derive(Clone, Debug)]
 pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
-    /// For requests that carry entries.
+    /// For requests on the replication plane.
     pub(crate) append_timeout: Duration,
     pub(crate) snapshot_chunk_bytes: usize,
+    /// The read barriers that are under way.
+    pub(crate) barriers: TaskTracker,
 }
 
 impl NetworkFactory {
@@ -106,9 +115,10 @@ impl Network {
         ask(&transport, target, RPCTypes::AppendEntries, plane, APPEND, payload, deadline).await
     }
 
-    /// openraft's budget is one heartbeat; entries have to reach the disk, which may take longer.
-    fn append_deadline(&self, has_entries: bool, option: &RPCOption) -> Duration {
-        if has_entries {
+    /// openraft's budget is one heartbeat; entries have to reach the disk, which may take longer, and a request
+    /// without entries waits behind them.
+    fn append_deadline(&self, option: &RPCOption) -> Duration {
+        if self.plane == Plane::Replication {
             self.factory.append_timeout.max(option.soft_ttl())
         } else {
             option.soft_ttl()
@@ -165,11 +175,15 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        let deadline = self.append_deadline(!rpc.entries.is_empty(), &option);
+        let deadline = self.append_deadline(&option);
         Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
     }
 
     /// Several requests are on their way at a time; answers come back in the order of the requests.
+    ///
+    /// openraft takes a success as the answer to every request that ends at the same entry, also to a later one without
+    /// entries, and as a confirmation of its leadership at that later time. A barrier in between would pass on a deposed
+    /// leader. While one is under way such a success is left out: the later request's own answer says as much.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -178,15 +192,26 @@ impl RaftNetworkV2<TypeConfig> for Network {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
+        let barriers = self.factory.barriers.clone();
+        // The last entry of each request that has no answer yet.
+        let ends = Arc::new(Mutex::new(VecDeque::new()));
+        let sent_ends = Arc::clone(&ends);
         let answers = input
             .map(move |request| {
-                let deadline = self.append_deadline(!request.entries.is_empty(), &option);
+                let deadline = self.append_deadline(&option);
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+                sent_ends.lock().push_back(last);
                 Self::append(self.transport().clone(), self.target, self.plane, request, deadline)
                     .map(move |answer| Ok(answer?.into_stream_result(prev, last)))
             })
             .buffered(APPEND_PIPELINE_LEN)
+            .filter(move |answer| {
+                let mut ends = ends.lock();
+                ends.pop_front();
+                let is_ambiguous = matches!(answer, Ok(Ok(end)) if ends.front() == Some(end));
+                ready(!is_ambiguous || barriers.is_empty())
+            })
             .boxed();
         async move { Ok(answers) }.boxed()
     }

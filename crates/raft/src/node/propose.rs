@@ -81,6 +81,7 @@ impl RaftNode {
     /// was committed before the call. Answers the index that was reached. A new leader calls it
     /// before it builds on its state.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
+        let _token = self.barriers.token();
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
             Err(OpenraftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
