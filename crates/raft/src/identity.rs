@@ -6,10 +6,14 @@ use blockraft_storage::StorageError;
 
 /// Whether the member with this log needs a new id before it starts, because the log is new or has lost entries.
 pub fn needs_new_id(log: &dyn LogDevice, id: NodeId) -> Result<bool, StorageError> {
-    let Some(last) = open_cache(log)?.last() else { return Ok(true) };
+    let cache = open_cache(log)?;
+    let is_of_first_release = node_number(id) == id;
+    let Some(last) = cache.last() else {
+        // A log with a vote was used under this id. Its member may be a voter already: a founder, or by a snapshot.
+        return Ok(is_of_first_release || cache.vote.is_none() || log.read_needed().is_some());
+    };
     // The first release kept the id of a member that had lost its log, and noted what it had to get again. Every member
     // wrote the first entry by itself, so that one alone says nothing.
-    let is_of_first_release = node_number(id) == id;
     if is_of_first_release && last.index == 0 && log.read_needed().is_none() {
         log.truncate_from(0)?;
         return Ok(true);
@@ -21,9 +25,9 @@ pub fn needs_new_id(log: &dyn LogDevice, id: NodeId) -> Result<bool, StorageErro
 mod tests {
     use super::*;
     use crate::{
-        codec::encode_entry,
+        codec::{encode, encode_entry},
         tests::MemoryLog,
-        types::{CommittedLeaderId, Entry, EntryPayload, LogId},
+        types::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote},
     };
     use blockraft_primitives::raft_id;
     use blockraft_storage::LogRecord;
@@ -38,6 +42,14 @@ mod tests {
         needed.into_iter().for_each(|needed| log.save_needed(needed).unwrap());
         let got = needs_new_id(&log, id).unwrap();
         assert_eq!(got, expected, "{entries} entries, {needed:?} needed, id {id}");
+    }
+
+    #[test]
+    fn a_log_with_a_vote_and_no_entries_keeps_its_id() {
+        let log = MemoryLog::default();
+        log.save_vote(&encode(&Vote::new_committed(1, 2))).unwrap();
+        assert!(!needs_new_id(&log, raft_id(3, 9).unwrap()).unwrap());
+        assert!(needs_new_id(&log, 3).unwrap());
     }
 
     #[test]

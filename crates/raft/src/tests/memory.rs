@@ -161,6 +161,7 @@ impl Application for MemoryApplication {
 #[derive(Debug, Default)]
 pub(crate) struct MemoryLog {
     records: Mutex<Vec<LogRecord>>,
+    vote: Mutex<Option<Vec<u8>>>,
     needed: Mutex<Option<u64>>,
     /// What was written, in order, in words.
     pub(super) writes: Mutex<Vec<String>>,
@@ -239,13 +240,14 @@ impl LogDevice for MemoryLog {
         None
     }
 
-    fn save_vote(&self, _vote: &[u8]) -> Result<(), StorageError> {
+    fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
         self.note("vote".to_owned())?;
+        *self.vote.lock() = Some(vote.to_vec());
         Ok(())
     }
 
     fn read_vote(&self) -> Option<Vec<u8>> {
-        None
+        self.vote.lock().clone()
     }
 
     fn save_committed(&self, _committed: &[u8]) -> Result<(), StorageError> {
