@@ -62,10 +62,8 @@ impl Members {
             ids.iter().filter(same).copied().collect()
         };
         let are_gone = |id| before(target, id).is_disjoint(&view.present);
-        let matched = |id| view.matched.get(&id).copied().unwrap_or_default();
-        let is_ready = |id| {
-            view.present.contains(&id) && matched(id) + LAG_MAX >= view.last_index && are_gone(id)
-        };
+        let has_log = |id| view.matched.get(&id).is_some_and(|at| at + LAG_MAX >= view.last_index);
+        let is_ready = |id| view.present.contains(&id) && has_log(id) && are_gone(id);
         if let Some(id) = learners.iter().copied().find(|id| is_ready(*id)) {
             let mut voters = target - &before(target, id);
             voters.insert(id);
