@@ -54,6 +54,8 @@ use submissions::Submissions;
 
 /// How long a leader waits after a block could not be built, milliseconds.
 const BUILD_RETRY_MS: u64 = 100;
+/// How long a leader waits for a hand-over before it asks again, milliseconds.
+const STEP_DOWN_RETRY_MS: u64 = 1000;
 /// Blocks that fail to build one after another before a leader asks to be replaced.
 const BUILD_FAILURE_COUNT_MAX: u32 = 3;
 /// How long a leader waits between evictions, milliseconds: evicted records are only removed with a later block.
@@ -302,6 +304,8 @@ pub struct Leader {
     is_fit: bool,
     /// Earliest time of the next eviction.
     room_at: Tick,
+    /// When `StepDown` is repeated if the outcome of a block is still unknown.
+    step_down_at: Tick,
     /// Blocks that are wanted at once on top of the head.
     owed: u64,
 }
@@ -321,6 +325,7 @@ impl Leader {
             wake_at: None,
             is_fit: true,
             room_at: Tick::default(),
+            step_down_at: Tick::default(),
             owed: 0,
         }
     }
@@ -352,6 +357,9 @@ impl Leader {
         if let (Role::Leading { term }, true) = (self.role, self.is_fit) {
             self.submissions.propose(term, &mut out);
             self.build(term, now, &mut out);
+            if !self.pipeline.are_outcomes_known() && now.tick >= self.step_down_at {
+                self.step_down(term, now, &mut out);
+            }
             self.set_timer(&mut out);
         }
         out
@@ -527,10 +535,16 @@ impl Leader {
             // settles the outcome.
             ProposalFailure::Unknown => {
                 if self.pipeline.mark_unknown(build) {
-                    out.push(Command::StepDown { term: build.term });
+                    self.step_down(build.term, now, out);
                 }
             }
         }
+    }
+
+    /// Asks to be replaced, and schedules a repetition: a hand-over can fail, and the block may never be applied.
+    fn step_down(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
+        self.step_down_at = now.tick.after(STEP_DOWN_RETRY_MS);
+        out.push(Command::StepDown { term });
     }
 
     fn build(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
@@ -558,7 +572,11 @@ impl Leader {
             .pipeline
             .can_begin()
             .then(|| self.schedule.next_wake(self.ready, self.has_requested_blocks()));
-        let wanted = wanted.flatten();
+        let wanted = if self.pipeline.are_outcomes_known() {
+            wanted.flatten()
+        } else {
+            Some(self.step_down_at)
+        };
         if let Some(at) = wanted
             && self.wake_at != wanted
         {
