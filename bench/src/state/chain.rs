@@ -3,8 +3,8 @@
 use alloy_consensus::{Eip658Value, Header, Sealable, Sealed};
 use alloy_primitives::{Address, B256, Log};
 use blockraft_primitives::{
-    AdmissionId, Applied, ClusterGenesis, CommittedBlock, LogPosition, Receipt, SealedBlock,
-    StateDiff, Transaction,
+    AdmissionId, AppliedPosition, ClusterGenesis, CommittedBlock, LogPosition, Receipt,
+    SealedBlock, StateDiff, Transaction,
 };
 use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
 use std::{path::Path, sync::Arc};
@@ -53,7 +53,11 @@ impl BenchChain {
         self.head = block.header.clone();
         let position = Some(LogPosition { term: 1, leader: 1, index: number });
         self.store.apply(AppliedStep {
-            applied: Applied { position, membership: Vec::new(), next_admission: AdmissionId(0) },
+            applied: AppliedPosition {
+                position,
+                membership: Vec::new(),
+                next_admission: AdmissionId(0),
+            },
             block: Some(CommittedBlock {
                 block: Arc::new(block),
                 diff: Arc::new(diff),

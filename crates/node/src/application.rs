@@ -5,7 +5,7 @@ use crate::{
     error::NodeError,
     persister::Persistence,
 };
-use blockraft_primitives::{Applied, limits::OVERLAY_BLOCK_COUNT_MAX};
+use blockraft_primitives::{AppliedPosition, limits::OVERLAY_BLOCK_COUNT_MAX};
 use blockraft_protocol::Response;
 use blockraft_raft::{
     Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, SnapshotHandle,
@@ -55,7 +55,7 @@ impl ChainApplication {
 }
 
 impl Application for ChainApplication {
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.chain.store.applied()
     }
 
@@ -106,7 +106,7 @@ impl Application for ChainApplication {
         Ok(self.incoming.clone())
     }
 
-    fn install_snapshot(&self, file: &Path) -> Result<Applied, ApplicationError> {
+    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
         let applied =
             self.chain.install(file).map_err(|e| ApplicationError::new("install a snapshot", e))?;
         self.progress.send_replace(applied.position.map_or(0, |p| p.index));

@@ -15,9 +15,9 @@ use alloy_consensus::{Sealed, Transaction as _};
 use alloy_eips::{eip4895::Withdrawals, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR};
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
 use blockraft_primitives::{
-    Account, AccountProof, AdmitBatch, Applied, BlockEntry, CommittedBlock, DevelopmentReply,
-    Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader, Transaction,
-    node_number,
+    Account, AccountProof, AdmitBatch, AppliedPosition, BlockEntry, CommittedBlock,
+    DevelopmentReply, Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader,
+    Transaction, node_number,
 };
 use blockraft_protocol::{PayloadStore, PendingNonces, Pool, PoolError, PrecheckedBatch};
 use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
@@ -109,12 +109,16 @@ pub(crate) enum Outcome {
 
 impl Chain {
     /// Applies an entry without content: a leader's first, or a membership change.
-    pub(crate) fn apply_blank(&self, applied: Applied) {
+    pub(crate) fn apply_blank(&self, applied: AppliedPosition) {
         self.store.apply(AppliedStep::blank(applied));
     }
 
     /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry must not go on.
-    pub(crate) fn apply(&self, applied: Applied, bytes: &[u8]) -> Result<Outcome, NodeError> {
+    pub(crate) fn apply(
+        &self,
+        applied: AppliedPosition,
+        bytes: &[u8],
+    ) -> Result<Outcome, NodeError> {
         let index = applied.position.map_or(0, |p| p.index);
         let stopwatch = Stopwatch::start();
         let entry = match self.own_entries.take(bytes) {
@@ -144,7 +148,7 @@ impl Chain {
 
     fn apply_admit(
         &self,
-        mut applied: Applied,
+        mut applied: AppliedPosition,
         index: u64,
         batch: &AdmitBatch,
     ) -> Result<Outcome, NodeError> {
@@ -174,7 +178,7 @@ impl Chain {
         Ok(Outcome::Admitted(verdicts))
     }
 
-    fn apply_make_room(&self, applied: Applied, index: u64, pool_index: u64) -> Outcome {
+    fn apply_make_room(&self, applied: AppliedPosition, index: u64, pool_index: u64) -> Outcome {
         let pool = self.pool.write().make_room(index, pool_index);
         tracing::warn!(
             changes = pool.len(),
@@ -186,7 +190,7 @@ impl Chain {
 
     fn apply_block(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         entry: BlockEntry,
     ) -> Result<Outcome, NodeError> {
@@ -370,7 +374,7 @@ impl Chain {
     }
 
     /// Replaces everything by a snapshot's content, and tells subscribers what came with it.
-    pub(crate) fn install(&self, file: &std::path::Path) -> Result<Applied, NodeError> {
+    pub(crate) fn install(&self, file: &std::path::Path) -> Result<AppliedPosition, NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;

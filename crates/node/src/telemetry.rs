@@ -76,7 +76,7 @@ blockraft_scrub_partitions Partitions of the state on disk that the present chec
 blockraft_scrub_rounds_total Checks of the whole state on disk.
 blockraft_snapshot_waits_for_space 1 while there is too little room for a snapshot.
 blockraft_state_damaged 1 when this member found its own state to be wrong.
-blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
+blockraft_storage_backlog_blocks AppliedPosition blocks that are not on disk yet.
 blockraft_storage_free_bytes Free space of the disks that hold the Raft log and the state.
 blockraft_storage_full 1 while the disk is too full to persist blocks.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.

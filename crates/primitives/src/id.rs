@@ -64,7 +64,7 @@ pub struct LogPosition {
 /// The position of the replicated state machine. It is written to disk in the same MDBX transaction as the data it
 /// belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Applied {
+pub struct AppliedPosition {
     /// The last entry applied; `None` before the first.
     pub position: Option<LogPosition>,
     /// Raft's stored membership, opaque here (the raft crate encodes and decodes it).

@@ -45,7 +45,7 @@ pub use entry::{
     encode_transactions, is_named_payload,
 };
 pub use genesis::{Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError};
-pub use id::{AdmissionId, Applied, LogPosition, NodeId, Tick, node_number, raft_id};
+pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use network::{UnknownNetwork, network};
 pub use partition_set::PartitionSet;

@@ -1,7 +1,7 @@
 //! The replicated state machine behind Raft, which the node implements.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{Applied, LogPosition};
+use blockraft_primitives::{AppliedPosition, LogPosition};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 /// the other, and the others on threads for blocking work at any time, also while `apply` runs.
 pub trait Application: Send + Sync + 'static {
     /// The position up to which entries are applied. After a restart it is that of the state on disk, and the entries behind it are
-    /// applied again. The application keeps [`Applied::membership`]: the bytes of the last [`Payload::Membership`], or those
+    /// applied again. The application keeps [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those
     /// of the installed snapshot.
-    fn applied(&self) -> Applied;
+    fn applied(&self) -> AppliedPosition;
 
     /// Applies committed entries: contiguous, in log order, one response for each.
     fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError>;
@@ -32,7 +32,7 @@ pub trait Application: Send + Sync + 'static {
     /// Replaces the whole state by the snapshot in `file`, durably, and makes it the current
     /// snapshot. The file's bytes are complete and match the sender's hash. The caller does not
     /// touch the file again.
-    fn install_snapshot(&self, file: &Path) -> Result<Applied, ApplicationError>;
+    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError>;
 }
 
 /// A committed entry for the state machine.
@@ -49,7 +49,7 @@ pub struct AppliedEntry {
 pub enum Payload {
     /// A new leader's first entry. Only the position moves.
     Blank,
-    /// The cluster's members changed: the bytes to keep as [`Applied::membership`].
+    /// The cluster's members changed: the bytes to keep as [`AppliedPosition::membership`].
     Membership(Vec<u8>),
     /// The bytes that were proposed.
     Entry(Bytes),
@@ -76,7 +76,7 @@ pub enum ApplyResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHandle {
     /// The state it holds.
-    pub applied: Applied,
+    pub applied: AppliedPosition,
     /// One file.
     pub path: PathBuf,
     /// Length of the file.

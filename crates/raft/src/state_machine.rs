@@ -17,7 +17,7 @@ use crate::{
     },
 };
 use alloy_primitives::B256;
-use blockraft_primitives::Applied;
+use blockraft_primitives::AppliedPosition;
 use futures::{Stream, StreamExt};
 use openraft::{
     OptionalSend,
@@ -54,7 +54,7 @@ impl fmt::Debug for StateMachine {
 
 enum Work {
     Apply { entries: Vec<AppliedEntry>, done: oneshot::Sender<io::Result<Vec<ApplyResponse>>> },
-    Install { snapshot: SnapshotFile, done: oneshot::Sender<io::Result<Applied>> },
+    Install { snapshot: SnapshotFile, done: oneshot::Sender<io::Result<AppliedPosition>> },
 }
 
 impl StateMachine {
@@ -267,7 +267,7 @@ fn to_snapshot(handle: SnapshotHandle) -> io::Result<Snapshot> {
     Ok(Snapshot { meta, snapshot: SnapshotFile { path, bytes, hash, arrival: None } })
 }
 
-fn decode_membership(applied: &Applied) -> io::Result<StoredMembership> {
+fn decode_membership(applied: &AppliedPosition) -> io::Result<StoredMembership> {
     if applied.membership.is_empty() {
         return Ok(StoredMembership::default());
     }

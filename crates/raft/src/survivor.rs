@@ -8,7 +8,7 @@ use crate::{
     log::{LogDevice, corrupt, open_cache},
     types::{Entry, EntryPayload, StoredMembership, Vote, log_id, position},
 };
-use blockraft_primitives::{Applied, LogPosition, NodeId};
+use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use blockraft_storage::{LogRecord, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub struct Survivor {
 }
 
 /// Looks at the log of a member that is stopped. `applied` is how far its state machine has come.
-pub fn survey(log: &dyn LogDevice, applied: &Applied) -> Result<Survivor, StorageError> {
+pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor, StorageError> {
     // A snapshot may have been installed, and the log not yet been cut.
     let last = open_cache(log)?.last().as_ref().map(position).max(applied.position);
     let mut membership = StoredMembership::default();
@@ -40,7 +40,7 @@ pub fn survey(log: &dyn LogDevice, applied: &Applied) -> Result<Survivor, Storag
 }
 
 /// The members as of what is applied.
-pub fn members_at(applied: &Applied) -> Result<BTreeSet<NodeId>, StorageError> {
+pub fn members_at(applied: &AppliedPosition) -> Result<BTreeSet<NodeId>, StorageError> {
     if applied.membership.is_empty() {
         return Ok(BTreeSet::new());
     }
@@ -85,7 +85,7 @@ fn memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageErro
 /// lost members had not acknowledged yet, and nothing that only they had. They must never meet it again.
 pub fn go_alone(
     log: &dyn LogDevice,
-    applied: &Applied,
+    applied: &AppliedPosition,
     id: NodeId,
     member: Member,
 ) -> Result<(), StorageError> {
@@ -128,7 +128,7 @@ mod tests {
             let bytes = encode_entry(&Entry { log_id, payload: EntryPayload::Blank });
             log.append(&[LogRecord { index, bytes }]).unwrap();
         }
-        let applied = Applied { position: applied, ..Applied::default() };
+        let applied = AppliedPosition { position: applied, ..AppliedPosition::default() };
         go_alone(&log, &applied, 7, Member::default()).unwrap();
         (log.bounds().unwrap().first, survey(&log, &applied).unwrap())
     }

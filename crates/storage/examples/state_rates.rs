@@ -11,8 +11,8 @@
 use alloy_consensus::{Header, Sealable};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, Applied, ClusterGenesis, CommittedBlock,
-    LogPosition, SealedBlock, StateDiff, StateReader,
+    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
+    CommittedBlock, LogPosition, SealedBlock, StateDiff, StateReader,
 };
 use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -73,7 +73,7 @@ fn apply(store: &Store, diff: StateDiff) {
     };
     let index = block.number();
     store.apply(AppliedStep {
-        applied: Applied {
+        applied: AppliedPosition {
             position: Some(LogPosition { term: 1, leader: 1, index }),
             membership: vec![],
             next_admission: AdmissionId(0),

@@ -16,8 +16,8 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, Bytes};
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{
-    Applied, Development, Finality, PoolRecord, SealedBlock, SettingsRecord, decode_receipts,
-    encode_receipts, limits::ACCESS_LIST_BLOCK_COUNT,
+    AppliedPosition, Development, Finality, PoolRecord, SealedBlock, SettingsRecord,
+    decode_receipts, encode_receipts, limits::ACCESS_LIST_BLOCK_COUNT,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub(crate) struct ChainMeta {
     /// Number and hash of the last block.
     pub(crate) head: (u64, B256),
     /// Position of the state machine, whose pool this is.
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedPosition,
 }
 
 impl Chain {
@@ -356,7 +356,7 @@ mod tests {
             genesis: B256::repeat_byte(0x11),
             shards: 4,
             head: (300, B256::repeat_byte(0x22)),
-            applied: Applied {
+            applied: AppliedPosition {
                 position: Some(LogPosition { term: 2, leader: 3, index: 400 }),
                 membership: vec![0xaa, 0xbb],
                 next_admission: AdmissionId(5),

@@ -13,7 +13,9 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_keccak::hash_all;
-use blockraft_primitives::{Account, Applied, ClusterGenesis, SealedBlock, StateDiff, StateError};
+use blockraft_primitives::{
+    Account, AppliedPosition, ClusterGenesis, SealedBlock, StateDiff, StateError,
+};
 use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
@@ -50,7 +52,7 @@ pub(crate) struct Database {
 #[derive(Debug)]
 pub(crate) struct CurrentState {
     pub(crate) head: Sealed<Header>,
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedPosition,
     /// Steps that are not on disk, oldest first.
     pub(crate) queue: VecDeque<Arc<AppliedStep>>,
     pub(crate) backlog: Backlog,
@@ -75,7 +77,7 @@ impl Database {
             genesis: genesis.hash(),
             shards: genesis.options.shards,
             head: (0, genesis.hash()),
-            applied: Applied::default(),
+            applied: AppliedPosition::default(),
         };
         let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
         chain.write(&[&block], &[], &[], (None, None), &meta)

@@ -17,7 +17,7 @@ use crate::{
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
-use blockraft_primitives::{Account, Applied, ClusterGenesis, StateDiff};
+use blockraft_primitives::{Account, AppliedPosition, ClusterGenesis, StateDiff};
 use serde::Serialize;
 use std::{
     fs,
@@ -169,7 +169,7 @@ impl Maintenance {
     }
 
     /// The position of the state machine on disk.
-    pub fn applied(&self) -> &Applied {
+    pub fn applied(&self) -> &AppliedPosition {
         &self.meta.applied
     }
 
@@ -322,7 +322,7 @@ impl Maintenance {
         &mut self,
         shards: &[usize],
         from: Option<&Path>,
-    ) -> Result<Applied, StorageError> {
+    ) -> Result<AppliedPosition, StorageError> {
         self.forget_rebuilt()?;
         let folder = Generation { number: 0, root: self.dir.root().join(REBUILT) };
         let position = match from {
@@ -339,7 +339,7 @@ impl Maintenance {
             }
             None => {
                 genesis::write_state(&folder, &self.genesis, shards.iter().copied(), self.options)?;
-                Applied::default()
+                AppliedPosition::default()
             }
         };
         for &index in shards {

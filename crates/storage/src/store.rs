@@ -15,8 +15,9 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
-    Account, Applied, ClusterGenesis, Development, DiffIndex, Finality, MemoryState, NodeId,
-    PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits, node_number,
+    Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState,
+    NodeId, PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits,
+    node_number,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{collections::BTreeSet, path::Path, sync::Arc};
@@ -215,7 +216,7 @@ impl Store {
     }
 
     /// The position of the state machine in memory.
-    pub fn applied(&self) -> Applied {
+    pub fn applied(&self) -> AppliedPosition {
         self.database().live.read().applied.clone()
     }
 
@@ -278,7 +279,7 @@ impl Store {
     }
 
     /// The position that is synced to disk. The Raft log may be purged up to here.
-    pub fn persisted(&self) -> Applied {
+    pub fn persisted(&self) -> AppliedPosition {
         self.database().durable.read().applied.clone()
     }
 
@@ -610,7 +611,7 @@ impl Store {
     /// # Errors
     /// [`StorageError::Corrupt`] when the file is not whole, [`StorageError::AnotherSnapshotGenesis`]
     /// when it is of another chain; nothing has changed then.
-    pub fn install_snapshot(&self, file: &Path) -> Result<Applied, StorageError> {
+    pub fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, StorageError> {
         let inner = &self.inner;
         let old = self.database();
         // Nothing of the old generation is written from here on.

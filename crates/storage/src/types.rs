@@ -2,8 +2,8 @@
 
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{
-    Account, AdmissionId, Applied, CommittedBlock, Development, NodeId, PoolChange, PoolRecord,
-    SettingsRecord, limits,
+    Account, AdmissionId, AppliedPosition, CommittedBlock, Development, NodeId, PoolChange,
+    PoolRecord, SettingsRecord, limits,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ impl Default for StoreOptions {
 #[derive(Clone, Debug)]
 pub struct AppliedStep {
     /// How far the state machine has come with this step.
-    pub applied: Applied,
+    pub applied: AppliedPosition,
     /// The block that joined the chain, if one did: its number is the head's plus one.
     pub block: Option<CommittedBlock>,
     /// What happens to the stored pool, in order.
@@ -54,7 +54,7 @@ pub struct AppliedStep {
 
 impl AppliedStep {
     /// A step that moves the position alone.
-    pub fn blank(applied: Applied) -> Self {
+    pub fn blank(applied: AppliedPosition) -> Self {
         Self { applied, block: None, pool: Vec::new(), settings: None, development: None }
     }
 }
@@ -72,7 +72,7 @@ pub struct Backlog {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistReport {
     /// How far the disk has come.
-    pub applied: Applied,
+    pub applied: AppliedPosition,
     /// Blocks written by this call.
     pub blocks: usize,
     /// Changed accounts and slots in them, before coalescing.
@@ -109,7 +109,7 @@ pub type AccountVisitor<'f> = dyn FnMut(B256, Account, &mut dyn Iterator<Item = 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
     /// The state machine's position.
-    pub applied: Applied,
+    pub applied: AppliedPosition,
     /// Number and hash of the last block in it.
     pub head: (u64, B256),
     /// Where it lies.

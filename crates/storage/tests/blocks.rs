@@ -6,7 +6,7 @@ mod common;
 
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{
-    AdmissionId, Applied, LogPosition, PoolChange, PoolRecord, SealedBlock,
+    AdmissionId, AppliedPosition, LogPosition, PoolChange, PoolRecord, SealedBlock,
 };
 use blockraft_storage::{
     AppliedStep, Backlog, Identity, LogQuery, LogRecord, Maintenance, PersistReport, StorageError,
@@ -103,7 +103,7 @@ fn steps_without_a_block_move_the_position_and_the_pool() {
     let mut chain = Chain::new(3, 2);
     chain.init(dir.path());
     let store = Store::open_with(dir.path(), options(8)).unwrap();
-    assert_eq!(store.applied(), Applied::default());
+    assert_eq!(store.applied(), AppliedPosition::default());
     let record = |chain: &mut Chain, id| PoolRecord {
         id: AdmissionId(id),
         admitted_at: 1,
@@ -112,7 +112,7 @@ fn steps_without_a_block_move_the_position_and_the_pool() {
     };
     let (kept, gone) = (record(&mut chain, 4), record(&mut chain, 5));
     let step = |index, pool| AppliedStep {
-        applied: Applied {
+        applied: AppliedPosition {
             position: Some(LogPosition { term: 1, leader: 2, index }),
             membership: vec![9],
             next_admission: AdmissionId(6),
@@ -127,7 +127,7 @@ fn steps_without_a_block_move_the_position_and_the_pool() {
     let last = step(3, vec![PoolChange::Remove(AdmissionId(77))]);
     store.apply(last.clone());
     assert_eq!(store.applied(), last.applied);
-    assert_eq!(store.persisted(), Applied::default());
+    assert_eq!(store.persisted(), AppliedPosition::default());
     assert_eq!(store.backlog(), Backlog::default());
     let persisted = PersistReport { applied: last.applied.clone(), blocks: 0, keys: 0 };
     assert_eq!(store.persist_blocks().unwrap(), PersistReport::default(), "no block waits");

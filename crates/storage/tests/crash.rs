@@ -7,7 +7,7 @@
 
 mod common;
 
-use blockraft_primitives::Applied;
+use blockraft_primitives::AppliedPosition;
 use blockraft_storage::{LogRecord, StorageError, Store};
 use bytes::Bytes;
 use common::{Chain, options};
@@ -110,14 +110,17 @@ fn snapshot_from_elsewhere(dir: &TempDir) -> PathBuf {
 }
 
 /// A directory must be whole, at a block that was applied, with what was logged. Returns its position.
-fn check_whole(chain: &Chain, datadir: &Path) -> Applied {
+fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
     let store = Store::open_with(datadir, options(HISTORY)).unwrap();
     let head = store.head().number;
     chain.check_store(&store, store.oldest_state());
     chain.check_flat_state(&store, head);
     assert_eq!(store.pool_records().unwrap(), chain.pools[head as usize]);
-    let applied =
-        if head == 0 { Applied::default() } else { chain.steps[head as usize - 1].applied.clone() };
+    let applied = if head == 0 {
+        AppliedPosition::default()
+    } else {
+        chain.steps[head as usize - 1].applied.clone()
+    };
     assert_eq!(store.applied(), applied);
     let log = store.raft_log().read(0..u64::MAX, usize::MAX).unwrap();
     assert!(log.iter().enumerate().all(|(i, record)| record.index == i as u64 + 1));

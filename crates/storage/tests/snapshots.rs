@@ -4,7 +4,7 @@
 
 mod common;
 
-use blockraft_primitives::{Applied, LogPosition, SettingsChange, SettingsRecord};
+use blockraft_primitives::{AppliedPosition, LogPosition, SettingsChange, SettingsRecord};
 use blockraft_storage::{AppliedStep, StorageError, Store, init};
 use common::{Chain, IDENTITY, options};
 use std::{fs, sync::Arc};
@@ -154,7 +154,7 @@ fn a_damaged_snapshot_is_refused_and_changes_nothing() {
             Err(StorageError::AnotherSnapshotGenesis { .. }) => {}
             unexpected => panic!("{what}: {unexpected:?}"),
         }
-        assert_eq!(other.applied(), Applied::default());
+        assert_eq!(other.applied(), AppliedPosition::default());
         assert_eq!(other.head(), chain.genesis.header);
         assert_eq!(other.latest_snapshot().unwrap(), None);
     };

@@ -5,7 +5,7 @@
 mod common;
 
 use blockraft_primitives::{
-    AdmissionId, Applied, LogPosition, PoolChange, StateError, StateReader,
+    AdmissionId, AppliedPosition, LogPosition, PoolChange, StateError, StateReader,
 };
 use blockraft_storage::{AppliedStep, StorageError, Store};
 use common::{Chain, addresses, options};
@@ -28,9 +28,13 @@ fn take_back(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
     changes
 }
 
-fn position(chain: &Chain, index: u64) -> Applied {
+fn position(chain: &Chain, index: u64) -> AppliedPosition {
     let position = Some(LogPosition { term: 4, leader: 1, index });
-    Applied { position, membership: vec![9], next_admission: AdmissionId(chain.next_admission) }
+    AppliedPosition {
+        position,
+        membership: vec![9],
+        next_admission: AdmissionId(chain.next_admission),
+    }
 }
 
 #[test]

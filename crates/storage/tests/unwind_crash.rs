@@ -4,7 +4,7 @@
 
 mod common;
 
-use blockraft_primitives::{Applied, LogPosition};
+use blockraft_primitives::{AppliedPosition, LogPosition};
 use blockraft_storage::{AppliedStep, StorageError, Store};
 use common::{Chain, options};
 
@@ -20,7 +20,7 @@ fn opening_finishes_what_a_crash_left_half_done() {
         }
         store.persist().unwrap();
         let position = Some(LogPosition { term: 4, leader: 1, index: 500 });
-        let applied = Applied { position, ..Applied::default() };
+        let applied = AppliedPosition { position, ..AppliedPosition::default() };
         fail::cfg(point, "return").unwrap();
         let died = store.unwind(3, AppliedStep::blank(applied.clone()));
         assert!(matches!(died, Err(StorageError::Injected { .. })), "{point}: {died:?}");

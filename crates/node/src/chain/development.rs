@@ -5,8 +5,8 @@ use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
-    Applied, Controls, Development, DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome,
-    DevelopmentReply, PoolChange, StateDiff, Transaction, changes_of,
+    AppliedPosition, Controls, Development, DevelopmentCommand, DevelopmentEntry,
+    DevelopmentOutcome, DevelopmentReply, PoolChange, StateDiff, Transaction, changes_of,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use blockraft_storage::AppliedStep;
@@ -35,7 +35,7 @@ impl Chain {
 
     pub(super) fn apply_development(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         entry: DevelopmentEntry,
     ) -> Result<DevelopmentReply, NodeError> {
@@ -48,7 +48,7 @@ impl Chain {
 
     fn develop(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         DevelopmentEntry { now_ms, command }: DevelopmentEntry,
     ) -> Result<DevelopmentOutcome, NodeError> {
@@ -123,20 +123,20 @@ impl Chain {
     }
 
     /// Blocks are cut under the pool's lock: one is made by the state of its pool's log index.
-    fn move_to(&self, applied: Applied, development: Development, pool: Vec<PoolChange>) {
+    fn move_to(&self, applied: AppliedPosition, development: Development, pool: Vec<PoolChange>) {
         let _pool = self.pool.write();
         let development = Some(Arc::new(development));
         self.store.apply(AppliedStep { pool, development, ..AppliedStep::blank(applied) });
     }
 
-    fn refuse(&self, applied: Applied, reason: impl Into<String>) -> DevelopmentOutcome {
+    fn refuse(&self, applied: AppliedPosition, reason: impl Into<String>) -> DevelopmentOutcome {
         self.apply_blank(applied);
         DevelopmentOutcome::Refused(reason.into())
     }
 
     fn go_back(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         to: u64,
         development: Development,
@@ -158,7 +158,7 @@ impl Chain {
 
     fn drop_transactions(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         is_wanted: impl Fn(&Transaction) -> bool,
     ) -> DevelopmentOutcome {

@@ -6,8 +6,8 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::B256;
 use blockraft_primitives::{
-    Applied, CommittedBlock, Finality, ForkchoiceEntry, LogEntry, NamedPayload, NewHeadEntry,
-    PayloadEntry, SealedBlock, StateDiff, is_named_payload,
+    AppliedPosition, CommittedBlock, Finality, ForkchoiceEntry, LogEntry, NamedPayload,
+    NewHeadEntry, PayloadEntry, SealedBlock, StateDiff, is_named_payload,
     limits::{ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::Branch;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 impl Chain {
     pub(super) fn apply_payload(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         entry: PayloadEntry,
     ) -> Result<Outcome, NodeError> {
@@ -43,7 +43,7 @@ impl Chain {
     /// Puts a payload on the head, which is its parent.
     fn append(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         hash: B256,
         entry: PayloadEntry,
@@ -82,7 +82,7 @@ impl Chain {
 
     pub(super) fn apply_forkchoice(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         entry: &ForkchoiceEntry,
     ) -> Result<Outcome, NodeError> {
@@ -114,7 +114,7 @@ impl Chain {
     /// the way, from where the entry goes on when it is applied again.
     pub(super) fn apply_new_head(
         &self,
-        mut applied: Applied,
+        mut applied: AppliedPosition,
         index: u64,
         entry: NewHeadEntry,
     ) -> Result<Outcome, NodeError> {
@@ -171,7 +171,7 @@ impl Chain {
     }
 
     /// Keeps a payload that may become the head.
-    pub(super) fn apply_named(&self, applied: Applied, payload: NamedPayload) -> Outcome {
+    pub(super) fn apply_named(&self, applied: AppliedPosition, payload: NamedPayload) -> Outcome {
         self.named.lock().insert(payload);
         self.apply_blank(applied);
         Outcome::Block { accepted: true }
@@ -208,7 +208,7 @@ impl Chain {
     /// Takes back the blocks from `last` down to the one above `target`, oldest first, and returns their transactions to the pool.
     fn leave(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         last: u64,
         target: &Sealed<Header>,

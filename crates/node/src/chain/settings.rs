@@ -1,7 +1,9 @@
 //! The settings that members agree on: what their entries do to the state machine, and what a block is made by.
 
 use super::{Chain, Outcome, contracts};
-use blockraft_primitives::{Applied, ClusterOptions, Settings, SettingsContent, SettingsEntry};
+use blockraft_primitives::{
+    AppliedPosition, ClusterOptions, Settings, SettingsContent, SettingsEntry,
+};
 use blockraft_protocol::{AdmissionRules, Pace};
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
@@ -38,7 +40,7 @@ impl Chain {
 
     pub(super) fn apply_settings(
         &self,
-        applied: Applied,
+        applied: AppliedPosition,
         index: u64,
         entry: &SettingsEntry,
     ) -> Outcome {

@@ -10,8 +10,8 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use alloy_trie::{TrieAccount, root::state_root_unhashed, root::storage_root_unhashed};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AccountProof, AdmitBatch, Applied, ClusterGenesis, LogPosition,
-    MemoryState, StateDiff, Transaction, network,
+    AccountChange, AccountDiff, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis,
+    LogPosition, MemoryState, StateDiff, Transaction, network,
 };
 use blockraft_protocol::PendingNonces;
 use blockraft_storage::{Identity, LogRecord, Store};
@@ -169,10 +169,10 @@ impl World {
         }
     }
 
-    fn applied(&mut self) -> Applied {
+    fn applied(&mut self) -> AppliedPosition {
         self.index += 1;
         let position = LogPosition { term: 1, leader: 1, index: self.index };
-        Applied { position: Some(position), ..self.chain.store.applied() }
+        AppliedPosition { position: Some(position), ..self.chain.store.applied() }
     }
 
     fn sign(&mut self, to: Address, value: u64, input: Vec<u8>) -> Transaction {
@@ -457,7 +457,7 @@ fn a_proof_that_is_asked_for_while_blocks_are_applied_is_of_the_block_asked_for(
         for entry in entries.iter().flatten() {
             world.index += 1;
             let position = LogPosition { term: 1, leader: 1, index: world.index };
-            let applied = Applied { position: Some(position), ..chain.store.applied() };
+            let applied = AppliedPosition { position: Some(position), ..chain.store.applied() };
             chain.apply(applied, entry).unwrap();
         }
     });
@@ -608,7 +608,7 @@ fn a_block_is_built_while_its_parent_is_applied_and_proofs_are_made() {
         world.index += 1;
         let position = LogPosition { term: 1, leader: 1, index: world.index };
         let (chain, builder) = (&world.chain, &world.builder);
-        let applied = Applied { position: Some(position), ..chain.store.applied() };
+        let applied = AppliedPosition { position: Some(position), ..chain.store.applied() };
         proposal = std::thread::scope(|scope| {
             let built = scope.spawn(|| builder.build(&order).unwrap());
             let proved = scope.spawn(|| {

@@ -4,7 +4,7 @@ use super::{Chain, read_account};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::{
-    Applied, Development, SealedBlock, StateError, Transaction,
+    AppliedPosition, Development, SealedBlock, StateError, Transaction,
     limits::ENGINE_PAYLOAD_KEY_COUNT_MAX,
 };
 use blockraft_protocol::AdmissionRules;
@@ -23,7 +23,7 @@ impl Chain {
     /// destination says what it holds.
     pub(super) fn unwind(
         &self,
-        mut applied: Applied,
+        mut applied: AppliedPosition,
         index: u64,
         target: &Sealed<Header>,
         destination: Option<Destination>,

@@ -4,7 +4,7 @@ use crate::{
     Application, ApplicationError, AppliedEntry, ApplyResponse, LogDevice, Payload, SnapshotHandle,
 };
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::Applied;
+use blockraft_primitives::AppliedPosition;
 use blockraft_storage::{LogBounds, LogRecord, StorageError};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -24,7 +24,7 @@ const WRITE_BEHIND: u64 = 7;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    pub(super) applied: Applied,
+    pub(super) applied: AppliedPosition,
     pub(super) items: Vec<Bytes>,
 }
 
@@ -82,7 +82,7 @@ impl MemoryApplication {
 }
 
 impl Application for MemoryApplication {
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.live.lock().applied.clone()
     }
 
@@ -140,7 +140,7 @@ impl Application for MemoryApplication {
         Ok(self.dir.path().join("incoming"))
     }
 
-    fn install_snapshot(&self, file: &Path) -> Result<Applied, ApplicationError> {
+    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
         let bytes = std::fs::read(file).unwrap();
         let (body, hash) = bytes.split_at(bytes.len() - 32);
         assert_eq!(keccak256(body), B256::from_slice(hash), "the file is whole");

@@ -8,7 +8,7 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
-    Account, AccountProof, AdmitBatch, Applied, ClusterGenesis, SealedBlock, SlotProof,
+    Account, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis, SealedBlock, SlotProof,
     StateReader, Transaction,
 };
 use blockraft_protocol::{AdmissionRules, Pool, decode, hash_of};
@@ -335,7 +335,7 @@ impl Node {
         let block = committed.block.clone();
         next(&self.log_index);
         self.store.apply(AppliedStep {
-            applied: Applied::default(),
+            applied: AppliedPosition::default(),
             block: Some(committed),
             pool: Vec::new(),
             settings: None,

@@ -11,9 +11,9 @@ use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, Signature, TxKind, U256, keccak256,
 };
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AdmissionId, Applied, ClusterGenesis, CommittedBlock,
-    LogPosition, MemoryState, PoolChange, PoolRecord, Receipt, SealedBlock, SlotChange, StateDiff,
-    StateError, StateReader, Transaction,
+    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
+    CommittedBlock, LogPosition, MemoryState, PoolChange, PoolRecord, Receipt, SealedBlock,
+    SlotChange, StateDiff, StateError, StateReader, Transaction,
 };
 use blockraft_storage::{AccountVisitor, AppliedStep, Identity, Store, StoreOptions, init};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -138,7 +138,7 @@ impl Chain {
         state.block_hashes.insert(number, block.hash());
         let pool = self.random_pool_changes(number);
         let step = AppliedStep {
-            applied: Applied {
+            applied: AppliedPosition {
                 position: Some(LogPosition { term: 3, leader: 1, index: 10 * number }),
                 membership: vec![1, 2, 3],
                 next_admission: AdmissionId(self.next_admission),

@@ -5,8 +5,8 @@ use super::{DEPLOYER, INIT, RUNTIME, World, open, root_from_scratch};
 use crate::chain::{Chain, Outcome};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
-    AccountEdit, AdmitBatch, Applied, Control, DevelopmentCommand as Command, DevelopmentEntry,
-    DevelopmentOutcome, LogEntry, SettingsContent, SettingsEntry, StateReader,
+    AccountEdit, AdmitBatch, AppliedPosition, Control, DevelopmentCommand as Command,
+    DevelopmentEntry, DevelopmentOutcome, LogEntry, SettingsContent, SettingsEntry, StateReader,
 };
 use rand::{Rng, seq::IndexedRandom};
 use std::{path::Path, sync::Arc};
@@ -45,7 +45,7 @@ impl Cluster {
         let applied = self.world.applied();
         let position = applied.position;
         let outcome = self.world.chain.apply(applied, entry).unwrap();
-        let applied = Applied { position, ..self.follower.store.applied() };
+        let applied = AppliedPosition { position, ..self.follower.store.applied() };
         let same = self.follower.apply(applied, entry).unwrap();
         assert_eq!(format!("{outcome:?}"), format!("{same:?}"));
         outcome

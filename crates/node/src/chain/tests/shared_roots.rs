@@ -11,8 +11,8 @@ use crate::{
 };
 use alloy_primitives::{B256, Bytes, U256};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, Applied, BlockEntry, LogEntry, PartitionSet, StateDiff,
-    encode_diff,
+    Account, AccountChange, AccountDiff, AppliedPosition, BlockEntry, LogEntry, PartitionSet,
+    StateDiff, encode_diff,
 };
 use blockraft_protocol::{Fence, SubtrieWork, UnitRefusal};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -116,7 +116,7 @@ impl Cluster {
 
 fn apply(chain: &Chain, index: u64, entry: &[u8]) -> Result<Outcome, NodeError> {
     let position = blockraft_primitives::LogPosition { term: 1, leader: 1, index };
-    chain.apply(Applied { position: Some(position), ..chain.store.applied() }, entry)
+    chain.apply(AppliedPosition { position: Some(position), ..chain.store.applied() }, entry)
 }
 
 fn run(forks: &[(&str, u64)], seed: u64, others: usize, blocks: u64) {

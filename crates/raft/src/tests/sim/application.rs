@@ -10,7 +10,7 @@ use crate::{
     codec::{decode, encode},
 };
 use alloy_primitives::keccak256;
-use blockraft_primitives::Applied;
+use blockraft_primitives::AppliedPosition;
 use bytes::Buf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ struct Store {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct State {
-    applied: Applied,
+    applied: AppliedPosition,
     /// By log index.
     items: Vec<Item>,
 }
@@ -69,7 +69,7 @@ impl Store {
 }
 
 impl Application for Ledger {
-    fn applied(&self) -> Applied {
+    fn applied(&self) -> AppliedPosition {
         self.0.lock().live.applied.clone()
     }
 
@@ -113,7 +113,7 @@ impl Application for Ledger {
         Ok(format!("{}/incoming", executor::host()).into())
     }
 
-    fn install_snapshot(&self, file: &Path) -> Result<Applied, ApplicationError> {
+    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
         let file = disk::read_file(file).unwrap();
         let (body, hash) = file.split_last_chunk::<32>().expect("the file is whole");
         assert_eq!(keccak256(body).0, *hash, "the file is whole");
