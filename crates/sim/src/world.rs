@@ -14,7 +14,10 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
 use blockraft_protocol::PoolError;
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 /// When faults stop.
 const FAULTS_END_MS: u64 = 5_000;
@@ -375,8 +378,8 @@ impl World {
         ms.abs() <= CLOCK_ERROR_MS_MAX || self.nodes.iter().all(are_many) && others().all(is_right)
     }
 
-    /// Whether a majority lives without the disk of a machine, in the membership of every node. One that gets the log may
-    /// vote before its loss is noticed.
+    /// Whether a majority lives without the disk of a machine, in the membership of every node. A learner may be promoted
+    /// before the loss of its disk is noticed.
     fn may_wipe(&self, machine: NodeId) -> bool {
         let lives = |id| {
             let at = node_number(id);
@@ -385,10 +388,13 @@ impl World {
         let others = self.nodes.iter().filter(|node| node_number(node.id) != machine);
         let mut known = others.map(|node| node.raft.members()).filter(|m| !m.all().is_empty());
         let is_spared = |members: &Members| {
-            let learns = members.learners.iter().any(|id| node_number(*id) == machine);
-            let others = members.voters.last().into_iter().flatten();
-            let others = others.filter(|id| node_number(**id) != machine).count();
-            members.is_quorum(lives) && (!learns || others > 1)
+            let voters = || members.voters.last().into_iter().flatten();
+            let lost_learners = members.learners.iter().filter(|id| !lives(**id));
+            // A promoted learner replaces the earlier id of its machine.
+            let machines: BTreeSet<_> =
+                voters().chain(lost_learners).map(|id| node_number(*id)).collect();
+            members.is_quorum(lives)
+                && 2 * voters().filter(|id| lives(**id)).count() > machines.len()
         };
         known.clone().next().is_some() && known.all(is_spared)
     }
