@@ -397,7 +397,6 @@ impl BlockBuilder {
         source: Option<&dyn Fn() -> BlockSource>,
         state: &impl StateReader,
     ) -> (Vec<(usize, Outcome)>, CostSamples) {
-        let source = source.filter(|_| !input.transactions.is_empty());
         let (Some(distributor), Some(source)) = (self.distributor.get(), source) else {
             return <(Vec<(usize, Outcome)>, CostSamples)>::default();
         };
