@@ -11,7 +11,7 @@ use alloy_consensus::{Header, Sealed, TxEnvelope};
 use alloy_eips::Decodable2718;
 use alloy_primitives::{B256, Bytes, U256, hex, keccak256};
 use anyhow::{Context, ensure};
-use blockraft_execution::{BlockAttributes, PlainState, build_block, evm_env, recover};
+use blockraft_execution::{BlockAttributes, PlainState, build_block, evm_env};
 use blockraft_primitives::{
     AccountChange, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis, MemoryState, StateDiff,
     limits::ADMIT_TX_COUNT_MAX,
@@ -19,6 +19,7 @@ use blockraft_primitives::{
 use blockraft_recovery::Recoverer;
 use blockraft_storage::PlainTables;
 use blockraft_trie::StateTrie;
+use blockraft_validation::recover;
 use clap::Args;
 use rayon::ThreadPoolBuilder;
 use serde::Serialize;

@@ -11,9 +11,10 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use anyhow::{Context, ensure};
 use blockraft_execution::{
     BlockResult, ExecutedBlock, ExecutionOptions, Outcome, PlainBlock, PlainState, decode_outcomes,
-    encode_outcomes, execute, execute_block, execute_share, receipts_root_and_bloom,
+    encode_outcomes, execute, execute_block, execute_share,
 };
 use blockraft_primitives::{Account, MemoryState, Receipt, StateError, StateReader};
+use blockraft_validation::receipts_root_and_bloom;
 use nix::time::ClockId;
 use rayon::{ThreadPool, ThreadPoolBuilder};
 use std::sync::OnceLock;

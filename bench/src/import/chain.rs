@@ -12,10 +12,11 @@ use alloy_eips::{Decodable2718, eip4895::Withdrawals};
 use alloy_primitives::{B256, U256, hex};
 use alloy_rlp::Decodable;
 use anyhow::{Context, ensure};
-use blockraft_execution::{BlockAttributes, build_block, recover};
+use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{ClusterGenesis, MemoryState, Transaction};
 use blockraft_recovery::Recoverer;
 use blockraft_trie::StateTrie;
+use blockraft_validation::recover;
 use rayon::prelude::*;
 use serde_json::json;
 use std::{

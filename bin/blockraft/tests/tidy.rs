@@ -8,11 +8,12 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 13] = [
+const ORDER: [&str; 14] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
     "blockraft-trie",
+    "blockraft-validation",
     "blockraft-execution",
     "blockraft-protocol",
     "blockraft-storage",
@@ -39,8 +40,8 @@ const HOMES: [(&str, &[&str]); 6] = [
 ];
 
 /// Crates that decide and do not act.
-const PURE: [&str; 7] =
-    ["keccak", "recovery", "primitives", "trie", "execution", "protocol", "sim"];
+const PURE: [&str; 8] =
+    ["keccak", "recovery", "primitives", "trie", "validation", "execution", "protocol", "sim"];
 
 /// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];

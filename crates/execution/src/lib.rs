@@ -44,10 +44,7 @@ pub use evm::{
 };
 pub use parallel::worker::execute_share;
 pub use reference::{execute_block, execute_block_with_roots, execute_transaction};
-pub use rules::{
-    Ancestor, ConsensusError, HeaderRules, OMMER_DEPTH_MAX, check_body, check_header, check_ommers,
-    gas::GasUsed, next_difficulty, recover, roots::receipts_root_and_bloom,
-};
+pub use rules::gas::GasUsed;
 pub use rwset::{
     outcome::Outcome,
     wire::{OUTCOMES_VERSION, OutcomesError, decode_outcomes, encode_outcomes},

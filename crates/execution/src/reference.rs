@@ -7,12 +7,12 @@ use crate::{
         serial::{self, ExecutedBlock},
     },
     evm::{env::evm_env, error::ExecutionError, input::BlockInput},
-    rules::roots::receipts_root_and_bloom,
 };
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
+use blockraft_validation::receipts_root_and_bloom;
 
 /// Executes a block in its order and checks the header's gas used, receipts root, bloom, blob gas,
 /// requests hash and access list hash. The state root is the caller's to check: it takes a trie. Every fork from Frontier to

@@ -9,6 +9,9 @@ use alloy_primitives::{Address, B256, Bytes, Log, U256};
 use blockraft_primitives::{Account, AccountDiff};
 use revm::state::Bytecode;
 
+/// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the other factor.
+pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// The content of a transaction's receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TxResult {

@@ -6,7 +6,6 @@ use crate::{
 };
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, Bytes};
-use blockraft_execution::{ConsensusError, recover};
 use blockraft_primitives::{ChainSpec, NodeId, Transaction};
 use blockraft_protocol::{
     AdmissionRules, PoolError, RecoveryBalancer, RecoveryPolicy, parse, signed_hash,
@@ -14,6 +13,7 @@ use blockraft_protocol::{
 };
 use blockraft_raft::RaftStatus;
 use blockraft_recovery::{Recoverer, SignedHash};
+use blockraft_validation::{ConsensusError, recover};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use std::sync::{Arc, LazyLock};

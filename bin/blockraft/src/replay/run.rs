@@ -12,9 +12,10 @@ use alloy_primitives::keccak256;
 use blockraft_execution::{
     BlockInput, BlockResult, CodeCache, ExecutedBlock, ExecutionError, ExecutionOptions,
     HeaderMismatch, PlainState, decode_outcomes, encode_outcomes, evm_env, execute, execute_block,
-    execute_share, receipts_root_and_bloom,
+    execute_share,
 };
 use blockraft_primitives::{ChainSpec, Receipt, Transaction};
+use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
 use std::path::Path;
 

@@ -12,7 +12,7 @@ use crate::{
         input::{BuildInput, ExecutionOptions},
         refusal::Refusal,
     },
-    rules::{gas::tx_gas_min, roots::transactions_root},
+    rules::gas::tx_gas_min,
     state::selection::Selection,
 };
 use alloy_consensus::{
@@ -27,6 +27,7 @@ use blockraft_primitives::{
     ChainSpec, CommittedBlock, DropReason, Receipt, SealedBlock, StateDiff, StateReader,
     Transaction,
 };
+use blockraft_validation::transactions_root;
 use std::sync::Arc;
 
 /// A block that was executed but has no state root yet, so no hash.

@@ -7,13 +7,14 @@ use crate::{
         system::deposit_requests, system_calls::calls_after,
     },
     parallel::{progress::Progress, receipts::ReceiptChunk},
-    rules::{may_have_deposits, roots::HashedReceipts},
+    rules::may_have_deposits,
     state::commit_state::CommitState,
 };
 use alloy_eips::eip7685::Requests;
 use alloy_evm::{EvmEnv, block::BlockExecutionError};
 use alloy_primitives::{B256, Bloom};
 use blockraft_primitives::{Receipt, StateDiff};
+use blockraft_validation::HashedReceipts;
 use std::mem::take;
 
 /// Receipts root and bloom.

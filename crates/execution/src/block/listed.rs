@@ -19,10 +19,7 @@ use crate::{
         access_list::seal_rlp, codes::CodeCache, database::DatabaseError, env::evm_env,
         error::ExecutionError, input::BlockInput, prefetch::TOGETHER,
     },
-    rules::{
-        gas::{BlockGas, GasUsed},
-        roots::{HashedReceipts, receipts_root_and_bloom},
-    },
+    rules::gas::{BlockGas, GasUsed},
 };
 use alloy_consensus::{Eip658Value, Transaction as _};
 use alloy_eips::eip7928::{
@@ -30,6 +27,7 @@ use alloy_eips::eip7928::{
 };
 use alloy_evm::EvmEnv;
 use blockraft_primitives::{Receipt, StateDiff, StateReader};
+use blockraft_validation::{HashedReceipts, receipts_root_and_bloom};
 use rayon::prelude::*;
 use revm::primitives::hardfork::SpecId;
 use state::{ListedState, ListedView};

@@ -17,10 +17,7 @@ use crate::{
         transfer::{TRANSFER_GAS, TransferRules},
         watchdog::{Watch, Watchdog},
     },
-    rules::{
-        gas::{BlockGas, GasUsed},
-        roots::HashedReceipts,
-    },
+    rules::gas::{BlockGas, GasUsed},
     state::block_state::BlockState,
 };
 use alloy_consensus::{Eip658Value, Header, Transaction as _, TxEnvelope};
@@ -28,6 +25,7 @@ use alloy_eips::{eip4895::Withdrawal, eip7685::Requests, eip7928::BlockAccessLis
 use alloy_evm::{EthEvm, Evm, EvmEnv, ToTxEnv, block::BlockExecutionError};
 use alloy_primitives::{B256, Log};
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
+use blockraft_validation::HashedReceipts;
 use database::RunnerDatabase;
 use revm::{
     DatabaseCommit, ExecuteEvm,

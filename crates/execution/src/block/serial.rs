@@ -4,17 +4,15 @@ use super::{
     runner::{BlockOutput, HandlerKind, Runner, RunnerOptions},
     validate::Commitments,
 };
-use crate::{
-    evm::{
-        access_list::AccessListBuilder, env::evm_env, error::ExecutionError, input::BlockInput,
-        prefetch::KeccakPrefetch,
-    },
-    rules::roots::receipts_root_and_bloom,
+use crate::evm::{
+    access_list::AccessListBuilder, env::evm_env, error::ExecutionError, input::BlockInput,
+    prefetch::KeccakPrefetch,
 };
 use alloy_consensus::Header;
 use alloy_eips::eip7685::Requests;
 use alloy_primitives::{B256, Bloom, Bytes, Sealed};
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader};
+use blockraft_validation::receipts_root_and_bloom;
 
 /// The result of a given block.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,9 +1,9 @@
 //! Hashes receipts while later transactions run. At the end of the block the workers would have to synchronise once more, and
 //! wait for the one that hashes the largest receipt.
 
-use crate::rules::roots::HashedReceipts;
 use alloy_consensus::Typed2718;
 use blockraft_primitives::{Receipt, Transaction};
+use blockraft_validation::HashedReceipts;
 
 /// Consecutive receipts of a block, which are hashed together.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use crate::fixtures::json_of;
 use alloy_consensus::Header;
 use alloy_primitives::{B256, U256};
-use blockraft_execution::next_difficulty;
 use blockraft_primitives::{ChainSpec, network};
+use blockraft_validation::next_difficulty;
 use serde_json::{Map, Value};
 
 /// Checks the points of one file; returns how many there were.

@@ -12,14 +12,14 @@ use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::{BlockAccessList, validate_block_access_list};
 use alloy_primitives::{Address, B256};
 use blockraft_execution::{
-    BlockInput, ConsensusError, ExecutedBlock, ExecutionError, HeaderMismatch, HeaderRules,
-    check_body, check_header, request_contracts,
+    BlockInput, ExecutedBlock, ExecutionError, HeaderMismatch, request_contracts,
 };
 use blockraft_primitives::{
     AccountChange, ChainSpec, DiffIndex, PayloadEntry, StateDiff, StateError, StateReader,
     Transaction,
 };
 use blockraft_protocol::{Branch, Candidate};
+use blockraft_validation::{ConsensusError, HeaderRules, check_body, check_header};
 use std::sync::Arc;
 
 /// The rules of the payloads of one chain, as they are set now.

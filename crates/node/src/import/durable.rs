@@ -17,12 +17,12 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, U256};
-use blockraft_execution::{Ancestor, OMMER_DEPTH_MAX};
 use blockraft_primitives::{
     ClusterGenesis, CommittedBlock, SealedBlock, StateError, limits::IMPORT_REORG_BLOCK_COUNT_MAX,
 };
 use blockraft_storage::{AppliedStep, StorageError, Store};
 use blockraft_trie::StateTrie;
+use blockraft_validation::{Ancestor, OMMER_DEPTH_MAX};
 use std::sync::Arc;
 
 /// The chain of a data directory during an import.

@@ -3,9 +3,10 @@
 use super::SourceError;
 use crate::NodeError;
 use alloy_primitives::{B256, U256};
-use blockraft_execution::{ConsensusError, ExecutionError};
+use blockraft_execution::ExecutionError;
 use blockraft_primitives::{GenesisError, StateError};
 use blockraft_storage::StorageError;
+use blockraft_validation::ConsensusError;
 use std::fmt;
 
 /// A block that does not join the chain, or a chain that cannot take one.

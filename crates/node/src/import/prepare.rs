@@ -7,8 +7,8 @@ use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{U256, keccak256};
 use alloy_rlp::{Decodable, Encodable};
-use blockraft_execution::{ConsensusError, check_body};
 use blockraft_primitives::{ChainSpec, Transaction};
+use blockraft_validation::{ConsensusError, check_body};
 
 /// A decoded block. Errors in its body are reported when its turn comes, because rules about headers come first.
 #[derive(Debug)]

@@ -3,8 +3,8 @@
 use super::ImportError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::U256;
-use blockraft_execution::{Ancestor, HeaderRules, OMMER_DEPTH_MAX};
 use blockraft_primitives::{ChainSpec, ClusterGenesis};
+use blockraft_validation::{Ancestor, HeaderRules, OMMER_DEPTH_MAX};
 use std::sync::{Arc, OnceLock};
 
 /// The rules of one chain.

@@ -11,12 +11,10 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Address;
-use blockraft_execution::{
-    BlockInput, ConsensusError, ExecutedBlock, check_header, check_ommers,
-    execute_block_with_roots, request_contracts,
-};
+use blockraft_execution::{BlockInput, ExecutedBlock, execute_block_with_roots, request_contracts};
 use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader, Transaction};
 use blockraft_trie::StateTrie;
+use blockraft_validation::{ConsensusError, check_header, check_ommers};
 
 /// A block that is valid on its parent.
 #[derive(Debug)]

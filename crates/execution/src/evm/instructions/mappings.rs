@@ -5,7 +5,7 @@
 //! are [predicted](crate::evm::prefetch): few enough to stay in the processor's innermost cache.
 
 use super::{BlockDatabase, Context};
-use crate::rules::roots::SPREAD;
+use crate::rwset::SPREAD;
 use alloy_primitives::B256;
 use blockraft_keccak::hash_one;
 use revm::{

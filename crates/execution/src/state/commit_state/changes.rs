@@ -3,7 +3,7 @@
 mod undo;
 
 use super::index::{Index, Probe};
-use crate::{rules::roots::SPREAD, rwset::packed::TouchedAccount};
+use crate::rwset::{SPREAD, packed::TouchedAccount};
 use alloy_primitives::{
     Address, U256,
     map::{B256Map, FbBuildHasher},

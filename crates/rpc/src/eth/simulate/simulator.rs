@@ -33,9 +33,9 @@ use alloy_rpc_types_eth::{
 };
 use blockraft_execution::{
     AccessListBuilder, GasUsed, after_transactions, before_transactions, evm_env,
-    receipts_root_and_bloom,
 };
 use blockraft_primitives::{Receipt, SealedBlock, Transaction, limits::RPC_GAS_CAP};
+use blockraft_validation::receipts_root_and_bloom;
 use revm::{
     Database, DatabaseCommit,
     context::{

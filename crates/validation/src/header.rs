@@ -1,6 +1,6 @@
 //! A header against its parent's.
 
-use super::{ConsensusError, next_difficulty};
+use crate::{ConsensusError, next_difficulty};
 use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header, Sealed};
 use alloy_eips::{
     eip1559::{BaseFeeParams, INITIAL_BASE_FEE},

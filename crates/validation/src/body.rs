@@ -1,6 +1,6 @@
 //! A body against its header.
 
-use super::{
+use crate::{
     ConsensusError,
     roots::{LEAF_LEN_MIN, transactions_root},
 };

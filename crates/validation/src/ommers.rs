@@ -1,6 +1,6 @@
 //! Ommers: headers of blocks that lost, for which a proof-of-work block takes a reward.
 
-use super::{ConsensusError, HeaderRules, check_header};
+use crate::{ConsensusError, HeaderRules, check_header};
 use alloy_consensus::{Header, Sealable, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::ChainSpec;

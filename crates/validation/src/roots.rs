@@ -18,7 +18,7 @@ use std::{
 };
 
 /// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the other factor.
-pub(crate) const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Logs for which one thread makes a bloom. A single receipt can have ten thousand.
 const PIECE_LEN: usize = 128;
@@ -36,7 +36,7 @@ pub fn receipts_root_and_bloom(
 
 /// The trie leaves and the bloom of a block's first receipts, which can be computed while later transactions run.
 #[derive(Debug, Default)]
-pub(crate) struct HashedReceipts {
+pub struct HashedReceipts {
     /// Hashes of the leaves.
     hashes: Vec<B256>,
     bloom: Bloom,
@@ -44,7 +44,7 @@ pub(crate) struct HashedReceipts {
 
 impl HashedReceipts {
     /// Hashes consecutive receipts, from the block's receipt `first` on.
-    pub(crate) fn new(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
+    pub fn new(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
         let together = chunk_len(receipts.len());
         let parts = receipts.par_chunks(together).zip(tx_types.par_chunks(together)).enumerate();
         let hashed = parts.map(|(part, (receipts, tx_types))| {
@@ -54,7 +54,7 @@ impl HashedReceipts {
     }
 
     /// [`Self::new`] without other threads.
-    pub(crate) fn on_this_thread(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
+    pub fn on_this_thread(tx_types: &[u8], first: usize, receipts: &[Receipt]) -> Self {
         let blooms = blooms(receipts);
         let places: Vec<usize> = (0..receipts.len()).collect();
         let hashes = hash_all(&places, |at, out| {
@@ -65,14 +65,14 @@ impl HashedReceipts {
     }
 
     /// Appends the next receipts.
-    pub(crate) fn followed_by(mut self, mut next: Self) -> Self {
+    pub fn followed_by(mut self, mut next: Self) -> Self {
         self.hashes.append(&mut next.hashes);
         self.bloom |= next.bloom;
         self
     }
 
     /// Root and bloom of all receipts of the block. Hashes those that are missing.
-    pub(crate) fn root_and_bloom(
+    pub fn root_and_bloom(
         self,
         transactions: &[Transaction],
         receipts: &[Receipt],
@@ -91,7 +91,7 @@ impl HashedReceipts {
 }
 
 /// Root of the transaction trie.
-pub(crate) fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
+pub fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
     let indices: Vec<usize> = (0..transactions.len()).collect();
     let hashes =
         hash_in_parts(&indices, |index, out| put_leaf(*index, &&transactions[*index], out));
@@ -99,7 +99,7 @@ pub(crate) fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> 
 }
 
 /// Bytes of the shortest value that [`Leaf`] may have: shorter leaves would lie in their branch.
-pub(super) const LEAF_LEN_MIN: usize = 32;
+pub(crate) const LEAF_LEN_MIN: usize = 32;
 
 /// A value in a trie, with its length before it is encoded.
 trait Leaf {

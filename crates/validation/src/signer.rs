@@ -1,6 +1,6 @@
 //! Senders by the rules of a block's fork.
 
-use super::ConsensusError;
+use crate::ConsensusError;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
 use alloy_hardforks::EthereumHardforks;
 use blockraft_primitives::{ChainSpec, Transaction};

@@ -1,0 +1,24 @@
+//! Ethereum's rules for blocks that need neither state nor EVM, from Frontier to Amsterdam.
+//!
+//! **Door**: [`check_header`] compares a header with its parent, [`check_body`] a body with its header, [`check_ommers`] ommers with
+//! the ancestors. [`recover`] finds senders. [`transactions_root`] and [`receipts_root_and_bloom`] compute what a header says of
+//! its body.
+//!
+//! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the broken rule. Proof-of-work
+//! seals are not checked: test chains are made without them, and mainnet has been merged for years.
+
+mod body;
+mod difficulty;
+mod error;
+mod header;
+mod ommers;
+mod roots;
+mod signer;
+
+pub use body::check_body;
+pub use difficulty::next_difficulty;
+pub use error::ConsensusError;
+pub use header::{HeaderRules, check_header};
+pub use ommers::{Ancestor, OMMER_DEPTH_MAX, check_ommers};
+pub use roots::{HashedReceipts, receipts_root_and_bloom, transactions_root};
+pub use signer::recover;
