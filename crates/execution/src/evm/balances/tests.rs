@@ -1,0 +1,86 @@
+//! Which balances a transaction depends on.
+
+use super::*;
+use alloy_primitives::B256;
+use blockraft_primitives::Account;
+use revm::state::AccountInfo;
+
+const POOL: Address = Address::repeat_byte(1);
+const CODE: B256 = B256::repeat_byte(2);
+
+/// The pool had 100 wei and has `now`.
+fn release(balances: &BalanceReads, now: u64) -> (Vec<Read>, Vec<BalanceDelta>) {
+    let seen = Account { nonce: 1, balance: U256::from(100), code_hash: CODE };
+    let mut reads = vec![Read::Account(POOL, Some(seen))];
+    let mut info = AccountInfo { nonce: 1, balance: seen.balance, ..Default::default() };
+    info.code_hash = CODE;
+    let mut account = EvmAccount::from(info);
+    account.info.balance = U256::from(now);
+    account.mark_touch();
+    let mut state = EvmState::from_iter([(POOL, account)]);
+    let mut deltas = Vec::new();
+    balances.release(Address::ZERO, &mut reads, &mut state, &mut deltas);
+    assert!(deltas.is_empty() || !state[&POOL].is_changed());
+    (reads, deltas)
+}
+
+fn cleared() -> BalanceReads {
+    let mut balances = BalanceReads::default();
+    balances.clear();
+    balances
+}
+
+#[test]
+fn received_ether_is_a_delta() {
+    let (reads, deltas) = release(&cleared(), 130);
+    assert_eq!(reads, [Read::Shape(POOL, CODE, U256::ZERO)]);
+    assert_eq!(deltas, [BalanceDelta { address: POOL, wei: U256::from(30) }]);
+}
+
+#[test]
+fn sent_ether_needs_a_balance() {
+    let mut balances = cleared();
+    // 20 came in before 50 went out, then 80 could be sent of what was left.
+    balances.spend(POOL, U256::from(50), U256::from(120));
+    balances.spend(POOL, U256::from(60), U256::from(70));
+    let (reads, deltas) = release(&balances, 10);
+    assert_eq!(reads, [Read::Shape(POOL, CODE, U256::from(90))]);
+    assert_eq!(deltas[0].wei, U256::from(90).wrapping_neg());
+}
+
+#[test]
+fn an_account_that_may_prevent_a_creation_stays_a_read() {
+    let mut balances = cleared();
+    balances.create(Address::ZERO);
+    let (reads, deltas) = release(&balances, 130);
+    assert_eq!((reads.len(), deltas.len()), (1, 1), "a contract prevents it by its code");
+    let seen = Account { nonce: 1, balance: U256::from(100), ..Account::default() };
+    let mut reads = vec![Read::Account(POOL, Some(seen))];
+    let info = AccountInfo { nonce: 1, balance: seen.balance, ..Default::default() };
+    let mut state = EvmState::from_iter([(POOL, EvmAccount::from(info))]);
+    balances.release(Address::ZERO, &mut reads, &mut state, &mut Vec::new());
+    assert_eq!(reads, [Read::Account(POOL, Some(seen))]);
+}
+
+#[test]
+fn a_balance_below_zero_does_not_wrap() {
+    let below = U256::from(100).wrapping_neg();
+    let mut balances = cleared();
+    balances.spend(POOL, U256::from(400), below + U256::from(3));
+    assert_eq!(balances.balance_needed(POOL, below), U256::from(397));
+    balances.spend(POOL, U256::from(150), U256::from(200));
+    assert!(balances.balance_needed(POOL, below) > U256::from(1_000));
+}
+
+#[test]
+fn a_balance_that_is_read_stays_a_read() {
+    let mut read = cleared();
+    read.read(POOL);
+    let mut short = cleared();
+    short.spend(POOL, U256::from(101), U256::from(100));
+    for balances in [read, short] {
+        let (reads, deltas) = release(&balances, 130);
+        assert!(matches!(reads[..], [Read::Account(_, Some(_))]));
+        assert!(deltas.is_empty());
+    }
+}

@@ -1,0 +1,114 @@
+//! Outcomes as bytes and back.
+
+use super::*;
+use crate::rwset::{
+    BalanceDelta, Read, Writes,
+    outcome::TxOutput,
+    packed::{GasReservation, Packer},
+};
+use alloy_primitives::{Address, LogData, U256, bytes};
+use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
+
+fn outcomes(reversed: bool) -> Vec<(usize, Outcome)> {
+    outcomes_with(reversed, GasUsed::before_amsterdam(30_000))
+}
+
+/// revm's maps return writes in no order.
+fn outcomes_with(reversed: bool, gas_used: GasUsed) -> Vec<(usize, Outcome)> {
+    let address = Address::repeat_byte;
+    let account = Account { nonce: 3, balance: U256::from(1_000), ..Default::default() };
+    let code = bytes!("6001");
+    let code_hash = keccak256(&code);
+    let log = Log {
+        address: address(0xc0),
+        data: LogData::new_unchecked(vec![keccak256("topic")], bytes!("0102")),
+    };
+    let reads = [
+        Read::Account(address(1), Some(account)),
+        Read::Slot(address(1), U256::from(5), U256::from(6)),
+        Read::Slot(address(1), U256::from(1), U256::from(6)),
+        Read::Account(address(2), None),
+        Read::Codeless(address(3), None),
+        Read::Codeless(address(8), Some(account)),
+        Read::HasStorage(address(5), true),
+        Read::HasStorage(address(6), false),
+        Read::Shape(address(7), code_hash, U256::from(8)),
+    ];
+    let slot = |slot, value| SlotChange { slot: U256::from(slot), value: U256::from(value) };
+    let created = AccountDiff {
+        address: address(1),
+        change: AccountChange::Set(Account { code_hash, ..account }),
+        storage_wiped: true,
+        storage: vec![slot(5, 7), slot(1, 2)],
+    };
+    let change = AccountChange::Deleted;
+    let deleted = AccountDiff { address: address(2), change, storage: vec![], ..created };
+    let wei = |address, wei| BalanceDelta { address, wei };
+    let mut writes = Writes {
+        accounts: vec![created, deleted],
+        deltas: vec![
+            wei(address(9), U256::from(21_000)),
+            wei(address(7), U256::from(5).wrapping_neg()),
+        ],
+        codes: vec![(code_hash, bytecode(code)), (keccak256([1]), bytecode(bytes!("01")))],
+    };
+    if reversed {
+        writes.accounts.reverse();
+        writes.accounts.iter_mut().for_each(|account| account.storage.reverse());
+        writes.deltas.reverse();
+        writes.codes.reverse();
+    }
+    writes.deltas.push(wei(address(0xfe), U256::from(700)));
+    let mut packer = Packer::new(address(0xfe));
+    let result = TxResult { success: true, gas_used, logs: vec![log] };
+    let (reads, block_reads) = (reads.to_vec(), vec![0, 3, 4]);
+    let reservation = GasReservation { gas_limit: 50_000, blob_gas: 1 << 17 };
+    let call = TxOutput { result: Some(result), reservation, reads, block_reads, writes }
+        .pack(&mut packer);
+    let gas_used = GasUsed::before_amsterdam(21_000);
+    let result = TxResult { success: false, gas_used, logs: vec![] };
+    let reverted = TxOutput { result: Some(result), ..TxOutput::default() }.pack(&mut packer);
+    vec![(4, call.unwrap()), (700, reverted.unwrap())]
+}
+
+/// With gas sums of Amsterdam.
+fn outcomes_of_amsterdam() -> Vec<(usize, Outcome)> {
+    outcomes_with(false, GasUsed { paid: 30_000, execution: 27_000, state: 9_000 })
+}
+
+#[test]
+fn bytes_are_those_of_their_version() {
+    let hex = |outcomes: &[_]| alloy_primitives::hex::encode(encode_outcomes(outcomes));
+    let frozen = include_str!("../../../testdata/outcomes-v8.hex").trim();
+    assert_eq!(hex(&outcomes(false)), frozen);
+    let frozen = include_str!("../../../testdata/outcomes-v9.hex").trim();
+    assert_eq!(hex(&outcomes_of_amsterdam()), frozen);
+}
+
+#[test]
+fn what_is_decoded_is_what_was_encoded() {
+    for outcomes in [outcomes(false), outcomes_of_amsterdam()] {
+        let bytes = encode_outcomes(&outcomes);
+        let decoded = decode_outcomes(&bytes).unwrap();
+        assert_eq!(format!("{decoded:?}"), format!("{outcomes:?}"));
+        assert_eq!(encode_outcomes(&decoded), bytes);
+    }
+}
+
+#[test]
+fn the_order_of_writes_does_not_show() {
+    assert_eq!(encode_outcomes(&outcomes(false)), encode_outcomes(&outcomes(true)));
+}
+
+#[test]
+fn foreign_bytes_are_refused() {
+    let version = |got| OutcomesError::Version { got };
+    assert_eq!(decode_outcomes(&[]).unwrap_err(), version(None));
+    assert_eq!(decode_outcomes(&[1, 0xc0]).unwrap_err(), version(Some(1)));
+    let bytes = encode_outcomes(&outcomes(false));
+    for end in 1..bytes.len() {
+        assert!(decode_outcomes(&bytes[..end]).is_err(), "cut at {end}");
+    }
+    let long = [&*bytes, &[0]].concat();
+    assert!(decode_outcomes(&long).is_err());
+}
