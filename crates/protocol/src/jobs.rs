@@ -236,7 +236,7 @@ pub(crate) struct JobTarget {
     pub(crate) parent: B256,
 }
 
-/// The state machine behind the jobs of one kind. See the module.
+/// The state machine behind the jobs of one kind.
 #[derive(Debug)]
 pub struct JobTracker<K: JobKind> {
     kind: K,

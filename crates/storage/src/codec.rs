@@ -20,8 +20,8 @@ pub(crate) struct FlatRecord<'a, Name, Value> {
     pub(crate) name: Name,
     /// What it holds; nothing, or zero, in a tombstone.
     pub(crate) value: Value,
-    /// At which blocks it changed: see `trail.rs`.
-    pub(crate) trail: &'a [u8],
+    /// At which blocks it changed: see `history_index.rs`.
+    pub(crate) history_index: &'a [u8],
 }
 
 /// A record of `ACCOUNTS`.
@@ -29,7 +29,7 @@ pub(crate) type FlatAccount<'a> = FlatRecord<'a, Address, Option<Account>>;
 /// A record of `STORAGE`.
 pub(crate) type FlatSlot<'a> = FlatRecord<'a, U256, U256>;
 
-/// Adds a value of `ACCOUNTS` without the trail, which follows it.
+/// Adds a value of `ACCOUNTS` without the history index, which follows it.
 pub(crate) fn encode_account(address: &Address, account: Option<&Account>, out: &mut Vec<u8>) {
     out.extend_from_slice(address.as_slice());
     account.map_or(AccountChange::Deleted, |account| AccountChange::Set(*account)).encode(out);
@@ -46,7 +46,7 @@ pub(crate) fn decode_account(bytes: &[u8]) -> Result<FlatAccount<'_>, StorageErr
         Ok(AccountChange::Unchanged) => return Err(corrupt_error("accounts", "not an account")),
         Err(error) => return Err(corrupt_error("accounts", &error.to_string())),
     };
-    Ok(FlatRecord { name: Address::from_slice(address), value, trail: rest })
+    Ok(FlatRecord { name: Address::from_slice(address), value, history_index: rest })
 }
 
 /// Adds an account as a reverse diff has it.
@@ -68,7 +68,7 @@ pub(crate) fn decode_previous_account(mut bytes: &[u8]) -> Result<Option<Account
     }
 }
 
-/// Adds a value of `STORAGE` without the trail, which follows it.
+/// Adds a value of `STORAGE` without the history index, which follows it.
 pub(crate) fn encode_slot(slot: U256, value: U256, out: &mut Vec<u8>) {
     for number in [slot, value] {
         out.push(number.byte_len() as u8);
@@ -87,7 +87,7 @@ pub(crate) fn decode_slot(bytes: &[u8]) -> Result<FlatSlot<'_>, StorageError> {
     let mut rest = bytes;
     let parts = take(&mut rest).and_then(|slot| Some((slot, take(&mut rest)?)));
     let (name, value) = parts.ok_or_else(|| corrupt_error("storage", "not a slot"))?;
-    Ok(FlatRecord { name, value, trail: rest })
+    Ok(FlatRecord { name, value, history_index: rest })
 }
 
 /// Adds a slot's value as a reverse diff has it.
@@ -134,7 +134,7 @@ mod tests {
             let mut bytes = added(|out| encode_account(&address, value.as_ref(), out));
             assert_eq!(hex::encode(&bytes), format!("{}{expected}", "11".repeat(20)));
             bytes.extend_from_slice(&[1, 9]);
-            let expected = FlatRecord { name: address, value, trail: &[1, 9][..] };
+            let expected = FlatRecord { name: address, value, history_index: &[1, 9][..] };
             assert_eq!(decode_account(&bytes).unwrap(), expected);
         }
 
@@ -155,7 +155,10 @@ mod tests {
             let mut bytes = added(|out| encode_slot(name, value, out));
             assert_eq!(hex::encode(&bytes), expected);
             bytes.push(7);
-            assert_eq!(decode_slot(&bytes).unwrap(), FlatRecord { name, value, trail: &[7][..] });
+            assert_eq!(
+                decode_slot(&bytes).unwrap(),
+                FlatRecord { name, value, history_index: &[7][..] }
+            );
             let bytes = added(|out| put_trimmed(value, out));
             assert_eq!(decode_previous_slot(&bytes).unwrap(), value);
         }

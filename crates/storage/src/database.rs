@@ -25,7 +25,7 @@ use std::{
     },
 };
 
-/// See the module. A snapshot that is installed makes a new one; readers keep the one they have.
+/// One generation of chain and state. A snapshot that is installed makes a new one; readers keep the one they have.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) generation: Generation,

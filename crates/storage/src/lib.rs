@@ -16,7 +16,7 @@
 //!
 //! **Terms**: an *environment* is one MDBX file; a *shard* the environment of a range of partitions; a
 //! *marker* where a shard stands; the *overlay* what is applied and not on disk; the *history* what
-//! keys held before blocks; a *trail* at which blocks a key changed; a *tombstone* the record of a key that
+//! keys held before blocks; a *history index* at which blocks a key changed; a *tombstone* the record of a key that
 //! is no more and has a history; a *generation* one set of chain and shards, replaced whole by a snapshot.
 //! What lies where: `tables.rs` and `datadir.rs`.
 
@@ -33,6 +33,7 @@ mod error;
 mod evidence;
 mod genesis;
 mod head_changes;
+mod history_index;
 mod log_index;
 mod machine;
 mod maintenance;
@@ -47,7 +48,6 @@ mod snapshot;
 mod staging;
 mod store;
 mod tables;
-mod trail;
 mod types;
 mod unwind;
 mod view;

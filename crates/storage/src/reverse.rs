@@ -3,10 +3,10 @@
 //! ```text
 //! chunk:    crc32c of block and records (4), records
 //! account:  0, hashed address (32)                            to name the account of the slots behind it
-//!           1, hashed address (32), length (2), trail, value  the account itself changed
-//! slot:     2, hashed slot (32), length (2), trail, value     of the account named last
+//!           1, hashed address (32), length (2), history index, value  the account itself changed
+//! slot:     2, hashed slot (32), length (2), history index, value     of the account named last
 //! ```
-//! `trail` is what [`HistoryIndex::push`](crate::trail::HistoryIndex::push) carries away, `value` what was there before
+//! `history_index` is what [`HistoryIndex::push`](crate::history_index::HistoryIndex::push) carries away, `value` what was there before
 //! the block: account RLP or a number, nothing for nothing. Accounts are in order of their keys, each before
 //! its slots; so the keys of a block, and its chunks by the highest key in each, are in order.
 
@@ -14,8 +14,8 @@ use crate::{
     StorageError,
     codec::decode_u64,
     env::{TableCursor, WriteTx},
+    history_index::skip_carried,
     tables::REVERSE_DIFFS,
-    trail::skip_carried,
 };
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
@@ -54,7 +54,7 @@ pub(crate) type Key = (B256, Option<B256>);
 pub(crate) struct PreviousValue<'a> {
     /// The key.
     pub(crate) key: Key,
-    /// Lists of the key's trail that the block carried away.
+    /// Lists of the key's history index that the block carried away.
     pub(crate) carried: &'a [u8],
     /// What it held.
     pub(crate) value: &'a [u8],
@@ -67,7 +67,7 @@ impl ChangeSets {
         Self { first, blocks: (0..count).map(|_| Chunks::default()).collect() }
     }
 
-    /// Block `number` changed a key; `record` is what the trail carries away and the value before.
+    /// Block `number` changed a key; `record` is what the history index carries away and the value before.
     pub(crate) fn push(&mut self, number: u64, key: Key, record: &[u8]) {
         let chunks = &mut self.blocks[(number - self.first) as usize];
         chunks.push(number, key, record);
@@ -106,7 +106,7 @@ impl Chunks {
         let (kind, hashed) = slot.map_or((ACCOUNT, account), |slot| (SLOT, slot));
         self.bytes.push(kind);
         self.bytes.extend_from_slice(hashed.as_slice());
-        let length = u16::try_from(record.len()).expect("a trail and a value are short");
+        let length = u16::try_from(record.len()).expect("a history index and a value are short");
         self.bytes.extend_from_slice(&length.to_be_bytes());
         self.bytes.extend_from_slice(record);
         self.last = Some(key);

@@ -172,7 +172,11 @@ impl Shard {
         let Some(bytes) = tx.get(ACCOUNTS, hashed.as_slice())? else { return Ok(None) };
         let flat = decode_account(&bytes)?;
         if past {
-            return Ok(History::new(&tx, number)?.account(hashed, flat.value, flat.trail)?);
+            return Ok(History::new(&tx, number)?.account(
+                hashed,
+                flat.value,
+                flat.history_index,
+            )?);
         }
         Ok(flat.value)
     }
@@ -189,7 +193,12 @@ impl Shard {
         let Some(bytes) = tx.get(STORAGE, &slot_key(address, slot))? else { return Ok(U256::ZERO) };
         let flat = decode_slot(&bytes)?;
         if past {
-            return Ok(History::new(&tx, number)?.slot(address, slot, flat.value, flat.trail)?);
+            return Ok(History::new(&tx, number)?.slot(
+                address,
+                slot,
+                flat.value,
+                flat.history_index,
+            )?);
         }
         Ok(flat.value)
     }

@@ -82,17 +82,17 @@ pub(crate) const LOG_SECTION_BLOCKS: u64 = 1024;
 
 // A state shard.
 
-/// `hashed address (32)` -> `address (20), account RLP, trail`. The address is kept for dumps and for
-/// reverse diffs; storing it here is smaller than a table of its own. The trail says at which blocks the
-/// key changed, see `trail.rs`. A *tombstone* has `[0]` for the account: it was removed within the history.
+/// `hashed address (32)` -> `address (20), account RLP, history index`. The address is kept for dumps and for
+/// reverse diffs; storing it here is smaller than a table of its own. The history index says at which blocks the
+/// key changed, see `history_index.rs`. A *tombstone* has `[0]` for the account: it was removed within the history.
 pub(crate) const ACCOUNTS: Table = Table { name: "accounts", slot: 0 };
-/// `hashed address (32), hashed slot (32)` -> `length of slot (1), slot, length of value (1), value, trail`,
+/// `hashed address (32), hashed slot (32)` -> `length of slot (1), slot, length of value (1), value, history index`,
 /// numbers without leading zeros. A tombstone has the value zero.
 pub(crate) const STORAGE: Table = Table { name: "storage", slot: 1 };
 /// `code hash (32)` -> code. In the shard of the code hash, since it is read by it alone.
 pub(crate) const CODES: Table = Table { name: "codes", slot: 2 };
 /// `block (8), highest key in the chunk (32 or 64)` -> `crc32c (4), records`: what keys held before the
-/// block, in key order, see `reverse.rs`. Only ever appended to and cut at its ends. A key's trail leads to
+/// block, in key order, see `reverse.rs`. Only ever appended to and cut at its ends. A key's history index leads to
 /// the block; the chunk with the key in it is the first at or after block and key.
 pub(crate) const REVERSE_DIFFS: Table = Table { name: "reverse_diffs", slot: 3 };
 /// `block (8), key (32 or 64)` -> nothing: the block removed the key. When the block leaves the history, a

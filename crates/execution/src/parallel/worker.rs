@@ -51,7 +51,9 @@ pub fn execute_share(
     Ok(outcomes.into_iter().filter_map(ran).collect())
 }
 
-/// See the module. Transactions run in groups, and the outcomes of a group are packed together: the instructions for the one
+/// Runs transactions on a state of its own.
+///
+/// Transactions run in groups, and the outcomes of a group are packed together: the instructions for the one
 /// and the other do not fit into a processor's innermost cache.
 pub(crate) struct Worker<'a, 's> {
     transactions: &'a [Transaction],

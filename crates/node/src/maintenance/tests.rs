@@ -221,7 +221,7 @@ fn a_flipped_bit_of_the_history_is_found() {
     let hashed = keccak256(address);
     let file = closed.shard_file(shard_of(address));
     let mut bytes = fs::read(&file).unwrap();
-    // A record of a reverse diff: its kind, the hashed address, its length, no trail, the account.
+    // A record of a reverse diff: its kind, the hashed address, its length, no history index, the account.
     let record = [&[1], &hashed[..], &[0]].concat();
     let places: Vec<usize> =
         (0..bytes.len() - 40).filter(|at| bytes[*at..].starts_with(&record)).collect();

@@ -38,7 +38,7 @@ pub enum Control {
     ImpersonateAll(bool),
 }
 
-/// See the module.
+/// What a development chain's clients have set for its next blocks and its senders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Controls {

@@ -5,7 +5,7 @@ use blockraft_primitives::NodeId;
 use parking_lot::Mutex;
 use std::time::Duration;
 
-/// See the module.
+/// The last contact with the leader.
 #[derive(Debug)]
 pub(crate) struct Contact(Mutex<ContactState>);
 

@@ -7,9 +7,9 @@ use crate::{
         encode_slot, slot_key,
     },
     env::{ReadTx, TableCursor, WriteTx},
+    history_index::{HistoryIndex, first_after, narrow},
     reverse::{Key, PreviousValue, Records, block_of, find},
     tables::{ACCOUNTS, REMOVALS, REVERSE_DIFFS, STORAGE},
-    trail::{HistoryIndex, first_after, narrow},
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
@@ -27,14 +27,14 @@ impl<'tx> History<'tx> {
         Ok(Self { diffs: tx.cursor(REVERSE_DIFFS)?, number })
     }
 
-    /// The earlier value of a flat record; `now` is its present value, `trail` its trail.
+    /// The earlier value of a flat record; `now` is its present value, `history_index` its history index.
     pub(super) fn account(
         &mut self,
         hashed: &B256,
         now: Option<Account>,
-        trail: &[u8],
+        history_index: &[u8],
     ) -> Result<Option<Account>, StorageError> {
-        self.read(&(*hashed, None), now, trail, decode_previous_account)
+        self.read(&(*hashed, None), now, history_index, decode_previous_account)
     }
 
     /// As [`Self::account`].
@@ -43,19 +43,19 @@ impl<'tx> History<'tx> {
         account: &B256,
         slot: &B256,
         now: U256,
-        trail: &[u8],
+        history_index: &[u8],
     ) -> Result<U256, StorageError> {
-        self.read(&(*account, Some(*slot)), now, trail, decode_previous_slot)
+        self.read(&(*account, Some(*slot)), now, history_index, decode_previous_slot)
     }
 
     fn read<T>(
         &mut self,
         key: &Key,
         now: T,
-        trail: &[u8],
+        history_index: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        let Some(mut lead) = first_after(trail, self.number)? else { return Ok(now) };
+        let Some(mut lead) = first_after(history_index, self.number)? else { return Ok(now) };
         while lead.below > 0 {
             let number = self.number;
             let on = |previous: PreviousValue<'_>| narrow(lead, previous.carried, number);
@@ -64,13 +64,13 @@ impl<'tx> History<'tx> {
         find(&mut self.diffs, lead.block, key, |previous| decode(previous.value))
     }
 
-    /// The block of the first change of a key, if it is found where its trail says.
+    /// The block of the first change of a key, if it is found where its history index says.
     pub(super) fn first_change(
         &mut self,
         key: &Key,
-        trail: &[u8],
+        history_index: &[u8],
     ) -> Result<Option<u64>, StorageError> {
-        let Some(mut lead) = first_after(trail, self.number)? else { return Ok(None) };
+        let Some(mut lead) = first_after(history_index, self.number)? else { return Ok(None) };
         loop {
             let number = self.number;
             let on = |previous: PreviousValue<'_>| match lead.below {
@@ -131,14 +131,14 @@ fn unwind_account(
     let stored =
         table.get(hashed.as_slice())?.ok_or_else(|| missing_history_error(number, &hashed))?;
     let flat = decode_account(&stored)?;
-    let trail = trail_before(flat.trail, number, previous, oldest)?;
+    let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let account = decode_previous_account(previous.value)?;
-    if account.is_none() && trail.newest().is_none() {
+    if account.is_none() && history_index.newest().is_none() {
         return table.delete_here();
     }
     let mut value = Vec::new();
     encode_account(&flat.name, account.as_ref(), &mut value);
-    trail.write(&mut value);
+    history_index.write(&mut value);
     table.put_here(hashed.as_slice(), &value)
 }
 
@@ -152,28 +152,28 @@ fn unwind_slot(
     let key = slot_key(&account, &slot.unwrap_or_default());
     let stored = table.get(&key)?.ok_or_else(|| missing_history_error(number, &account))?;
     let flat = decode_slot(&stored)?;
-    let trail = trail_before(flat.trail, number, previous, oldest)?;
+    let history_index = history_index_before(flat.history_index, number, previous, oldest)?;
     let held = decode_previous_slot(previous.value)?;
-    if held.is_zero() && trail.newest().is_none() {
+    if held.is_zero() && history_index.newest().is_none() {
         return table.delete_here();
     }
     let mut value = Vec::new();
     encode_slot(flat.name, held, &mut value);
-    trail.write(&mut value);
+    history_index.write(&mut value);
     table.put_here(&key, &value)
 }
 
-fn trail_before(
+fn history_index_before(
     bytes: &[u8],
     number: u64,
     previous: &PreviousValue<'_>,
     oldest: u64,
 ) -> Result<HistoryIndex, StorageError> {
-    let mut trail = HistoryIndex::default();
-    trail.read(bytes)?;
-    trail.pop(number, previous.carried)?;
-    trail.trim(oldest);
-    Ok(trail)
+    let mut history_index = HistoryIndex::default();
+    history_index.read(bytes)?;
+    history_index.pop(number, previous.carried)?;
+    history_index.trim(oldest);
+    Ok(history_index)
 }
 
 fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
@@ -201,11 +201,11 @@ pub(super) fn prune(tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
         let key = &key[8..];
         if key.len() == 32 {
             drop_tombstone(&mut accounts, key, number, |bytes| {
-                decode_account(bytes).map(|flat| (flat.value.is_none(), flat.trail))
+                decode_account(bytes).map(|flat| (flat.value.is_none(), flat.history_index))
             })?;
         } else {
             drop_tombstone(&mut storage, key, number, |bytes| {
-                decode_slot(bytes).map(|flat| (flat.value.is_zero(), flat.trail))
+                decode_slot(bytes).map(|flat| (flat.value.is_zero(), flat.history_index))
             })?;
         }
         removals.delete_here()?;
@@ -221,9 +221,9 @@ fn drop_tombstone(
     decode: impl Fn(&[u8]) -> Result<(bool, &[u8]), StorageError>,
 ) -> Result<(), StorageError> {
     let Some(bytes) = table.get(key)? else { return Ok(()) };
-    let (is_tombstone, trail) = decode(&bytes)?;
+    let (is_tombstone, history_index) = decode(&bytes)?;
     // Of all changes, the newest is the only one that may be the last.
-    if is_tombstone && first_after(trail, number)?.is_none() {
+    if is_tombstone && first_after(history_index, number)?.is_none() {
         table.delete_here()?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Reading a shard in distrust: every record against its key, the trails against the reverse diffs, and one
+//! Reading a shard in distrust: every record against its key, the history indexes against the reverse diffs, and one
 //! shard against another.
 
 use super::{Shard, hash_slot, history::History};
@@ -6,9 +6,9 @@ use crate::{
     Damage, StorageError,
     codec::{decode_account, decode_slot, slot_key},
     env::{ReadTx, Record, TableCursor},
+    history_index::HistoryIndex,
     reverse::{Key, Records, block_of},
     tables::{ACCOUNTS, CODES, REMOVALS, REVERSE_DIFFS, STORAGE, Table},
-    trail::HistoryIndex,
 };
 use alloy_primitives::{B256, U256, keccak256};
 use blockraft_primitives::Account;
@@ -117,7 +117,7 @@ impl Shard {
                 "the key is not the hash of the address {} beside it",
                 flat.name
             )),
-            Ok(flat) if flat.value.is_none() && flat.trail.is_empty() => {
+            Ok(flat) if flat.value.is_none() && flat.history_index.is_empty() => {
                 report_damage("there is neither an account nor a history of one".to_owned())
             }
             Ok(flat) => Some((hashed, flat.value)),
@@ -139,7 +139,7 @@ impl Shard {
                 "the key is not the hash of the slot {:#x} beside it",
                 flat.name
             )),
-            Ok(flat) if flat.value.is_zero() && flat.trail.is_empty() => {
+            Ok(flat) if flat.value.is_zero() && flat.history_index.is_empty() => {
                 report_damage("there is neither a value nor a history of one".to_owned())
             }
             Ok(flat) => Some((B256::from_slice(&key[..32]), hashed, flat.value)),
@@ -147,7 +147,7 @@ impl Shard {
         }
     }
 
-    /// Everything but the flat state: codes against their hashes, trails against the reverse diffs,
+    /// Everything but the flat state: codes against their hashes, history indexes against the reverse diffs,
     /// and the number of flat records against `scanned`, what the scans of all partitions saw.
     pub(crate) fn scan_rest(&self, scanned: ScanCounts) -> Vec<Damage> {
         let mut damage = Vec::new();
@@ -192,7 +192,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Every reverse diff is as it was written, its key's trail leads to it, and every trail to one.
+    /// Every reverse diff is as it was written, its key's history index leads to it, and every history index to one.
     fn scan_history(&self, damage: &mut Vec<Damage>) -> Result<(), StorageError> {
         let tx = self.env.read()?;
         let (oldest, head) = self.marker()?.map_or((0, 0), |marker| (marker.oldest, marker.number));
@@ -202,7 +202,7 @@ impl Shard {
             accounts: tx.cursor(ACCOUNTS)?,
             storage: tx.cursor(STORAGE)?,
             history: History::new(&tx, head)?,
-            trail: HistoryIndex::default(),
+            history_index: HistoryIndex::default(),
             damage,
         };
         let mut diffs = tx.cursor(REVERSE_DIFFS)?;
@@ -299,7 +299,7 @@ struct HistoryScan<'a, 'tx> {
     accounts: TableCursor<'tx, Ro>,
     storage: TableCursor<'tx, Ro>,
     history: History<'tx>,
-    trail: HistoryIndex,
+    history_index: HistoryIndex,
     damage: &'a mut Vec<Damage>,
 }
 
@@ -338,12 +338,14 @@ impl<'tx> HistoryScan<'_, 'tx> {
                 continue;
             };
             self.history.go_to(block - 1);
-            if self.history.first_change(&previous.key, trail_of(&key, &flat)?)? != Some(block) {
+            if self.history.first_change(&previous.key, history_index_of(&key, &flat)?)?
+                != Some(block)
+            {
                 self.report_damage(
                     REVERSE_DIFFS,
                     block,
                     &key,
-                    "the trail of the key does not lead here",
+                    "the history index of the key does not lead here",
                 );
             }
         }
@@ -360,13 +362,14 @@ impl<'tx> HistoryScan<'_, 'tx> {
 
     /// The last change of a key that the history holds. What cannot be decoded was told before.
     fn flat(&mut self, key: &[u8], value: &[u8]) {
-        let Ok(trail) = trail_of(key, value) else { return };
+        let Ok(history_index) = history_index_of(key, value) else { return };
         let table = if key.len() == 64 { STORAGE } else { ACCOUNTS };
         let at = |problem: String| Damage::at_key(self.shard, table.name, key, problem);
-        if let Err(error) = self.trail.read(trail) {
+        if let Err(error) = self.history_index.read(history_index) {
             return self.damage.push(at(error.to_string()));
         }
-        let Some(newest) = self.trail.newest().filter(|newest| *newest > self.within.0) else {
+        let Some(newest) = self.history_index.newest().filter(|newest| *newest > self.within.0)
+        else {
             return;
         };
         if newest > self.within.1 {
@@ -375,7 +378,7 @@ impl<'tx> HistoryScan<'_, 'tx> {
         let (account, slot) = key.split_at(32);
         let slot = (!slot.is_empty()).then(|| B256::from_slice(slot));
         self.history.go_to(newest - 1);
-        let found = self.history.first_change(&(B256::from_slice(account), slot), trail);
+        let found = self.history.first_change(&(B256::from_slice(account), slot), history_index);
         if let Err(error) = found {
             self.report_damage(REVERSE_DIFFS, newest, key, error.to_string());
         }
@@ -389,18 +392,18 @@ fn flat_key((account, slot): &Key) -> Vec<u8> {
     }
 }
 
-/// The trail in a record of one of the flat tables, which the key's length tells apart.
-fn trail_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
+/// The history index in a record of one of the flat tables, which the key's length tells apart.
+fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
     match key.len() {
-        32 => decode_account(value).map(|flat| flat.trail),
-        64 => decode_slot(value).map(|flat| flat.trail),
+        32 => decode_account(value).map(|flat| flat.history_index),
+        64 => decode_slot(value).map(|flat| flat.history_index),
         _ => Err(StorageError::corrupt("a key", "has a wrong length")),
     }
 }
 
 type KeyAndValue = (Vec<u8>, Vec<u8>);
 
-/// The records of a table without what only the history needs: tombstones and trails.
+/// The records of a table without what only the history needs: tombstones and history indexes.
 struct LiveRecords<'tx> {
     cursor: TableCursor<'tx, Ro>,
     table: Table,
@@ -417,15 +420,22 @@ impl<'tx> LiveRecords<'tx> {
             let next = if self.begun { self.cursor.next()? } else { self.cursor.first()? };
             self.begun = true;
             let Some((key, value)) = next else { return Ok(None) };
-            let (removed, trail) = match self.table {
-                ACCOUNTS => decode_account(&value).map(|flat| (flat.value.is_none(), flat.trail)),
-                STORAGE => decode_slot(&value).map(|flat| (flat.value.is_zero(), flat.trail)),
+            let (removed, history_index) = match self.table {
+                ACCOUNTS => {
+                    decode_account(&value).map(|flat| (flat.value.is_none(), flat.history_index))
+                }
+                STORAGE => {
+                    decode_slot(&value).map(|flat| (flat.value.is_zero(), flat.history_index))
+                }
                 _ => Ok((false, &[][..])),
             }
             // A record that cannot be read is as good as any other one: it differs.
             .unwrap_or_default();
             if !removed {
-                return Ok(Some((key.to_vec(), value[..value.len() - trail.len()].to_vec())));
+                return Ok(Some((
+                    key.to_vec(),
+                    value[..value.len() - history_index.len()].to_vec(),
+                )));
             }
         }
     }

@@ -53,7 +53,7 @@ impl<'tx> SlotWalk<'tx> {
             let slot = hash_of(&key[32..], "storage")?;
             let flat = decode_slot(&value)?;
             let held = match &mut self.history {
-                Some(history) => history.slot(account, &slot, flat.value, flat.trail)?,
+                Some(history) => history.slot(account, &slot, flat.value, flat.history_index)?,
                 None => flat.value,
             };
             if !held.is_zero() {
@@ -101,7 +101,7 @@ impl Shard {
         while let Some((key, value)) = next.filter(|_| found.len() < most) {
             let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
             let account = match &mut history {
-                Some(history) => history.account(&hash, flat.value, flat.trail)?,
+                Some(history) => history.account(&hash, flat.value, flat.history_index)?,
                 None => flat.value,
             };
             found.extend(account.map(|account| NamedAccount { hash, address: flat.name, account }));
@@ -194,7 +194,7 @@ impl Shard {
             let hashed = hash_of(&key, "accounts")?;
             let flat = decode_account(&value)?;
             let account = match &mut history {
-                Some(history) => history.account(&hashed, flat.value, flat.trail)?,
+                Some(history) => history.account(&hashed, flat.value, flat.history_index)?,
                 None => flat.value,
             };
             if let Some(account) = account {

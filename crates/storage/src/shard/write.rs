@@ -8,9 +8,9 @@ use crate::{
         put_trimmed, slot_key,
     },
     env::{TableCursor, WriteTx},
+    history_index::HistoryIndex,
     reverse::{ChangeSets, Key, chunk_key},
     tables::{ACCOUNTS, REMOVALS, STORAGE},
-    trail::HistoryIndex,
 };
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{AccountChange, AccountDiff};
@@ -40,7 +40,7 @@ pub(super) struct Writer<'tx> {
 /// Buffers that are reused for each key.
 #[derive(Default)]
 struct KeyWriter {
-    trail: HistoryIndex,
+    history_index: HistoryIndex,
     record: Vec<u8>,
     value: Vec<u8>,
 }
@@ -87,10 +87,10 @@ impl<'tx> Writer<'tx> {
         let Some(&&Change { hashed, diff: AccountDiff { address, .. }, .. }) = group.peek() else {
             return Ok(());
         };
-        let KeyWriter { trail, record, value } = &mut self.key;
+        let KeyWriter { history_index, record, value } = &mut self.key;
         let stored = self.accounts.get(hashed.as_slice())?;
         let stored = stored.as_ref().map(|bytes| decode_account(bytes)).transpose()?;
-        trail.read(stored.map_or(&[], |stored| stored.trail))?;
+        history_index.read(stored.map_or(&[], |stored| stored.history_index))?;
         let mut current = stored.and_then(|stored| stored.value);
         let mut changed = false;
         for change in group {
@@ -103,7 +103,7 @@ impl<'tx> Writer<'tx> {
             }
             if change.number > GENESIS {
                 record.clear();
-                trail.push(change.number, record);
+                history_index.push(change.number, record);
                 encode_previous_account(current.as_ref(), record);
                 self.reverse.push(change.number, (hashed, None), record);
                 if next.is_none() {
@@ -115,10 +115,10 @@ impl<'tx> Writer<'tx> {
         if !changed {
             return Ok(());
         }
-        trail.trim(self.oldest);
+        history_index.trim(self.oldest);
         value.clear();
         encode_account(address, current.as_ref(), value);
-        trail.write(value);
+        history_index.write(value);
         put(&mut self.accounts, stored.is_some(), hashed.as_slice(), value)
     }
 
@@ -130,13 +130,13 @@ impl<'tx> Writer<'tx> {
             group.iter().flat_map(versions_of).collect()
         };
         versions.sort_unstable_by_key(|version| (version.hashed, version.number));
-        let KeyWriter { trail, record, value } = &mut self.key;
+        let KeyWriter { history_index, record, value } = &mut self.key;
         for versions in versions.chunk_by(|a, b| a.hashed == b.hashed) {
             let SlotVersion { hashed, slot, .. } = versions[0];
             let key = slot_key(&account, &hashed);
             let stored = self.storage.get(&key)?;
             let stored = stored.as_ref().map(|bytes| decode_slot(bytes)).transpose()?;
-            trail.read(stored.map_or(&[], |stored| stored.trail))?;
+            history_index.read(stored.map_or(&[], |stored| stored.history_index))?;
             let mut current = stored.map_or(U256::ZERO, |stored| stored.value);
             let mut changed = false;
             for version in versions {
@@ -145,7 +145,7 @@ impl<'tx> Writer<'tx> {
                 }
                 if version.number > GENESIS {
                     record.clear();
-                    trail.push(version.number, record);
+                    history_index.push(version.number, record);
                     put_trimmed(current, record);
                     let key = (account, Some(hashed));
                     self.reverse.push(version.number, key, record);
@@ -156,10 +156,10 @@ impl<'tx> Writer<'tx> {
                 (current, changed) = (version.value, true);
             }
             if changed {
-                trail.trim(self.oldest);
+                history_index.trim(self.oldest);
                 value.clear();
                 encode_slot(slot, current, value);
-                trail.write(value);
+                history_index.write(value);
                 put(&mut self.storage, stored.is_some(), &key, value)?;
             }
         }

@@ -8,7 +8,7 @@ use revm::{
     state::{Account, AccountInfo, Bytecode},
 };
 
-/// See the module. Notes nothing before Amsterdam.
+/// A state that records what is loaded and changed. Notes nothing before Amsterdam.
 #[derive(Debug)]
 pub(super) struct AccessRecorder<'a> {
     pub(super) state: &'a mut CallState,

@@ -1,6 +1,6 @@
 //! The index of a key's history: the blocks at which the key changed, in its flat record.
 //!
-//! A trail is a few short lists of blocks. The first has the last changes, up to [`FIRST_LIST_LEN_MAX`].
+//! A history index is a few short lists of blocks. The first has the last changes, up to [`FIRST_LIST_LEN_MAX`].
 //! When it is full, the reverse diff of the next change carries it away and a new list begins; the block of
 //! that change is added to the second list, which is carried away in its turn, and so on. So a key that
 //! changed 100,000 times has three short lists, and each of its changes is at most three steps away.
@@ -23,7 +23,7 @@ const LIST_LEN_MAX: usize = 64;
 /// More than any number of blocks fills.
 const LISTS_MAX: usize = 12;
 
-/// A trail in memory, reused for many keys.
+/// A history index in memory, reused for many keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HistoryIndex {
     /// All lists, newest block first.
@@ -32,7 +32,7 @@ pub(crate) struct HistoryIndex {
 }
 
 impl HistoryIndex {
-    /// Reads a flat record's trail into this value.
+    /// Reads a flat record's history index into this value.
     pub(crate) fn read(&mut self, mut bytes: &[u8]) -> Result<(), StorageError> {
         self.blocks.clear();
         self.lens = [0; LISTS_MAX];
@@ -133,18 +133,18 @@ pub(crate) struct HistoryPointer {
     pub(crate) below: usize,
 }
 
-/// Looks up the first change after `number` in a flat record's trail; `None` if there is none.
+/// Looks up the first change after `number` in a flat record's history index; `None` if there is none.
 pub(crate) fn first_after(
-    mut trail: &[u8],
+    mut history_index: &[u8],
     number: u64,
 ) -> Result<Option<HistoryPointer>, StorageError> {
     let (mut lead, mut from) = (None, None);
     for below in 0.. {
-        if trail.is_empty() {
+        if history_index.is_empty() {
             break;
         }
-        for _ in 0..list_len(&mut trail)? {
-            let block = block(&mut trail, from)?;
+        for _ in 0..list_len(&mut history_index)? {
+            let block = block(&mut history_index, from)?;
             if block <= number {
                 return Ok(lead);
             }
@@ -241,7 +241,7 @@ fn byte(bytes: &mut &[u8]) -> Result<u8, StorageError> {
 }
 
 fn corrupt(problem: &str) -> StorageError {
-    StorageError::corrupt("a key's trail", problem)
+    StorageError::corrupt("a key's history index", problem)
 }
 
 #[cfg(test)]
@@ -250,24 +250,28 @@ mod tests {
     use alloy_primitives::hex;
     use std::collections::BTreeMap;
 
-    fn bytes_of(trail: &HistoryIndex) -> Vec<u8> {
+    fn bytes_of(history_index: &HistoryIndex) -> Vec<u8> {
         let mut bytes = Vec::new();
-        trail.write(&mut bytes);
+        history_index.write(&mut bytes);
         bytes
     }
 
-    /// A key that changes at these blocks: its trail, and what each reverse diff carries.
+    /// A key that changes at these blocks: its history index, and what each reverse diff carries.
     fn grow(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
-        let (mut trail, mut diffs) = (HistoryIndex::default(), BTreeMap::new());
+        let (mut history_index, mut diffs) = (HistoryIndex::default(), BTreeMap::new());
         for block in blocks {
-            trail.push(block, diffs.entry(block).or_default());
+            history_index.push(block, diffs.entry(block).or_default());
         }
-        (trail, diffs)
+        (history_index, diffs)
     }
 
     /// The first change after `number`, and how many reverse diffs were read on the way.
-    fn find(trail: &[u8], diffs: &BTreeMap<u64, Vec<u8>>, number: u64) -> (Option<u64>, usize) {
-        let Some(mut lead) = first_after(trail, number).unwrap() else { return (None, 0) };
+    fn find(
+        history_index: &[u8],
+        diffs: &BTreeMap<u64, Vec<u8>>,
+        number: u64,
+    ) -> (Option<u64>, usize) {
+        let Some(mut lead) = first_after(history_index, number).unwrap() else { return (None, 0) };
         let mut steps = 0;
         while lead.below > 0 {
             lead = narrow(lead, &diffs[&lead.block], number).unwrap();
@@ -277,25 +281,25 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_trail_are_frozen() {
-        let (trail, diffs) = grow([5, 300, 301].into_iter());
-        assert_eq!(hex::encode(bytes_of(&trail)), "03ad0201a702");
+    fn bytes_of_a_history_index_are_frozen() {
+        let (history_index, diffs) = grow([5, 300, 301].into_iter());
+        assert_eq!(hex::encode(bytes_of(&history_index)), "03ad0201a702");
         assert_eq!(diffs.values().map(hex::encode).collect::<Vec<_>>(), ["00"; 3]);
-        let (trail, diffs) = grow(1..=34);
-        assert_eq!(hex::encode(bytes_of(&trail)), "0222010100");
+        let (history_index, diffs) = grow(1..=34);
+        assert_eq!(hex::encode(bytes_of(&history_index)), "0222010100");
         assert_eq!(hex::encode(&diffs[&33]), format!("0120{}", "01".repeat(32)));
         assert_eq!(bytes_of(&HistoryIndex::default()), Vec::<u8>::new());
         let mut read = HistoryIndex::default();
-        read.read(&bytes_of(&trail)).unwrap();
-        assert_eq!(read, trail);
+        read.read(&bytes_of(&history_index)).unwrap();
+        assert_eq!(read, history_index);
     }
 
     #[test]
     fn every_change_is_found_in_a_few_steps() {
         for (stride, count) in [(1u64, 5000u64), (7, 300), (130, 33), (3, 1)] {
             let blocks = || (1..=count).map(|n| n * stride);
-            let (trail, diffs) = grow(blocks());
-            let bytes = bytes_of(&trail);
+            let (history_index, diffs) = grow(blocks());
+            let bytes = bytes_of(&history_index);
             for number in 0..=count * stride + 1 {
                 let expected = blocks().nth((number / stride) as usize);
                 let (found, steps) = find(&bytes, &diffs, number);
@@ -307,18 +311,18 @@ mod tests {
 
     #[test]
     fn taking_back_is_the_inverse_of_adding() {
-        let mut trail = HistoryIndex::default();
+        let mut history_index = HistoryIndex::default();
         let mut before = Vec::new();
         for block in 1..=5000 {
             let mut carried = Vec::new();
-            before.push((trail.clone(), block));
-            trail.push(block, &mut carried);
+            before.push((history_index.clone(), block));
+            history_index.push(block, &mut carried);
             let last = before.last_mut().unwrap();
             last.1 = block;
-            let mut back = trail.clone();
+            let mut back = history_index.clone();
             back.pop(block, &carried).unwrap();
             assert_eq!(back, last.0, "{block}");
-            assert!(trail.clone().pop(block + 1, &carried).is_err());
+            assert!(history_index.clone().pop(block + 1, &carried).is_err());
         }
     }
 
@@ -326,21 +330,21 @@ mod tests {
     fn what_is_trimmed_is_asked_for_no_more() {
         let (whole, diffs) = grow((1..=700).map(|n| n * 2));
         for oldest in [0, 1, 2, 63, 64, 65, 500, 1399, 1400, 1401] {
-            let mut trail = whole.clone();
-            trail.trim(oldest);
-            let bytes = bytes_of(&trail);
+            let mut history_index = whole.clone();
+            history_index.trim(oldest);
+            let bytes = bytes_of(&history_index);
             for number in oldest..1402 {
                 let expected = Some((number / 2 + 1) * 2).filter(|block| *block <= 1400);
                 assert_eq!(find(&bytes, &diffs, number).0, expected, "{oldest} {number}");
             }
             let mut read = HistoryIndex::default();
             read.read(&bytes).unwrap();
-            assert_eq!(read, trail);
+            assert_eq!(read, history_index);
         }
     }
 
     #[test]
-    fn damaged_trails_are_corrupt_not_a_panic() {
+    fn damaged_history_indexes_are_corrupt_not_a_panic() {
         for bytes in ["00", "41", "01", "0180", "01ffffffffffffffffffff01", "020102"] {
             let bytes = hex::decode(bytes).unwrap();
             assert!(HistoryIndex::default().read(&bytes).is_err(), "{bytes:?}");
