@@ -18,9 +18,22 @@ pub(crate) mod system {
         time::{Instant, sleep},
     };
 
-    use std::{io, ops::ControlFlow};
+    use socket2::{SockRef, TcpKeepalive};
+    use std::{io, ops::ControlFlow, time::Duration};
     use tokio::sync::mpsc;
     use tokio_util::task::TaskTracker;
+
+    /// Silence on a connection after which the system probes the peer, and the time between its probes.
+    const KEEPALIVE: Duration = Duration::from_secs(10);
+
+    /// Sets the options of a connection between members.
+    pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+        // Requests are small and a caller waits for each.
+        stream.set_nodelay(true)?;
+        // A machine that loses power closes nothing; its connections would count against the limit for ever.
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        SockRef::from(stream).set_tcp_keepalive(&keepalive)
+    }
 
     /// Starts a task.
     pub(crate) fn spawn(tasks: &TaskTracker, task: impl Future<Output = ()> + Send + 'static) {
@@ -53,3 +66,18 @@ pub(crate) mod system {
 
 #[cfg(test)]
 pub(crate) use crate::tests::runtime::*;
+
+#[cfg(test)]
+mod tests {
+    use super::system::*;
+
+    #[tokio::test]
+    async fn a_silent_peer_is_probed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        configure(&stream).unwrap();
+        let socket = socket2::SockRef::from(&stream);
+        assert!(socket.keepalive().unwrap());
+        assert_eq!(socket.tcp_keepalive_time().unwrap().as_secs(), 10);
+    }
+}

@@ -6,7 +6,7 @@
 use super::{Rejection, hello::HandshakeError};
 use crate::{
     metric,
-    runtime::{TcpStream, timeout},
+    runtime::{TcpStream, configure, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
@@ -118,8 +118,7 @@ impl Security {
     }
 
     pub(super) async fn accept(&self, stream: TcpStream) -> Result<Channel, HandshakeError> {
-        // Requests are small and a caller waits for each.
-        stream.set_nodelay(true)?;
+        configure(&stream)?;
         let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE] {
@@ -144,7 +143,7 @@ impl Security {
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
+    configure(&stream)?;
     Ok(stream)
 }
 

@@ -56,19 +56,19 @@ impl TcpListener {
 #[derive(Debug)]
 pub(crate) struct TcpStream(Either<Socket, system::TcpStream>);
 
+pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
+    match &stream.0 {
+        Left(_) => Ok(()),
+        Right(stream) => system::configure(stream),
+    }
+}
+
 impl TcpStream {
     pub(crate) async fn connect(address: &str) -> io::Result<Self> {
         Ok(Self(match is_simulated() {
             true => Left(Socket::connect(address).await?),
             false => Right(system::TcpStream::connect(address).await?),
         }))
-    }
-
-    pub(crate) fn set_nodelay(&self, is_on: bool) -> io::Result<()> {
-        match &self.0 {
-            Left(_) => Ok(()),
-            Right(stream) => stream.set_nodelay(is_on),
-        }
     }
 
     pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
