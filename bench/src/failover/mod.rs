@@ -29,6 +29,12 @@ pub(crate) struct FailoverArgs {
     /// Kills.
     #[arg(long, default_value_t = 20)]
     rounds: u32,
+    /// Stops the leader with SIGTERM instead, so that it hands over.
+    #[arg(long)]
+    planned: bool,
+    /// An older program that all members start with; a stopped one comes back with the new program.
+    #[arg(long)]
+    upgrade_from: Option<PathBuf>,
     /// Members of the cluster.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
@@ -78,8 +84,9 @@ async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Fai
             path
         }
     };
+    let binary = blockraft_binary(args.bin.as_deref())?;
     let mut cluster = Cluster::start(&ClusterPlan {
-        binary: &blockraft_binary(args.bin.as_deref())?,
+        binary: args.upgrade_from.as_ref().unwrap_or(&binary),
         genesis: &genesis,
         dir: &scenario.dir,
         count: args.nodes,
@@ -90,6 +97,9 @@ async fn measure(args: &FailoverArgs, scenario: &Scenario) -> anyhow::Result<Fai
         join: Vec::new(),
     })
     .await?;
+    for id in cluster.running() {
+        cluster.set_binary(id, &binary);
+    }
     let report = kill_under_load(&mut cluster, args, scenario.format).await?;
     cluster.terminate()?;
     Ok(report)
@@ -107,7 +117,9 @@ async fn kill_under_load(
     for number in 1..=args.rounds {
         tokio::time::sleep(Duration::from_millis(args.steady_ms)).await;
         load.check()?;
-        let round = kill_once(cluster, number).await.with_context(|| format!("round {number}"))?;
+        let round = kill_once(cluster, number, args.planned)
+            .await
+            .with_context(|| format!("round {number}"))?;
         format.note(&round);
         rounds.push(round);
     }
@@ -123,10 +135,13 @@ async fn kill_under_load(
     })
 }
 
-async fn kill_once(cluster: &mut Cluster, round: u32) -> anyhow::Result<Round> {
+async fn kill_once(cluster: &mut Cluster, round: u32, is_planned: bool) -> anyhow::Result<Round> {
     let (killed, term) = cluster.wait_for_leader(STEP_WITHIN).await?;
     let kill = Instant::now();
-    cluster.kill_member(killed)?;
+    match is_planned {
+        true => cluster.stop_member(killed).await?,
+        false => cluster.kill_member(killed)?,
+    }
     let new_leader = cluster.wait_for_other_leader(killed, STEP_WITHIN).await?;
     let leader_ms = millis_since(kill);
     // Blocks of the dead leader may still be applied meanwhile: only a later one counts.

@@ -9,6 +9,7 @@ use crate::{
     send::{
         expected_hashes,
         lane::{Load, SenderReport, Verdict},
+        report::Latency,
         run_lanes,
         watch::{AnyNode, Receipts},
     },
@@ -102,6 +103,7 @@ impl RunningLoad {
             rejected: refusals.len(),
             refusals: refusals.into_iter().take(5).collect(),
             retries: lanes.retries,
+            ack: Latency::of(lanes.sent.iter().map(|s| s.until_us.saturating_sub(s.from_us))),
             lost: confirmed.lost.len(),
             failed: confirmed.failed.len(),
             duplicated: receipts.duplicates.len(),
@@ -126,6 +128,8 @@ pub(crate) struct LoadReport {
     pub(crate) refusals: Vec<String>,
     /// Requests repeated.
     pub(crate) retries: u64,
+    /// From when a transaction was due to its answer, repeats included.
+    pub(crate) ack: Latency,
     /// Acknowledged, without a receipt.
     pub(crate) lost: usize,
     /// Acknowledged, with a receipt of status 0.
@@ -153,6 +157,7 @@ impl fmt::Display for LoadReport {
         for refusal in &self.refusals {
             writeln!(f, "refused       {refusal}")?;
         }
+        writeln!(f, "ack           {}", self.ack)?;
         writeln!(f, "receipts      {lost} lost, {failed} failed, {duplicated} duplicated")?;
         write!(
             f,
