@@ -6,7 +6,8 @@ ours="${PORT:-21845}" theirs=$((${PORT:-21845} + 1))
 work="$(mktemp -d)"
 trap 'kill $(jobs -p); wait; rm -rf "$work"' EXIT
 "${1:?usage: reads.sh BLOCKRAFT ANVIL}" dev --silent --port "$ours" --datadir "$work/data" >/dev/null &
-"${2:?usage: reads.sh BLOCKRAFT ANVIL}" --silent --port "$theirs" &
+# With any RUST_LOG, anvil logs every call.
+env -u RUST_LOG "${2:?usage: reads.sh BLOCKRAFT ANVIL}" --silent --port "$theirs" &
 
 measure() { # method, parameters
     local body="{\"jsonrpc\":\"2.0\",\"id\":1,\"method\":\"$1\",\"params\":$2}" port rates=()

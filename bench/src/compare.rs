@@ -204,7 +204,9 @@ fn blockraft_command(binary: &Path, args: &PeerArgs, nodes: u16, datadir: &Path)
 
 fn anvil_command(args: &PeerArgs) -> Command {
     let mut command = Command::new(&args.anvil);
+    // With any `RUST_LOG`, anvil logs every call.
     command
+        .env_remove("RUST_LOG")
         .arg("--silent")
         .args(["--mnemonic", DEV_MNEMONIC])
         .args(["--port", &args.port.to_string()])
