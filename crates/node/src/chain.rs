@@ -19,7 +19,7 @@ use blockraft_primitives::{
     DevelopmentReply, Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader,
     Transaction, node_number,
 };
-use blockraft_protocol::{PayloadStore, PendingNonces, Pool, PoolError, PrecheckedBatch};
+use blockraft_protocol::{PayloadStore, Pool, PoolError, PrecheckedBatch};
 use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_storage::{AppliedStep, StateView, StorageError, Store};
 use parking_lot::{Mutex, RwLock};
@@ -296,7 +296,6 @@ impl Chain {
     /// Checks a batch against pool and state before it is proposed.
     pub(crate) fn precheck(
         &self,
-        in_flight: &PendingNonces,
         transactions: Vec<Transaction>,
     ) -> Result<PrecheckedBatch, StateError> {
         let view = self.store.view(self.store.head().number)?;
@@ -308,8 +307,7 @@ impl Chain {
             !rules.exemptions.any_sender
                 && view.code(account.code_hash).is_ok_and(|code| !is_delegation(&code))
         };
-        let prechecked =
-            self.pool.read().precheck(in_flight, transactions, account_of, is_contract, &rules);
+        let prechecked = self.pool.read().precheck(transactions, account_of, is_contract, &rules);
         failed.map_or(Ok(prechecked), Err)
     }
 

@@ -308,8 +308,7 @@ impl Producer {
         reply: oneshot::Sender<Verdicts>,
     ) {
         let chain = &self.chain;
-        let in_flight = &self.proposed.in_flight;
-        let prechecked = tokio::task::block_in_place(|| chain.precheck(in_flight, transactions));
+        let prechecked = tokio::task::block_in_place(|| chain.precheck(transactions));
         let prechecked = match prechecked {
             Ok(prechecked) => prechecked,
             Err(error) => {

@@ -505,15 +505,11 @@ impl Chain {
         }
     }
 
-    pub(crate) fn precheck(
-        &self,
-        in_flight: &PendingNonces,
-        transactions: Vec<Transaction>,
-    ) -> PrecheckedBatch {
+    pub(crate) fn precheck(&self, transactions: Vec<Transaction>) -> PrecheckedBatch {
         let account_of = |sender| account(&self.state, sender);
         // The workload's senders have no code.
         let is_contract = |_: &_| false;
-        self.pool.precheck(in_flight, transactions, account_of, is_contract, &self.rules())
+        self.pool.precheck(transactions, account_of, is_contract, &self.rules())
     }
 
     /// Whether the pool may hold a transaction that a block after `unapplied` could include.

@@ -168,7 +168,7 @@ impl Node {
         submitter: Submitter,
         ctx: &mut Context<'_>,
     ) {
-        let prechecked = self.chain.precheck(&self.producer.in_flight, transactions);
+        let prechecked = self.chain.precheck(transactions);
         let ticket = self.producer.next_ticket;
         self.producer.next_ticket += 1;
         let transactions = prechecked.passed.clone();

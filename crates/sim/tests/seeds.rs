@@ -57,6 +57,14 @@ fn every_invariant_holds_for_every_seed() {
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 
+/// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then does not join the chain.
+#[test]
+fn a_proposed_block_uses_up_no_nonce() {
+    for seed in [885, 1416] {
+        check(seed, &run(seed, &Options::default()));
+    }
+}
+
 #[test]
 fn one_seed_is_one_run() {
     for seed in [3, 14] {

@@ -1,7 +1,7 @@
 //! How a transaction enters the pool.
 
 use super::{
-    PendingNonces, Pool,
+    Pool,
     sender::{Sender, cost_of},
 };
 use crate::{
@@ -85,17 +85,15 @@ impl Pool {
 
     /// The leader's check before it proposes a transaction. It refuses only what is certain to be refused when the
     /// entry is applied. Proposed entries may still close a nonce gap, so gaps, replacements and sums are left to
-    /// [`Pool::admit`]. A nonce in a proposed block counts as used. In a nearly full pool, it also
-    /// refuses a transaction that pays less than all others.
+    /// [`Pool::admit`]. So is a nonce in a proposed block, which may never join the chain. In a nearly full pool,
+    /// it also refuses a transaction that pays less than all others.
     pub fn check_early(
         &self,
-        in_flight: &PendingNonces,
         tx: &Transaction,
         account: Account,
         rules: &AdmissionRules,
     ) -> Result<(), PoolError> {
-        let nonce = in_flight.next_nonce(tx.signer()).unwrap_or(0).max(account.nonce);
-        self.check_basics(tx, Account { nonce, ..account }, rules)?;
+        self.check_basics(tx, account, rules)?;
         self.check_rank(tx)?;
         self.check_capacity(tx)
     }
@@ -105,7 +103,6 @@ impl Pool {
     /// (EIP-3607).
     pub fn precheck(
         &self,
-        in_flight: &PendingNonces,
         transactions: Vec<Transaction>,
         mut account_of: impl FnMut(Address) -> Account,
         mut is_contract: impl FnMut(&Account) -> bool,
@@ -116,8 +113,8 @@ impl Pool {
         for tx in transactions {
             let sender = tx.signer();
             let account = *accounts.entry(sender).or_insert_with(|| account_of(sender));
-            let mut verdict = check_fork(&tx, rules)
-                .and_then(|()| self.check_early(in_flight, &tx, account, rules));
+            let mut verdict =
+                check_fork(&tx, rules).and_then(|()| self.check_early(&tx, account, rules));
             if verdict.is_ok() && account.has_code() && is_contract(&account) {
                 let code_hash = account.code_hash;
                 verdict = Err(PoolError::SenderNotEoa { address: sender, code_hash });

@@ -205,24 +205,11 @@ fn what_waits_behind_a_gap_is_ready_when_that_is_filled() {
 #[test]
 fn the_early_check_leaves_to_the_log_what_entries_on_their_way_may_change() {
     let fixture = Fixture::new(&[]);
-    let early = |in_flight: &PendingNonces, tx: &Transaction, account| {
-        fixture.pool.check_early(in_flight, tx, account, &rules())
-    };
-    let rich = account(3, RICH);
-    let none = PendingNonces::new();
-    assert_eq!(early(&none, &transfer(0, 500, 10), rich), Ok(()));
-    assert_eq!(
-        early(&none, &transfer(0, 2, 10), rich),
-        Err(PoolError::NonceTooLow { next: 3, nonce: 2 })
-    );
-    let mut in_flight = PendingNonces::new();
-    in_flight.add(&[transfer(0, 3, 10), transfer(0, 4, 10)]);
-    assert_eq!(
-        early(&in_flight, &transfer(0, 4, 99), rich),
-        Err(PoolError::NonceTooLow { next: 5, nonce: 4 })
-    );
-    assert_eq!(early(&in_flight, &transfer(0, 5, 10), rich), Ok(()));
-    assert_eq!(early(&in_flight, &transfer(1, 3, 10), rich), Ok(()));
+    let early =
+        |nonce| fixture.pool.check_early(&transfer(0, nonce, 10), account(3, RICH), &rules());
+    assert_eq!(early(500), Ok(()));
+    assert_eq!(early(3), Ok(()));
+    assert_eq!(early(2), Err(PoolError::NonceTooLow { next: 3, nonce: 2 }));
 }
 
 #[test]
@@ -230,13 +217,7 @@ fn a_sifted_batch_gets_its_verdicts_in_order() {
     let fixture = Fixture::new(&[(0, RICH)]);
     let account_of = |a| fixture.accounts.get(&a).copied().unwrap_or_default();
     let batch = vec![transfer(1, 0, 10), transfer(0, 0, 10), transfer(1, 1, 10), transfer(0, 1, 1)];
-    let prechecked = fixture.pool.precheck(
-        &PendingNonces::new(),
-        batch.clone(),
-        account_of,
-        |_| false,
-        &rules(),
-    );
+    let prechecked = fixture.pool.precheck(batch.clone(), account_of, |_| false, &rules());
     assert_eq!(prechecked.passed, [batch[1].clone(), batch[3].clone()]);
     let funds = || Err(PoolError::Funds { balance: U256::ZERO, cost: U256::from(210_000) });
     assert_eq!(
@@ -312,7 +293,7 @@ fn a_contract_sends_nothing() {
     let precheck = |is_contract: bool| {
         let batch = vec![transfer(0, 0, 10)];
         let is_contract = move |_: &Account| is_contract;
-        fixture.pool.precheck(&PendingNonces::new(), batch, account_of, is_contract, &rules())
+        fixture.pool.precheck(batch, account_of, is_contract, &rules())
     };
     // A delegation (EIP-7702) is code too.
     assert_eq!(precheck(false).passed.len(), 1);
@@ -584,7 +565,7 @@ fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
     for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
         let tx = next(n);
         let account = fixture.accounts[&tx.signer()];
-        if fixture.pool.check_early(&PendingNonces::new(), &tx, account, &rules()).is_err() {
+        if fixture.pool.check_early(&tx, account, &rules()).is_err() {
             return;
         }
         fixture.admit_one(&tx).unwrap();
@@ -631,7 +612,7 @@ fn one_cheap_account_does_not_close_the_pool() {
     fill(&mut fixture, |nonce| large(nonce, 1));
     let mut offer = |tx: &Transaction| {
         let account = fixture.accounts[&tx.signer()];
-        fixture.pool.check_early(&PendingNonces::new(), tx, account, &rules())?;
+        fixture.pool.check_early(tx, account, &rules())?;
         fixture.admit_one(tx)
     };
     assert_eq!(offer(&transfer(1, 0, 1)), Err(PoolError::PoolFull), "it pays no more");
