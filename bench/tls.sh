@@ -5,7 +5,11 @@ set -euo pipefail
 PATH="$(realpath "${1:?usage: tls.sh FOLDER}"):$PATH"
 genesis="$(realpath "$(dirname "$0")/../genesis/devnet-3.json")" port="${PORT:-21845}"
 work="$(mktemp -d)"
-stop() { jobs -p | xargs -r kill; wait; }
+pids=()
+stop() {
+    [ ${#pids[@]} = 0 ] || { kill "${pids[@]}"; wait "${pids[@]}"; }
+    pids=()
+}
 trap 'stop; rm -rf "$work"' EXIT
 cd "$work"
 blockraft cluster ca --dir . >/dev/null
@@ -21,6 +25,7 @@ measure() { # tls or plain
         [ "$1" = plain ] || tls=(--raft-tls-ca ca.pem --raft-tls-cert "node-$id.pem" --raft-tls-key "node-$id.key")
         RUST_LOG=off blockraft node --genesis "$genesis" --node-id $id --datadir "data-$id" --members "$members" \
             --raft-addr "$(raft $id)" --rpc-addr "$(rpc $id)" --block-time 0.1 --drain 0 "${tls[@]}" &
+        pids+=($!)
         urls+=(--rpc-url "http://$(rpc $id)")
     done
     for id in 1 2 3; do curl -fs --retry 20 --retry-delay 1 --retry-connrefused "http://$(rpc $id)/readyz" >/dev/null; done
