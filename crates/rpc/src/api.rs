@@ -10,12 +10,14 @@ use crate::{
     wallet::Wallet,
     workers::Workers,
 };
+use alloy_primitives::B256;
 use blockraft_primitives::{
     ChainSpec, ClusterOptions, Finality, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX,
 };
 use blockraft_protocol::Pool;
 use blockraft_storage::Store;
 use parking_lot::{Mutex, RwLock};
+use serde_json::value::RawValue;
 use std::{path::PathBuf, sync::Arc};
 use tokio::{
     sync::{Semaphore, broadcast, mpsc, watch},
@@ -59,6 +61,8 @@ pub(crate) struct Api {
     pub(crate) activity: Option<mpsc::Sender<String>>,
     /// The suggested tip and the head that it was found at.
     pub(crate) tip_at: Mutex<Option<(u64, u128)>>,
+    /// Hash and JSON of the last block that was answered without whole transactions. Wallets poll for the same one.
+    pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
 }
 
 impl Api {
@@ -112,6 +116,7 @@ impl Api {
             script_host: config.script_host.clone(),
             activity: config.activity.clone(),
             tip_at: Mutex::new(None),
+            block_json: Mutex::new(None),
         }
     }
 

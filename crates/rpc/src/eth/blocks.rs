@@ -5,7 +5,7 @@ use crate::{
     args::Args,
     convert,
     errors::{INTERNAL, RpcError, RpcResult},
-    registry::Registry,
+    registry::{Registry, raw_json},
 };
 use alloy_consensus::{
     Header, Transaction as _, constants::EMPTY_RECEIPTS, proofs::calculate_transaction_root,
@@ -16,7 +16,7 @@ use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionRecei
 use blockraft_primitives::{SealedBlock, Transaction};
 use blockraft_protocol::SenderContent;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 
 pub(crate) fn register(registry: &mut Registry) {
     registry.block_read("eth_getBlockByNumber", 2, is_short, get_block_by_number);
@@ -43,7 +43,8 @@ fn is_short(api: &Api, args: &Args) -> bool {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum BlockAnswer {
-    Sealed(Box<Block>),
+    Full(Box<Block>),
+    WithHashes(Box<RawValue>),
     /// Has `null` in fields where alloy's type cannot.
     Pending(Value),
 }
@@ -54,13 +55,29 @@ fn get_block_by_number(api: &Api, args: &Args) -> RpcResult<Option<BlockAnswer>>
     if tag == BlockNumberOrTag::Pending {
         return Ok(Some(BlockAnswer::Pending(pending_block(api, full)?)));
     }
-    Ok(api.block(tag.into())?.map(|block| BlockAnswer::Sealed(convert::block(&block, full).into())))
+    sealed_block(api, tag.into(), full)
 }
 
-fn get_block_by_hash(api: &Api, args: &Args) -> RpcResult<Option<Block>> {
+fn get_block_by_hash(api: &Api, args: &Args) -> RpcResult<Option<BlockAnswer>> {
     let hash: B256 = args.required(0)?;
-    let full = args.optional(1)?.unwrap_or(false);
-    Ok(api.block(hash.into())?.map(|block| convert::block(&block, full)))
+    sealed_block(api, hash.into(), args.optional(1)?.unwrap_or(false))
+}
+
+fn sealed_block(api: &Api, id: BlockId, full: bool) -> RpcResult<Option<BlockAnswer>> {
+    if !full
+        && let Some(header) = api.header(id)?
+        && let Some((hash, json)) = &*api.block_json.lock()
+        && *hash == header.hash()
+    {
+        return Ok(Some(BlockAnswer::WithHashes(json.clone())));
+    }
+    let Some(block) = api.block(id)? else { return Ok(None) };
+    if full {
+        return Ok(Some(BlockAnswer::Full(convert::block(&block, true).into())));
+    }
+    let json = raw_json(&convert::block(&block, false))?;
+    *api.block_json.lock() = Some((block.hash(), json.clone()));
+    Ok(Some(BlockAnswer::WithHashes(json)))
 }
 
 fn get_header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
