@@ -120,12 +120,14 @@ impl Node {
     pub async fn ready(&self) -> Result<(), NodeError> {
         let mut cluster = self.cluster.clone();
         let ready = async {
-            let ready = cluster.wait_for(|status| status.unready_reasons().is_empty()).await;
+            // The result locks the status, so it must be gone before the next wait.
+            let ready =
+                cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
             // The rules for transactions follow from what the members agree on.
             while self.is_for_development && !self.chain.store.settings().is_for_development() {
                 tokio::time::sleep(AGREEMENT_PAUSE).await;
             }
-            ready.map(drop)
+            ready
         };
         match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_S), ready).await {
             Ok(Ok(_)) => Ok(()),

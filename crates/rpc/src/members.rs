@@ -78,7 +78,7 @@ pub(crate) async fn ask_member(
     api: &Api,
     member: u64,
     method: &str,
-    params: &impl Serialize,
+    params: &(impl Serialize + Sync),
 ) -> Option<RpcResult<Box<RawValue>>> {
     let answer = (api.members)(member, request(method, params)).await?;
     let Answer { result, error } = serde_json::from_str(&answer).ok()?;

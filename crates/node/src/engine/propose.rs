@@ -123,10 +123,10 @@ impl Proposer {
     }
 
     /// Asks the leader until it answers; another one, when there is another.
-    async fn at_leader<T, F: Future<Output = Option<T>>>(
+    async fn at_leader<T: Send, F: Future<Output = Option<T>> + Send>(
         &self,
         deadline: Instant,
-        ask: impl Fn(NodeId) -> F,
+        ask: impl Fn(NodeId) -> F + Send + Sync,
     ) -> Result<T, EngineError> {
         let mut status: watch::Receiver<RaftStatus> = self.raft.status();
         let answered = async {
