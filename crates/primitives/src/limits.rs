@@ -281,6 +281,8 @@ pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
 /// Idle time after which a filter is removed, milliseconds (geth: 5 min).
 pub const RPC_FILTER_IDLE_MS: u64 = 300_000;
+/// Memory of pending transactions that wait for a poll, for all filters together. When there are more, the oldest are left out.
+pub const RPC_FILTER_PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 // Engine API.
 
