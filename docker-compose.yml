@@ -7,8 +7,14 @@
 # --profile load         transfers at a steady rate
 # --profile chaos        kills a member every half minute and starts it again
 
+# --version names the commit if BLOCKRAFT_COMMIT is set.
+x-build: &build
+  context: .
+  args:
+    BLOCKRAFT_COMMIT: ${BLOCKRAFT_COMMIT:-}
+
 x-node: &node
-  build: .
+  build: *build
   image: blockraft:local
   restart: unless-stopped
   networks: [cluster]
@@ -26,9 +32,9 @@ x-environment: &environment
   BLOCKRAFT_MEMBERS: "1=node1:8645/node1:8545,2=node2:8645/node2:8545,3=node3:8645/node3:8545"
 
 services:
-  # Makes what the members need to talk to each other, once.
+  # Makes what the members need to talk to each other, once. A member sees no key but its own: /dev/null covers the others.
   certificates:
-    build: .
+    build: *build
     image: blockraft:local
     command: [cluster, cert, --dir, /data, --node-id, "1,2,3", --days, "3650", --missing]
     network_mode: none
@@ -42,7 +48,12 @@ services:
       BLOCKRAFT_RAFT_TLS_CERT: /certificates/node-1.pem
       BLOCKRAFT_RAFT_TLS_KEY: /certificates/node-1.key
     ports: ["127.0.0.1:8545:8545"]
-    volumes: ["node1:/data", "certificates:/certificates:ro"]
+    volumes:
+      - node1:/data
+      - certificates:/certificates:ro
+      - /dev/null:/certificates/ca.key:ro
+      - /dev/null:/certificates/node-2.key:ro
+      - /dev/null:/certificates/node-3.key:ro
 
   node2:
     <<: *node
@@ -52,7 +63,12 @@ services:
       BLOCKRAFT_RAFT_TLS_CERT: /certificates/node-2.pem
       BLOCKRAFT_RAFT_TLS_KEY: /certificates/node-2.key
     ports: ["127.0.0.1:8546:8545"]
-    volumes: ["node2:/data", "certificates:/certificates:ro"]
+    volumes:
+      - node2:/data
+      - certificates:/certificates:ro
+      - /dev/null:/certificates/ca.key:ro
+      - /dev/null:/certificates/node-1.key:ro
+      - /dev/null:/certificates/node-3.key:ro
 
   node3:
     <<: *node
@@ -62,7 +78,12 @@ services:
       BLOCKRAFT_RAFT_TLS_CERT: /certificates/node-3.pem
       BLOCKRAFT_RAFT_TLS_KEY: /certificates/node-3.key
     ports: ["127.0.0.1:8547:8545"]
-    volumes: ["node3:/data", "certificates:/certificates:ro"]
+    volumes:
+      - node3:/data
+      - certificates:/certificates:ro
+      - /dev/null:/certificates/ca.key:ro
+      - /dev/null:/certificates/node-1.key:ro
+      - /dev/null:/certificates/node-2.key:ro
 
   prometheus:
     profiles: [monitoring]
@@ -86,7 +107,9 @@ services:
 
   load:
     profiles: [load]
-    build: { context: ., target: load }
+    build:
+      <<: *build
+      target: load
     image: blockraft-load:local
     init: true
     networks: [cluster]
