@@ -2,6 +2,7 @@
 //! had ([`parity`]).
 
 mod blocks;
+mod frames;
 mod geth;
 mod parity;
 mod prestate;

@@ -1,8 +1,11 @@
 //! `debug_trace…`: one of geth's tracers watches.
 
 use super::{
-    TraceBudget, env_of, prestate, state_before_block, state_before_transaction,
-    state_inside_block, struct_logs::StructLogs, watch,
+    TraceBudget, env_of,
+    frames::{self, Erc7562Record},
+    prestate, state_before_block, state_before_transaction, state_inside_block,
+    struct_logs::StructLogs,
+    watch,
 };
 use crate::{
     api::Api,
@@ -16,7 +19,7 @@ use alloy_eips::BlockId;
 use alloy_primitives::B256;
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_rpc_types_trace::geth::{
-    CallFrame, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
+    FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
 };
 use blockraft_primitives::SealedBlock;
@@ -27,8 +30,8 @@ use revm::{
 };
 use revm_inspectors::tracing::{DebugInspector, TracingInspector, TransactionContext};
 use serde::Serialize;
-use serde_json::{Value, value::RawValue};
-use std::sync::Arc;
+use serde_json::value::RawValue;
+use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) fn register(registry: &mut Registry) {
     registry.call("debug_traceTransaction", 2, trace_transaction);
@@ -122,7 +125,7 @@ fn trace_call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Ve
 }
 
 /// The position of a transaction.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct TxPosition {
     context: TransactionContext,
     /// Logs of the block before it.
@@ -148,9 +151,15 @@ fn trace(
     options: GethDebugTracingOptions,
     room: &mut TraceBudget,
 ) -> RpcResult<(Trace, ResultAndState)> {
-    let options = check_options(options)?;
     match &options.tracer {
+        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
+            trace_with_each(simulation, tx, position, options, room)
+        }
         Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
+            // JavaScript is an object, a name is none.
+            if !code.contains('{') {
+                return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
+            }
             let (_, ran) = watch(simulation, &tx, NoOpInspector, None)?;
             let script = (&**code, &options.tracer_config.0);
             let result = room.scripts.trace(simulation, &tx, position.context, script)?;
@@ -176,6 +185,31 @@ fn trace(
     }
 }
 
+/// The same with the tracers of a `muxTracer`. Each has a run of its own, so that it answers as it does alone.
+fn trace_with_each(
+    simulation: &mut Simulation<'_>,
+    tx: TxEnv,
+    position: TxPosition,
+    options: GethDebugTracingOptions,
+    room: &mut TraceBudget,
+) -> RpcResult<(Trace, ResultAndState)> {
+    let tracers = options.tracer_config.into_mux_config().map_err(invalid_config)?;
+    let (mut traces, mut last_run) = (BTreeMap::new(), None);
+    for (tracer, config) in tracers.0 {
+        let name = tracer.as_str().to_owned();
+        let (tracer, tracer_config) = (Some(tracer), config.unwrap_or_default());
+        let options = GethDebugTracingOptions { tracer, tracer_config, ..Default::default() };
+        let (trace, ran) = trace(simulation, tx.clone(), position, options, room)?;
+        traces.insert(name, trace);
+        last_run = Some(ran);
+    }
+    let ran = match last_run {
+        Some(ran) => ran,
+        None => watch(simulation, &tx, NoOpInspector, None)?.1,
+    };
+    Ok((raw_json(&traces)?, ran))
+}
+
 /// The same with one of the library's tracers.
 fn trace_built_in(
     simulation: &mut Simulation<'_>,
@@ -185,56 +219,55 @@ fn trace_built_in(
     room: &mut TraceBudget,
 ) -> RpcResult<(GethTrace, ResultAndState)> {
     let config = options.tracer_config.clone();
-    let mut tracer = DebugInspector::new(options)
-        .map_err(|error| RpcError::invalid_params(error.to_string()))?;
+    let mut tracer = DebugInspector::new(options).map_err(invalid_config)?;
     if let Some(recorder) = recorder(&mut tracer) {
         *recorder = std::mem::take(recorder).with_limits(room.limits());
+        // The library would hide other calls than geth does.
+        recorder.config_mut().exclude_precompile_calls = false;
     }
     let (mut tracer, ran) = watch(simulation, tx, tracer, None)?;
     if let Some(recorder) = recorder(&mut tracer) {
         room.note(recorder);
     }
+    let mut flat = FlatCallConfig::default();
     if let DebugInspector::FlatCallTracer(recorder) = &mut tracer {
+        flat = config.clone().into_flat_call_config().map_err(invalid_config)?;
         recorder.set_transaction_gas_used(ran.result.tx_gas_used());
+        if flat.include_precompiles != Some(true) {
+            let nodes = recorder.traces_mut().nodes_mut();
+            frames::hide_precompiles(nodes, simulation.env.cfg_env.spec);
+        }
     }
     let Simulation { state, env, .. } = simulation;
     let trace = tracer
         .get_result(Some(position.context), tx, &env.block_env, &ran, state)
         .map_err(|error| RpcError::server(error.to_string()))?;
+    let nodes = recorder(&mut tracer).map_or(&[][..], |recorder| recorder.traces().nodes());
+    let first_log = position.first_log;
     let trace = match trace {
         GethTrace::PreStateTracer(frame) => {
             prestate::Options::new(&config)?.complete(frame, &ran.state, state)?
         }
         GethTrace::CallTracer(mut frame) => {
-            count_logs_from(&mut frame, position.first_log);
+            frames::count_logs_from(&mut frame, first_log);
             GethTrace::CallTracer(frame)
+        }
+        GethTrace::FlatCallTracer(mut calls) if flat.convert_parity_errors != Some(true) => {
+            frames::use_geth_errors(&mut calls, nodes);
+            GethTrace::FlatCallTracer(calls)
+        }
+        GethTrace::Erc7562Tracer(mut frame) => {
+            let record = Erc7562Record { nodes, state, changed: &ran.state, first_log };
+            record.complete(&mut frame, 0, &mut Vec::new())?;
+            GethTrace::Erc7562Tracer(frame)
         }
         trace => trace,
     };
     Ok((trace, ran))
 }
 
-/// Names a tracer that does not exist, and gives those of a `muxTracer` the settings that the library asks for.
-fn check_options(mut options: GethDebugTracingOptions) -> RpcResult<GethDebugTracingOptions> {
-    match &options.tracer {
-        // JavaScript is an object, a name is none.
-        Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() && !code.contains('{') => {
-            return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
-        }
-        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
-            if let Value::Object(tracers) = &mut options.tracer_config.0 {
-                for (name, settings) in tracers {
-                    let takes_none = ["4byteTracer", "noopTracer"].contains(&name.as_str());
-                    let is_empty = settings.as_object().is_none_or(|settings| settings.is_empty());
-                    if is_empty {
-                        *settings = if takes_none { Value::Null } else { serde_json::json!({}) };
-                    }
-                }
-            }
-        }
-        _ => {}
-    }
-    Ok(options)
+fn invalid_config(error: impl std::fmt::Display) -> RpcError {
+    RpcError::invalid_params(error.to_string())
 }
 
 /// What copies memory and input, in tracers that do.
@@ -245,17 +278,5 @@ fn recorder(tracer: &mut DebugInspector) -> Option<&mut TracingInspector> {
         | DebugInspector::FlatCallTracer(recorder)
         | DebugInspector::Erc7562Tracer(recorder, _) => Some(recorder),
         _ => None,
-    }
-}
-
-/// Counts logs from the block's first, not from the transaction's.
-fn count_logs_from(frame: &mut CallFrame, first_log: u64) {
-    for log in &mut frame.logs {
-        if let Some(index) = &mut log.index {
-            *index += first_log;
-        }
-    }
-    for call in &mut frame.calls {
-        count_logs_from(call, first_log);
     }
 }

@@ -168,12 +168,12 @@ fn name(address: Address) -> String {
     hex::encode_prefixed(address)
 }
 
-fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
+pub(super) fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
     let info = state.basic_ref(address).map_err(|error| RpcError::server(error.to_string()))?;
     Ok(info.unwrap_or_default())
 }
 
-fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {
+pub(super) fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {
     if let Some(code) = &info.code {
         return Ok(code.original_bytes());
     }

@@ -15,6 +15,7 @@ mod state;
 mod submit;
 mod subscriptions;
 mod trace;
+mod tracers;
 mod transport;
 mod ui;
 mod wallet;

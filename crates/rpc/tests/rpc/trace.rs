@@ -171,8 +171,10 @@ async fn traces_of_one_answer_share_its_room() {
 async fn inputs_of_calls_are_not_copied_without_end() {
     let node = node().await;
     let wordy = node.deploy(0, &format!("0x5b5f5f621000005f5f73{}5af1505f56", hex::encode(NOBODY)));
+    let mux = json!({"tracer": "muxTracer", "tracerConfig": {"callTracer": {}}});
     for (method, params) in [
         ("debug_traceCall", json!([{"to": wordy}, "latest", {"tracer": "callTracer"}])),
+        ("debug_traceCall", json!([{"to": wordy}, "latest", mux])),
         ("trace_call", json!([{"to": wordy}, ["trace"]])),
     ] {
         let (code, text) = node.client.refusal(method, params).await;
