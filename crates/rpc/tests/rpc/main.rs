@@ -10,6 +10,7 @@ mod filters;
 mod fixture;
 mod guards;
 mod http;
+mod ranges;
 mod spec;
 mod state;
 mod submit;
