@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 pub(crate) fn register(registry: &mut Registry) {
     registry.quick("admin_nodeInfo", 0, |api, _| Ok(node_info(api)));
     registry.quick("admin_peers", 0, |api, _| Ok(peers(api)));
-    registry.quick("debug_chainConfig", 0, |api, _| Ok(api.store.genesis().genesis.config.clone()));
+    registry.quick("debug_chainConfig", 0, |api, _| Ok(api.spec().config().clone()));
 }
 
 /// There is no peer-to-peer network, hence no `enode` and no port of discovery.
@@ -26,7 +26,7 @@ fn node_info(api: &Api) -> Value {
         "protocols": { "eth": {
             "network": genesis.spec.chain_id,
             "genesis": genesis.hash(),
-            "config": genesis.genesis.config,
+            "config": api.spec().config(),
             "head": head.hash(),
         } },
     })

@@ -2,6 +2,8 @@
 
 use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, payment, transfer};
 use alloy_primitives::hex;
+use blockraft_primitives::{SettingsChange, SettingsRecord};
+use blockraft_storage::AppliedStep;
 use serde_json::{Value, json};
 
 fn lower(address: impl std::fmt::Display) -> String {
@@ -179,4 +181,17 @@ async fn blocks_run_again_for_geths_users() {
     let own = client.result("admin_nodeInfo", json!([])).await;
     assert_eq!(own["protocols"]["eth"]["head"], json!(block.hash()));
     assert_eq!(client.result("admin_peers", json!([])).await.as_array().map(Vec::len), Some(2));
+}
+
+#[tokio::test]
+async fn the_config_has_a_fork_that_was_scheduled() {
+    let node = node().await;
+    let forks = [("amsterdamTime".to_owned(), Some(900))].into();
+    let changes = vec![SettingsChange { from_block: Some(1), forks, ..Default::default() }];
+    let settings = Some(SettingsRecord { index: 2, genesis: None, changes }.into());
+    node.store.apply(AppliedStep { settings, ..AppliedStep::blank(node.store.applied()) });
+    let config = node.client.result("debug_chainConfig", json!([])).await;
+    assert_eq!(json!([config["osakaTime"], config["amsterdamTime"]]), json!([0, 900]));
+    let own = node.client.result("admin_nodeInfo", json!([])).await;
+    assert_eq!(own["protocols"]["eth"]["config"], config);
 }
