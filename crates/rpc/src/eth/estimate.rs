@@ -11,7 +11,6 @@ use crate::{
 use alloy_eips::{BlockId, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_primitives::limits::RPC_GAS_CAP;
 use revm::{
     Database,
     context::{
@@ -62,7 +61,7 @@ pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &CancelToken) -> RpcR
     {
         high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
     }
-    high = high.min(gas_allowance(&mut simulation, &request)?).min(RPC_GAS_CAP);
+    high = high.min(gas_allowance(&mut simulation, &request)?).min(simulation.gas_cap());
     let tx = simulation.transaction(request)?;
     let mut search = Search { simulation, tx };
 
@@ -162,10 +161,10 @@ impl Search<'_> {
         }
         while low + 1 < high {
             // geth's error ratio of 1.5 %: the exact figure is not worth its runs.
-            if (high - low) * 1_000 < high * 15 {
+            if u128::from(high - low) * 1_000 < u128::from(high) * 15 {
                 break;
             }
-            let middle = ((high + low) / 2).min(low.saturating_mul(2));
+            let middle = low.midpoint(high).min(low.saturating_mul(2));
             self.narrow(middle, &mut low, &mut high)?;
         }
         Ok(high)

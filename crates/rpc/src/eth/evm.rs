@@ -30,6 +30,7 @@ use revm::{
     },
     database::CacheDB,
     interpreter::{InstructionResult, Interpreter},
+    primitives::hardfork::SpecId,
 };
 
 /// The state that calls run on, with what they read cached.
@@ -89,7 +90,17 @@ impl<'a> Simulation<'a> {
         rules.disable_nonce_check = true;
         rules.disable_eip3607 = true;
         rules.disable_block_gas_limit = true;
-        rules.tx_gas_limit_cap = Some(u64::MAX);
+        // From Amsterdam on this bounds execution gas, and the rest is for state gas alone (EIP-8037).
+        let amsterdam = rules.spec >= SpecId::AMSTERDAM;
+        rules.tx_gas_limit_cap = Some(if amsterdam { RPC_GAS_CAP } else { u64::MAX });
+    }
+
+    /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
+    pub(crate) fn gas_cap(&self) -> u64 {
+        match self.env.cfg_env.spec >= SpecId::AMSTERDAM {
+            true => self.env.block_env.gas_limit.max(RPC_GAS_CAP),
+            false => RPC_GAS_CAP,
+        }
     }
 
     /// Changes what calls see of their block.
@@ -123,7 +134,7 @@ impl<'a> Simulation<'a> {
     /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
     /// nothing and sees a base fee of zero, as in geth.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
-        let gas = request.gas.unwrap_or(RPC_GAS_CAP).min(RPC_GAS_CAP);
+        let gas = request.gas.unwrap_or(u64::MAX).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);

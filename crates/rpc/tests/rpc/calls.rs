@@ -1,6 +1,8 @@
 //! Calls that change nothing.
 
-use crate::fixture::{BOB, ECHO, LOOP, NOBODY, STORE, alice, node};
+use crate::fixture::{BOB, ECHO, LOOP, NOBODY, STORE, alice, node, node_of};
+use alloy_primitives::U64;
+use blockraft_primitives::ClusterGenesis;
 use serde_json::{Value, json};
 
 /// `Error("user error")`, behind the zero byte that makes the echo revert with it.
@@ -193,4 +195,26 @@ async fn an_access_list_names_what_was_touched() {
     let failing = json!([{"to": NOBODY}, "latest", {NOBODY.to_string(): {"code": "0x5f5f545ffd"}}]);
     let list = node.client.result("eth_createAccessList", failing).await;
     assert_eq!(list["error"], "execution reverted");
+}
+
+#[tokio::test]
+async fn state_gas_may_take_a_call_up_to_the_limit_of_a_block() {
+    let mut genesis: Value =
+        serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
+    genesis["config"]["amsterdamTime"] = json!(0);
+    let node = node_of(&ClusterGenesis::from_json(&genesis.to_string()).unwrap(), |_| {}).await;
+    let client = node.client;
+    // Returns 40,000 bytes of code, at 1,530 gas each.
+    let deployment = json!([{"from": alice().address(), "input": "0x619c405ff3"}]);
+    let gas = client.result("eth_estimateGas", deployment.clone()).await;
+    let gas: u64 = serde_json::from_value::<U64>(gas).unwrap().to();
+    assert!((61_200_000..63_000_000).contains(&gas), "{gas}");
+    let code = client.result("eth_call", deployment).await;
+    assert_eq!(code, format!("0x{}", "00".repeat(40_000)));
+
+    // Memory for 20 million gas is too much for a transaction, for 79 million too much for a call.
+    let refusal = client.refusal("eth_estimateGas", json!([{"input": "0x5f6230d40052"}])).await;
+    assert_eq!(refusal, (-32000, "gas required exceeds allowance (100000000)".to_owned()));
+    let refusal = client.refusal("eth_call", json!([{"input": "0x5f6261a80052"}])).await;
+    assert_eq!(refusal, (-32000, "out of gas".to_owned()));
 }
