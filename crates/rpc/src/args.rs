@@ -9,7 +9,10 @@ use alloy_eips::{BlockId, eip2718::Decodable2718};
 use alloy_primitives::Bytes;
 use blockraft_primitives::Transaction;
 use serde::de::DeserializeOwned;
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{
+    Map, Value,
+    value::{RawValue, to_raw_value},
+};
 use std::sync::Arc;
 
 /// The arguments of one call, not yet decoded.
@@ -30,7 +33,7 @@ impl Args {
     }
 
     /// Arguments that are decoded already.
-    pub(crate) fn of(values: Vec<serde_json::Value>) -> Self {
+    pub(crate) fn of(values: Vec<Value>) -> Self {
         let raw = |value| to_raw_value(&value).expect("a JSON value can be written");
         Self(values.into_iter().map(raw).collect())
     }
@@ -46,16 +49,21 @@ impl Args {
             Some(value) if lacks_prefix(value.get()) => {
                 Err(RpcError::invalid_argument(index, "hex string without 0x prefix"))
             }
-            _ => self.optional_slots(index),
+            _ => self.decode(index),
         }
     }
 
     /// Storage slots, which need no `0x` in front, as in geth.
     pub(crate) fn slots<T: DeserializeOwned>(&self, index: usize) -> RpcResult<T> {
-        self.optional_slots(index)?.ok_or_else(|| RpcError::missing_argument(index))
+        self.free_text(index)
     }
 
-    fn optional_slots<T: DeserializeOwned>(&self, index: usize) -> RpcResult<Option<T>> {
+    /// An argument whose strings may be any text, also one that looks like bytes without `0x`.
+    pub(crate) fn free_text<T: DeserializeOwned>(&self, index: usize) -> RpcResult<T> {
+        self.decode(index)?.ok_or_else(|| RpcError::missing_argument(index))
+    }
+
+    fn decode<T: DeserializeOwned>(&self, index: usize) -> RpcResult<Option<T>> {
         match self.0.get(index).map(|value| value.get()) {
             None | Some("null") => Ok(None),
             Some(text) => serde_json::from_str(text).map(Some).map_err(|error| {
@@ -76,10 +84,10 @@ impl Args {
 
     /// Likewise, unless it is absent.
     pub(crate) fn optional_quantity(&self, index: usize) -> RpcResult<Option<u64>> {
-        let Some(value) = self.optional::<serde_json::Value>(index)? else { return Ok(None) };
+        let Some(value) = self.optional::<Value>(index)? else { return Ok(None) };
         let number = match &value {
-            serde_json::Value::Number(number) => number.as_u64(),
-            serde_json::Value::String(text) => match text.strip_prefix("0x") {
+            Value::Number(number) => number.as_u64(),
+            Value::String(text) => match text.strip_prefix("0x") {
                 Some(digits) => u64::from_str_radix(digits, 16).ok(),
                 None => text.parse().ok(),
             },
@@ -98,8 +106,18 @@ pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
 
-/// Whether an address, a hash or other bytes of an argument have no `0x` in front. Decimal numbers need none.
+/// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's settings are free text.
 fn lacks_prefix(json: &str) -> bool {
+    // Only an argument that would be refused is parsed twice.
+    has_bare_bytes(json)
+        && serde_json::from_str(json).map_or(true, |mut fields: Map<String, Value>| {
+            fields.remove("tracerConfig");
+            has_bare_bytes(&Value::Object(fields).to_string())
+        })
+}
+
+/// Whether a string in `json` is bytes in hex without `0x`. Decimal numbers need none.
+fn has_bare_bytes(json: &str) -> bool {
     let are_bytes = |text: &str| {
         let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
         let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
@@ -159,7 +177,7 @@ mod tests {
         let expected = "invalid argument 0: hex string without 0x prefix".to_owned();
         assert_eq!(bare, (-32602, expected));
         assert_eq!(args.slots::<String>(0).ok().as_deref(), Some(hash));
-        assert!(args.required::<serde_json::Value>(1).is_ok());
+        assert!(args.required::<Value>(1).is_ok());
         assert!(
             lacks_prefix(r#"{"data": "a9059cbb00"}"#) && !lacks_prefix(r#"["latest", "0xa9"]"#)
         );

@@ -63,7 +63,7 @@ pub(crate) fn register(registry: &mut Registry) {
     });
     for name in ["eth_signTypedData", "eth_signTypedData_v4"] {
         registry.quick(name, 2, |api, args| {
-            api.wallet.sign_typed_data(args.required(0)?, &args.required(1)?)
+            api.wallet.sign_typed_data(args.required(0)?, &args.free_text(1)?)
         });
     }
 }

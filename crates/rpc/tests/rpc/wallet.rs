@@ -59,3 +59,24 @@ async fn messages_are_signed_by_accounts_of_the_node_alone() {
     let (code, _) = without_keys.client.refusal("eth_sendTransaction", request).await;
     assert_eq!(code, -32601);
 }
+
+#[tokio::test]
+async fn text_that_looks_like_bytes_is_taken_in_typed_data_and_tracer_settings() {
+    let node = node_with(|config| config.signers.push(alice())).await;
+    let (client, from) = (node.client, alice().address());
+    let fields = json!([{"name": "id", "type": "string"}, {"name": "amount", "type": "uint256"}]);
+    let data = json!({
+        "types": {"EIP712Domain": [], "Order": fields}, "primaryType": "Order", "domain": {},
+        "message": {"id": "a1b2c3d4e5f60718", "amount": "1".repeat(40)},
+    });
+    let signature = client.result("eth_signTypedData_v4", json!([from, data])).await;
+    let of_text = client.result("eth_signTypedData_v4", json!([from, data.to_string()])).await;
+    assert_eq!(of_text, signature);
+
+    let mut options = json!({"tracer": "noopTracer", "tracerConfig": {"sel": "a9059cbb"}});
+    let trace = client.result("debug_traceCall", json!([{"to": BOB}, "latest", options])).await;
+    assert_eq!(trace, json!({}));
+    options["stateOverrides"] = json!({BOB.to_string(): {"code": "5f5f5ffd"}});
+    let refusal = client.refusal("debug_traceCall", json!([{"to": BOB}, "latest", options])).await;
+    assert_eq!(refusal, (-32602, "invalid argument 2: hex string without 0x prefix".to_owned()));
+}
