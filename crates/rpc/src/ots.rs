@@ -8,7 +8,7 @@ use crate::{
     eth::evm::RunError,
     registry::Registry,
     trace::{calls_of_block, calls_of_transaction, rewards, run_again},
-    workers::CancelToken,
+    workers::{CancelToken, timeout_error},
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -20,15 +20,21 @@ use alloy_rpc_types_trace::{
     },
     parity::{Action, CallType, CreationMethod, RewardType, TransactionTrace},
 };
-use blockraft_primitives::{SealedBlock, StateReader, limits::RPC_TRACE_FILTER_COUNT_MAX};
+use blockraft_primitives::{
+    SealedBlock, StateReader,
+    limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
+};
 use blockraft_storage::StateView;
 use revm::context::result::ExecutionResult;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 /// The version of the interface that the explorer asks for first.
 const API_LEVEL: u64 = 8;
+/// The time after which a search returns a short page; the rest of a call's time is for the block that is running.
+const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 
 pub(crate) fn register(registry: &mut Registry) {
     registry.quick("ots_getApiLevel", 0, |_, _| Ok(API_LEVEL));
@@ -247,7 +253,7 @@ fn page_size(args: &Args) -> RpcResult<usize> {
 
 type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
 
-/// Looks through blocks until there are enough transactions; whole blocks, so there may be a few more. Also returns
+/// Looks through blocks until the page is complete; whole blocks, so it may have a few transactions more. Also returns
 /// whether all blocks were looked through.
 fn search(
     api: &Api,
@@ -257,9 +263,13 @@ fn search(
     cancel: &CancelToken,
 ) -> RpcResult<(Vec<BlockMatches>, bool)> {
     let (mut found, mut count) = (Vec::new(), 0);
+    let started = Instant::now();
     for number in blocks {
-        if count >= enough {
+        if is_page_complete(count, enough, started.elapsed()) {
             return Ok((found, false));
+        }
+        if cancel.is_set() {
+            return Err(timeout_error());
         }
         let Some(block) = api.store.block(number)? else { continue };
         if block.transactions.is_empty() {
@@ -275,6 +285,12 @@ fn search(
         }
     }
     Ok((found, true))
+}
+
+/// Whether a search ends with `count` transactions. The explorer continues from the last one of a page, so it takes a short
+/// page, but not an empty one.
+fn is_page_complete(count: usize, enough: usize, elapsed: Duration) -> bool {
+    count >= enough || (count > 0 && elapsed >= SEARCH_TIME)
 }
 
 fn page(
@@ -314,4 +330,19 @@ fn contract_creator(
         let Action::Create(action) = call.trace.action else { return None };
         Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_search_ends_with_a_short_page_but_not_an_empty_one() {
+        let (early, late) = (Duration::ZERO, SEARCH_TIME);
+        for (count, elapsed, expected) in
+            [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]
+        {
+            assert_eq!(is_page_complete(count, 25, elapsed), expected, "{count} {elapsed:?}");
+        }
+    }
 }
