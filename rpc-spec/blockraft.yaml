@@ -178,7 +178,7 @@ methods:
       - {name: Block, required: true, schema: {$ref: '#/components/schemas/BlockNumberOrTag'}}
     result: {name: Count, schema: {$ref: '#/components/schemas/UintOrNull'}}
   - name: eth_mining
-    summary: Returns false, because nothing is mined here.
+    summary: 'Returns whether the cluster makes blocks by itself: it has a leader, and no consensus client drives it.'
     params: []
     result: {name: Mining, schema: {type: boolean}}
   - name: eth_protocolVersion
@@ -261,7 +261,7 @@ methods:
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
     result: {name: Traces, schema: {type: array, items: {title: As in OpenEthereum, type: object}}}
   - name: trace_filter
-    summary: Returns the calls of up to 100 blocks that match.
+    summary: Returns the calls that match in a range of blocks, by default the latest block. Time and the number of calls are limited.
     params:
       - {name: Filter, required: true, schema: {title: 'fromBlock, toBlock, fromAddress, toAddress, mode, after, count', type: object}}
     result: {name: Calls, schema: {type: array, items: {title: As in OpenEthereum, type: object}}}
@@ -315,7 +315,7 @@ methods:
       - {name: With unknown addresses, required: false, schema: {type: boolean}}
     result: {name: Accounts and the next key, schema: {type: object}}
   - name: debug_chainConfig
-    summary: The `config` of the genesis file.
+    summary: The `config` of the genesis file, with the forks that were scheduled since.
     params: []
     result: {name: Config, schema: {type: object}}
   - name: debug_codeByHash
@@ -480,15 +480,14 @@ methods:
       - {name: Block, required: false, schema: {$ref: '#/components/schemas/BlockNumberOrTagOrHash'}}
     result: {name: Answer, schema: {type: boolean}}
   - name: ots_searchTransactionsAfter
-    summary: 'Transactions that involve an account in blocks above a number, the latest first.'
+    summary: 'Transactions that involve an account in blocks above a number, the latest first. Blocks are executed again: on a long, busy chain a page may be short, and a search that finds nothing in time fails.'
     params:
       - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
       - {name: Block number, required: true, schema: {type: integer}}
       - {name: Page size, required: true, schema: {type: integer}}
     result: {name: Transactions, schema: {type: object}}
   - name: ots_searchTransactionsBefore
-    summary: 'Transactions that involve an account in blocks below a number (0: all), the latest first.'
-    description: 'Blocks are run again one by one: on a long chain, an account that is rarely used may take longer than a call may.'
+    summary: 'Transactions that involve an account in blocks below a number (0: all), the latest first. Blocks are executed again: on a long, busy chain a page may be short, and a search that finds nothing in time fails.'
     params:
       - {name: Address, required: true, schema: {$ref: '#/components/schemas/address'}}
       - {name: Block number, required: true, schema: {type: integer}}
