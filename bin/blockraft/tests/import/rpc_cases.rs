@@ -8,15 +8,12 @@ use crate::{
 use blockraft_node::JwtSecret;
 use serde_json::Value;
 use std::{
-    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
 
-/// Methods of the cases that are not served yet. What is served is compared, listed here or not.
-const NOT_SERVED: [&str; 1] = ["testing_commitBlockV1"];
-
-const METHOD_NOT_FOUND: i64 = -32601;
+/// The cases in the pack, of the 232 of the public suite.
+const CASE_COUNT: usize = 167;
 
 /// One `.io` file: requests with the answers that are expected.
 struct Case {
@@ -106,13 +103,10 @@ fn same_shape(got: &Value, expected: &Value) -> bool {
     }
 }
 
-/// Runs a case; `None` where its method is not served.
-fn run(server: &Server, case: &Case) -> Option<Result<(), String>> {
+/// Runs a case; the error names it and the first difference.
+fn run(server: &Server, case: &Case) -> Result<(), String> {
     for (request, expected) in &case.exchanges {
         let (mut got, mut expected) = (server.post(request), expected.clone());
-        if got["error"]["code"] == METHOD_NOT_FOUND {
-            return None;
-        }
         strip(&mut got, &mut expected);
         let shaped = case.shape_only && got.get("result").is_some();
         let equal = match shaped && expected.get("result").is_some() {
@@ -122,10 +116,10 @@ fn run(server: &Server, case: &Case) -> Option<Result<(), String>> {
             false => shaped || got == expected,
         };
         if !equal {
-            return Some(Err(difference(&got, &expected, "")));
+            return Err(difference(&got, &expected, &case.name));
         }
     }
-    Some(Ok(()))
+    Ok(())
 }
 
 /// The first place where two answers differ.
@@ -152,7 +146,7 @@ fn difference(got: &Value, expected: &Value, at: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_public_cases_of_what_is_served_are_answered_to_the_letter() {
+async fn the_public_cases_are_answered_to_the_letter() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = every_fork(dir.path()) else { return };
     let datadir = dir.path().join("data");
@@ -172,21 +166,8 @@ async fn the_public_cases_of_what_is_served_are_answered_to_the_letter() {
     let answer = engine_call(port, &secret, method, update["params"].clone()).await;
     assert_eq!(answer["payloadStatus"]["status"], "VALID");
 
-    let (mut passed, mut wrong) = (0, Vec::new());
-    let mut not_served: BTreeMap<String, u32> = BTreeMap::new();
     let cases = cases(&chain.folder);
-    for case in &cases {
-        match run(&server, case) {
-            Some(Ok(())) => passed += 1,
-            Some(Err(problem)) => wrong.push(format!("{}{problem}", case.name)),
-            None => {
-                *not_served.entry(case.name.split('/').next().unwrap().to_owned()).or_default() += 1
-            }
-        }
-    }
-    println!("{passed} of {} pass; not served: {not_served:?}", cases.len());
+    let wrong: Vec<String> = cases.iter().filter_map(|case| run(&server, case).err()).collect();
     assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), wrong.join("\n"));
-    let unknown: Vec<_> = not_served.keys().filter(|m| !NOT_SERVED.contains(&m.as_str())).collect();
-    assert!(unknown.is_empty(), "served before: {unknown:?}");
-    assert!(passed >= 160, "only {passed} cases were compared");
+    assert_eq!(cases.len(), CASE_COUNT);
 }
