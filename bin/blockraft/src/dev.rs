@@ -118,8 +118,13 @@ impl DevNode {
             is_unknown: true,
             block_time_ms: Some(self.block_time_ms),
             fee_recipient: None,
-            // As test suites and pages under development expect it: any page may ask, and presigned deployments are taken.
-            submission: SubmissionRules { unprotected: true, ..SubmissionRules::default() },
+            // As test suites and pages under development expect it: any page may ask, presigned deployments are taken,
+            // and fees have no cap.
+            submission: SubmissionRules {
+                fee_cap: None,
+                unprotected: true,
+                ..SubmissionRules::default()
+            },
             cors_domains: self.cors_domains.clone(),
             signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
             testing: true,

@@ -133,6 +133,8 @@ struct ConfigFile<'a> {
     ui: bool,
     /// Presigned deployments are taken.
     rpc_allow_unprotected_txs: bool,
+    /// 0, no cap: a transaction may ask for the gas of a whole block.
+    rpc_txfeecap: u8,
     /// Nothing is to notice that a node of a devnet stops.
     drain: u8,
     authrpc: &'a AuthRpcArgs,
@@ -160,6 +162,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         http_corsdomain: ["*"],
         ui: true,
         rpc_allow_unprotected_txs: true,
+        rpc_txfeecap: 0,
         drain: 0,
         authrpc: &node.authrpc,
     };
