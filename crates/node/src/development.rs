@@ -4,7 +4,7 @@
 use crate::{chain::Chain, clock::BlockClock};
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, LogEntry, NodeId,
-    limits::LEADER_WAIT_MS,
+    limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
 };
 use blockraft_raft::{
     ApplyResponse, HandlerError, Plane, ProposeError, RaftNode, Transport, TransportError,
@@ -88,7 +88,7 @@ impl DevelopmentService {
         if !self.chain.store.settings().is_for_development() {
             return Answer::NotLeader;
         }
-        let now_ms = self.clock.now().unix_ms;
+        let (now_ms, command) = (self.clock.now().unix_ms, self.with_history(command));
         let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command })).encode();
         match self.raft.propose(entry.into()).await {
             Ok(ApplyResponse::Answer(reply)) => {
@@ -96,6 +96,16 @@ impl DevelopmentService {
             }
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
             Ok(_) | Err(_) => Answer::Unknown,
+        }
+    }
+
+    /// Adds this node's history to a command that may go below it. The entry then decides on the refusal, on every member alike.
+    fn with_history(&self, command: DevelopmentCommand) -> DevelopmentCommand {
+        let (blocks, oldest) = (self.chain.store.history_blocks(), self.chain.store.oldest_state());
+        let is_short = blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX || oldest > 0;
+        match is_short && command.goes_back() {
+            true => DevelopmentCommand::WithHistory { blocks, oldest, command: Box::new(command) },
+            false => command,
         }
     }
 

@@ -57,12 +57,32 @@ pub enum DevelopmentCommand {
         /// How many.
         depth: u64,
     },
-    /// Go back to block 0 and forget everything.
+    /// Go back to block 0, with the controls and the clock of the start.
     Reset,
+    /// The same, but keep how blocks are made and which accounts may send transactions.
+    ResetChain,
+    /// Take the present controls and clock for those of the start.
+    MarkStart,
+    /// A command that takes blocks back, from a leader that keeps less history than such a command may ask for.
+    WithHistory {
+        /// Blocks below the head whose state the leader keeps.
+        blocks: u64,
+        /// The oldest block whose state it has.
+        oldest: u64,
+        /// The command.
+        command: Box<Self>,
+    },
     /// Take a transaction out of the pool.
     DropTransaction(B256),
     /// Take a sender's transactions out of the pool; all if absent.
     DropTransactions(Option<Address>),
+}
+
+impl DevelopmentCommand {
+    /// Whether the command takes blocks back.
+    pub fn goes_back(&self) -> bool {
+        matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
+    }
 }
 
 /// New values of one account; what is absent stays as it is.
@@ -153,6 +173,15 @@ pub struct ChainMoment {
     time_ms: i64,
 }
 
+/// The controls and the clock that a reset restores.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct StartControls {
+    controls: Controls,
+    /// The chain's clock, milliseconds since 1970.
+    time_ms: i64,
+}
+
 /// The development state of a chain: empty where it is for nothing else than use.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Development {
@@ -160,6 +189,10 @@ pub struct Development {
     pub index: u64,
     /// How blocks are made, and which accounts may send transactions.
     pub controls: Controls,
+    /// The oldest block that the chain can go back to, as of the last time that it went back. Pruned state does not return
+    /// when the head falls.
+    pub oldest_block: u64,
+    start: Option<StartControls>,
     /// By the height of the block that they are read on.
     edits: BTreeMap<u64, StateEdits>,
     moments: BTreeMap<u64, Arc<ChainMoment>>,
@@ -250,6 +283,28 @@ impl Development {
         development
     }
 
+    /// After the entry at `index` has made the present controls and clock those of the start.
+    pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
+        let controls = Controls { next: NextBlock::default(), owed: None, ..self.controls.clone() };
+        let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
+        Self { index, start: Some(start), ..self.clone() }
+    }
+
+    /// After the chain has gone back to block 0. Without a marked start, controls are the default and the clock is the leader's.
+    pub fn after_reset(&self, index: u64, now_ms: u64) -> Self {
+        let controls = self.start.as_ref().map_or_else(Controls::default, |start| {
+            start.controls.after_revert(&start.controls, start.time_ms, now_ms)
+        });
+        Self { index, controls, start: self.start.clone(), ..Self::default() }
+    }
+
+    /// The same with the present controls, except the clock and what was set for the next blocks.
+    pub fn after_chain_reset(&self, index: u64, now_ms: u64) -> Self {
+        let reset = self.after_reset(index, now_ms);
+        let Controls { time_offset_ms, next, owed, .. } = reset.controls;
+        reset.with_controls(index, Controls { time_offset_ms, next, owed, ..self.controls.clone() })
+    }
+
     /// After the blocks above `head` were taken back.
     pub fn after_unwind(&self, index: u64, head: u64) -> Self {
         let edits = self.edits.range(..=head).map(|(number, e)| (*number, e.clone())).collect();
@@ -279,6 +334,8 @@ impl Development {
                 })
                 .collect(),
             next_moment: self.next_moment,
+            oldest_block: Some(self.oldest_block).filter(|block| *block > 0),
+            start: self.start.clone(),
         };
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
@@ -302,6 +359,8 @@ impl Development {
             edits: edited.collect::<Result<_, EntryError>>()?,
             moments: stored.moments.into_iter().map(moment).collect::<Result<_, _>>()?,
             next_moment: stored.next_moment,
+            oldest_block: stored.oldest_block.unwrap_or(0),
+            start: stored.start,
         })
     }
 }
@@ -314,6 +373,10 @@ struct StoredDevelopment {
     edits: BTreeMap<u64, Bytes>,
     moments: Vec<StoredMoment>,
     next_moment: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    oldest_block: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    start: Option<StartControls>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -437,6 +500,22 @@ mod tests {
         assert_eq!(back.controls.time_ms(60_500), 10_500);
         assert_eq!(Development::from_bytes(&on.to_bytes()), Ok(on));
         assert_eq!(Development::from_bytes(&back.to_bytes()), Ok(back));
+    }
+
+    #[test]
+    fn a_reset_restores_the_start() {
+        let at_start = Controls { automine: false, time_offset_ms: -9_000, ..Controls::default() };
+        let later = Controls { impersonates_all: true, time_offset_ms: 7, ..Controls::default() };
+        let unmarked = Development::default().with_controls(1, at_start.clone());
+        assert_eq!(unmarked.after_reset(2, 10_000).controls, Controls::default());
+        let mut marked = unmarked.with_start(2, 10_000).with_controls(3, later.clone());
+        let time_offset_ms = 1_000 - 60_000;
+        let twice = marked.after_reset(4, 20_000).after_reset(5, 60_000);
+        assert_eq!(twice.controls, Controls { time_offset_ms, ..at_start });
+        let kept = marked.after_chain_reset(4, 60_000);
+        assert_eq!(kept.controls, Controls { time_offset_ms, ..later });
+        marked.oldest_block = 5;
+        assert_eq!(Development::from_bytes(&marked.to_bytes()), Ok(marked));
     }
 
     #[test]

@@ -40,23 +40,35 @@ impl Chain {
         entry: DevelopmentEntry,
     ) -> Result<DevelopmentReply, NodeError> {
         let outcome = match self.store.settings().is_for_development() {
-            true => self.develop(applied, index, entry)?,
+            true => self.develop(applied, index, entry, 0)?,
             false => self.refuse(applied, "this chain is not for development"),
         };
         Ok(DevelopmentReply { index, outcome })
     }
 
+    /// Applies a command. `oldest` is the oldest block whose state the leader has, by the entry.
     fn develop(
         &self,
         applied: AppliedPosition,
         index: u64,
         DevelopmentEntry { now_ms, command }: DevelopmentEntry,
+        oldest: u64,
     ) -> Result<DevelopmentOutcome, NodeError> {
         let (head, before) = (self.store.head(), self.store.development());
         let control = |controls: Controls| {
             self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
         };
+        let go_back = |to, mut after: Development, transactions: &[Transaction]| {
+            let deepest = head.number.saturating_sub(DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX);
+            after.oldest_block = oldest.max(deepest).max(before.oldest_block);
+            self.go_back(applied.clone(), index, to, after, transactions)
+        };
         match command {
+            DevelopmentCommand::WithHistory { blocks, oldest, command } => {
+                let oldest = oldest.max(head.number.saturating_sub(blocks));
+                let entry = DevelopmentEntry { now_ms, command: *command };
+                return self.develop(applied, index, entry, oldest);
+            }
             DevelopmentCommand::Edit(edits) => {
                 let mut pool = self.pool.write();
                 let diff = changes_of(&self.store.view(head.number)?, &edits)?;
@@ -96,7 +108,7 @@ impl Chain {
                     return Ok(DevelopmentOutcome::NoSnapshot);
                 };
                 let after = before.after_revert(index, now_ms, id, &moment);
-                return self.go_back(applied, index, moment.block.0, after, &moment.transactions);
+                return go_back(moment.block.0, after, &moment.transactions);
             }
             DevelopmentCommand::Rollback { depth } => {
                 let Some(to) = head.number.checked_sub(depth) else {
@@ -104,11 +116,14 @@ impl Chain {
                         format!("the chain has {} blocks, not {depth}, to take back", head.number);
                     return Ok(self.refuse(applied, reason));
                 };
-                return self.go_back(applied, index, to, before.after_unwind(index, to), &[]);
+                return go_back(to, before.after_unwind(index, to), &[]);
             }
-            DevelopmentCommand::Reset => {
-                let after = Development::default().with_controls(index, Controls::default());
-                return self.go_back(applied, index, 0, after, &[]);
+            DevelopmentCommand::Reset => return go_back(0, before.after_reset(index, now_ms), &[]),
+            DevelopmentCommand::ResetChain => {
+                return go_back(0, before.after_chain_reset(index, now_ms), &[]);
+            }
+            DevelopmentCommand::MarkStart => {
+                self.move_to(applied, before.with_start(index, now_ms), Vec::new());
             }
             DevelopmentCommand::DropTransaction(hash) => {
                 return Ok(self.drop_transactions(applied, index, |tx| *tx.tx_hash() == hash));
@@ -142,11 +157,11 @@ impl Chain {
         development: Development,
         transactions: &[Transaction],
     ) -> Result<DevelopmentOutcome, NodeError> {
-        let head = self.store.head();
-        let depth = head.number.saturating_sub(to);
-        let target = self.store.header(to)?;
-        let Some(target) = target.filter(|_| depth <= DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX) else {
-            return Ok(self.refuse(applied, format!("block {to} is too far back")));
+        let oldest = development.oldest_block;
+        let Some(target) = self.store.header(to)?.filter(|_| to >= oldest) else {
+            let reason =
+                format!("block {to} is too far back: the history begins at block {oldest}");
+            return Ok(self.refuse(applied, reason));
         };
         let destination = Destination { development, transactions: transactions.to_vec() };
         let change = self.store.begin_head_change();
