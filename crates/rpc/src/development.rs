@@ -166,11 +166,11 @@ fn register_blocks(registry: &mut Registry) {
         },
     );
     register_aliases(registry, &["anvil_reorg", "hardhat_reorg"], 2, reorganise);
-    register_aliases(registry, &["anvil_reset", "hardhat_reset"], 1, |api, args| async move {
-        if asks_for_fork(&args.optional(0)?.unwrap_or_default()) {
-            return Err(fork_error());
-        }
-        api.develop(Command::Reset).await.map(drop)
+    // anvil keeps what clients have set; Hardhat returns to its configuration.
+    registry.wait("anvil_reset", 1, |api, args| reset(api, args, Command::ResetChain));
+    registry.wait("hardhat_reset", 1, |api, args| reset(api, args, Command::Reset));
+    registry.wait("blockraft_markStart", 0, |api, _| async move {
+        api.develop(Command::MarkStart).await.map(drop)
     });
     register_aliases(
         registry,
@@ -180,7 +180,12 @@ fn register_blocks(registry: &mut Registry) {
     );
     let interval = &["evm_setIntervalMining", "anvil_setIntervalMining"];
     register_aliases(registry, interval, 1, |api, args| async move {
-        api.set(Control::BlockTimeMs(interval_ms(args.required(0)?)?)).await
+        let block_time_ms = interval_ms(args.required(0)?)?;
+        if block_time_ms == 0 {
+            // As on anvil, mining stops. Block time 0 alone would mean instant blocks.
+            api.set(Control::Automine(false)).await?;
+        }
+        api.set(Control::BlockTimeMs(block_time_ms)).await
     });
     for name in ["anvil_getAutomine", "hardhat_getAutomine"] {
         registry.quick(name, 0, |api, _| Ok(api.makes_instant_blocks()));
@@ -427,6 +432,14 @@ fn addresses(args: &Args, index: usize) -> RpcResult<Vec<Address>> {
         Value::Array(_) => args.required(index),
         _ => Ok(vec![args.required(index)?]),
     }
+}
+
+/// Goes back to block 0 by `command`, unless the argument asks for a fork.
+async fn reset(api: Arc<Api>, args: Args, command: Command) -> RpcResult<()> {
+    if asks_for_fork(&args.optional(0)?.unwrap_or_default()) {
+        return Err(fork_error());
+    }
+    api.develop(command).await.map(drop)
 }
 
 /// Takes the last blocks back and makes as many others: a number of blocks, and pairs of a transaction and the new block that it

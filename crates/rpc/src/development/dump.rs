@@ -1,4 +1,4 @@
-//! The accounts of the chain in one piece, in anvil's format: JSON, compressed.
+//! The accounts, the height and the time of the chain in one piece, in anvil's format: JSON, compressed.
 
 use super::register_aliases;
 use crate::{
@@ -6,13 +6,17 @@ use crate::{
     errors::{INTERNAL, RpcError, RpcResult},
     registry::Registry,
 };
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_consensus::Header;
+use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_primitives::{
-    Account, AccountEdit,
-    limits::{DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES},
+    Account, AccountEdit, Control,
+    limits::{
+        DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
+    },
 };
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     io::{Read, Write},
@@ -32,9 +36,14 @@ pub(super) fn register(registry: &mut Registry) {
         &["anvil_loadState", "hardhat_loadState"],
         1,
         |api, args| async move {
+            let SavedState { block, accounts, best_block_number } = parse(&args.required(0)?)?;
+            if let Some(block) = block {
+                let number = best_block_number.unwrap_or(block.number);
+                advance(&api, SavedBlock { number, ..block }).await?;
+            }
             let mut part = Vec::new();
             let mut bytes = 0;
-            for edit in edits(&args.required(0)?)? {
+            for edit in accounts.into_iter().map(edit_of) {
                 bytes += edit.code.as_ref().map_or(0, |code| code.len())
                     + SLOT_BYTES * edit.storage.len();
                 part.push(edit);
@@ -49,18 +58,30 @@ pub(super) fn register(registry: &mut Registry) {
     );
 }
 
-/// What of anvil's format concerns a chain that has blocks of its own.
-#[derive(Serialize, Deserialize)]
+/// anvil's format, as it is written here.
+#[derive(Serialize)]
 struct Dump {
-    #[serde(default, skip_deserializing)]
-    block: Option<()>,
+    block: Value,
     accounts: BTreeMap<Address, DumpedAccount>,
-    #[serde(default, skip_deserializing)]
-    best_block_number: Option<()>,
-    #[serde(default, skip_deserializing)]
-    blocks: [(); 0],
-    #[serde(default, skip_deserializing)]
+    best_block_number: u64,
+    /// The head without its transactions: anvil refuses a state that lacks it.
+    blocks: [Value; 1],
     transactions: [(); 0],
+}
+
+/// The part of anvil's format that is loaded.
+#[derive(Deserialize)]
+struct SavedState {
+    block: Option<SavedBlock>,
+    accounts: BTreeMap<Address, DumpedAccount>,
+    best_block_number: Option<U64>,
+}
+
+#[derive(Deserialize)]
+struct SavedBlock {
+    number: U64,
+    /// Seconds since 1970.
+    timestamp: U64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -81,15 +102,77 @@ fn dump(api: &Api) -> RpcResult<Bytes> {
         (address, DumpedAccount { nonce, balance, code, storage })
     };
     let accounts = state.accounts.iter().map(|(a, b)| account((*a, *b))).collect();
-    let dump =
-        Dump { block: None, accounts, best_block_number: None, blocks: [], transactions: [] };
+    let head = api.store.head().into_inner();
+    let dump = Dump {
+        block: block_environment(api, &head),
+        accounts,
+        best_block_number: head.number,
+        blocks: [json!({ "header": head, "transactions": [], "ommers": [] })],
+        transactions: [],
+    };
     let json = serde_json::to_vec(&dump).map_err(|error| internal_error(&error))?;
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
     compressed.write_all(&json).map_err(|error| internal_error(&error))?;
     Ok(compressed.finish().map_err(|error| internal_error(&error))?.into())
 }
 
-fn edits(dump: &Bytes) -> RpcResult<Vec<AccountEdit>> {
+/// A header as revm's `BlockEnv`, which anvil saves.
+fn block_environment(api: &Api, header: &Header) -> Value {
+    let blobs = api.spec().blob_params(header.timestamp).zip(header.excess_blob_gas);
+    let blobs = blobs.map(|(params, excess)| {
+        let price = u64::try_from(params.calc_blob_fee(excess)).unwrap_or(u64::MAX);
+        json!({ "excess_blob_gas": excess, "blob_gasprice": price })
+    });
+    json!({
+        "number": U64::from(header.number),
+        "beneficiary": header.beneficiary,
+        "timestamp": U64::from(header.timestamp),
+        "gas_limit": header.gas_limit,
+        "basefee": header.base_fee_per_gas.unwrap_or(0),
+        "difficulty": header.difficulty,
+        "prevrandao": header.mix_hash,
+        "blob_excess_gas_and_price": blobs,
+        "slot_num": header.slot_number.unwrap_or(0),
+    })
+}
+
+/// Brings the chain to the height and the time of a saved block, by empty blocks. Neither goes back.
+async fn advance(api: &Api, saved: SavedBlock) -> RpcResult<()> {
+    let (number, timestamp) = (saved.number.to::<u64>(), saved.timestamp.to::<u64>());
+    let missing = || number.saturating_sub(api.store.head_number());
+    let is_later = timestamp > api.chain_seconds()?.max(api.store.head().timestamp);
+    if is_later {
+        api.set(Control::Time(timestamp)).await?;
+    }
+    if missing() > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
+        tracing::warn!(
+            number,
+            "the state is loaded without its height: too many blocks are missing"
+        );
+        return Ok(());
+    }
+    if missing() == 0 {
+        return Ok(());
+    }
+    // With a block time, each of these blocks would be a second later than its parent.
+    let block_time_ms = (api.development()?.pace)().block_time_ms;
+    if block_time_ms > 0 {
+        api.set(Control::BlockTimeMs(0)).await?;
+    }
+    let mined = async {
+        if is_later {
+            api.set(Control::NextTimestamp(timestamp.max(api.store.head().timestamp))).await?;
+        }
+        api.mine(missing(), Some(0)).await.map(drop)
+    };
+    let mined = mined.await;
+    if block_time_ms > 0 {
+        api.set(Control::BlockTimeMs(block_time_ms)).await?;
+    }
+    mined
+}
+
+fn parse(dump: &Bytes) -> RpcResult<SavedState> {
     let invalid = |error: &dyn std::fmt::Display| RpcError::invalid_argument(0, error);
     let mut json = Vec::new();
     let json = match dump.starts_with(&GZIP) {
@@ -104,16 +187,18 @@ fn edits(dump: &Bytes) -> RpcResult<Vec<AccountEdit>> {
         }
         false => &dump[..],
     };
-    let dump: Dump = serde_json::from_slice(json).map_err(|error| invalid(&error))?;
-    let edit = |(address, account): (Address, DumpedAccount)| AccountEdit {
+    serde_json::from_slice(json).map_err(|error| invalid(&error))
+}
+
+fn edit_of((address, account): (Address, DumpedAccount)) -> AccountEdit {
+    AccountEdit {
         address,
         nonce: Some(account.nonce),
         balance: Some(account.balance),
         earned: U256::ZERO,
         code: Some(account.code),
         storage: account.storage.into_iter().map(|(s, v)| (s.into(), v.into())).collect(),
-    };
-    Ok(dump.accounts.into_iter().map(edit).collect())
+    }
 }
 
 fn internal_error(error: &dyn std::fmt::Display) -> RpcError {
