@@ -29,6 +29,8 @@ use std::{
 /// anvil's defaults where they are not those of `dev`.
 const CHAIN_ID: u64 = 31337;
 const GAS_LIMIT: u64 = 30_000_000;
+/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in JavaScript.
+const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
 /// How the names of temporary chains begin, see [`fresh_datadir`].
 const KIND: &str = "anvil";
 /// A pause that no process sees the end of.
@@ -42,7 +44,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         output::progress(&note);
     }
     if args.order == Some(TransactionOrder::Fees) {
-        output::progress("--order fees changes nothing: transactions go into blocks as they came");
+        output::progress("--order fees is not supported: transactions go into blocks as they came");
     }
     memory::use_small_pages();
     let address = SocketAddr::new(args.host, args.port);
@@ -94,6 +96,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
 /// Block 0 with what the flags say.
 fn genesis(args: &AnvilArgs, accounts: &[DevAccount]) -> anyhow::Result<ClusterGenesis> {
     let own = |value: u64| Some(value).filter(|_| args.init.is_none());
+    let disabled = args.disable_block_gas_limit.then_some(GAS_LIMIT_DISABLED);
     let chain = ChainArgs {
         genesis: args.init.clone(),
         hardfork: args.hardfork.0,
@@ -102,7 +105,7 @@ fn genesis(args: &AnvilArgs, accounts: &[DevAccount]) -> anyhow::Result<ClusterG
         accounts: args.accounts,
         mnemonic: args.mnemonic.clone(),
         block_time: args.block_time,
-        gas_limit: args.gas_limit.or_else(|| own(GAS_LIMIT)),
+        gas_limit: args.gas_limit.or(disabled).or_else(|| own(GAS_LIMIT)),
         datadir: None,
         history: History::Full,
     };
@@ -151,6 +154,22 @@ fn random_phrase(words: usize) -> anyhow::Result<String> {
 
 /// Brings the chain into the state that the flags ask for.
 async fn begin(args: &AnvilArgs, calls: &MemberCalls) -> anyhow::Result<()> {
+    if args.no_mining {
+        call(calls, "evm_setAutomine", json!([false])).await?;
+    }
+    if args.auto_impersonate {
+        call(calls, "anvil_autoImpersonateAccount", json!([true])).await?;
+    }
+    if let Some(timestamp) = args.timestamp {
+        call(calls, "evm_setTime", json!([timestamp])).await?;
+    }
+    if args.no_mining || args.auto_impersonate || args.timestamp.is_some() {
+        call(calls, "blockraft_markStart", json!([])).await?;
+    }
+    if args.timestamp.is_some() && args.block_time.is_some() {
+        // Blocks that were made before the clock was set have the time of the machine.
+        call(calls, "anvil_reset", json!([])).await?;
+    }
     if let Some(state) = args.load_state.as_ref().or(args.state.as_ref()) {
         let file = state_file(state);
         // The file of `--state` comes into being at the end.
@@ -160,12 +179,6 @@ async fn begin(args: &AnvilArgs, calls: &MemberCalls) -> anyhow::Result<()> {
             let loaded = call(calls, "anvil_loadState", json!([hex::encode_prefixed(state)]));
             loaded.await.with_context(|| format!("cannot load {}", file.display()))?;
         }
-    }
-    if args.no_mining {
-        call(calls, "evm_setAutomine", json!([false])).await?;
-    }
-    if args.auto_impersonate {
-        call(calls, "anvil_autoImpersonateAccount", json!([true])).await?;
     }
     Ok(())
 }

@@ -47,10 +47,13 @@ pub(crate) struct AnvilArgs {
     /// Gas of a block.
     #[arg(long)]
     pub(crate) gas_limit: Option<u64>,
+    /// Give blocks more gas than any transaction needs.
+    #[arg(long, conflicts_with = "gas_limit")]
+    pub(crate) disable_block_gas_limit: bool,
     /// Base fee of the first block, wei.
     #[arg(long, visible_alias = "base-fee", value_name = "FEE")]
     pub(crate) block_base_fee_per_gas: Option<u64>,
-    /// Time of block 0, seconds since 1970; now when absent.
+    /// Time of block 0, from which the clock goes on, seconds since 1970; now when absent.
     #[arg(long)]
     pub(crate) timestamp: Option<u64>,
     /// Genesis file to begin with.
@@ -105,7 +108,7 @@ pub(crate) struct AnvilArgs {
 pub(crate) enum TransactionOrder {
     /// Those that came first.
     Fifo,
-    /// Those that pay most.
+    /// Not supported; the order stays `fifo`.
     Fees,
 }
 
@@ -160,7 +163,7 @@ const fn other(names: &'static str, values: Values, effect: Effect) -> OtherFlag
     OtherFlag { names, values, effect }
 }
 
-const OTHERS: [OtherFlag; 39] = [
+const OTHERS: [OtherFlag; 38] = [
     other("verbosity -v", Values::None, Effect::Given),
     other("color", Values::One, PLAIN),
     other("json", Values::None, PLAIN),
@@ -179,7 +182,6 @@ const OTHERS: [OtherFlag; 39] = [
     other("mixed-mining", Values::None, Effect::Without("blocks come by the clock alone")),
     other("slots-in-an-epoch", Values::One, Effect::Without("every block is final at once")),
     other("steps-tracing tracing", Values::None, Effect::Given),
-    other("disable-block-gas-limit", Values::None, Effect::Given),
     other("disable-min-priority-fee no-priority-fee", Values::None, Effect::Given),
     other("no-request-size-limit", Values::None, Effect::Without("a request has at most 5 MiB")),
     other("memory-limit", Values::One, Effect::Without("gas limits the memory of a call")),
