@@ -1,6 +1,8 @@
 //! Methods of test suites on a cluster: any member takes them, and has the result when it answers.
 
-use crate::harness::{Devnet, assert_same_chain, block_number, call, eventually, quantity};
+use crate::harness::{
+    Devnet, assert_same_chain, block_number, call, eventually, free_ports, quantity, run,
+};
 use alloy_consensus::{SignableTransaction, TxLegacy};
 use alloy_eips::Encodable2718;
 use alloy_primitives::{B256, Bytes};
@@ -149,4 +151,28 @@ async fn without_mining_a_follower_has_a_transaction_in_its_pool_when_it_answers
         let status = ask(&follower, "txpool_status", json!([])).await;
         assert_eq!(quantity(&status["pending"]), nonce + 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_devnet_has_no_fee_cap_and_goes_back_below_its_history_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "10"]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let snapshot = ask(&clients[0], "evm_snapshot", json!([])).await;
+    // The gas of a whole block at 20 gwei: 2 ether.
+    let from = net.keys[0].address();
+    let costly = json!({ "from": from, "to": from, "gas": "0x5f5e100", "gasPrice": "0x4a817c800" });
+    ask(&clients[0], "eth_sendUnsignedTransaction", json!([costly])).await;
+    for client in &clients {
+        ask(client, "anvil_mine", json!([30])).await;
+        // A dump writes all blocks to the disk, which would prune the state.
+        ask(client, "anvil_dumpState", json!([])).await;
+    }
+    assert_eq!(ask(&clients[0], "evm_revert", json!([snapshot])).await, true);
+    for (client, height) in clients.iter().zip(1..) {
+        ask(client, "evm_mine", json!([])).await;
+        assert_eq!(block_number(client).await, Some(height));
+    }
+    let error = run(dir.path(), &["dev", "--port", &free_ports(1).to_string()]).unwrap_err();
+    assert!(error.contains("was made by `blockraft devnet`"), "{error}");
 }
