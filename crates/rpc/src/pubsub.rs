@@ -75,16 +75,23 @@ pub(crate) enum EndReason {
 
 /// The task of a subscription. What happens from now on is not missed, even if the task begins later.
 pub(crate) fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
-    let (heads, arrivals) = (api.heads.subscribe(), api.pending.subscribe());
-    let cluster = api.cluster.clone();
+    let source = match kind {
+        Kind::NewHeads => Source::Heads(api.heads.subscribe(), None),
+        Kind::Logs(filter) => Source::Heads(api.heads.subscribe(), Some(filter)),
+        Kind::NewPendingTransactions { full } => {
+            Source::Arrivals { arrivals: api.pending.subscribe(), full }
+        }
+        Kind::Syncing => Source::Cluster(api.cluster.clone()),
+    };
     async move {
-        let ended = match kind {
-            Kind::NewHeads => follow_heads(&api, &subscriber, heads, None).await,
-            Kind::Logs(filter) => follow_heads(&api, &subscriber, heads, Some(&*filter)).await,
-            Kind::NewPendingTransactions { full } => {
+        let ended = match source {
+            Source::Heads(heads, logs) => {
+                follow_heads(&api, &subscriber, heads, logs.as_deref()).await
+            }
+            Source::Arrivals { arrivals, full } => {
                 follow_arrivals(&subscriber, arrivals, full).await
             }
-            Kind::Syncing => follow_sync(&api, &subscriber, cluster).await,
+            Source::Cluster(cluster) => follow_sync(&api, &subscriber, cluster).await,
         };
         let Err(end) = ended;
         let reason = match end {
@@ -97,6 +104,13 @@ pub(crate) fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFu
         subscriber.end(reason).await;
     }
     .boxed()
+}
+
+/// The one channel that a subscription reads. A receiver that is not read would keep every message of its channel in memory.
+enum Source {
+    Heads(broadcast::Receiver<HeadChange>, Option<Box<LogFilter>>),
+    Arrivals { arrivals: broadcast::Receiver<Arc<[Transaction]>>, full: bool },
+    Cluster(watch::Receiver<ClusterStatus>),
 }
 
 /// Tells of every block, also of those that came with a snapshot: its header, or its logs that match.

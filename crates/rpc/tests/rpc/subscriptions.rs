@@ -28,6 +28,7 @@ async fn new_heads_are_headers() {
     let node = node().await;
     let client = connect(&node).await;
     let mut heads = subscribe(&client, vec![json!("newHeads")]).await;
+    assert_eq!(node.pending.receiver_count(), 0, "no transactions are kept for it");
     node.append(&[]);
     node.append(&[transfer(0, 1)]);
     for number in ["0x1", "0x2"] {
