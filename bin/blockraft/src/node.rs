@@ -26,13 +26,27 @@ pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
     memory::use_small_pages();
     let exit_with_parent = args.exit_with_parent;
     let config = node_config(args)?;
-    if !config.security.is_on() && config.members.len() != 1 {
+    warn_of_open_port(&config);
+    runtime()?.block_on(serve(config, exit_with_parent))
+}
+
+/// Warns where peers need no certificate. `--members` names the founders only, so one entry there does not make a node alone.
+fn warn_of_open_port(config: &NodeConfig) {
+    let is_alone = config.members.len() == 1 && config.raft_addr.ip().is_loopback();
+    if is_alone || config.security.is_required() {
+        return;
+    }
+    if config.security.is_on() {
+        tracing::warn!(
+            "with --raft-tls-optional any machine can connect without a certificate, and ask to join: restart without it \
+             when all members have theirs"
+        );
+    } else {
         tracing::warn!(
             "connections between members are not encrypted, and any machine can ask to join: `blockraft cluster` makes \
              certificates"
         );
     }
-    runtime()?.block_on(serve(config, exit_with_parent))
 }
 
 /// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is healed and

@@ -52,11 +52,12 @@ pub(crate) fn round_trip(peer: u64, elapsed: Duration) {
         .record(elapsed);
 }
 
-/// Whether connections to other members are encrypted; with the time at which the certificate ends, seconds since 1970.
-pub(crate) fn security(expires: Option<i64>) {
-    metrics::gauge!("blockraft_network_tls").set(if expires.is_some() { 1.0 } else { 0.0 });
-    if let Some(expires) = expires {
-        metrics::gauge!("blockraft_network_certificate_expiry_timestamp_seconds")
-            .set(expires as f64);
-    }
+/// Whether all connections to other members are encrypted.
+pub(crate) fn tls_required(is_required: bool) {
+    metrics::gauge!("blockraft_network_tls").set(if is_required { 1.0 } else { 0.0 });
+}
+
+/// The time at which this member's certificate ends, seconds since 1970.
+pub(crate) fn certificate_expiry(expires: i64) {
+    metrics::gauge!("blockraft_network_certificate_expiry_timestamp_seconds").set(expires as f64);
 }

@@ -1,10 +1,14 @@
 //! What members say of themselves while others are away, paused or dead.
 
-use crate::harness::{Devnet, Node, block_number, call, eventually, signal, transfer};
+use crate::harness::{Devnet, Node, block_number, blockraft, call, eventually, signal, transfer};
 use alloy_primitives::Address;
 use jsonrpsee::core::ClientError;
 use serde_json::Value;
-use std::time::Duration;
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    time::Duration,
+};
 
 /// Whether a node says that it is ready for clients, and at which block it is; `None` where it does not answer.
 async fn standing(node: &Node) -> Option<(bool, u64)> {
@@ -58,4 +62,62 @@ async fn a_leader_whose_majority_is_paused_says_that_the_outcome_is_unknown() {
     let client = net.nodes[0].client();
     let again = call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     assert_eq!(again, hash.to_string());
+}
+
+/// Exit code and output of `blockraft status --ready`.
+fn ready(node: &Node) -> (Option<i32>, String) {
+    let output = blockraft(&["status", "--ready", "--rpc", &node.url]).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_ready_follows_readyz() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
+    let node = net.node(1);
+    let patience = Duration::from_secs(30);
+    for (namespaces, when_ready, when_stopping) in [
+        ("eth,blockraft", "Node 1 (leader)", "Node 1 (leader)"),
+        ("eth", "ready\n", "not ready: this node is stopping\n"),
+    ] {
+        node.kill();
+        eventually("no answer", patience, async || (ready(node).0 == Some(2)).then_some(())).await;
+        node.set("BLOCKRAFT_HTTP_API", namespaces.to_owned());
+        node.set("BLOCKRAFT_DRAIN", "600".to_owned());
+        node.restart();
+        let says = |code, text| {
+            let said = ready(node);
+            (said.0 == Some(code) && said.1.starts_with(text)).then_some(())
+        };
+        eventually("it is ready", patience, async || says(0, when_ready)).await;
+        signal(node.pid, "TERM");
+        eventually("it drains", patience, async || says(5, when_stopping)).await;
+    }
+}
+
+/// A gauge of `GET /metrics`.
+fn gauge(node: &Node, name: &str) -> f64 {
+    let mut stream = TcpStream::connect(node.url.trim_start_matches("http://")).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).unwrap();
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &[]);
+    let node = &net.nodes[0];
+    let log = std::fs::read_to_string(node.datadir.join("node.log")).unwrap();
+    assert!(log.contains("with --raft-tls-optional any machine can connect"), "{log}");
+    assert_eq!(gauge(node, "blockraft_network_tls"), 0.0);
+
+    let expiry = || gauge(node, "blockraft_network_certificate_expiry_timestamp_seconds");
+    let before = expiry();
+    let mut renew = blockraft(&["cluster", "cert", "--node-id", "1", "--days", "1", "--dir"]);
+    assert!(renew.arg(dir.path().join("certificates")).output().unwrap().status.success());
+    let is_renewed = async || (expiry() < before).then_some(());
+    eventually("the metric has the new date", Duration::from_secs(30), is_renewed).await;
 }

@@ -6,7 +6,7 @@
 use super::{Rejection, hello::HandshakeError};
 use crate::{
     metric,
-    runtime::{TcpStream, configure, timeout},
+    runtime::{TcpStream, configure, run_blocking, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
@@ -36,6 +36,7 @@ use tokio_rustls::{
         version::TLS13,
     },
 };
+use tokio_util::task::TaskTracker;
 use x509_parser::parse_x509_certificate;
 
 /// The first byte of a TLS connection. A hello begins with another one.
@@ -43,6 +44,9 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// How long a refused peer has to read why.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time between two looks at the files of the certificate.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where a member's certificate lies, and which other members it talks to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +82,7 @@ struct Credentials {
 }
 
 impl Security {
-    /// Reads the certificates. Files that are renewed later are read again for the next connection.
+    /// Reads the certificates. Files that are renewed later are read again, and used for new connections.
     ///
     /// # Errors
     /// A file cannot be read, or does not fit the others: the text names it.
@@ -87,14 +91,32 @@ impl Security {
         Ok(Self(Some(Arc::new(Tls { options, credentials: Mutex::new(credentials) }))))
     }
 
-    /// Whether connections are encrypted.
+    /// Whether the member has a certificate.
     pub fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
+    /// Whether peers without a certificate are refused, so that all connections are encrypted.
+    pub fn is_required(&self) -> bool {
+        self.0.as_ref().is_some_and(|tls| !tls.options.optional)
+    }
+
     /// Tells the metrics.
     pub(super) fn report(&self) {
-        metric::security(self.0.as_ref().map(|tls| tls.credentials.lock().expires));
+        metric::tls_required(self.is_required());
+        if let Some(tls) = &self.0 {
+            metric::certificate_expiry(tls.credentials.lock().expires);
+        }
+    }
+
+    /// Looks for renewed files for ever. A stable cluster opens no new connection that would.
+    pub(super) async fn keep_renewed(self, tasks: TaskTracker) {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            let tls = self.0.clone();
+            // The log tells of files that cannot be used.
+            let _ = run_blocking(&tasks, move || tls.map(|tls| tls.credentials())).await;
+        }
     }
 
     pub(super) async fn dial(&self, address: &str) -> Result<Channel, HandshakeError> {
@@ -178,7 +200,7 @@ impl Tls {
                     tracing::info!(
                         "a renewed certificate is used for new connections to other members"
                     );
-                    metric::security(Some(read.expires));
+                    metric::certificate_expiry(read.expires);
                     *held = read;
                 }
                 Err(error) => {

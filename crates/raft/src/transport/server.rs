@@ -92,6 +92,10 @@ pub(super) fn spawn(
     callers: Arc<Callers>,
     spawner: Spawner,
 ) {
+    if config.security.is_on() {
+        let renewal = config.security.clone().keep_renewed(spawner.tasks.clone());
+        spawner.spawn_critical("renewal of the certificate", renewal);
+    }
     let refusals = Arc::default();
     let server = Server { identity, config, handler, refusals, callers, spawner: spawner.clone() };
     spawner.spawn_critical("listener for other nodes", server.accept(listener));
