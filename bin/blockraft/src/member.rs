@@ -45,6 +45,10 @@ fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::R
                 "\n\nnext, on the new member's machine, with the cluster's genesis file (every data directory has it):\n  \
                  blockraft node --node-id {id} --genesis {datadir}/genesis.json --datadir NEW-DATADIR \\\n    \
                  --raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}\n\
+                 if the members have certificates, first make one for it, where ca.key is:\n  \
+                 blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
+                 copy its two files and ca.pem to the new machine, and add to the command above:\n  \
+                 --raft-tls-ca ca.pem --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key\n\
                  then, when `blockraft member list` shows no lag:\n  \
                  blockraft member promote {id} --datadir {datadir}"
             );
