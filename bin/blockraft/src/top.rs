@@ -53,6 +53,9 @@ pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCo
 /// What is known of the cluster, and the node that tells it.
 #[derive(Debug)]
 struct WatchState {
+    /// The address of `--rpc`.
+    home: String,
+    /// The address that is asked.
     rpc: String,
     report: ClusterReport,
     /// Blocks of this and earlier reports, oldest first.
@@ -64,7 +67,7 @@ struct WatchState {
 impl WatchState {
     fn new(rpc: &str) -> Self {
         let report = ClusterReport::default();
-        Self { rpc: rpc.to_owned(), report, blocks: Vec::new(), lost: None }
+        Self { home: rpc.to_owned(), rpc: rpc.to_owned(), report, blocks: Vec::new(), lost: None }
     }
 
     async fn ask(&mut self) -> anyhow::Result<()> {
@@ -95,15 +98,23 @@ impl WatchState {
     async fn follow(&mut self) {
         let Err(error) = self.ask().await else { return };
         self.lost = Some(format!("{} does not answer: {error:#}", self.rpc));
-        let addresses: Vec<String> =
-            self.report.members.iter().map(|m| format!("http://{}", m.rpc_addr)).collect();
-        let last = addresses.iter().position(|address| *address == self.rpc);
-        let next = last.map_or(0, |last| (last + 1) % addresses.len());
-        if let Some(next) = addresses.get(next) {
-            self.rpc.clone_from(next);
-            // Each node counts its blocks for itself.
-            self.report.blocks.clear();
+        self.rpc = self.next_address();
+        // Each node counts its blocks for itself.
+        self.report.blocks.clear();
+    }
+
+    /// The address after the one that is asked, in a circle of `--rpc` and the members. Members get the scheme of `--rpc`.
+    fn next_address(&self) -> String {
+        let scheme = self.home.split_once("://").map_or("http", |(scheme, _)| scheme);
+        let mut addresses = vec![self.home.clone()];
+        for member in &self.report.members {
+            let address = format!("{scheme}://{}", member.rpc_addr);
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
         }
+        let last = addresses.iter().position(|address| *address == self.rpc);
+        addresses.swap_remove(last.map_or(0, |last| (last + 1) % addresses.len()))
     }
 }
 
@@ -208,6 +219,22 @@ mod tests {
             "803 ms",
         ] {
             assert!(text.contains(part), "{part}:\n{text}");
+        }
+    }
+
+    #[test]
+    fn silent_members_lead_back_to_the_address_that_was_given() {
+        for (home, expected) in [
+            ("https://proxy", &["https://a:1", "https://b:1", "https://proxy"][..]),
+            ("http://b:1", &["http://a:1", "http://b:1", "http://a:1"]),
+        ] {
+            let mut watched = WatchState::new(home);
+            let member = |at: &str| MemberReport { rpc_addr: at.to_owned(), ..Default::default() };
+            watched.report.members = vec![member("a:1"), member("b:1")];
+            for address in expected {
+                watched.rpc = watched.next_address();
+                assert_eq!(watched.rpc, *address);
+            }
         }
     }
 

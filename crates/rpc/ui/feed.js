@@ -108,6 +108,7 @@ export class Feed {
       this.#others = report.members.filter((member) => member.id !== report.nodeId)
         .map((member) => `${location.protocol}//${member.rpcAddr}/`);
       this.base = base;
+      this.#turn = 0;
       if (!this.connected) this.#change(true);
       this.onreport(report);
     };
@@ -125,13 +126,13 @@ export class Feed {
     if (performance.now() - this.#heard > SILENCE_MAX) this.#next();
   }
 
-  /** Tries the members in turn, this page's own node among them. */
+  /** Tries the members in turn, this page's own node first and the one that fell silent last. */
   #next() {
     if (this.connected) this.#change(false);
     this.#source?.close();
     this.#source = null;
     this.#heard = performance.now();
-    const all = [...this.#others, this.#home].filter((base) => base !== this.base || !this.#others.length);
+    const all = [this.#home, ...this.#others].filter((base) => base !== this.base).concat(this.base);
     const base = all[this.#turn++ % all.length];
     setTimeout(() => this.#source ?? this.#open(base), 150);
   }
