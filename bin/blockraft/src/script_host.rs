@@ -4,20 +4,24 @@ use blockraft_primitives::limits::{SCRIPT_MEMORY_BYTES_MAX, SCRIPT_SECONDS_MAX};
 use nix::sys::resource::{Resource, setrlimit};
 use std::{io, path::PathBuf, process::ExitCode};
 
-/// This program, also after its file was replaced.
+/// Whether the system has `/proc`, and a limit of memory that can be relied on.
+const IS_LINUX: bool = cfg!(all(target_os = "linux", not(portable)));
+
+/// This program; on Linux also after its file was replaced.
 pub(crate) fn program() -> Option<PathBuf> {
     let running = PathBuf::from("/proc/self/exe");
-    if running.exists() { Some(running) } else { std::env::current_exe().ok() }
+    if IS_LINUX && running.exists() { Some(running) } else { std::env::current_exe().ok() }
 }
 
 /// Limits this process, then runs what comes through standard input.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
-    for (resource, most) in [
-        (Resource::RLIMIT_CPU, SCRIPT_SECONDS_MAX),
-        (Resource::RLIMIT_DATA, SCRIPT_MEMORY_BYTES_MAX),
-        (Resource::RLIMIT_CORE, 0),
-    ] {
-        setrlimit(resource, most, most)?;
+    let limit = |resource, most| setrlimit(resource, most, most);
+    limit(Resource::RLIMIT_CPU, SCRIPT_SECONDS_MAX)?;
+    limit(Resource::RLIMIT_CORE, 0)?;
+    // macOS refuses a limit below what the process has mapped. Processor time alone bounds a script there.
+    let memory = limit(Resource::RLIMIT_DATA, SCRIPT_MEMORY_BYTES_MAX);
+    if IS_LINUX {
+        memory?;
     }
     blockraft_rpc::host_scripts(Box::new(io::stdin().lock()), Box::new(io::stdout().lock()));
     Ok(ExitCode::SUCCESS)

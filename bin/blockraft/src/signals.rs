@@ -20,10 +20,7 @@ pub(crate) async fn stop_requested(exit_with_parent: bool) -> std::io::Result<()
 
 /// The same, also when the terminal is closed: unless `nohup` has said that the process stays.
 pub(crate) async fn stop_or_hangup() -> std::io::Result<()> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(1);
-    if ignored & 1 == 1 {
+    if is_hangup_ignored() {
         return stop_requested(false).await;
     }
     let mut hangup = signal(SignalKind::hangup())?;
@@ -31,6 +28,21 @@ pub(crate) async fn stop_or_hangup() -> std::io::Result<()> {
         stop = stop_requested(false) => stop,
         _ = hangup.recv() => Ok(()),
     }
+}
+
+/// Whether the process was started with SIGHUP ignored.
+#[cfg(all(target_os = "linux", not(portable)))]
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    ignored.is_none_or(|mask| mask & 1 == 1)
+}
+
+/// Other systems tell that only to unsafe code. SIGHUP keeps its action there: it ends the process at once, unless it is ignored.
+#[cfg(not(all(target_os = "linux", not(portable))))]
+fn is_hangup_ignored() -> bool {
+    true
 }
 
 /// Completes at the next SIGINT, which ends the node without a clean stop.
