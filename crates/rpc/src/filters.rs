@@ -1,6 +1,8 @@
 //! Filters that clients poll. They live on one member and are dropped when they are not polled; a filter's id names its
 //! member, so that the others find it.
 
+mod arrivals;
+
 use crate::{
     api::Api,
     args::Args,
@@ -12,11 +14,13 @@ use crate::{
     workers::CancelToken,
 };
 use alloy_primitives::{B128, B256, U128};
-use alloy_rpc_types_eth::{FilterBlockOption, Log, Transaction as RpcTransaction};
+use alloy_rpc_types_eth::{FilterBlockOption, Log};
+use arrivals::Arrivals;
 use blockraft_primitives::{
     Transaction,
     limits::{
         ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_LOGS_COUNT_MAX,
+        RPC_RESPONSE_BYTES_MAX,
     },
 };
 use parking_lot::Mutex;
@@ -24,17 +28,19 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use std::{
     collections::{BTreeMap, VecDeque},
+    mem::take,
     ops::RangeInclusive,
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::broadcast::{self, error::TryRecvError},
-    time::Instant,
-};
+use tokio::time::{Instant, sleep};
 
 /// Bits of an id that name the member.
 const MEMBER_BITS: usize = 16;
+/// Time between two sweeps of the filters.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// JSON of the pending transactions of one poll. Half an answer leaves room for the other calls of a batch.
+const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
 pub(crate) fn register(registry: &mut Registry) {
     registry.quick("eth_newFilter", 1, |api, args| {
@@ -43,11 +49,11 @@ pub(crate) fn register(registry: &mut Registry) {
     registry.quick("eth_newBlockFilter", 0, |api, _| api.install(Kind::Blocks));
     registry.quick("eth_newPendingTransactionFilter", 1, |api, args| {
         let full = args.optional(0)?.unwrap_or(false);
-        api.install(Kind::Pending { arrivals: api.pending.subscribe(), full })
+        api.install(Kind::Pending { position: 0, full })
     });
     registry.wait("eth_uninstallFilter", 1, |api, args| {
         route_to_owner(api, args, "eth_uninstallFilter", |api, id, _| {
-            raw_json(&api.filters.0.lock().remove(&id).is_some())
+            raw_json(&api.filters.installed.lock().remove(&id).is_some())
         })
     });
     registry.wait("eth_getFilterChanges", 1, |api, args| {
@@ -63,6 +69,14 @@ pub(crate) fn register(registry: &mut Registry) {
             raw_json(&api.logs(wanted, cancel)?)
         })
     });
+}
+
+/// Sweeps the filters regularly, for as long as it is polled.
+pub(crate) async fn keep_swept(api: Arc<Api>) {
+    loop {
+        sleep(SWEEP_INTERVAL).await;
+        api.filters.sweep(Instant::now());
+    }
 }
 
 /// Answers a call about a filter, or has the member answer it that has the filter.
@@ -87,9 +101,35 @@ fn own_bits(api: &Api) -> u64 {
     api.cluster.borrow().node_id & u64::from(u16::MAX)
 }
 
-/// The installed filters by id: a quantity, as in geth.
+/// The filters of this member. Locks are taken in this order: `installed`, a filter, `arrivals`.
 #[derive(Debug, Default)]
-pub(crate) struct Filters(Mutex<BTreeMap<U128, Arc<Mutex<InstalledFilter>>>>);
+pub(crate) struct Filters {
+    /// By id: a quantity, as in geth.
+    installed: Mutex<BTreeMap<U128, Arc<Mutex<InstalledFilter>>>>,
+    arrivals: Mutex<Arrivals>,
+}
+
+impl Filters {
+    /// Removes idle filters, and the pending transactions that no filter has left to report.
+    fn sweep(&self, now: Instant) {
+        let idle = Duration::from_millis(RPC_FILTER_IDLE_MS);
+        let mut positions = Vec::new();
+        let mut installed = self.installed.lock();
+        installed.retain(|_, filter| {
+            // One that is locked is being polled, and may be at any position.
+            let Some(filter) = filter.try_lock() else {
+                positions.push(0);
+                return true;
+            };
+            let is_used = now.duration_since(filter.used_at) < idle;
+            if is_used && let Kind::Pending { position, .. } = filter.kind {
+                positions.push(position);
+            }
+            is_used
+        });
+        self.arrivals.lock().trim(positions.into_iter().min());
+    }
+}
 
 #[derive(Debug)]
 struct InstalledFilter {
@@ -102,7 +142,11 @@ struct InstalledFilter {
 enum Kind {
     Logs(Box<LogFilter>),
     Blocks,
-    Pending { arrivals: broadcast::Receiver<Arc<[Transaction]>>, full: bool },
+    Pending {
+        /// Of the next transaction to report, in [`Arrivals`].
+        position: u64,
+        full: bool,
+    },
 }
 
 /// The changes since a filter's last poll.
@@ -111,21 +155,23 @@ enum Kind {
 enum Changes {
     Logs(Vec<Log>),
     Hashes(Vec<B256>),
-    Transactions(Vec<RpcTransaction>),
+    /// Hashes or whole transactions.
+    Pending(Vec<Box<RawValue>>),
 }
 
 impl Api {
-    fn install(&self, kind: Kind) -> RpcResult<U128> {
-        let now = Instant::now();
-        let progress =
-            Progress { next_block: self.store.head_number() + 1, reported: VecDeque::new() };
-        let installed = InstalledFilter { kind, progress, used_at: now };
-        let mut filters = self.filters.0.lock();
-        let idle = Duration::from_millis(RPC_FILTER_IDLE_MS);
-        // One that is locked is being polled.
-        filters.retain(|_, filter| {
-            filter.try_lock().is_none_or(|filter| now.duration_since(filter.used_at) < idle)
-        });
+    fn install(&self, mut kind: Kind) -> RpcResult<U128> {
+        let mut progress = Progress::default();
+        if !matches!(kind, Kind::Pending { .. }) {
+            // The chain so far counts as reported, so that blocks which replace its last ones are noticed.
+            progress.report(self, 0..=self.store.head_number(), &[])?;
+        }
+        let mut filters = self.filters.installed.lock();
+        // Under that lock: a sweep before the filter is inserted would drop its transactions.
+        if let Kind::Pending { position, .. } = &mut kind {
+            *position = self.filters.arrivals.lock().subscribe(&self.pending);
+        }
+        let installed = InstalledFilter { kind, progress, used_at: Instant::now() };
         // Scripts forget theirs: the one that nothing has polled for longest gives way.
         if filters.len() >= RPC_FILTER_COUNT_MAX {
             let used =
@@ -141,7 +187,7 @@ impl Api {
     }
 
     fn filter(&self, id: U128) -> RpcResult<Arc<Mutex<InstalledFilter>>> {
-        let filter = self.filters.0.lock().get(&id).cloned().ok_or_else(not_found)?;
+        let filter = self.filters.installed.lock().get(&id).cloned().ok_or_else(not_found)?;
         filter.lock().used_at = Instant::now();
         Ok(filter)
     }
@@ -154,24 +200,40 @@ fn changes(api: &Api, id: U128, cancel: &CancelToken) -> RpcResult<Changes> {
     match kind {
         Kind::Logs(wanted) => progress.logs(api, wanted, cancel).map(Changes::Logs),
         Kind::Blocks => progress.blocks(api).map(Changes::Hashes),
-        Kind::Pending { arrivals, full } => {
-            let arrived = drain(arrivals);
-            Ok(match full {
-                false => Changes::Hashes(arrived.iter().map(|tx| *tx.tx_hash()).collect()),
-                true => Changes::Transactions(
-                    arrived.iter().map(convert::pending_transaction).collect(),
-                ),
-            })
+        Kind::Pending { position, full } => {
+            let unread = api.filters.arrivals.lock().unread(position);
+            let answer = pending_that_fit(&unread, *full)?;
+            *position += answer.len() as u64;
+            Ok(Changes::Pending(answer))
         }
     }
 }
 
+/// The first transactions or their hashes, as many as fit into a poll and at least one.
+fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<RawValue>>> {
+    let (mut answer, mut bytes) = (Vec::new(), 0);
+    for tx in unread {
+        let json = match full {
+            true => raw_json(&convert::pending_transaction(tx))?,
+            false => raw_json(tx.tx_hash())?,
+        };
+        bytes += json.get().len() + 1;
+        if bytes > POLL_BYTES_MAX && !answer.is_empty() {
+            break;
+        }
+        answer.push(json);
+    }
+    Ok(answer)
+}
+
 /// How far a client has been told of the chain.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Progress {
     next_block: u64,
     /// The last blocks that were reported, on a chain that may go back.
     reported: VecDeque<ReportedBlock>,
+    /// Logs of blocks that were taken back, the last one first. They stay until a poll succeeds.
+    removed: Vec<Log>,
 }
 
 #[derive(Debug)]
@@ -185,23 +247,22 @@ impl Progress {
     /// New logs, as many as fit into an answer: the next poll goes on behind them. Before them the logs of blocks that were
     /// taken back, as removed.
     fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
-        let mut logs = self.take_back(api)?;
+        self.take_back(api)?;
         let head = api.store.head_number();
         self.check_history(api, head)?;
         let FilterBlockOption::Range { from_block, to_block } = wanted.blocks() else {
-            return Ok(logs);
+            return Ok(take(&mut self.removed));
         };
         let number =
             |tag: Option<alloy_eips::BlockNumberOrTag>| tag.and_then(|tag| tag.as_number());
         let first = number(from_block).map_or(self.next_block, |from| from.max(self.next_block));
         let last = number(to_block).map_or(head, |to| to.min(head));
         if first > last {
-            return Ok(logs);
+            return Ok(take(&mut self.removed));
         }
         let (new, last) = api.logs_that_fit(wanted, first..=last, cancel)?;
         self.report(api, first..=last, &new)?;
-        logs.extend(new);
-        Ok(logs)
+        Ok(take(&mut self.removed).into_iter().chain(new).collect())
     }
 
     /// Hashes of new blocks, also of those that replaced others.
@@ -216,19 +277,18 @@ impl Progress {
         Ok(hashes)
     }
 
-    /// Goes back to where the chain is still the one that was reported. Returns the logs above, the last one first.
-    fn take_back(&mut self, api: &Api) -> RpcResult<Vec<Log>> {
-        let mut removed = Vec::new();
+    /// Goes back to where the chain is still the one that was reported. The logs above it become removed ones.
+    fn take_back(&mut self, api: &Api) -> RpcResult<()> {
         while let Some(last) = self.reported.back() {
             if api.store.header(last.number)?.is_some_and(|header| header.hash() == last.hash) {
                 break;
             }
             self.next_block = last.number;
             let logs = self.reported.pop_back().map(|block| block.logs).unwrap_or_default();
-            removed.extend(logs.into_iter().rev().map(|log| Log { removed: true, ..log }));
+            self.removed.extend(logs.into_iter().rev().map(|log| Log { removed: true, ..log }));
         }
         self.next_block = self.next_block.min(api.store.head_number() + 1);
-        Ok(removed)
+        Ok(())
     }
 
     /// Fails where blocks that were not reported can no longer be read.
@@ -264,18 +324,26 @@ impl Progress {
     }
 }
 
-/// Everything that has arrived. Transactions that were lost because the client polled too rarely are skipped.
-fn drain(arrivals: &mut broadcast::Receiver<Arc<[Transaction]>>) -> Vec<Transaction> {
-    let mut arrived = Vec::new();
-    loop {
-        match arrivals.try_recv() {
-            Ok(batch) => arrived.extend(batch.iter().cloned()),
-            Err(TryRecvError::Lagged(_)) => {}
-            Err(TryRecvError::Empty | TryRecvError::Closed) => return arrived,
-        }
-    }
-}
-
 fn not_found() -> RpcError {
     RpcError::server("filter not found")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::sync::broadcast;
+
+    #[test]
+    fn a_sweep_removes_an_idle_filter_and_stops_listening_for_it() {
+        let (filters, pending) = (Filters::default(), broadcast::Sender::new(1));
+        let kind =
+            Kind::Pending { position: filters.arrivals.lock().subscribe(&pending), full: false };
+        let used_at = Instant::now();
+        let filter = InstalledFilter { kind, progress: Progress::default(), used_at };
+        filters.installed.lock().insert(U128::ZERO, Arc::new(Mutex::new(filter)));
+        for (idle_ms, count) in [(RPC_FILTER_IDLE_MS - 1, 1), (RPC_FILTER_IDLE_MS, 0)] {
+            filters.sweep(used_at + Duration::from_millis(idle_ms));
+            assert_eq!((filters.installed.lock().len(), pending.receiver_count()), (count, count));
+        }
+    }
 }

@@ -19,6 +19,7 @@ use crate::{
     context::RpcContext,
     drain::Drain,
     engine::{self, TokenCheck},
+    filters,
     http::{BLOCK, Gate, ROLE, TERM, admits},
     members::{CONSISTENCY, MIN_BLOCK, MemberCalls},
     methods,
@@ -96,6 +97,8 @@ impl RpcServer {
             connection_count_max: config.connection_count_max,
         });
         let public = public.await?;
+        let closed = public.stop.requests.clone();
+        public.tasks.spawn(closed.run_until_cancelled_owned(filters::keep_swept(api.clone())));
         let Some(config) = config.engine else {
             return Ok(RunningRpc { api, public, engine: None });
         };

@@ -1,9 +1,10 @@
 //! Filters that clients poll, when there is much to tell and when the chain goes back.
 
-use crate::fixture::{Node, STORE, call, costly_call, node, node_with};
+use crate::fixture::{BOB, Node, STORE, call, costly_call, node, node_with};
 use blockraft_primitives::Finality;
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use std::time::Duration;
+use tokio::{sync::watch, time::timeout};
 
 /// Logs nothing, again and again, until little gas is left.
 const LOGS: &str = "0x5b5f5fa06150005a115f5700";
@@ -50,4 +51,42 @@ async fn a_client_is_told_when_a_block_was_replaced() {
     assert_eq!(news[..2], told);
     assert_eq!((news.len(), &news[2]["blockHash"]), (3, &json!(second.hash())));
     assert_eq!(poll(&node, &blocks).await, [json!(second.hash())]);
+}
+
+#[tokio::test]
+async fn blocks_that_replace_those_from_before_a_filter_are_reported() {
+    let (_said, finality) = watch::channel(Finality::default());
+    let node = node_with(|config| config.finality = Some(finality)).await;
+    let store = node.deploy(0, STORE);
+    node.append(&[call(1, store, &[5; 32])]);
+    (0..3).for_each(|_| drop(node.append(&[])));
+    let logs = node.client.result("eth_newFilter", json!([{}])).await;
+    let blocks = node.client.result("eth_newBlockFilter", json!([])).await;
+    (0..3).for_each(|_| node.take_back());
+    let hashes = [2, 3].map(|nonce| json!(node.append(&[call(nonce, store, &[6; 32])]).hash()));
+    assert_eq!(poll(&node, &blocks).await, hashes);
+    let logs = poll(&node, &logs).await;
+    assert_eq!(logs.iter().map(|log| log["blockHash"].clone()).collect::<Vec<_>>(), hashes);
+}
+
+#[tokio::test]
+async fn pending_transactions_beyond_one_answer_come_with_the_next_polls() {
+    let node = node().await;
+    let id = node.client.result("eth_newPendingTransactionFilter", json!([true])).await;
+    // 28 MiB of JSON.
+    let sent: Vec<_> = (0..7).map(|nonce| call(nonce, BOB, &vec![1; 2 << 20])).collect();
+    node.pending.send(sent.clone().into()).unwrap();
+    for part in sent.chunks(3).chain([&[][..]]) {
+        let hashes: Vec<_> = poll(&node, &id).await.iter().map(|tx| tx["hash"].clone()).collect();
+        assert_eq!(hashes, part.iter().map(|tx| json!(tx.tx_hash())).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test]
+async fn the_server_stops_listening_for_transactions_after_the_last_filter() {
+    let node = node().await;
+    let id = node.client.result("eth_newPendingTransactionFilter", json!([])).await;
+    assert_eq!(node.pending.receiver_count(), 1);
+    node.client.result("eth_uninstallFilter", json!([id])).await;
+    timeout(Duration::from_secs(30), node.pending.closed()).await.expect("a sweep");
 }

@@ -1,0 +1,102 @@
+//! The transactions that filters of pending transactions have not reported yet. All such filters read one queue, each from its
+//! own position.
+
+use alloy_eips::eip2718::Encodable2718;
+use blockraft_primitives::{Transaction, limits::RPC_FILTER_PENDING_BYTES_MAX};
+use std::{collections::VecDeque, sync::Arc};
+use tokio::sync::broadcast::{self, error::TryRecvError};
+
+/// Memory of a decoded transaction beside its encoded bytes.
+const DECODED_BYTES: usize = 512;
+
+/// The queue. A position counts the transactions that have entered it.
+#[derive(Debug, Default)]
+pub(super) struct Arrivals {
+    /// `None` while there is no such filter: the chain then publishes nothing for them.
+    receiver: Option<broadcast::Receiver<Arc<[Transaction]>>>,
+    queue: VecDeque<Transaction>,
+    /// The position of the oldest transaction in the queue.
+    first: u64,
+    bytes: usize,
+}
+
+impl Arrivals {
+    /// Returns the position of the next transaction to arrive, for a new filter.
+    pub(super) fn subscribe(&mut self, pending: &broadcast::Sender<Arc<[Transaction]>>) -> u64 {
+        self.receiver.get_or_insert_with(|| pending.subscribe());
+        self.receive();
+        self.first + self.queue.len() as u64
+    }
+
+    /// Returns the transactions from `position` on, and moves it past those that were dropped unread.
+    pub(super) fn unread(&mut self, position: &mut u64) -> Vec<Transaction> {
+        self.receive();
+        *position = self.first.max(*position);
+        self.queue.iter().skip((*position - self.first) as usize).cloned().collect()
+    }
+
+    /// Drops the transactions before the lowest position of all filters. Without a filter it drops all, and stops listening.
+    pub(super) fn trim(&mut self, lowest: Option<u64>) {
+        let Some(lowest) = lowest else {
+            *self = Self { first: self.first + self.queue.len() as u64, ..Self::default() };
+            return;
+        };
+        self.receive();
+        while self.first < lowest {
+            self.drop_oldest();
+        }
+    }
+
+    /// Moves what the chain has published into the queue. Beyond the limit, the oldest transactions give way.
+    fn receive(&mut self) {
+        while let Some(receiver) = &mut self.receiver {
+            match receiver.try_recv() {
+                Ok(batch) => {
+                    self.bytes += batch.iter().map(bytes_of).sum::<usize>();
+                    self.queue.extend(batch.iter().cloned());
+                }
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => return,
+            }
+            while self.bytes > RPC_FILTER_PENDING_BYTES_MAX {
+                self.drop_oldest();
+            }
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        self.bytes -= self.queue.pop_front().as_ref().map_or(0, bytes_of);
+        self.first += 1;
+    }
+}
+
+fn bytes_of(tx: &Transaction) -> usize {
+    DECODED_BYTES + tx.encode_2718_len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{SignableTransaction, TxLegacy, transaction::Recovered};
+    use alloy_primitives::{Address, Signature};
+
+    #[test]
+    fn the_queue_keeps_only_what_is_unread_and_within_the_limit() {
+        let tx = TxLegacy { input: vec![1; 1 << 17].into(), ..TxLegacy::default() };
+        let signed = tx.into_signed(Signature::test_signature()).into();
+        let tx: Transaction = Arc::new(Recovered::new_unchecked(signed, Address::ZERO));
+        let fitting = RPC_FILTER_PENDING_BYTES_MAX / bytes_of(&tx);
+        let (pending, mut arrivals) = (broadcast::Sender::new(4), Arrivals::default());
+        let mut position = arrivals.subscribe(&pending);
+        pending.send(vec![tx.clone(); fitting + 7].into()).unwrap();
+        let kept = || Arc::strong_count(&tx) - 1;
+
+        arrivals.trim(Some(position));
+        assert_eq!(kept(), fitting);
+        assert_eq!((arrivals.unread(&mut position).len(), position), (fitting, 7));
+        arrivals.trim(Some(position + 2));
+        assert_eq!(kept(), fitting - 2);
+        arrivals.trim(None);
+        assert_eq!((kept(), pending.receiver_count()), (0, 0));
+    }
+}
