@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -30,12 +30,29 @@ fn first_release(dir: &Path) -> Option<PathBuf> {
     Some(program)
 }
 
+/// Transfers that are sent while the cluster changes.
+#[derive(Default)]
+struct Load {
+    acknowledged: AtomicUsize,
+    is_stopped: AtomicBool,
+}
+
+impl Load {
+    /// Waits until ten more transfers are acknowledged.
+    async fn goes_on(&self) {
+        let count = || self.acknowledged.load(Ordering::Relaxed);
+        let wanted = count() + 10;
+        let is_reached = async || (count() >= wanted).then_some(());
+        eventually("the load goes on", Duration::from_secs(30), is_reached).await;
+    }
+}
+
 /// Sends transfers to one member after the other until told to stop. One that is down is passed over, as a balancer does;
 /// any other failure ends the test.
-async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, stop: Arc<AtomicBool>) -> Vec<B256> {
+async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, load: Arc<Load>) -> Vec<B256> {
     let mut sent = Vec::new();
     let mut members = clients.iter().cycle();
-    while !stop.load(Ordering::Relaxed) {
+    while !load.is_stopped.load(Ordering::Relaxed) {
         let (hash, raw) = transfer(&key, sent.len() as u64, Address::repeat_byte(1));
         loop {
             let member = members.next().expect("an endless round");
@@ -46,6 +63,7 @@ async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, stop: Arc<AtomicB
             }
         }
         sent.push(hash);
+        load.acknowledged.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     sent
@@ -75,12 +93,14 @@ async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
     let chain = dir.path().join("chain");
     let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0.1"], &[]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
-    let stop = Arc::new(AtomicBool::new(false));
-    let load = tokio::spawn(send(net.keys[0].clone(), clients.clone(), stop.clone()));
+    let load = Arc::new(Load::default());
+    let sending = tokio::spawn(send(net.keys[0].clone(), clients.clone(), load.clone()));
+    load.goes_on().await;
 
     for id in 1..=3 {
         net.node(id).replace().await;
         every_member_leads_once(&mut net).await;
+        load.goes_on().await;
     }
     let certificates = dir.path().join("certificates");
     let made = crate::harness::blockraft(&["cluster", "cert", "--missing", "--node-id", "1,2,3"])
@@ -98,12 +118,14 @@ async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
             node.set("BLOCKRAFT_RAFT_TLS_KEY", file(format!("node-{id}.key")));
             node.set("BLOCKRAFT_RAFT_TLS_OPTIONAL", optional.to_owned());
             node.replace().await;
+            load.goes_on().await;
         }
     }
     every_member_leads_once(&mut net).await;
+    load.goes_on().await;
 
-    stop.store(true, Ordering::Relaxed);
-    let sent = load.await.unwrap();
+    load.is_stopped.store(true, Ordering::Relaxed);
+    let sent = sending.await.unwrap();
     assert!(sent.len() > 100, "the load went on: {}", sent.len());
     for hash in sent {
         assert_eq!(receipt(&clients[0], hash).await["status"], "0x1");
