@@ -57,6 +57,18 @@ fn keys_may_have_any_letter_case() {
 }
 
 #[test]
+fn the_blob_schedule_is_read_like_other_keys() {
+    let genesis = |schedule: Value| {
+        let more = json!({ "chainId": 4711, "blobSchedule": schedule });
+        read(&with(forks(str::to_owned), more).to_string()).unwrap().to_genesis()
+    };
+    assert_eq!(
+        genesis(json!({ "Prague": { "TARGET": "0x7", "Max": "12", "basefeeupdatefraction": 5 } })),
+        genesis(json!({ "prague": { "target": 7, "max": 12, "baseFeeUpdateFraction": 5 } })),
+    );
+}
+
+#[test]
 fn a_genesis_of_this_program_reads_the_same_either_way() {
     for text in [
         include_str!("../../../genesis/dev.json"),

@@ -3,7 +3,10 @@
 //! accounts and kept in `config`.
 
 use super::{Allocation, GenesisError};
-use crate::{chain_spec::FORK_KEYS, text::text_reader};
+use crate::{
+    chain_spec::{FORK_KEYS, blob_forks},
+    text::text_reader,
+};
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_primitives::{Address, B256, U256, hex};
 use serde::{
@@ -43,6 +46,7 @@ const CONFIG_NUMBERS: &[&str] =
 const BLOCKRAFT: &[&str] = &["feeRecipient", "gasless", "engine", "development", "txGasCap"];
 const BLOCKRAFT_NUMBERS: &[&str] =
     &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee"];
+const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
 /// Numbers of `config`.
@@ -93,6 +97,9 @@ fn config(raw: &RawValue) -> Result<Value, GenesisError> {
     for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, FORK_KEYS])? {
         match &*key {
             "blockraft" => drop(config.insert(key.into_owned(), blockraft(raw)?)),
+            "blobSchedule" if raw.get() != "null" => {
+                config.insert(key.into_owned(), blob_schedule(raw)?);
+            }
             _ => insert(&mut config, key, raw, ("config.", &CONFIG_NUMBER_LISTS))?,
         }
     }
@@ -109,6 +116,19 @@ fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
         insert(&mut options, key, raw, (path, &[BLOCKRAFT_NUMBERS]))?;
     }
     Ok(Value::Object(options))
+}
+
+fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
+    let mut schedule = serde_json::Map::new();
+    let forks = fields(raw.get(), "config.blobSchedule.", &[&Vec::from_iter(blob_forks())])?;
+    for (fork, raw) in forks.into_iter().filter(|(_, raw)| raw.get() != "null") {
+        let (mut limits, path) = (serde_json::Map::new(), format!("config.blobSchedule.{fork}."));
+        for (key, raw) in fields(raw.get(), &path, &[BLOB_NUMBERS])? {
+            insert(&mut limits, key, raw, (&path, &[BLOB_NUMBERS]))?;
+        }
+        schedule.insert(fork.into_owned(), Value::Object(limits));
+    }
+    Ok(Value::Object(schedule))
 }
 
 /// Adds a value; a number as what the types behind it read: a JSON number where it fits into one. Where we know a key,
