@@ -3,6 +3,8 @@
 //! Members tell each other every second, and once more before a new leader makes its first block: a block's time never
 //! goes back. A leader that is not fit hands over to a member that is. Where there is none, nothing is written until there
 //! is one again.
+//!
+//! The same message names the newest version of log entries that a member reads. No member writes a newer one than all read.
 
 use crate::{
     chain::Chain,
@@ -10,16 +12,25 @@ use crate::{
     persister::Persistence,
 };
 use blockraft_primitives::{
-    NodeId,
+    ENTRY_VERSION, FIRST_VERSION, NodeId,
     limits::{LEADER_DISK_BYTES_MIN, PEER_ANSWER_WAIT_MS},
+    node_number,
 };
 use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
 use blockraft_raft::{Plane, RaftStatus, Transport, TransportError};
 use bytes::Bytes;
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::{
+    future::join_all,
+    stream::{FuturesUnordered, StreamExt},
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{sync::watch, time::MissedTickBehavior};
 
 /// The kind of these messages on the data plane.
@@ -33,14 +44,24 @@ struct Condition {
     /// Its wall clock.
     unix_ms: u64,
     is_fit: bool,
+    /// The newest version of log entries that it reads.
+    entry_version: u8,
+}
+
+/// What a member's answer says of its clock.
+enum PeerClock {
+    /// Milliseconds that it is ahead of this member's.
+    Ahead(i64),
+    /// The member is of the first release, which does not know the question.
+    Untold,
 }
 
 /// Why a member does not lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Impediment {
-    /// So many milliseconds ahead of the cluster's.
+    /// Its clock is `ahead_ms` milliseconds ahead of the cluster's.
     Clock { ahead_ms: i64 },
-    /// So many bytes are free.
+    /// Its disk has only `free` bytes left.
     Disk { free: u64 },
     /// What is applied cannot be persisted.
     Full,
@@ -77,8 +98,8 @@ pub(crate) struct Fitness {
     impediment: watch::Sender<Option<Impediment>>,
     /// Other voters that are fit.
     fit: Mutex<BTreeSet<NodeId>>,
-    /// Other voters that do not know the question.
-    older: Mutex<BTreeSet<NodeId>>,
+    /// The newest version of log entries that each other member reads, as it last said: silence changes nothing.
+    entry_versions: Mutex<BTreeMap<NodeId, u8>>,
 }
 
 impl Fitness {
@@ -97,7 +118,7 @@ impl Fitness {
             ruled_out: Mutex::default(),
             impediment: watch::Sender::new(None),
             fit: Mutex::default(),
-            older: Mutex::default(),
+            entry_versions: Mutex::default(),
         }
     }
 
@@ -125,12 +146,20 @@ impl Fitness {
         others.max_by_key(|member| member.matched_index).map(|member| member.id)
     }
 
-    /// Whether a voter is of an earlier release, which would stop at an entry of a new kind.
-    pub(crate) fn has_older_voters(&self) -> bool {
-        !self.older.lock().is_empty()
+    /// Whether a member may be of an earlier release, which would stop at an entry of the newest version.
+    pub(crate) fn has_older_members(&self) -> bool {
+        // Settings are written only once all members read them.
+        let has_settings = self.chain.store.settings().record().genesis.is_some();
+        let (versions, status) = (self.entry_versions.lock(), self.raft.borrow());
+        let mut others = status.members.iter().filter(|member| member.id != status.id);
+        others.any(|member| match versions.get(&member.id) {
+            Some(version) => *version < ENTRY_VERSION,
+            // Only the first release gave a member its machine's number as its id.
+            None => !has_settings && node_number(member.id) == member.id,
+        })
     }
 
-    /// Looks again and again.
+    /// Asks all other members every second.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut seconds = tokio::time::interval(INTERVAL);
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -138,7 +167,16 @@ impl Fitness {
             seconds.tick().await;
             let clock = self.compare_clocks(false).await;
             self.update(clock);
+            self.ask_learners().await;
         }
+    }
+
+    /// Learns the versions of the members that do not vote, and forgets those of members that were removed.
+    async fn ask_learners(&self) {
+        let status = self.raft.borrow().clone();
+        self.entry_versions.lock().retain(|id, _| status.members.iter().any(|m| m.id == *id));
+        let learners = status.members.iter().filter(|m| !m.voter && m.id != status.id);
+        join_all(learners.map(|learner| self.ask(learner.id, self.clock.read()))).await;
     }
 
     /// Whether this member is fit now: for a new leader, which waits for no more answers than it needs. `None` when too few
@@ -179,7 +217,8 @@ impl Fitness {
     /// Answers another member.
     pub(crate) fn answer(&self) -> Bytes {
         let is_fit = self.impediment.borrow().is_none();
-        let condition = Condition { unix_ms: BlockClock::wall_clock_ms(), is_fit };
+        let unix_ms = BlockClock::wall_clock_ms();
+        let condition = Condition { unix_ms, is_fit, entry_version: ENTRY_VERSION };
         postcard::to_stdvec(&condition).expect("a condition is plain data").into()
     }
 
@@ -192,22 +231,22 @@ impl Fitness {
             let voters = status.members.iter().filter(|member| member.voter);
             (status.id, voters.map(|member| member.id).collect::<Vec<_>>())
         };
-        let others = || voters.iter().filter(|id| **id != own_id);
-        let mut answers: FuturesUnordered<_> = others().map(|id| self.ask(*id, reading)).collect();
-        let mut clocks = Vec::new();
+        let others = voters.iter().filter(|id| **id != own_id);
+        let mut answers: FuturesUnordered<_> = others.map(|id| self.ask(*id, reading)).collect();
+        let (mut clocks, mut unable) = (Vec::new(), 0);
         while !(until_confirmed && is_clock_confirmed(&clocks, voters.len()))
             && let Some(answer) = answers.next().await
         {
-            clocks.extend(answer);
+            match answer {
+                Some(PeerClock::Ahead(ahead_ms)) => clocks.push(ahead_ms),
+                Some(PeerClock::Untold) => unable += 1,
+                None => {}
+            }
         }
         let farthest = clocks.iter().copied().max_by_key(|ahead_ms| ahead_ms.unsigned_abs());
         if let Some(ahead_ms) = farthest {
             metrics::gauge!("blockraft_clock_difference_seconds").set(ahead_ms as f64 / 1000.0);
         }
-        let unable = {
-            let older = self.older.lock();
-            others().filter(|id| older.contains(id)).count()
-        };
         let verdict = judge_clock(&clocks, unable, voters.len());
         if verdict == ClockVerdict::Right {
             self.clock.adopt(reading);
@@ -215,27 +254,31 @@ impl Fitness {
         verdict
     }
 
-    /// How far a voter's clock is ahead of a reading of this member's, milliseconds.
-    async fn ask(&self, peer: NodeId, reading: WallClock) -> Option<i64> {
+    /// Asks a member, notes its fitness and version, and compares its clock with a reading of this member's. `None` if it is
+    /// silent.
+    async fn ask(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
         let sent_ms = self.clock.unix_ms(reading);
         let deadline = Duration::from_millis(PEER_ANSWER_WAIT_MS);
         let answer =
             self.transport.request(peer, Plane::Data, FITNESS_KIND, Bytes::new(), deadline).await;
-        let is_older = matches!(answer, Err(TransportError::Refused { .. }));
-        let condition =
-            answer.ok().and_then(|bytes| postcard::from_bytes::<Condition>(&bytes).ok());
-        // A member of an earlier release does not say.
-        let is_fit = condition.map_or(is_older, |condition| condition.is_fit);
-        for (set, is_in) in [(&self.fit, is_fit), (&self.older, is_older)] {
-            let mut set = set.lock();
-            if is_in {
-                set.insert(peer)
-            } else {
-                set.remove(&peer)
-            };
-        }
         let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
-        condition.map(|condition| condition.unix_ms.cast_signed() - middle_ms.cast_signed())
+        let (is_fit, version, clock) = match answer.map(|bytes| postcard::from_bytes(&bytes)) {
+            Ok(Ok(Condition { unix_ms, is_fit, entry_version })) => {
+                let ahead_ms = unix_ms.cast_signed() - middle_ms.cast_signed();
+                (is_fit, entry_version, PeerClock::Ahead(ahead_ms))
+            }
+            Err(TransportError::Refused { .. }) => (true, FIRST_VERSION, PeerClock::Untold),
+            Ok(Err(_)) | Err(_) => {
+                self.fit.lock().remove(&peer);
+                return None;
+            }
+        };
+        self.entry_versions.lock().insert(peer, version);
+        match is_fit {
+            true => self.fit.lock().insert(peer),
+            false => self.fit.lock().remove(&peer),
+        };
+        Some(clock)
     }
 
     fn find_lack_of_room(&self) -> Option<Impediment> {

@@ -368,7 +368,7 @@ impl Producer {
             }
             Command::Wake { at } => self.wake_at = Some(at),
             Command::MakeRoom { is_idle } => {
-                if !self.fitness.has_older_voters() {
+                if !self.fitness.has_older_members() {
                     let entry = self.chain.room_entry(is_idle).encode();
                     // Where it is not taken, the pool is still crowded afterwards.
                     drop(self.raft.propose_ff(entry.into()).await);

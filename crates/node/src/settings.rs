@@ -204,6 +204,15 @@ impl SettingsService {
         if let Some(old) = members.iter().find(|member| member.release == Release::Older) {
             return Reply::Refused(old_release_reason(old.id));
         }
+        // The first settings are written once all members have said that they read them.
+        if store.settings().record().genesis.is_none()
+            && let Some(silent) = members.iter().find(|member| member.release == Release::Unknown)
+        {
+            return Reply::Refused(format!(
+                "node {} does not answer, and may run a release without settings: start or remove it first",
+                silent.id
+            ));
+        }
         match timeout(COMMIT_TIMEOUT, self.propose(SettingsContent::Change(change.clone()))).await {
             Ok(Ok(true)) => Reply::Done(Box::new(self.settings(members))),
             Ok(Ok(false)) => Reply::Refused(

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// The version of the kinds of the first release. A change of their bytes gives them another one, and changes
 /// the golden files.
-const FIRST_VERSION: u8 = 3;
+pub const FIRST_VERSION: u8 = 3;
 /// The version of the kinds that came after them, and the newest that is read: members of an earlier release
 /// refuse such entries by their first byte.
 pub const ENTRY_VERSION: u8 = 4;
@@ -224,6 +224,11 @@ impl LogEntry {
 /// Whether bytes of the log begin a [`LogEntry::NamedPayload`].
 pub fn is_named_payload(bytes: &[u8]) -> bool {
     bytes.starts_with(&[ENTRY_VERSION, KIND_NAMED_PAYLOAD])
+}
+
+/// Whether bytes of the log begin a [`LogEntry::NewHead`].
+pub fn is_new_head(bytes: &[u8]) -> bool {
+    bytes.starts_with(&[ENTRY_VERSION, KIND_NEW_HEAD])
 }
 
 impl AdmitBatch {

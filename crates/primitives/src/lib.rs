@@ -40,9 +40,9 @@ pub use development::{
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
-    AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError, LogEntry,
-    decode_diff, decode_receipts, decode_transactions, encode_diff, encode_receipts,
-    encode_transactions, is_named_payload,
+    AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError,
+    FIRST_VERSION, LogEntry, decode_diff, decode_receipts, decode_transactions, encode_diff,
+    encode_receipts, encode_transactions, is_named_payload, is_new_head,
 };
 pub use genesis::{Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError};
 pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};

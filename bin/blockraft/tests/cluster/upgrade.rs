@@ -1,6 +1,6 @@
 //! A running cluster gets this release, and then certificates, member by member under load.
 
-use crate::harness::{Devnet, assert_same_chain, call, eventually, receipt, run, transfer};
+use crate::harness::{Devnet, assert_same_chain, call, eventually, receipt, run, signal, transfer};
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
@@ -131,5 +131,26 @@ async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
         assert_eq!(receipt(&clients[0], hash).await["status"], "0x1");
     }
     assert_same_chain(&clients).await;
+    net.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_new_is_written_while_a_member_of_the_first_release_is_silent() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = first_release(dir.path()) else { return };
+    let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);
+    net.node(1).replace().await;
+    net.node(2).replace().await;
+    let (datadir, old) = (net.node(1).datadir.clone(), net.node(3).pid);
+    let set = || run(&datadir, &["settings", "set", "--gas-limit", "200000000"]);
+    signal(old, "STOP");
+    let refused = eventually("a new member leads", Duration::from_secs(30), async || {
+        Some(set()).filter(|set| set.as_ref().err().is_none_or(|text| text.contains("may run")))
+    })
+    .await;
+    signal(old, "CONT");
+    assert!(refused.unwrap_err().starts_with("node 3 does not answer"));
+    net.node(3).replace().await;
+    eventually("all read settings", Duration::from_secs(30), async || set().ok()).await;
     net.stop();
 }

@@ -166,7 +166,7 @@ impl Engine {
             return Ok(());
         }
         let moves = goal != head.hash();
-        if self.proposer.has_older_voters() {
+        if self.proposer.has_older_members() {
             let branch = moves.then_some(&branch);
             return self.carry_out_singly(branch, finality, head, deadline).await;
         }

@@ -37,9 +37,14 @@ pub(crate) struct Proposer {
 pub(super) type Proposal = JoinHandle<Result<bool, EngineError>>;
 
 impl Proposer {
-    /// Whether a voter would stop at entries that came after the first release.
-    pub(super) fn has_older_voters(&self) -> bool {
-        self.fitness.has_older_voters()
+    /// Whether a member would stop at entries that came after the first release.
+    pub(super) fn has_older_members(&self) -> bool {
+        self.fitness.has_older_members()
+    }
+
+    /// Whether the cluster has no other member.
+    pub(super) fn is_alone(&self) -> bool {
+        self.raft.status().borrow().members.len() == 1
     }
 
     /// Proposes an entry, and waits until it is applied here too: the head is `expected` then, unless the entry did not fit the
