@@ -21,7 +21,7 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
-use blockraft_raft::{RaftNode, RaftStatus};
+use blockraft_raft::{RaftNode, RaftStatus, Spawner};
 use blockraft_rpc::{Submission, SubmitError, Verdict};
 use futures::{
     future::FutureExt,
@@ -34,7 +34,6 @@ use tokio::{
     task::JoinHandle,
     time::Instant,
 };
-use tokio_util::task::TaskTracker;
 
 /// Batches that are being decoded or wait for their turn to be sent.
 const DECODING_COUNT_MAX: usize = 8;
@@ -50,7 +49,7 @@ pub(crate) struct Gateway {
     pub(crate) log: RaftNode,
     pub(crate) producer: ProducerHandle,
     pub(crate) peers: Peers,
-    pub(crate) tracker: TaskTracker,
+    pub(crate) spawner: Spawner,
     pub(crate) submission: SubmissionRules,
     pub(crate) recovery: Arc<Recovery>,
 }
@@ -118,7 +117,7 @@ impl Gateway {
                     if let Ok((decoded, doubtful)) = decoded {
                         self.offer(decoded).await;
                         if !doubtful.transactions.is_empty() {
-                            self.tracker.spawn(self.clone().reconsider(doubtful));
+                            self.spawn(self.clone().reconsider(doubtful));
                         }
                     }
                 }
@@ -136,7 +135,7 @@ impl Gateway {
                     let rules = self.rules();
                     let received = chain.timelines.now();
                     let recovery = self.recovery.clone();
-                    decoding.push_back(self.tracker.spawn(async move {
+                    decoding.push_back(self.spawner.tasks.spawn(async move {
                         let raw = batch.iter().flat_map(|s| s.raw.iter().cloned()).collect();
                         let results = recovery.decode(raw, rules, turn).await;
                         let (decoded, doubtful) = answer_refusals(batch, results);
@@ -223,9 +222,13 @@ impl Gateway {
         self.answer_known(&mut decoded);
         for part in parts(decoded) {
             let first_try = self.start(&part.transactions).await;
-            let gateway = self.clone();
-            self.tracker.spawn(async move { gateway.finish(part, first_try).await });
+            self.spawn(self.clone().finish(part, first_try));
         }
+    }
+
+    /// Runs work that waits for a leader. A stop of the node ends it: its clients are gone by then.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawner.tasks.spawn(self.spawner.stop.clone().run_until_cancelled_owned(work));
     }
 
     /// Answers what the cluster has already: the same raw transaction, sent twice, anywhere, gives

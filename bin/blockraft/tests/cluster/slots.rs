@@ -207,13 +207,19 @@ impl World {
         let moment = self.random.moment(SLOT);
         let pids: Vec<u32> = self.net.nodes.iter().map(|node| node.pid).collect();
         self.timestamp += 1;
-        let Self { client, timestamp, .. } = self;
+        let (key, clients) = (self.net.keys[0].clone(), self.clients());
+        let Self { client, sender, timestamp, .. } = self;
+        // A transaction is on its way when the signal comes.
+        let send = async {
+            tokio::time::sleep(moment).await;
+            sender.send(&key, &clients).await;
+        };
         let stop = async {
             tokio::time::sleep(moment).await;
             pids.iter().for_each(|pid| signal(*pid, if is_kill { "KILL" } else { "TERM" }));
             Instant::now()
         };
-        let (_, stopped) = tokio::join!(client.propose(*timestamp), stop);
+        let (_, (), stopped) = tokio::join!(client.propose(*timestamp), send, stop);
         client.prepared = None;
         for node in &mut self.net.nodes {
             node.ended();

@@ -280,8 +280,7 @@ fn start_gateway(
     let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
     let node_id = chain.store.identity().node_id;
     let (tracker, recover_at) = (spawner.tasks.clone(), config.recover_at);
-    let recovery =
-        Recovery::new(node_id, raft.status(), peers.clone(), tracker.clone(), recover_at);
+    let recovery = Recovery::new(node_id, raft.status(), peers.clone(), tracker, recover_at);
     let gateway = Gateway {
         chain: chain.clone(),
         node_id,
@@ -289,7 +288,7 @@ fn start_gateway(
         log: raft.clone(),
         producer,
         peers: peers.clone(),
-        tracker,
+        spawner: spawner.clone(),
         submission: config.submission,
         recovery: Arc::new(recovery),
     };
