@@ -38,6 +38,8 @@ pub const BLOCK_BLOB_COUNT_MAX: u64 = 4096;
 pub const BLOCK_TX_COUNT_MAX: usize = 65_536;
 /// Bytes of the log entry of a block that a leader proposes: it fits into a frame, and arrives before an election begins.
 pub const BLOCK_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX / 2;
+/// Bytes of the log entry of a consensus client's payload: a frame, less room for its headers.
+pub const PAYLOAD_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
 /// Longest run of a transaction in a block that is built, seconds; up to one more may pass. Gas limits it to far less, unless the
 /// executor is at fault.
 pub const TX_RUN_SECONDS_MAX: u32 = 20;

@@ -68,7 +68,7 @@ pub struct Payloads {
 pub enum HeadPlan {
     /// No known payloads connect the chain to that head.
     Unknown,
-    /// The requested head is below the finalized block: the head stays, and no block is built.
+    /// The requested head does not descend from the finalized block: the head stays, and no block is built.
     Behind,
     /// The reorganisation is deeper than the limit.
     TooDeep {
@@ -189,7 +189,7 @@ pub fn plan_head<E>(
             return Ok(HeadPlan::Inconsistent { which, hash });
         }
     }
-    if branch.payloads.is_empty() && branch.ancestor.0 < goal.finalized_now {
+    if branch.ancestor.0 < goal.finalized_now {
         return Ok(HeadPlan::Behind);
     }
     let depth = goal.head_now.saturating_sub(branch.ancestor.0);
@@ -304,6 +304,7 @@ mod tests {
         let payloads = forked_tree();
         let goal = |head| HeadGoal { finalized_now: 4, ..goal(head, 5) };
         assert_eq!(plan(&payloads, &goal(hash(0, 3))), "behind");
+        assert_eq!(plan(&payloads, &goal(hash(1, 6))), "behind");
         assert_eq!(plan(&payloads, &goal(hash(0, 4))), "from 4 apply []");
     }
 

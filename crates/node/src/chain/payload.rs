@@ -7,8 +7,8 @@ use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::B256;
 use blockraft_primitives::{
     AppliedPosition, CommittedBlock, Finality, ForkchoiceEntry, LogEntry, NamedPayload,
-    NewHeadEntry, PayloadEntry, SealedBlock, StateDiff, is_named_payload,
-    limits::{ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
+    NewHeadEntry, PayloadEntry, SealedBlock, StateDiff, is_named_payload, is_new_head,
+    limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_PAYLOAD_KEY_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::Branch;
 use blockraft_raft::application_part;
@@ -177,17 +177,21 @@ impl Chain {
         Outcome::Block { accepted: true }
     }
 
-    /// Reads back what the log holds of payloads that may become the head, for a start: up to what is applied.
+    /// Reads back what the applied log holds of payloads that may become the head and of builds that were begun, for a start.
     pub(crate) fn restore_named(&self) -> Result<(), NodeError> {
         let Some(last) = self.store.applied().position else { return Ok(()) };
-        let is_named = |record: &[u8]| application_part(record).is_some_and(is_named_payload);
-        let count_max = ENGINE_REORG_BLOCK_COUNT_MAX as usize;
-        let records = self.store.raft_log().read_back(last.index, count_max, is_named)?;
+        let read_back = |is_kind: fn(&[u8]) -> bool, count_max| {
+            let is_wanted = |record: &[u8]| application_part(record).is_some_and(is_kind);
+            self.store.raft_log().read_back(last.index, count_max, is_wanted)
+        };
+        let payloads = read_back(is_named_payload, ENGINE_REORG_BLOCK_COUNT_MAX as usize)?;
+        let heads = read_back(is_new_head, ENGINE_BUILD_COUNT_MAX)?;
         let mut named = self.named.lock();
-        for record in records {
-            let entry = application_part(&record.bytes).unwrap_or_default();
-            if let LogEntry::NamedPayload(payload) = LogEntry::decode(entry)? {
-                named.insert(*payload);
+        for record in payloads.into_iter().chain(heads.into_iter().rev()) {
+            match LogEntry::decode(application_part(&record.bytes).unwrap_or_default())? {
+                LogEntry::NamedPayload(payload) => named.insert(*payload),
+                LogEntry::NewHead(head) => head.build.into_iter().for_each(|b| named.begin(b)),
+                _ => {}
             }
         }
         named.prune(self.store.head().number);

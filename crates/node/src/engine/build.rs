@@ -8,13 +8,14 @@ use crate::{chain::BlockBuilder, error::NodeError};
 use alloy_consensus::{
     Block, BlockBody, Sealed, TxEip4844Variant, TxEnvelope, transaction::Recovered,
 };
-use alloy_eips::{eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
+use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, keccak256};
+use alloy_rlp::Encodable;
 use blockraft_execution::{BlockAttributes, BuiltBlock, next_header};
 use blockraft_primitives::{
     DiffIndex, PayloadBuild, PayloadEntry, PayloadRequest, Transaction,
-    limits::{BLOCK_TX_COUNT_MAX, ENGINE_BUILD_COUNT_MAX},
+    limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, Candidate};
 use blockraft_rpc::{BuiltPayload, PayloadId};
@@ -76,7 +77,7 @@ pub(super) fn id_of(build: &PayloadBuild) -> PayloadId {
     PayloadId::new([a, b, c, d, e, f, g, h])
 }
 
-/// Builds, executes and seals a block on the end of `branch`.
+/// Builds, executes and seals a block on the end of `branch`, with as many transactions as the log can carry.
 pub(super) fn build(
     builder: &BlockBuilder,
     rules: &PayloadRules,
@@ -107,8 +108,17 @@ pub(super) fn build(
     let (candidates, sidecars): (Vec<_>, Vec<_>) =
         pooled.into_iter().filter_map(|(_, tx)| without_blobs(tx, osaka)).unzip();
     let state = BranchState::new(chain, branch)?;
-    let on = (access_of(branch), &state);
-    let built = builder.build_payload(&parent, &attributes, &candidates, on)?;
+    let mut count = candidates.len();
+    let built = loop {
+        let on = (access_of(branch), &state);
+        let built = builder.build_payload(&parent, &attributes, &candidates[..count], on)?;
+        match built.included[..] {
+            [_, _, ..] if entry_bytes(&built) > BLOCK_ENTRY_BYTES_MAX => {
+                count = built.included[built.included.len() / 2];
+            }
+            _ => break built,
+        }
+    };
     let value = built.tips();
     let BuiltBlock {
         mut header,
@@ -149,6 +159,13 @@ pub(super) fn build(
     };
     let header = Sealed::new_unchecked(header, hash);
     Ok((Candidate { header, entry: Arc::new(entry), index }, payload))
+}
+
+/// About the bytes that a block's transactions and logs take in its log entry, before compression.
+fn entry_bytes(block: &BuiltBlock) -> usize {
+    let transactions = block.transactions.iter().map(|tx| tx.encode_2718_len());
+    let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
+    transactions.chain(logs.map(Encodable::length)).sum()
 }
 
 /// A pooled transaction as it stands in a block, and its blobs. `None` for blobs whose proofs are of

@@ -77,13 +77,11 @@ impl Engine {
             let build = request.as_deref().filter(is_valid).cloned();
             let build = build.map(|request| PayloadBuild { parent: head, request });
             let now = self.chain.store.head();
-            let change = HeadMove {
-                goal: if self.is_behind(&branch, now.number)? { now.hash() } else { head },
-                finality: self.finality(&branch, &state)?,
-                branch,
-                build: build.clone(),
+            let (goal, finality) = match self.is_behind(&branch, &parent, build.as_ref(), &now)? {
+                true => (now.hash(), self.later_finality(&state)?),
+                false => (head, self.finality(&branch, &state)?),
             };
-            let goal = change.goal;
+            let change = HeadMove { goal, branch, finality, build: build.clone() };
             self.carry_out(change, &now, deadline).await?;
             let now = self.chain.store.head();
             if now.hash() == goal {
@@ -124,14 +122,32 @@ impl Engine {
         plan_head(&self.payloads, &goal, |hash| self.committed(hash))
     }
 
-    /// Whether the client of this member is on its way to a head that another member's client has named already. Only a client
-    /// that was further itself takes blocks back.
-    fn is_behind(&self, branch: &Branch, head: u64) -> Result<bool, EngineError> {
-        let target = branch.ancestor.0;
-        if !branch.payloads.is_empty() || target >= head {
+    /// Whether this member's client has not seen the `head` that another member's client has named: it asks for a lower and older
+    /// `tip`, is not in a later slot, and has named none of the blocks that would be taken back.
+    fn is_behind(
+        &self,
+        branch: &Branch,
+        tip: &Header,
+        build: Option<&PayloadBuild>,
+        head: &Header,
+    ) -> Result<bool, EngineError> {
+        let time = build.map_or(tip.timestamp, |build| build.request.timestamp);
+        if tip.number >= head.number || time > head.timestamp || self.proposer.is_alone() {
             return Ok(false);
         }
-        Ok(self.committed(&self.client_head)?.is_none_or(|named| named <= target))
+        Ok(self.committed(&self.client_head)?.is_none_or(|named| named <= branch.ancestor.0))
+    }
+
+    /// What is safe and final after a call of a client that is behind: it moves neither back, nor off the chain.
+    fn later_finality(&self, state: &ForkchoiceState) -> Result<Finality, EngineError> {
+        let known = *self.chain.finality.borrow();
+        let later = |named: B256, known: B256| -> Result<B256, EngineError> {
+            Ok(if self.committed(&named)? > self.committed(&known)? { named } else { known })
+        };
+        Ok(Finality {
+            safe: later(state.safe_block_hash, known.safe)?,
+            finalized: later(state.finalized_block_hash, known.finalized)?,
+        })
     }
 
     /// What is safe and final from now on: what is final never goes back, and a client that names nothing changes nothing.

@@ -2,7 +2,9 @@
 
 use crate::{chain::Chain, data_plane::Peers, fitness::Fitness};
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{LogEntry, NamedPayload, NodeId, node_number};
+use blockraft_primitives::{
+    LogEntry, NamedPayload, NodeId, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number,
+};
 use blockraft_protocol::Refusal;
 use blockraft_raft::{ApplyResponse, ProposeError, RaftNode, RaftStatus, Spawner};
 use blockraft_rpc::EngineError;
@@ -72,6 +74,13 @@ impl Proposer {
         entry: Bytes,
         deadline: Instant,
     ) -> Result<bool, EngineError> {
+        // An entry that no frame holds would never be replicated, and all later ones would wait behind it.
+        if entry.len() > PAYLOAD_ENTRY_BYTES_MAX && !self.is_alone() {
+            return Err(EngineError::TooLarge(format!(
+                "the payload takes {} bytes in the log, at most {PAYLOAD_ENTRY_BYTES_MAX} fit",
+                entry.len()
+            )));
+        }
         let attempt = |leader| {
             let entry = entry.clone();
             async move {

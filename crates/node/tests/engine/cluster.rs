@@ -151,9 +151,72 @@ async fn a_client_that_is_behind_takes_no_blocks_back() {
         assert_eq!(updated["payloadStatus"]["status"], "VALID", "{updated}");
         assert_eq!(behind.head().await, (4, hashes[4]));
         assert_eq!(behind.block("finalized").await, Some((2, hashes[2])));
+        assert_eq!(behind.block("safe").await.unwrap().0, number.max(3) as u64);
     }
     // One that was there takes them back.
     assert_eq!(ahead.set_head(hashes[3]).await, valid(hashes[3]));
     assert_eq!(ahead.head().await, (3, hashes[3]));
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_is_behind_on_a_branch_that_was_left_takes_no_blocks_back() {
+    let genesis = genesis();
+    let world = World::start(&genesis, 3).await;
+    let (ahead, behind) = (world.client(1), world.client(2));
+    let left = behind.build(genesis.hash(), attributes(11, FEES)).await;
+    name(&behind, &[&left]).await;
+    set_head(&behind, left.hash()).await;
+    follows(&ahead, (1, left.hash())).await;
+    set_head(&ahead, left.hash()).await;
+    let mut hashes = vec![genesis.hash()];
+    for number in 1..=3 {
+        let attributes = attributes(12 * number as u64, FEES);
+        hashes.push(ahead.build(hashes[number - 1], attributes).await.hash());
+    }
+    for finalized in [0, 2] {
+        ahead.forkchoice(hashes[3], hashes[2], hashes[finalized]).await;
+        follows(&behind, (3, hashes[3])).await;
+        let updated = behind.forkchoice(left.hash(), left.hash(), genesis.hash()).await;
+        assert_eq!(updated["payloadStatus"]["status"], "VALID", "{updated}");
+        assert_eq!(behind.head().await, (3, hashes[3]));
+        assert_eq!(behind.block("safe").await, Some((2, hashes[2])));
+    }
+    // A client in a later slot is not behind, whatever member it asks.
+    let third = world.client(3);
+    follows(&third, (3, hashes[3])).await;
+    third.build(hashes[2], attributes(48, FEES)).await;
+    assert_eq!(third.head().await, (2, hashes[2]));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_build_and_the_way_back_outlive_a_restart() {
+    let genesis = genesis();
+    let mut world = World::start(&genesis, 1).await;
+    let one = world.client(1).build(genesis.hash(), attributes(12, FEES)).await;
+    let begin = json!([forkchoice_state(one.hash(), B256::ZERO, B256::ZERO), attributes(24, FEES)]);
+    let id = world.client(1).result("engine_forkchoiceUpdatedV3", begin).await["payloadId"].clone();
+    world.stop_node(1).await;
+    world.start_node(1).await;
+    let client = world.client(1);
+    let built = client.result("engine_getPayloadV5", json!([id])).await;
+    assert_eq!(built["executionPayload"]["parentHash"], json!(one.hash()));
+    set_head(&client, genesis.hash()).await;
+    assert_eq!(client.head().await, (0, genesis.hash()));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_waits_for_a_majority_does_not_outlive_its_node() {
+    let mut world = World::start(&genesis(), 3).await;
+    world.stop_node(2).await;
+    world.stop_node(3).await;
+    let client = world.client(1);
+    let send = client.call("eth_sendRawTransaction", json!([transfer(0, 100)]));
+    assert!(tokio::time::timeout(Duration::from_millis(200), send).await.is_err(), "it waits");
+    let began = Instant::now();
+    world.stop_node(1).await;
+    // A stop waits three seconds for tasks that go on.
+    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }

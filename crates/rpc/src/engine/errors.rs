@@ -15,7 +15,7 @@ pub enum EngineError {
     /// Attributes that no block on the head can have.
     #[error("Invalid payload attributes")]
     InvalidAttributes(String),
-    /// More bodies than one call may ask for.
+    /// More bodies than one call may ask for, or a payload that the log cannot carry.
     #[error("Too large request")]
     TooLarge(String),
     /// The method is not for blocks of this fork.
