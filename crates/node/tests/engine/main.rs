@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 #![expect(clippy::disallowed_methods, reason = "tokens have an age, and waiting has an end")]
 
+mod amsterdam;
 mod chain;
 mod client;
 mod cluster;

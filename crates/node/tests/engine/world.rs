@@ -77,6 +77,14 @@ pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
     ] {
         alloc[address.to_string()] = json!({ "balance": "0x0", "nonce": "0x1", "code": code });
     }
+    if config["amsterdamTime"].is_number() {
+        let dev: Value =
+            serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
+        let accounts = dev["alloc"].as_object().unwrap();
+        for (address, builders) in accounts.iter().filter(|(at, _)| at.ends_with("8282")) {
+            alloc[address] = builders.clone();
+        }
+    }
     let text = json!({
         "config": config, "gasLimit": "0x3938700", "difficulty": "0x0", "alloc": alloc,
         "baseFeePerGas": "0x7",
