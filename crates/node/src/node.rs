@@ -148,6 +148,7 @@ impl Node {
             error = self.persister.failed() => error,
             Ok(error) = &mut self.scrub_failed => error,
             Ok(error) = &mut self.founded_apart => error,
+            () = self.rpc.closed() => NodeError::TaskEnded("RPC server"),
             name = self.spawner.ended() => NodeError::TaskEnded(name),
         }
     }

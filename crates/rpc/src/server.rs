@@ -97,8 +97,7 @@ impl RpcServer {
             connection_count_max: config.connection_count_max,
         });
         let public = public.await?;
-        let closed = public.stop.requests.clone();
-        public.tasks.spawn(closed.run_until_cancelled_owned(filters::keep_swept(api.clone())));
+        public.tasks.spawn(public.stop.close_after(filters::keep_swept(api.clone())));
         let Some(config) = config.engine else {
             return Ok(RunningRpc { api, public, engine: None });
         };
@@ -192,10 +191,9 @@ impl PortServer {
             stop: stop.clone(),
         });
         if let Some(tls) = port.tls.clone() {
-            let closed = stop.requests.clone();
-            tasks.spawn(async move { closed.run_until_cancelled(tls.keep_renewed()).await });
+            tasks.spawn(stop.close_after(tls.keep_renewed()));
         }
-        tasks.spawn(port.listen(listener));
+        tasks.spawn(stop.close_after(port.listen(listener)));
         tasks.close();
         Ok(Self { local_addr, calls: for_members, method_names, tasks, stop })
     }
@@ -263,6 +261,15 @@ impl RunningRpc {
     pub fn stop_engine(&self) {
         if let Some(engine) = &self.engine {
             engine.stop.connections.cancel();
+        }
+    }
+
+    /// Completes when a port takes no more requests. Before a stop, that means that one of its tasks has failed.
+    pub async fn closed(&self) {
+        let engine = self.engine.as_ref().unwrap_or(&self.public);
+        tokio::select! {
+            () = self.public.stop.requests.cancelled() => {}
+            () = engine.stop.requests.cancelled() => {}
         }
     }
 

@@ -155,13 +155,13 @@ impl Tasks {
 
         chain.report_settings();
         if !read_only {
-            spawner.tasks.spawn(until_stopped(settings.clone().keep_genesis(), spawner.clone()));
+            spawn_guarded(spawner, "agreement on settings", settings.clone().keep_genesis());
         }
         let (raft_clone, store) = (raft.clone(), chain.store.clone());
         let context =
             AdminContext { raft: raft_clone, transport: transport.clone(), store, settings };
         let operators = operator::serve(config.datadir.clone(), context);
-        spawner.tasks.spawn(until_stopped(operators, spawner.clone()));
+        spawn_guarded(spawner, "operators' socket", operators);
         let founding = FoundingTask {
             raft: raft.clone(),
             transport: transport.clone(),
@@ -169,9 +169,9 @@ impl Tasks {
             is_founder: config.bootstrap,
             is_unknown: config.is_unknown || read_only,
         };
-        spawner.tasks.spawn(until_stopped(founding.run(), spawner.clone()));
+        spawn_guarded(spawner, "founding task", founding.run());
         let upkeep = MembershipTask::new(raft.clone(), transport.clone(), introducer);
-        spawner.tasks.spawn(until_stopped(upkeep.run(), spawner.clone()));
+        spawn_guarded(spawner, "upkeep of the membership", upkeep.run());
         let peers = Peers { transport };
         let submissions = if read_only {
             tracing::info!("the chain is not a cluster's: it is served for reading alone");
@@ -191,7 +191,7 @@ impl Tasks {
             fault: fault.clone(),
             failed,
         };
-        spawner.tasks.spawn(until_stopped(apart.run(), spawner.clone()));
+        spawn_guarded(spawner, "watch for a second cluster", apart.run());
         let scrub_failed = start_scrub(chain, &raft, fault, fitness.clone(), spawner);
         let (asking, answering) = (raft.clone(), peers.clone());
         let status =
@@ -318,14 +318,30 @@ fn start_scrub(
     scrub_failed
 }
 
-async fn until_stopped(task: impl Future<Output = ()>, spawner: Spawner) {
-    // Stopped or out of senders: either way it ends.
-    let _ = spawner.stop.run_until_cancelled(task).await;
+/// Runs a task that may come to an end before the node does. Its panic ends the node.
+fn spawn_guarded(
+    spawner: &Spawner,
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let (guard, stop) = (spawner.guard(name), spawner.stop.clone());
+    spawner.tasks.spawn(async move {
+        let _guard = guard;
+        stop.run_until_cancelled(task).await
+    });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_guarded_task_may_end_but_not_panic() {
+        let spawner = Spawner::default();
+        spawn_guarded(&spawner, "ending", async {});
+        spawn_guarded(&spawner, "panicking", async { panic!("a test asked for it") });
+        assert_eq!(spawner.ended().await, "panicking");
+    }
 
     #[tokio::test]
     async fn seconds_that_were_missed_do_not_come_at_once() {

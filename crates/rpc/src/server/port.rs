@@ -75,17 +75,25 @@ impl ShutdownTokens {
         let requests = connections.child_token();
         Self { sockets: requests.child_token(), requests, connections }
     }
+
+    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the port closes.
+    pub(super) fn close_after<F: Future<Output = ()> + Send>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
+        let requests = self.requests.clone();
+        async move {
+            let _closes = requests.drop_guard_ref();
+            requests.run_until_cancelled(task).await;
+        }
+    }
 }
 
 impl Port {
-    /// Takes connections until the port is closed.
+    /// Takes connections, without end.
     pub(super) async fn listen(self: Arc<Self>, listener: TcpListener) {
         loop {
-            let accepted = tokio::select! {
-                () = self.stop.requests.cancelled() => return,
-                accepted = listener.accept() => accepted,
-            };
-            match accepted {
+            match listener.accept().await {
                 Ok((socket, _)) => self.take(socket),
                 Err(error) => {
                     tracing::debug!(%error, "a connection was not accepted");
