@@ -7,7 +7,10 @@ use crate::{
     errors::{INVALID_REQUEST, PARSE_ERROR, RESPONSE_TOO_LARGE, RpcError, RpcResult, UNAVAILABLE},
     registry::{Answer, Method, Methods, json},
     sends,
-    server::Message,
+    server::{
+        Message,
+        connections::{Connection, MemoryReservation},
+    },
 };
 use alloy_primitives::{Bytes, map::HashMap};
 use blockraft_primitives::limits::{
@@ -73,17 +76,18 @@ impl Calls {
         Self { api, methods: methods.collect(), answer_bytes_max }
     }
 
-    /// The answer to a call or batch; `None` where there are only notifications. `message` is the one that brought it over
-    /// a WebSocket.
+    /// The answer to a call or batch; `None` where there are only notifications. `connection` is the client's, if it
+    /// came from one, and `message` the one that brought it over a WebSocket.
     pub(crate) async fn answer(
         &self,
         text: &[u8],
+        connection: Option<&Arc<Connection>>,
         message: Option<&Message<'_>>,
     ) -> Option<String> {
         let text = text.trim_ascii_start();
         if text.first() == Some(&b'[') {
             // Boxed, because every single call would move the large future of a batch.
-            return Box::pin(self.answer_batch(text, message)).await;
+            return Box::pin(self.answer_batch(text, connection, message)).await;
         }
         match Entry::read(text) {
             Some(entry) => self.answer_entry(&entry, message).await,
@@ -145,7 +149,12 @@ impl Calls {
 
     /// Answers a batch in its order. Where its answer is too long, or its time is over, the rest is not run, and each of its
     /// calls is told so.
-    async fn answer_batch(&self, text: &[u8], message: Option<&Message<'_>>) -> Option<String> {
+    async fn answer_batch(
+        &self,
+        text: &[u8],
+        connection: Option<&Arc<Connection>>,
+        message: Option<&Message<'_>>,
+    ) -> Option<String> {
         if let Some(answer) = sends::answer(&self.api, text).await {
             return Some(answer);
         }
@@ -161,8 +170,7 @@ impl Calls {
             return Some(refusal("null", &RpcError::new(INVALID_REQUEST, "empty batch")));
         }
         let entries: Vec<Entry<'_>> = elements.0.into_iter().map(Entry::of).collect();
-        let mut answers =
-            Answers { text: "[".to_owned(), count: 0, bytes_max: self.answer_bytes_max };
+        let mut answers = Answers::new(self.answer_bytes_max, connection.cloned());
         let run = self.run_batch(&entries, message, &mut answers);
         let error =
             match tokio::time::timeout(Duration::from_millis(RPC_BATCH_TIMEOUT_MS), run).await {
@@ -299,15 +307,24 @@ struct Answers {
     /// Entries that are answered, notifications included.
     count: usize,
     bytes_max: usize,
+    /// The text counts among what waits for this client while it grows.
+    connection: Option<Arc<Connection>>,
+    held: Option<MemoryReservation>,
 }
 
 impl Answers {
+    fn new(bytes_max: usize, connection: Option<Arc<Connection>>) -> Self {
+        Self { text: "[".to_owned(), count: 0, bytes_max, connection, held: None }
+    }
+
     /// Takes answers until there is no room; then `false`.
     async fn fill(&mut self, answers: impl Stream<Item = Option<String>>) -> bool {
         let mut answers = pin!(answers);
         while let Some(answer) = answers.next().await {
-            let length = answer.as_ref().map_or(0, |answer| answer.len() + 1);
-            if self.text.len() + length > self.bytes_max {
+            let bytes = self.text.len() + answer.as_ref().map_or(0, |answer| answer.len() + 1);
+            let hold =
+                |connection: &Arc<Connection>| connection.hold_growing(&mut self.held, bytes);
+            if bytes > self.bytes_max || !self.connection.as_ref().is_none_or(hold) {
                 return false;
             }
             self.add(answer);
@@ -418,5 +435,26 @@ impl CountedSends {
             .increment(successes);
         counter!("blockraft_rpc_server_calls_failed_total", "method" => SEND)
             .increment(self.count as u64 - successes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::connections::Connections;
+    use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
+
+    #[tokio::test]
+    async fn unfinished_batches_share_the_memory_of_their_port() {
+        const MIB: usize = 1 << 20;
+        let client = Connections::new(1, Default::default()).open().unwrap();
+        let _others = client.0.hold(RPC_WAITING_BYTES_MAX - 3 * MIB).unwrap();
+        let [mut first, mut second] =
+            [(); 2].map(|()| Answers::new(9 * MIB, Some(client.0.clone())));
+        let answer = || stream::iter([Some("0".repeat(2 * MIB))]);
+        assert!(first.fill(answer()).await);
+        assert!(!second.fill(answer()).await);
+        first.finish();
+        assert!(second.fill(answer()).await);
     }
 }

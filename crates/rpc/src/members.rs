@@ -43,13 +43,13 @@ impl MemberCalls {
         if !FOR_MEMBERS.contains(&method) {
             return None;
         }
-        self.0.upgrade()?.answer(request.as_bytes(), None).await
+        self.0.upgrade()?.answer(request.as_bytes(), None, None).await
     }
 
     /// Calls any method for the program that runs the node. The error is the method's.
     pub async fn call(&self, method: &str, params: Value) -> Result<Value, String> {
         let calls = self.0.upgrade().ok_or("the node is shutting down")?;
-        let answer = calls.answer(request(method, &params).as_bytes(), None).await;
+        let answer = calls.answer(request(method, &params).as_bytes(), None, None).await;
         match serde_json::from_str(&answer.unwrap_or_default())
             .map_err(|error| error.to_string())?
         {

@@ -1,7 +1,7 @@
 //! The server: one port for HTTP and WebSocket, and one for the Engine API.
 
 mod body;
-mod connections;
+pub(crate) mod connections;
 mod frames;
 mod port;
 mod stream;

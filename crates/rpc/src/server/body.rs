@@ -118,18 +118,7 @@ impl RequestText {
     /// Adds what has arrived; `false` if too much waits in memory.
     pub(crate) fn push(&mut self, bytes: &[u8], connection: &Arc<Connection>) -> bool {
         self.bytes.extend_from_slice(bytes);
-        let held = self.held.as_ref().map_or(0, |held| held.bytes);
-        let lacking = self.bytes.len().saturating_sub(held);
-        if lacking < LONG_BYTES {
-            return true;
-        }
-        match &mut self.held {
-            Some(held) => held.grow(lacking),
-            None => {
-                self.held = connection.hold_request(lacking);
-                self.held.is_some()
-            }
-        }
+        connection.hold_growing(&mut self.held, self.bytes.len())
     }
 
     /// Reads a request's body.

@@ -1,5 +1,6 @@
 //! The connections of one port: how many there are, the bytes that wait in memory for each, and which of them give way.
 
+use super::body::LONG_BYTES;
 use blockraft_primitives::limits::{RPC_CONNECTION_BYTES_MAX, RPC_WAITING_BYTES_MAX};
 use hyper::upgrade::OnUpgrade;
 use metrics::{counter, gauge};
@@ -236,9 +237,21 @@ impl Connection {
         self.hold_part(BufferKind::Answer, bytes)
     }
 
-    /// Likewise bytes from a client.
-    pub(crate) fn hold_request(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
-        self.hold_part(BufferKind::Request, bytes)
+    /// Counts a buffer that grows for a request that is not answered yet, in steps of [`LONG_BYTES`]; `false` if too many bytes wait.
+    pub(crate) fn hold_growing(
+        self: &Arc<Self>,
+        held: &mut Option<MemoryReservation>,
+        bytes: usize,
+    ) -> bool {
+        let lacking = bytes.saturating_sub(held.as_ref().map_or(0, |held| held.bytes));
+        match held {
+            _ if lacking < LONG_BYTES => true,
+            Some(held) => held.grow(lacking),
+            None => {
+                *held = self.hold_part(BufferKind::Request, lacking);
+                held.is_some()
+            }
+        }
     }
 
     fn hold_part(self: &Arc<Self>, part: BufferKind, bytes: usize) -> Option<MemoryReservation> {

@@ -245,7 +245,7 @@ async fn answer_calls(
         return failure(StatusCode::BAD_REQUEST, &RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let answer = calls.answer(&text.bytes, None).await.unwrap_or_default();
+    let answer = calls.answer(&text.bytes, Some(connection), None).await.unwrap_or_default();
     drop(text);
     if answer.len() < LONG_BYTES {
         return page(StatusCode::OK, JSON, answer);

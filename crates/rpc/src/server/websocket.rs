@@ -194,7 +194,7 @@ async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
         Message { session: &session, turn: OnceCell::new(), accepted: Mutex::new(Vec::new()) };
     let answer = tokio::select! {
         () = session.queue.closed() => return,
-        answer = port.calls.answer(&text.bytes, Some(&message)) => answer,
+        answer = port.calls.answer(&text.bytes, Some(&session.connection), Some(&message)) => answer,
     };
     drop(text);
     if let Some(answer) = answer {
