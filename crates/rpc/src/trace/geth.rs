@@ -22,13 +22,16 @@ use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
 };
-use blockraft_primitives::SealedBlock;
+use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_BYTES_MAX};
 use revm::{
-    DatabaseCommit,
+    DatabaseCommit, Inspector,
     context::{TxEnv, result::ResultAndState},
     inspector::NoOpInspector,
+    interpreter::{InstructionResult, Interpreter},
 };
-use revm_inspectors::tracing::{DebugInspector, TracingInspector, TransactionContext};
+use revm_inspectors::tracing::{
+    DebugInspector, TracingInspector, TransactionContext, types::CallTraceStep,
+};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc};
@@ -225,7 +228,13 @@ fn trace_built_in(
         // The library would hide other calls than geth does.
         recorder.config_mut().exclude_precompile_calls = false;
     }
-    let (mut tracer, ran) = watch(simulation, tx, tracer, None)?;
+    let keeps_stacks = matches!(tracer, DebugInspector::Erc7562Tracer(..));
+    let limit = StackLimit { bytes_left: keeps_stacks.then_some(RPC_TRACE_BYTES_MAX) };
+    let ((mut tracer, limit), ran) = watch(simulation, tx, (tracer, limit), None)?;
+    if limit.bytes_left == Some(0) {
+        let text = "the run has too many steps: choose a tracer that does not keep them all";
+        return Err(RpcError::server(text));
+    }
     if let Some(recorder) = recorder(&mut tracer) {
         room.note(recorder);
     }
@@ -264,6 +273,23 @@ fn trace_built_in(
         trace => trace,
     };
     Ok((trace, ran))
+}
+
+/// Ends a run whose steps, each with a copy of the stack, take too much memory. The library's limit does not count them.
+struct StackLimit {
+    /// `None` for a tracer that keeps no steps.
+    bytes_left: Option<usize>,
+}
+
+impl<CTX> Inspector<CTX> for StackLimit {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        let Some(left) = &mut self.bytes_left else { return };
+        let stack = interpreter.stack.data().as_slice();
+        *left = left.saturating_sub(size_of::<CallTraceStep>() + size_of_val(stack));
+        if *left == 0 {
+            interpreter.halt(InstructionResult::OutOfGas);
+        }
+    }
 }
 
 fn invalid_config(error: impl std::fmt::Display) -> RpcError {

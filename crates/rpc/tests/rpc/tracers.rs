@@ -74,3 +74,16 @@ async fn tracers_answer_together_as_they_do_alone() {
     }
     assert_eq!(trace("muxTracer", &json!({})).await, json!({}));
 }
+
+#[tokio::test]
+async fn erc7562_refuses_a_run_whose_stacks_would_fill_the_memory() {
+    let node = node().await;
+    // A thousand words on the stack, then an endless loop.
+    let code = format!("0x{}5b6103e856", "5f".repeat(1000));
+    let overrides = json!({NOBODY.to_string(): {"code": code}});
+    let options = json!({"tracer": "erc7562Tracer", "stateOverrides": overrides});
+    let answer =
+        node.client.call("debug_traceCall", json!([{"to": NOBODY}, "latest", options])).await;
+    let text = "the run has too many steps: choose a tracer that does not keep them all";
+    assert_eq!(answer["error"]["message"], text);
+}
