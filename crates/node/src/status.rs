@@ -10,7 +10,7 @@ use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, RaftStatus};
 use blockraft_rpc::{ClusterStatus, MemberStatus, Role, SyncRange};
 use futures::future::{BoxFuture, FutureExt, pending};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout},
@@ -129,6 +129,7 @@ impl StatusTask {
         let mut standing = SyncState::default();
         let (mut leader, mut is_asking) = (None, false);
         let mut leader_change = None;
+        let mut followers = BTreeSet::new();
         let mut answer: BoxFuture<'static, Option<Answer>> = pending().boxed();
         let mut ask_at = Instant::now();
         loop {
@@ -155,7 +156,7 @@ impl StatusTask {
                     if let Some(answered) = answered {
                         standing.add_answer(answered, self.position());
                     }
-                    record_lag(&status, &standing, self.position());
+                    record_lag(&status, &standing, self.position(), &mut followers);
                 }
                 () = sleep_until(ask_at), if !is_asking => {
                     let is_settled = self.published.borrow().unready_reasons().is_empty();
@@ -208,7 +209,6 @@ impl StatusTask {
             tracing::info!(block, "ready for clients");
         }
         let flag = |is_so: bool| f64::from(u8::from(is_so));
-        metrics::gauge!("blockraft_ready").set(flag(now.is_empty()));
         metrics::gauge!("blockraft_raft_has_leader").set(flag(status.leader.is_some()));
         metrics::gauge!("blockraft_raft_is_leader")
             .set(flag(status.leader == Some(status.node_id)));
@@ -221,16 +221,20 @@ fn position(chain: &Chain) -> Position {
     Position { index, block: chain.store.head().number }
 }
 
-/// How far this member is behind its leader, and, if it leads, the others behind it.
-fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position) {
+/// Records how far this member is behind its leader, and, if it leads, the others behind it. A series cannot be removed, so that of
+/// a former follower in `peers` goes to zero.
+fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position, peers: &mut BTreeSet<u64>) {
     let highest = standing.last.map_or(0, |answer| answer.position.block);
     metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
-    for member in &raft.members {
-        if let Some(matched) = member.matched_index {
-            let lag = raft.last_log_index.unwrap_or(0).saturating_sub(matched);
-            metrics::gauge!("blockraft_raft_peer_lag_entries", "peer" => node_number(member.id).to_string())
-                .set(lag as f64);
-        }
+    let members = if raft.is_leader() { &raft.members[..] } else { &[] };
+    peers.extend(members.iter().map(|member| node_number(member.id)));
+    for peer in peers.iter() {
+        let of_peer = members.iter().filter(|member| node_number(member.id) == *peer);
+        let matched = of_peer.map(|member| member.matched_index.unwrap_or(0)).max();
+        let last = raft.last_log_index.unwrap_or(0);
+        let lag = matched.map_or(0, |matched| last.saturating_sub(matched));
+        metrics::gauge!("blockraft_raft_peer_lag_entries", "peer" => peer.to_string())
+            .set(lag as f64);
     }
 }
 

@@ -38,7 +38,7 @@ blockraft_gateway_recovered_total Transactions from clients by where their sende
 blockraft_leader_fit 1 while this member may lead: clock, disks and state are in order.
 blockraft_network_certificate_expiry_timestamp_seconds When this member's certificate for other members ends, since unix epoch in seconds.
 blockraft_network_sent_bytes_total Bytes sent to other members.
-blockraft_network_tls 1 while connections to other members are encrypted, 0 without certificates.
+blockraft_network_tls 1 while all connections to other members must be encrypted; 0 without certificates or with `--raft-tls-optional`.
 blockraft_pipeline_proposed_blocks Own blocks that are proposed and not applied.
 blockraft_pipeline_stage_duration_seconds Time that each stage of making and applying blocks took.
 blockraft_queue_length Entries of the queues on a transaction's way.
@@ -76,7 +76,7 @@ blockraft_scrub_partitions Partitions of the state on disk that the present chec
 blockraft_scrub_rounds_total Checks of the whole state on disk.
 blockraft_snapshot_waits_for_space 1 while there is too little room for a snapshot.
 blockraft_state_damaged 1 when this member found its own state to be wrong.
-blockraft_storage_backlog_blocks AppliedPosition blocks that are not on disk yet.
+blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
 blockraft_storage_free_bytes Free space of the disks that hold the Raft log and the state.
 blockraft_storage_full 1 while the disk is too full to persist blocks.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.

@@ -80,6 +80,7 @@ impl Gate {
             }
             "/metrics" => {
                 let render = self.metrics.as_ref()?;
+                metrics::gauge!("blockraft_ready").set(u8::from(health::check(&self.api).ready));
                 Some(page(StatusCode::OK, "text/plain; version=0.0.4", render()))
             }
             _ => None,
