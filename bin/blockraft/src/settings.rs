@@ -80,6 +80,9 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let from = change.from_block.unwrap_or_default();
         writeln!(out, "From block {from} on: {}", values(change))?;
     }
+    for address in &settings.missing_contracts {
+        writeln!(out, "Blocks of Amsterdam call {address}, which has no code: deploy it first")?;
+    }
     for member in &settings.members {
         let id = member.id;
         match member.release {

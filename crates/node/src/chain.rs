@@ -31,6 +31,7 @@ pub(crate) use build::extra_data;
 pub(crate) use build::{
     BlockBuilder, BlockOptions, BuildOrder, EXTRA_DATA_PREFIX, ParentAccess, Proposal, origin_of,
 };
+pub(crate) use contracts::missing_contracts;
 pub(crate) use head_trie::{HeadTrie, values_at};
 pub(crate) use unapplied::UnappliedBlock;
 

@@ -24,10 +24,13 @@ use std::{
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinHandle,
+    time::MissedTickBehavior,
 };
 
 /// Pause before a barrier is tried again.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
+/// Time between two looks at whether a fork has begun.
+const FORK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The verdicts on a batch, or why it was not looked at.
 pub(crate) type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
@@ -102,8 +105,11 @@ pub(crate) struct Producer {
     wake_at: Option<Tick>,
     /// What the leader was told last; `None` where blocks come from elsewhere.
     pace: Option<Pace>,
-    /// Likewise: blocks that a client of a development chain wants at once.
+    /// Likewise: blocks that are wanted at once.
     owed: u64,
+    /// The time of the last fork that began while this task ran. Admission and estimates go by the head's rules, so an idle
+    /// chain gets a block of that fork.
+    fork_time: Option<u64>,
     handover: Option<JoinHandle<()>>,
 }
 
@@ -188,6 +194,7 @@ impl Producer {
             wake_at: None,
             pace,
             owed: 0,
+            fork_time: None,
             handover: None,
         }
     }
@@ -201,6 +208,9 @@ impl Producer {
         let mut status = self.raft.status();
         let mut fitness = self.fitness.changes();
         let stop = self.spawner.stop.clone();
+        let started_ms = self.clock.now().unix_ms;
+        let mut fork_checks = tokio::time::interval(FORK_CHECK_INTERVAL);
+        fork_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.follow_chain().await;
         let first = status.borrow_and_update().clone();
         self.role_changed(&first).await;
@@ -221,6 +231,10 @@ impl Producer {
                     Ok(()) => self.applied().await,
                     Err(_) => return,
                 },
+                _ = fork_checks.tick() => {
+                    self.fork_time = self.chain.fork_begun(started_ms, self.clock.now().unix_ms);
+                    self.follow_chain().await;
+                }
                 Some(input) = queue.queue.recv() => {
                     metrics::gauge!("blockraft_queue_length", "queue" => "producer")
                         .set(queue.queue.len() as f64);
@@ -268,6 +282,7 @@ impl Producer {
     /// Tells the leader's state machine what has changed of the owed blocks, the pace and the head.
     async fn follow_chain(&mut self) {
         let (header, owed) = self.chain.head_and_owed_blocks();
+        let owed = owed.max(u64::from(self.fork_time > Some(header.timestamp)));
         if self.owed != owed {
             self.owed = owed;
             self.step(Event::Owed { blocks: owed }).await;

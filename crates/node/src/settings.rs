@@ -1,7 +1,7 @@
 //! Settings of a running cluster. An operator asks any member ([`settings`](crate::operator::settings)); the leader puts
 //! what was set into the log. The first one that reaches all members writes down what its genesis file says.
 
-use crate::chain::Chain;
+use crate::chain::{Chain, missing_contracts};
 use alloy_primitives::Address;
 use blockraft_primitives::{
     ClusterOptions, LogEntry, NodeId, SettingsChange, SettingsContent, SettingsEntry, fork_keys,
@@ -48,6 +48,8 @@ pub struct ClusterSettings {
     pub waiting: Vec<SettingsChange>,
     /// What the members can do, by id.
     pub members: Vec<MemberRelease>,
+    /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does not have.
+    pub missing_contracts: Vec<Address>,
 }
 
 /// The abilities of a member's program.
@@ -254,6 +256,10 @@ impl SettingsService {
             set: settings.set_at(next_block),
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
             members,
+            missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
+                tracing::warn!(%error, "the contracts that blocks call could not be looked for");
+                Vec::new()
+            }),
         }
     }
 

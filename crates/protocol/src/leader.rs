@@ -198,7 +198,7 @@ pub enum Event {
     },
     /// The intervals between blocks have changed.
     Pace(Pace),
-    /// A client of a development chain wants blocks at once. Sent with every change of the head, before it.
+    /// Blocks are wanted at once, by a client of a development chain or for a fork. Sent with every change of the head, before it.
     Owed {
         /// How many, on top of the head.
         blocks: u64,

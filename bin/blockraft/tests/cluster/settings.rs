@@ -166,3 +166,31 @@ async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
     eventually("it is back", PATIENCE, async || block_number(&clients[1]).await).await;
     assert_same_chain(&clients).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_chain_gets_one_block_when_a_fork_begins_and_lacking_contracts_are_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut genesis: Value =
+        serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
+    let is_builders = |address: &String| address.to_lowercase().ends_with("8282");
+    genesis["alloc"].as_object_mut().unwrap().retain(|address, _| !is_builders(address));
+    let file = dir.path().join("genesis.json");
+    std::fs::write(&file, genesis.to_string()).unwrap();
+    let flags = ["--block-time", "0", "--genesis", file.to_str().unwrap()];
+    let net = Devnet::start(&dir.path().join("chain"), &flags);
+    let client = net.nodes[1].client();
+
+    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2;
+    let fork = format!("amsterdam={begins}");
+    let set = settings(&net.nodes[0].datadir, &["set", "--fork", &fork]).unwrap();
+    assert_eq!(set["missingContracts"].as_array().unwrap().len(), 2, "{set}");
+    let first = eventually("a block of the fork", PATIENCE, async || {
+        Some(latest(&client).await).filter(|block| block["slotNumber"].is_string())
+    })
+    .await;
+    assert_eq!(first["number"], "0x1");
+    let request =
+        json!({ "from": net.keys[0].address(), "to": Address::repeat_byte(0x77), "value": "0x1" });
+    assert_eq!(quantity(&call(&client, "eth_estimateGas", vec![request]).await.unwrap()), 204_600);
+    assert_eq!(latest(&client).await, first);
+}

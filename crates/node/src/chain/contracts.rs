@@ -7,20 +7,11 @@ use blockraft_execution::request_contracts;
 use blockraft_primitives::StateReader;
 use blockraft_storage::Store;
 
-/// Warns of contracts that blocks from Amsterdam on call and that the state does not have: to other clients every such
-/// block is invalid.
+/// Warns of [`missing_contracts`]: to other clients every block without them is invalid.
 pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
-    let settings = store.settings();
-    let spec = settings.spec();
-    let ForkCondition::Timestamp(begins) =
-        spec.ethereum_fork_activation(EthereumHardfork::Amsterdam)
-    else {
-        return Ok(());
-    };
-    for address in missing(store, request_contracts(spec, begins))? {
+    for address in missing_contracts(store)? {
         tracing::warn!(
             %address,
-            begins,
             "blocks from Amsterdam on call a contract that is not there: other clients take them for invalid; \
              deploy it before the fork"
         );
@@ -28,10 +19,18 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
     Ok(())
 }
 
-fn missing(store: &Store, contracts: &[Address]) -> Result<Vec<Address>, NodeError> {
+/// The contracts that blocks call from Amsterdam on and that the head's state lacks; none if the fork is not scheduled.
+pub(crate) fn missing_contracts(store: &Store) -> Result<Vec<Address>, NodeError> {
+    let settings = store.settings();
+    let spec = settings.spec();
+    let ForkCondition::Timestamp(begins) =
+        spec.ethereum_fork_activation(EthereumHardfork::Amsterdam)
+    else {
+        return Ok(Vec::new());
+    };
     let view = store.view(store.head().number)?;
     let mut missing = Vec::new();
-    for &address in contracts {
+    for &address in request_contracts(spec, begins) {
         if !view.account(address)?.is_some_and(|account| account.has_code()) {
             missing.push(address);
         }

@@ -25,6 +25,16 @@ impl Chain {
         Pace { block_time_ms, empty_block_time_ms, on_demand }
     }
 
+    /// The time of the last fork that has begun by the clock since `since_ms`. On a development chain the chain's own clock must
+    /// have reached it too, and blocks must come by themselves.
+    pub(crate) fn fork_begun(&self, since_ms: u64, now_ms: u64) -> Option<u64> {
+        let chain_time = self.store.development().controls.timestamp(now_ms, &self.store.head(), 0);
+        let begun = since_ms / 1000..=chain_time.min(now_ms / 1000);
+        let times = self.store.settings().forks().into_iter();
+        let times = times.filter(|(key, at)| key.ends_with("Time") && begun.contains(at));
+        times.map(|(_, at)| at).max().filter(|_| !self.pace().on_demand)
+    }
+
     /// The options of a block that this node makes: replicated settings first, then the node's flags, then the
     /// genesis.
     pub(super) fn own_options(&self, settings: &Settings, block: u64) -> ClusterOptions {
