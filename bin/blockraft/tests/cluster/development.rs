@@ -154,7 +154,7 @@ async fn without_mining_a_follower_has_a_transaction_in_its_pool_when_it_answers
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_devnet_has_no_fee_cap_and_goes_back_below_its_history_flag() {
+async fn a_devnet_has_no_fee_cap_and_goes_back_as_far_as_its_history() {
     let dir = tempfile::tempdir().unwrap();
     let net = Devnet::start(dir.path(), &["--block-time", "0", "--history", "10"]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -165,11 +165,13 @@ async fn a_devnet_has_no_fee_cap_and_goes_back_below_its_history_flag() {
     ask(&clients[0], "eth_sendUnsignedTransaction", json!([costly])).await;
     for client in &clients {
         ask(client, "anvil_mine", json!([30])).await;
-        // A dump writes all blocks to the disk, which would prune the state.
+        // A dump writes all blocks to the disk, which prunes the state.
         ask(client, "anvil_dumpState", json!([])).await;
     }
-    assert_eq!(ask(&clients[0], "evm_revert", json!([snapshot])).await, true);
-    for (client, height) in clients.iter().zip(1..) {
+    let refused = call(&clients[0], "evm_revert", vec![snapshot]).await.unwrap_err().to_string();
+    assert!(refused.contains("the history begins at block 81"), "{refused}");
+    ask(&clients[1], "anvil_rollback", json!([10])).await;
+    for (client, height) in clients.iter().zip(82..) {
         ask(client, "evm_mine", json!([])).await;
         assert_eq!(block_number(client).await, Some(height));
     }

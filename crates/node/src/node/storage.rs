@@ -9,10 +9,7 @@ use crate::{
     persister::Persistence,
     trie_start::{self, TrieOptions},
 };
-use blockraft_primitives::{
-    limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
-    node_number,
-};
+use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
 use blockraft_protocol::Distribution;
 use blockraft_raft::{Spawner, needs_new_id};
 use blockraft_storage::{StorageError, Store, StoreOptions};
@@ -35,18 +32,6 @@ pub(super) async fn open(
     let mut options = StoreOptions::default();
     options.history_blocks = config.history_blocks.unwrap_or(options.history_blocks);
     let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
-    if options.history_blocks < DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX
-        && may_follow_reverts(config, &store)
-    {
-        options.history_blocks = DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX;
-        let blocks = options.history_blocks;
-        tracing::info!(
-            blocks,
-            "a member of a development chain keeps more history than --history says"
-        );
-        drop(store);
-        store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
-    }
     let config = config.clone();
     let opening = spawner.tasks.spawn_blocking(move || {
         let got = node_number(store.identity().node_id);
@@ -77,14 +62,6 @@ pub(super) async fn open(
         Ok((store, builder))
     });
     opening.await.map_err(|_| OPENING_ENDED)?
-}
-
-/// Whether another member may lead this one back on a development chain. The node of `dev` (`testing`) leads itself, and
-/// refuses what is below its history.
-fn may_follow_reverts(config: &NodeConfig, store: &Store) -> bool {
-    let is_for_development =
-        store.genesis().options.development || store.settings().is_for_development();
-    is_for_development && !config.testing && !is_driven(config, store)
 }
 
 /// The limit of the state trie. Members that share hashing out keep it whole unless they are told otherwise.
