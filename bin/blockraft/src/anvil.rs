@@ -43,9 +43,6 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     for note in args.other.check()? {
         output::progress(&note);
     }
-    if args.order == Some(TransactionOrder::Fees) {
-        output::progress("--order fees is not supported: transactions go into blocks as they came");
-    }
     memory::use_small_pages();
     let address = SocketAddr::new(args.host, args.port);
     ports::check_free(address, "--port")?;
@@ -163,9 +160,8 @@ async fn begin(args: &AnvilArgs, calls: &MemberCalls) -> anyhow::Result<()> {
     if let Some(timestamp) = args.timestamp {
         call(calls, "evm_setTime", json!([timestamp])).await?;
     }
-    if args.no_mining || args.auto_impersonate || args.timestamp.is_some() {
-        call(calls, "blockraft_markStart", json!([])).await?;
-    }
+    call(calls, "blockraft_orderByTip", json!([args.order == TransactionOrder::Fees])).await?;
+    call(calls, "blockraft_markStart", json!([])).await?;
     if args.timestamp.is_some() && args.block_time.is_some() {
         // Blocks that were made before the clock was set have the time of the machine.
         call(calls, "anvil_reset", json!([])).await?;

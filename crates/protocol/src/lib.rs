@@ -57,7 +57,8 @@ pub use plan::{
     WriteSet, main_account,
 };
 pub use pool::{
-    AdmitResult, IncludeError, IncludeResult, PendingNonces, Pool, PrecheckedBatch, SenderContent,
+    AdmitResult, IncludeError, IncludeResult, PendingNonces, Pool, PrecheckedBatch, Priority,
+    SenderContent,
 };
 pub use recovery::{RecoveryBalancer, RecoveryPolicy, signed_hash};
 pub use units::{

@@ -24,7 +24,7 @@ mod tests;
 
 pub use admit::{AdmitResult, PrecheckedBatch};
 pub use include::{IncludeError, IncludeResult};
-pub use offer::PendingNonces;
+pub use offer::{PendingNonces, Priority};
 
 use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;

@@ -169,6 +169,9 @@ fn register_blocks(registry: &mut Registry) {
     // anvil keeps what clients have set; Hardhat returns to its configuration.
     registry.wait("anvil_reset", 1, |api, args| reset(api, args, Command::ResetChain));
     registry.wait("hardhat_reset", 1, |api, args| reset(api, args, Command::Reset));
+    registry.wait("blockraft_orderByTip", 1, |api, args| async move {
+        api.set(Control::OrderByTip(args.required(0)?)).await
+    });
     registry.wait("blockraft_markStart", 0, |api, _| async move {
         api.develop(Command::MarkStart).await.map(drop)
     });

@@ -14,7 +14,9 @@ use blockraft_primitives::{
     SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff, Transaction,
     limits::BLOCK_TX_COUNT_MAX,
 };
-use blockraft_protocol::{AdmissionRules, Head, PendingNonces, Pool, PoolError, PrecheckedBatch};
+use blockraft_protocol::{
+    AdmissionRules, Head, PendingNonces, Pool, PoolError, PrecheckedBatch, Priority,
+};
 use blockraft_trie::StateTrie;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -435,7 +437,13 @@ impl Chain {
         let base_fee =
             next_header(spec, &parent, &attributes).base_fee_per_gas.map_or(0, u128::from);
         let (in_flight, gas_max) = (&order.in_flight, attributes.gas_limit);
-        let offered = self.pool.candidates_after(in_flight, base_fee, BLOCK_TX_COUNT_MAX, gas_max);
+        let offered = self.pool.candidates_after(
+            in_flight,
+            Priority::Age,
+            base_fee,
+            BLOCK_TX_COUNT_MAX,
+            gas_max,
+        );
         let poison = |tx: &Transaction| tx.input().starts_with(&POISON);
         let (poisoned, candidates): (Vec<_>, Vec<_>) =
             offered.into_iter().partition(|(_, tx)| poison(tx));

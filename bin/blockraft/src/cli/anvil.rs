@@ -60,8 +60,8 @@ pub(crate) struct AnvilArgs {
     #[arg(long, value_name = "PATH")]
     pub(crate) init: Option<PathBuf>,
     /// Which transactions go first into a block.
-    #[arg(long, value_enum)]
-    pub(crate) order: Option<TransactionOrder>,
+    #[arg(long, value_enum, default_value = "fees")]
+    pub(crate) order: TransactionOrder,
     /// Begin with a saved state, and save it at the end.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["load_state", "dump_state"])]
     pub(crate) state: Option<PathBuf>,
@@ -108,7 +108,7 @@ pub(crate) struct AnvilArgs {
 pub(crate) enum TransactionOrder {
     /// Those that came first.
     Fifo,
-    /// Not supported; the order stays `fifo`.
+    /// Those with the highest tip.
     Fees,
 }
 

@@ -303,3 +303,23 @@ async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
     assert_eq!(fields, json!([31337, head["hash"], { "0x0": [3, head["hash"]] }]));
     node.stop();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_highest_tip_goes_first_unless_the_order_is_fifo() {
+    // Sender and tip. The second one of the first sender cannot pass its first.
+    let sent = [(0, 1), (0, 9), (1, 5), (2, 7), (3, 5)];
+    for (flags, order) in [(&[][..], [3, 2, 4, 0, 1]), (&["--order", "fifo"], [0, 1, 2, 3, 4])] {
+        let node = Anvil::start(&[&["--no-mining"], flags].concat());
+        let accounts = node.ask("eth_accounts", json!([])).await;
+        let mut hashes = Vec::new();
+        for (sender, tip) in sent {
+            let tip = format!("{tip:#x}");
+            let tx =
+                json!({ "from": accounts[sender], "to": STRANGER, "maxPriorityFeePerGas": tip });
+            hashes.push(node.ask("eth_sendTransaction", json!([tx])).await);
+        }
+        node.ask("evm_mine", json!([])).await;
+        let block = node.ask("eth_getBlockByNumber", json!(["latest", false])).await;
+        assert_eq!(block["transactions"], json!(order.map(|at: usize| &hashes[at])), "{flags:?}");
+    }
+}

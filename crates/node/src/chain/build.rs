@@ -29,7 +29,7 @@ use blockraft_primitives::{
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, TX_RUN_SECONDS_MAX},
     without_sidecar,
 };
-use blockraft_protocol::{BlockSource, BlockWork, PendingNonces, PoolBlock};
+use blockraft_protocol::{BlockSource, BlockWork, PendingNonces, PoolBlock, Priority};
 use blockraft_rpc::Disagreement;
 use parking_lot::Mutex;
 use rayon::ThreadPool;
@@ -291,7 +291,9 @@ impl BlockBuilder {
             Cut::First(count) => count,
             Cut::Without(_) => 0,
         };
-        let candidates = pool.candidates_after(in_flight, base_fee, count_max, gas_max);
+        let priority =
+            if developed.controls().orders_by_tip { Priority::Tip } else { Priority::Age };
+        let candidates = pool.candidates_after(in_flight, priority, base_fee, count_max, gas_max);
         drop(pool);
         let in_block = candidates.into_iter().map(|(id, tx)| (id, without_sidecar(&tx)));
         let (ids, candidates) = in_block.unzip();

@@ -36,6 +36,8 @@ pub enum Control {
     Impersonation(Address, bool),
     /// Whether all accounts do.
     ImpersonateAll(bool),
+    /// Whether the highest tip goes first into a block, instead of the oldest transaction.
+    OrderByTip(bool),
 }
 
 /// What a development chain's clients have set for its next blocks and its senders.
@@ -58,6 +60,9 @@ pub struct Controls {
     pub impersonated: BTreeSet<Address>,
     /// All of them do.
     pub impersonates_all: bool,
+    /// The highest tip goes first into a block, instead of the oldest transaction.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub orders_by_tip: bool,
     /// What holds for the next block alone.
     pub next: NextBlock,
     /// Blocks that are made at once.
@@ -102,6 +107,7 @@ impl Default for Controls {
             gas_limit: None,
             impersonated: BTreeSet::new(),
             impersonates_all: false,
+            orders_by_tip: false,
             next: NextBlock::default(),
             owed: None,
         }
@@ -149,6 +155,7 @@ impl Controls {
             Control::Impersonation(address, true) => drop(new.impersonated.insert(address)),
             Control::Impersonation(address, false) => drop(new.impersonated.remove(&address)),
             Control::ImpersonateAll(all) => new.impersonates_all = all,
+            Control::OrderByTip(by_tip) => new.orders_by_tip = by_tip,
         }
         Ok(new)
     }

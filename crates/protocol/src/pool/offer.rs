@@ -49,6 +49,15 @@ impl Offers {
     }
 }
 
+/// Which of the executable transactions go first into a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// Those that were admitted first.
+    Age,
+    /// Those with the highest tip, and of these the oldest. For development chains: the cost grows with the number of senders.
+    Tip,
+}
+
 /// Each sender's next nonce after the blocks that are proposed and not applied yet. The pool stays as it is until such a
 /// block is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,30 +106,44 @@ impl Pool {
         count_max: usize,
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
-        self.candidates_after(&PendingNonces::default(), base_fee, count_max, gas_max)
+        self.candidates_after(
+            &PendingNonces::default(),
+            Priority::Age,
+            base_fee,
+            count_max,
+            gas_max,
+        )
     }
 
-    /// Executable transactions in the order of their admission, each sender's in nonce order without a gap, up to
+    /// Executable transactions in the order of their `priority`, each sender's in nonce order without a gap, up to
     /// `count_max` of them and `gas_max` of their gas limits. A sender whose next one does not pay `base_fee`, or does not
     /// fit into the gas left, is passed over. A transaction that asks for more than `gas_max` by itself is returned without
     /// counting its gas: the engine refuses it, and the block lists it as dropped.
     ///
-    /// The cost grows with the transactions returned and the senders skipped, not with the size of the pool.
+    /// By age, the cost grows with the transactions returned and the senders skipped, not with the size of the pool.
     pub fn candidates_after(
         &self,
         in_flight: &PendingNonces,
+        priority: Priority,
         base_fee: u128,
         count_max: usize,
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
         let mut heads = self.offers.by_age.iter().peekable();
-        let mut runs = BinaryHeap::<Run<'_>>::new();
+        let mut runs = BinaryHeap::<(u128, Run<'_>)>::new();
+        let tip = |run: &Run<'_>| match priority {
+            Priority::Age => 0,
+            Priority::Tip => {
+                run.slot.transaction.effective_tip_per_gas(base_fee as u64).unwrap_or(0)
+            }
+        };
         let mut chosen = Vec::new();
         let (mut gas_left, mut misfits) = (gas_max, 0);
         while chosen.len() < count_max && gas_left >= TX_GAS_MIN && misfits < MISFIT_COUNT_MAX {
-            // A sender joins the heap once its first transaction is older than the top, so the top is always the oldest.
+            // By age, a sender joins the heap only once its first transaction is older than the top.
             while let Some(&(id, head)) = heads.peek()
-                && runs.peek().is_none_or(|run| *id < run.slot.id)
+                && (priority == Priority::Tip
+                    || runs.peek().is_none_or(|(_, run)| *id < run.slot.id))
             {
                 heads.next();
                 if in_flight.held.contains(&head.sender) {
@@ -128,10 +151,11 @@ impl Pool {
                 }
                 let nonce = in_flight.next_nonce(head.sender);
                 if nonce.is_some() || head.fee_cap >= base_fee {
-                    runs.extend(self.senders.get(&head.sender).and_then(|s| Run::new(s, nonce)));
+                    let run = self.senders.get(&head.sender).and_then(|s| Run::new(s, nonce));
+                    runs.extend(run.map(|run| (tip(&run), run)));
                 }
             }
-            let Some(run) = runs.pop() else { break };
+            let Some((_, run)) = runs.pop() else { break };
             let tx = &run.slot.transaction;
             let gas = if tx.gas_limit() > gas_max { 0 } else { tx.gas_limit() };
             if tx.max_fee_per_gas() < base_fee {
@@ -143,7 +167,7 @@ impl Pool {
             }
             gas_left -= gas;
             chosen.push((run.slot.id, tx.clone()));
-            runs.extend(run.advance());
+            runs.extend(run.advance().map(|run| (tip(&run), run)));
         }
         chosen
     }

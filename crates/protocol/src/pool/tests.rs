@@ -444,10 +444,10 @@ fn what_is_in_flight_is_not_offered_again() {
     assert_eq!(ids_of(&first), [0, 1, 2]);
     let mut in_flight = PendingNonces::new();
     in_flight.add(first.iter().map(|(_, tx)| tx));
-    let second = fixture.pool.candidates_after(&in_flight, 1, 3, BLOCK_GAS);
+    let second = fixture.pool.candidates_after(&in_flight, Priority::Age, 1, 3, BLOCK_GAS);
     assert_eq!(ids_of(&second), [3, 4, 5]);
     in_flight.add(second.iter().map(|(_, tx)| tx));
-    let third = fixture.pool.candidates_after(&in_flight, 1, 9, BLOCK_GAS);
+    let third = fixture.pool.candidates_after(&in_flight, Priority::Age, 1, 9, BLOCK_GAS);
     assert_eq!(ids_of(&third), [6, 7]);
 
     for ids in [&[0, 1, 2][..], &[3, 4, 5], &[6, 7]] {

@@ -98,7 +98,8 @@ impl Model {
             in_flight.add(cut.chosen.iter().map(|(_, tx)| tx));
             in_flight.add_dropped(cut.dropped.iter().map(|(_, tx)| tx));
         }
-        let mut chosen = self.leader.pool.candidates_after(&in_flight, 6, count, u64::MAX);
+        let mut chosen =
+            self.leader.pool.candidates_after(&in_flight, Priority::Age, 6, count, u64::MAX);
         let mut next: BTreeMap<Address, u64> = BTreeMap::new();
         for (_, tx) in &chosen {
             let state = self.leader.accounts[&tx.signer()].nonce;
