@@ -122,6 +122,20 @@ impl AdmissionRules {
             },
         }
     }
+
+    /// The rules of the block at `timestamp` on top of `parent`, if a fork that changes them begins with it. They have no limit of
+    /// a block's gas, which is a setting.
+    pub fn of_new_fork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
+        let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
+        let rules = Self::at(spec, &Header { timestamp, ..parent.clone() }, &options);
+        (rules.forks != Self::at(spec, parent, &options).forks).then_some(rules)
+    }
+
+    /// Whether the fork allows a transaction that was admitted under an earlier one.
+    pub(crate) fn allow(&self, tx: &Transaction) -> bool {
+        let has_gas = || check_amsterdam_gas(tx, recipient_of(tx, tx.signer())).is_ok();
+        check_fork(tx, self).is_ok() && (!self.forks.amsterdam || has_gas())
+    }
 }
 
 /// Decodes and checks a raw transaction and recovers its sender.

@@ -145,8 +145,7 @@ async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
     let paid = receipt(&clients[1], send(&clients[1], paid).await).await;
     assert_eq!((&paid["status"], paid["logs"].as_array().unwrap().len()), (&json!("0x1"), 1));
 
-    // The transaction that the fork made invalid leaves the pool, and its sender can go on.
-    receipt(&clients[0], send(&clients[0], transfer(&late, 0, payer.address())).await).await;
+    // The transaction that the fork made invalid has left the pool, although it still waited, and its sender can go on.
     for client in &clients {
         eventually("it leaves the pool", PATIENCE, async || {
             let known = call(client, "eth_getTransactionByHash", vec![json!(outdated)]).await;
@@ -154,6 +153,7 @@ async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
         })
         .await;
     }
+    receipt(&clients[0], send(&clients[0], transfer(&late, 0, payer.address())).await).await;
     let next = send(&clients[0], transfer(&late, 1, payer.address())).await;
     let number = receipt(&clients[0], next).await["blockNumber"].clone();
     let list = call(&clients[2], "eth_getBlockAccessList", vec![number]).await.unwrap();

@@ -29,11 +29,16 @@ use blockraft_primitives::{
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, TX_RUN_SECONDS_MAX},
     without_sidecar,
 };
-use blockraft_protocol::{BlockSource, BlockWork, PendingNonces, PoolBlock, Priority};
+use blockraft_protocol::{
+    AdmissionRules, BlockSource, BlockWork, PendingNonces, PoolBlock, Priority,
+};
 use blockraft_rpc::Disagreement;
 use parking_lot::Mutex;
 use rayon::ThreadPool;
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
 
 /// Prefix of the extra data of a cluster's own blocks; term and proposer follow.
 pub(crate) const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
@@ -124,9 +129,23 @@ struct Plan {
     ids: Vec<AdmissionId>,
     /// One for each id, in the order of execution.
     candidates: Vec<Transaction>,
+    /// What the pool holds that a fork forbids from this block on.
+    outdated: Vec<(AdmissionId, Transaction)>,
     /// Index of the last log entry that the pool had applied when they were taken from it.
     pool_index: u64,
     stages: BuildStages,
+}
+
+impl Plan {
+    /// Adds the outdated transactions to those that the block drops.
+    fn drop_outdated(&mut self, built: &mut BuiltBlock) {
+        let dropped: BTreeSet<_> = built.dropped.iter().map(|(at, _)| self.ids[*at]).collect();
+        for (id, tx) in self.outdated.drain(..).filter(|(id, _)| !dropped.contains(id)) {
+            built.dropped.push((self.ids.len(), DropReason::Invalid));
+            self.ids.push(id);
+            self.candidates.push(tx);
+        }
+    }
 }
 
 /// Starts the threads that make blocks.
@@ -258,6 +277,7 @@ impl BlockBuilder {
             (plan.ids, plan.candidates) = (vec![id], vec![without_sidecar(tx)]);
             built.dropped = vec![(0, DropReason::Poison)];
         }
+        plan.drop_outdated(&mut built);
         report_dropped(&built, &plan.candidates);
         let gas_limits = built.transactions.iter().map(|tx| tx.gas_limit()).sum();
         self.gas_ratio.record(gas_limits, built.gas_used);
@@ -294,12 +314,23 @@ impl BlockBuilder {
         let priority =
             if developed.controls().orders_by_tip { Priority::Tip } else { Priority::Age };
         let candidates = pool.candidates_after(in_flight, priority, base_fee, count_max, gas_max);
+        let new_fork = AdmissionRules::of_new_fork(settings.spec(), &parent, timestamp);
+        let outdated = new_fork.map_or_else(Vec::new, |rules| pool.outdated(in_flight, &rules));
         drop(pool);
         let in_block = candidates.into_iter().map(|(id, tx)| (id, without_sidecar(&tx)));
         let (ids, candidates) = in_block.unzip();
         stages.cut = timelines.now();
-        let plan =
-            Plan { settings, developed, parent, attributes, ids, candidates, pool_index, stages };
+        let plan = Plan {
+            settings,
+            developed,
+            parent,
+            attributes,
+            ids,
+            candidates,
+            outdated,
+            pool_index,
+            stages,
+        };
         Ok((plan, head.number, unapplied))
     }
 

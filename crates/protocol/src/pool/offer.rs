@@ -4,6 +4,7 @@ use super::{
     Pool,
     sender::{Sender, SenderSummary, Slot},
 };
+use crate::AdmissionRules;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{
     Address,
@@ -97,6 +98,19 @@ impl Pool {
     /// Whether a block with this base fee would have anything to run.
     pub fn has_executable(&self, base_fee: u128) -> bool {
         self.offers.by_fee.last().is_some_and(|(fee_cap, _)| *fee_cap >= base_fee)
+    }
+
+    /// The transactions that the `rules` of a new fork forbid, executable or not. The fork's first block drops them.
+    pub fn outdated(
+        &self,
+        in_flight: &PendingNonces,
+        rules: &AdmissionRules,
+    ) -> Vec<(AdmissionId, Transaction)> {
+        let waits = |tx: &Transaction| in_flight.next_nonce(tx.signer()) <= Some(tx.nonce());
+        let live = self.records().filter(|record| record.replaced_at.is_none());
+        live.filter(|record| waits(&record.transaction) && !rules.allow(&record.transaction))
+            .map(|record| (record.id, record.transaction.clone()))
+            .collect()
     }
 
     /// The candidates of the next block when no block is pending; see [`Self::candidates_after`].
