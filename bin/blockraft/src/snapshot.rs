@@ -76,6 +76,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(serde_json::Value, Stri
     let text = format!(
         "{datadir} has everything up to block {block}\n\n\
          next: blockraft node --datadir {datadir} {addresses}\n\
+         with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          then, for others: blockraft member add --help"
     );
     Ok((done, text))

@@ -224,7 +224,7 @@ pub const RPC_SOCKET_READ_COUNT_MAX: usize = 8;
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
 /// Blocks of a snapshot that subscribers get one by one; with more, a subscription ends.
 pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
-/// Gas of an `eth_call` (geth: 50 million).
+/// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's limit.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
 /// Calls, and reads, that have begun and may wait for a thread between two turns.
 pub const RPC_STARTED_COUNT_MAX: usize = 64;

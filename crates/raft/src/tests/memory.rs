@@ -169,7 +169,7 @@ pub(crate) struct MemoryLog {
     released: Condvar,
     /// The next append fails.
     pub(super) broken: AtomicBool,
-    /// So many writes find the disk full.
+    /// The number of writes that find the disk full.
     pub(super) full_count: AtomicU64,
 }
 
