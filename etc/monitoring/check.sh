@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # The alert rules with their tests, and the dashboard: its queries are valid, and all metrics that it and the rules name exist.
-# Needs promtool (Debian: prometheus) and python3.
+# Usage: check.sh [BLOCKRAFT]; with the program, promtool also reads a running node's metrics, at PORT.
+# Needs promtool (Debian: prometheus), python3 and curl.
 set -euo pipefail
+binary="${1:+$(realpath "$1")}"
 cd "$(dirname "$0")"
 
 promtool check config --syntax-only prometheus.yml
@@ -21,3 +23,11 @@ unknown = {name for name in named if re.sub(r"_bucket$", "", name) not in known}
 sys.exit(f"no such metrics: {sorted(unknown)}" if unknown else 0)
 PY
 promtool check rules "$work/queries.yml"
+
+[ -n "$binary" ] || exit 0
+url="http://127.0.0.1:${PORT:-21945}"
+"$binary" dev --silent --port "${url##*:}" --datadir "$work/data" >/dev/null 2>"$work/log" &
+trap 'kill $!; wait; rm -rf "$work"' EXIT
+curl -fsS --noproxy '*' --retry 20 --retry-delay 1 --retry-connrefused "$url/readyz" >/dev/null 2>&1 || { cat "$work/log" >&2; exit 1; }
+curl -fsS --noproxy '*' -H 'content-type: application/json' -d '{"jsonrpc":"2.0","id":1,"method":"evm_mine"}' "$url" >/dev/null
+curl -fsS --noproxy '*' "$url/metrics" | promtool check metrics
