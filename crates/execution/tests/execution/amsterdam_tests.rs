@@ -23,7 +23,7 @@ use alloy_rlp::Decodable;
 use blockraft_execution::{
     BlockInput, ExecutedBlock, StateDatabase, evm_env, execute_block, execute_listed,
 };
-use blockraft_primitives::MemoryState;
+use blockraft_primitives::{AccountChange, MemoryState, StateReader};
 use rand::{SeedableRng, rngs::SmallRng};
 use revm::database::{State, WrapDatabaseRef};
 use std::borrow::Cow;
@@ -39,7 +39,8 @@ pub(crate) fn check(input: &BlockInput<'_>, parent: &MemoryState) {
     validate_block_access_list(&list, input.transactions.len()).unwrap();
     same(&list, &oracle(input, parent));
     let by_list = execute_listed(input, parent, &list, None).unwrap();
-    assert_eq!(by_list.map(without_wipes), Some(without_wipes(block)));
+    let comparable = |block| without_wipes(block, parent);
+    assert_eq!(by_list.map(comparable), Some(comparable(block)));
 }
 
 fn decoded(access_list: &Option<Bytes>) -> BlockAccessList {
@@ -89,12 +90,14 @@ pub(crate) fn same(got: &BlockAccessList, expected: &BlockAccessList) {
     assert_eq!(addresses(got), addresses(expected));
 }
 
-/// A creation where there was nothing but ether says that old storage goes, of which there is none. The list does not tell
-/// it from a first transaction.
-fn without_wipes(mut block: ExecutedBlock) -> ExecutedBlock {
-    for account in &mut block.diff.accounts {
-        account.storage_wiped = false;
-    }
+/// Removes wipes of storage that the parent does not have. A creation where there was nothing but ether makes one, also if the
+/// contract destroys itself at once and leaves the account as it was. The list does not show that.
+fn without_wipes(mut block: ExecutedBlock, parent: &MemoryState) -> ExecutedBlock {
+    block.diff.accounts.retain_mut(|account| {
+        account.storage_wiped &= parent.has_storage(account.address).unwrap();
+        let is_unchanged = account.change == AccountChange::Unchanged && account.storage.is_empty();
+        account.storage_wiped || !is_unchanged
+    });
     block
 }
 
