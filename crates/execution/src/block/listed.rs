@@ -78,7 +78,8 @@ impl<'a> ListedBlock<'a> {
     }
 
     /// Executes the block on all threads of the current rayon pool and checks its header, as
-    /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is wrong.
+    /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is wrong, or if the block changes
+    /// more than a list can hold.
     pub fn execute(&self) -> Option<ExecutedBlock> {
         let ((before, access_list), transactions) = rayon::join(
             || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
@@ -145,7 +146,7 @@ impl<'a> ListedBlock<'a> {
 }
 
 /// Executes a block with its access list. Returns `None` if [`execute_block`](crate::execute_block) has to: the list or the block
-/// is wrong.
+/// is wrong, or the block changes more than a list can hold.
 pub fn execute_listed(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

@@ -18,7 +18,7 @@ use alloy_evm::{
     },
 };
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, Bytes, U256, address, b256};
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, b256, bytes};
 use alloy_rlp::Decodable;
 use blockraft_execution::{
     BlockInput, ExecutedBlock, StateDatabase, evm_env, execute_block, execute_listed,
@@ -224,4 +224,27 @@ fn a_transfer_depends_on_the_existence_of_its_receiver() {
     let input = chain.input(&block);
     parallel_tests::check(&mut SmallRng::seed_from_u64(1), &input, &parent);
     check(&input, &parent);
+}
+
+#[test]
+fn a_block_that_changes_more_than_its_list_shows_runs_without_it() {
+    let old = user(1).create(0);
+    let create =
+        |input| TxEip1559 { to: TxKind::Create, gas_limit: 1_000_000, input, ..call(0, old, 0) };
+    let rows = [
+        ("created over storage", 5, create(bytes!("00"))),
+        ("created over storage and destroyed at once", 5, create(bytes!("30ff"))),
+        ("empty and touched", 0, call(0, old, 0)),
+    ];
+    for (name, wei, tx) in rows {
+        let mut chain = Chain::new(rules_of("Amsterdam"));
+        chain.fund(old, wei);
+        chain.state.storage.entry(old).or_default().insert(U256::from(1), U256::from(2));
+        let parent = chain.state.clone();
+        let block = chain.build(&[from(user(1), tx)]);
+        assert!(!chain.state.has_storage(old).unwrap(), "{name}");
+        let list = decoded(&block.access_list);
+        let by_list = execute_listed(&chain.input(&block), &parent, &list, None).unwrap();
+        assert!(by_list.is_none(), "{name}");
+    }
 }

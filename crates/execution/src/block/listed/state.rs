@@ -3,6 +3,7 @@
 use crate::{
     evm::{
         codes::{CodeCache, code_of},
+        collision::is_open,
         database::{DatabaseError, account_of},
     },
     rwset::bytecode,
@@ -149,11 +150,9 @@ impl ListedAccount {
             && listed.nonce.is_strict()
             && listed.code_hash.is_strict()
             && listed.slots.values().all(|slot| slot.values.is_strict());
-        // The list does not have old storage that a creation clears.
-        let is_open = before.is_some_and(|account| account.nonce == 0 && !account.has_code());
-        let drops_storage =
-            is_open && !account.nonce_changes.is_empty() && reader.has_storage(address)?;
-        Ok((is_strict && !drops_storage).then_some(listed))
+        // The list does not show that an empty account is deleted when it is touched (EIP-161).
+        let is_empty = before.is_some_and(|account| account.is_empty());
+        Ok((is_strict && !is_empty).then_some(listed))
     }
 
     /// Compares the account after a step with the list. Returns the number of its changes, `None` if the list has other values.
@@ -179,12 +178,7 @@ impl ListedAccount {
             balance: self.balance.at(step),
             code_hash: self.code_hash.at(step),
         };
-        // An account that was empty before the block stays until it is touched.
-        if account.is_empty() {
-            self.before.filter(|before| before.is_empty())
-        } else {
-            Some(account)
-        }
+        (!account.is_empty()).then_some(account)
     }
 
     fn diff(&self, address: Address) -> Option<AccountDiff> {
@@ -196,7 +190,7 @@ impl ListedAccount {
         if now.is_empty() {
             let change = AccountChange::Deleted;
             let gone = AccountDiff { address, change, storage_wiped: true, storage: Vec::new() };
-            return self.before.filter(|before| !before.is_empty()).map(|_| gone);
+            return self.before.map(|_| gone);
         }
         let changed =
             self.slots.iter().filter(|(_, slot)| slot.values.last() != slot.values.before);
@@ -290,6 +284,13 @@ impl<'a> ListedState<'a> {
         }
     }
 
+    /// Whether a creation at this address clears old storage, which the list does not show. Also `true` if the state cannot be
+    /// read: execution without the list reports that.
+    fn has_storage_to_lose(&self, address: &Address, listed: &ListedAccount) -> bool {
+        listed.before.as_ref().is_some_and(is_open)
+            && self.reader.has_storage(*address).unwrap_or(true)
+    }
+
     /// Compares an account after a plain transfer with the list. Returns the number of its changes, `None` if they differ.
     pub(super) fn confirm_transfer(
         &self,
@@ -303,6 +304,9 @@ impl<'a> ListedState<'a> {
     /// The same for an account that a transaction loaded, as revm leaves it.
     pub(super) fn confirm(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
         let listed = self.find(address)?;
+        if left.is_created() && self.has_storage_to_lose(address, listed) {
+            return None;
+        }
         let is_gone = left.is_selfdestructed();
         let now = if is_gone { Account::default() } else { account_of(&left.info) };
         let mut changes = listed.confirm(step, &now)?;
@@ -321,6 +325,10 @@ impl<'a> ListedState<'a> {
         let mut changes = 0;
         for account in own {
             let listed = self.find(&account.address)?;
+            // Such a list does not say where something was created.
+            if self.has_storage_to_lose(&account.address, listed) {
+                return None;
+            }
             set(&listed.is_loaded);
             for change in &account.balance_changes {
                 let step = change.block_access_index.get();
