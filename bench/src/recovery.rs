@@ -51,7 +51,8 @@ pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
     Ok(report.holds())
 }
 
-fn signed(number: u64) -> anyhow::Result<SignedHash> {
+/// The signature of a number.
+pub(crate) fn signed(number: u64) -> anyhow::Result<SignedHash> {
     let signer = PrivateKeySigner::from_bytes(&keccak256(number.to_be_bytes()))?;
     let hash = keccak256(signer.address());
     Ok(SignedHash::new(&signer.sign_hash_sync(&hash)?, hash))

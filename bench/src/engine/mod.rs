@@ -54,6 +54,8 @@ enum Group {
     Mix,
     /// Blocks with access lists.
     Amsterdam,
+    /// Calls of the precompile that recovers signers.
+    Ecrecover,
 }
 
 /// Measures a group of rows, with a number of repetitions.
@@ -81,13 +83,14 @@ pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
     let mut report = Report::default();
     let repeats = args.repeats as usize;
     let wanted = |group| args.only.is_empty() || args.only.contains(&group);
-    let groups: [(Group, Measure); 6] = [
+    let groups: [(Group, Measure); 7] = [
         (Group::Traced, rows::measure_tracking),
         (Group::Threads, rows::threads),
         (Group::Hot, rows::hot),
         (Group::Seeds, rows::outcomes),
         (Group::Mix, rows::mix),
         (Group::Amsterdam, amsterdam::measure),
+        (Group::Ecrecover, rows::recoveries),
     ];
     for (group, measure) in groups {
         if wanted(group) {

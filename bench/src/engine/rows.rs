@@ -448,3 +448,20 @@ pub(super) fn mix(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     );
     Ok(())
 }
+
+/// Signatures that calls carry, on one thread.
+pub(super) fn recoveries(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
+    ThreadPoolBuilder::new().num_threads(1).build()?.install(|| {
+        let bench = Bench::new(World::new()?.recoveries()?);
+        let (mut plain, mut engine) = (Times::default(), Times::default());
+        for _ in 0..repeats {
+            plain.0.push(bench.plain_block(THREAD)?);
+            engine.0.push(bench.engine(Vec::new(), 1, THREAD)?.0);
+        }
+        let [alone, together] = [&plain, &engine].map(|times| times.micros_each(&bench.workload));
+        let what = "1 thread, plain loop over engine: calls of ecrecover".to_owned();
+        let detail = format!("{together:.1} us each instead of {alone:.1}");
+        report.add(what, (plain.over(&engine), "x"), detail, FREE);
+        Ok(())
+    })
+}

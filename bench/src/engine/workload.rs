@@ -3,7 +3,7 @@
 //! The heavy call is a swap in `contracts/Pool.sol`: some 24 reads and 10 writes of storage, two tokens
 //! moved, and the arithmetic of a concentrated-liquidity exchange.
 
-use crate::predeploys::predeploys;
+use crate::{predeploys::predeploys, recovery::signed};
 use alloy_consensus::{
     Header, Sealable, Sealed, SignableTransaction, Transaction as _, TxEip1559,
     transaction::Recovered,
@@ -16,6 +16,7 @@ use alloy_sol_types::{SolCall, SolValue, sol};
 use anyhow::{Context, ensure};
 use blockraft_execution::{BlockAttributes, BlockInput, build_block, evm_env};
 use blockraft_primitives::{Account, ChainSpec, MemoryState, Receipt, Transaction, network};
+use blockraft_recovery::SignedHash;
 use std::{collections::BTreeMap, sync::Arc};
 
 const TOKEN_CREATION_CODE: &str = include_str!("../../contracts/Token.bin");
@@ -32,6 +33,7 @@ const GWEI: u128 = 1_000_000_000;
 /// Transactions of a block of each kind: enough that one run takes tens of milliseconds.
 const TRANSFERS: u64 = 10_000;
 const TOKEN_TRANSFERS: u64 = 4_000;
+const RECOVERIES: u64 = 1_000;
 pub(super) const SWAPS: u64 = 240;
 
 sol! {
@@ -262,6 +264,18 @@ impl World {
         self.workload(name, |world| {
             let to = |n: u64| if n.is_multiple_of(every) { 0 } else { n };
             (0..TOKEN_TRANSFERS).map(|n| world.pay_token(n, to(n))).collect()
+        })
+    }
+
+    /// Calls of the `ecrecover` precompile, each with another signed hash.
+    pub(super) fn recoveries(self) -> anyhow::Result<Workload> {
+        let signed = (0..RECOVERIES).map(signed).collect::<anyhow::Result<Vec<_>>>()?;
+        self.workload("ecrecover", |world| {
+            let call = |(n, SignedHash { hash, recovery_id, r, s })| {
+                let input = (hash, U256::from(27 + recovery_id), r, s).abi_encode().into();
+                world.tx(user(n), Address::with_last_byte(1), input, 100_000, 0)
+            };
+            (0..).zip(signed).map(call).collect()
         })
     }
 

@@ -16,6 +16,7 @@ pub(crate) mod plain;
 pub(crate) mod prefetch;
 pub(crate) mod prologue;
 pub(crate) mod refusal;
+pub(crate) mod signatures;
 pub(crate) mod source;
 pub(crate) mod system;
 pub(crate) mod system_calls;

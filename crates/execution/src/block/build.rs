@@ -10,6 +10,7 @@ use crate::{
         env::{BlockAttributes, evm_env, next_header},
         error::ExecutionError,
         input::{BuildInput, ExecutionOptions},
+        prefetch::KeccakPrefetch,
         refusal::Refusal,
     },
     rules::gas::tx_gas_min,
@@ -138,7 +139,9 @@ fn try_to_run(
     let options = RunnerOptions { tx_count: expected, ..options };
     let mut runner = Runner::begin(spec, env, state, &header, options)?;
     let mut selection = Selection::new(spec, &header, attributes, expected);
+    let prefetch = KeccakPrefetch::new(candidates.iter());
     for (index, tx) in candidates.iter().enumerate() {
+        prefetch.prepare(index);
         if index >= count || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx) {
             selection.skip(index, tx.signer());
             continue;

@@ -5,7 +5,7 @@ mod chains;
 pub(crate) mod mappings;
 
 use super::balances::BalanceReads;
-use super::{collision, database::DatabaseError, watchdog::Watch};
+use super::{collision, database::DatabaseError, signatures, watchdog::Watch};
 use alloy_evm::{EthEvm, EvmEnv, eth::EthEvmContext, precompiles::PrecompilesMap};
 use alloy_primitives::{Address, U256};
 use revm::{
@@ -36,12 +36,14 @@ pub(crate) const OVERDUE: &str = "ran past its time";
 
 type Context<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
 
-/// An EVM with these instructions.
+/// An EVM with these instructions, and the `ecrecover` of [`signatures`].
 pub(crate) fn new_evm<DB: BlockDatabase>(
     db: DB,
     env: EvmEnv,
 ) -> EthEvm<DB, NoOpInspector, PrecompilesMap> {
+    let precompiles = signatures::precompiles(env.cfg_env.spec);
     let mut evm = collision::new_evm(db, env).into_inner();
+    evm.precompiles = precompiles;
     let database = &mut evm.ctx.journaled_state.database;
     let (watched, recorded) = (database.watch().is_set(), database.balances().is_some());
     let table = evm.instruction.instruction_table_mut();

@@ -4,7 +4,10 @@
 //! known from the call: that of the sender and those of accounts in the arguments, in the mappings that the same function used
 //! last time. Hashed for several transactions at once they take half as long. A wrong guess only costs time.
 
-use super::instructions::mappings::{EntryKey, cache_hashes, drain_misses};
+use super::{
+    instructions::mappings::{EntryKey, cache_hashes, drain_misses},
+    signatures,
+};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, B256, U256};
 use blockraft_keccak::hash_short;
@@ -73,8 +76,13 @@ impl<'a> KeccakPrefetch<'a> {
         Self { transactions, groups }
     }
 
-    /// Puts the hashes for the transaction at `index` into this thread's cache.
+    /// Puts the hashes for the transaction at `index` into this thread's cache. The first of a group announces the group's
+    /// [`signatures`].
     pub(crate) fn prepare(&self, index: usize) {
+        if index.is_multiple_of(TOGETHER) {
+            let rest = &self.transactions[index..];
+            signatures::expect(&rest[..rest.len().min(TOGETHER)]);
+        }
         let hashes = self.group(index).iter().filter(|predicted| predicted.index == index);
         cache_hashes(hashes.map(|predicted| (&predicted.key, predicted.hash)));
     }

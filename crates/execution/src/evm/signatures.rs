@@ -1,0 +1,182 @@
+//! The `ecrecover` precompile, with signatures that are recovered together.
+//!
+//! Its input is known ahead where a call carries it whole: hash, v, r and s as four words in a row. When a contract asks for one
+//! of those, the ones that follow it are recovered with it, in vector lanes. A wrong guess only costs time. A hash that the
+//! contract computes itself is not known, and its signature is recovered alone.
+
+use alloy_consensus::Transaction as _;
+use alloy_evm::precompiles::PrecompilesMap;
+use alloy_primitives::{
+    Address, B256, Bytes, FixedBytes, U256,
+    map::{Entry, FbMap},
+};
+use blockraft_primitives::Transaction;
+use blockraft_recovery::{Recoverer, SignedHash};
+use revm::{
+    precompile::{
+        EthPrecompileOutput, EthPrecompileResult, Precompile, PrecompileId, PrecompileSpecId,
+        Precompiles, call_eth_precompile,
+        secp256k1::{ECRECOVER, ec_recover_run},
+    },
+    primitives::hardfork::SpecId,
+};
+use std::{
+    cell::RefCell,
+    sync::{LazyLock, OnceLock},
+};
+
+/// Bytes of the precompile's input.
+const INPUT_LEN: usize = 128;
+
+/// The precompile's price in every fork.
+const GAS: u64 = 3_000;
+
+/// Signatures that are recovered together, at most. More gain little, and cost more if they are not asked for.
+const BATCH_LEN_MAX: usize = 16;
+
+/// The seed is known, so a signature can be made that the lanes give up on. It then takes a third longer than it does alone.
+static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::ZERO));
+
+thread_local! {
+    static EXPECTED: RefCell<Expected> = RefCell::default();
+}
+
+/// The inputs that the next transactions of a thread carry.
+#[derive(Debug, Default)]
+struct Expected {
+    /// Positions in `signed`.
+    positions: FbMap<INPUT_LEN, usize>,
+    signed: Vec<SignedHash>,
+    /// The signers of the first of `signed`.
+    signers: Vec<Option<Address>>,
+}
+
+/// revm's precompiles of a fork, with this `ecrecover`.
+pub(crate) fn precompiles(fork: SpecId) -> PrecompilesMap {
+    static SETS: [OnceLock<Precompiles>; PrecompileSpecId::NEXT as usize + 1] =
+        [const { OnceLock::new() }; _];
+    let fork = PrecompileSpecId::from_spec_id(fork);
+    PrecompilesMap::from_static(SETS[fork as usize].get_or_init(|| {
+        let mut set = Precompiles::new(fork).clone();
+        let run =
+            |input: &_, gas, reservoir| Ok(call_eth_precompile(recover, input, gas, reservoir));
+        set.extend([Precompile::new(PrecompileId::EcRec, *ECRECOVER.address(), run)]);
+        set
+    }))
+}
+
+/// Notes the inputs in the transactions that this thread runs next, and forgets earlier ones.
+pub(crate) fn expect(transactions: &[&Transaction]) {
+    EXPECTED.with_borrow_mut(|expected| {
+        if !expected.signed.is_empty() {
+            *expected = Expected::default();
+        }
+        transactions.iter().for_each(|tx| expected.add(tx.input()));
+    });
+}
+
+/// The precompile.
+fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
+    let whole = input.first_chunk().filter(|_| gas_limit >= GAS);
+    let signer = whole.and_then(|input| EXPECTED.with_borrow_mut(|all| all.signer(input)));
+    let Some(signer) = signer else { return ec_recover_run(input, gas_limit) };
+    let output = signer.map_or_else(Bytes::new, |signer| signer.into_word().into());
+    Ok(EthPrecompileOutput::new(GAS, output))
+}
+
+impl Expected {
+    /// Adds the inputs in a call's data. They do not overlap, so each is paid for with its bytes.
+    fn add(&mut self, data: &[u8]) {
+        // Words end where the data does, with a selector before them or without.
+        let mut rest = &data[data.len() % 32..];
+        while let Some((input, after)) = rest.split_first_chunk() {
+            let Some(signed) = parse(input) else {
+                rest = &rest[32..];
+                continue;
+            };
+            if let Entry::Vacant(entry) = self.positions.entry(FixedBytes(*input)) {
+                entry.insert(self.signed.len());
+                self.signed.push(signed);
+            }
+            rest = after;
+        }
+    }
+
+    /// The signer, if there is one; outer `None` for an input that is not expected, or too far ahead.
+    fn signer(&mut self, input: &[u8; INPUT_LEN]) -> Option<Option<Address>> {
+        let at = *self.positions.get(&FixedBytes(*input))?;
+        let next = self.signers.len()..self.signed.len().min(self.signers.len() + BATCH_LEN_MAX);
+        if next.contains(&at) {
+            self.signers.extend(RECOVERER.addresses(&self.signed[next]));
+        }
+        self.signers.get(at).copied()
+    }
+}
+
+/// The signature in an input; `None` unless v is 27 or 28.
+fn parse(input: &[u8; INPUT_LEN]) -> Option<SignedHash> {
+    let [hash, [zeros @ .., v @ (27 | 28)], r, s] = input.as_chunks::<32>().0 else { return None };
+    let [r, s] = [*r, *s].map(U256::from_be_bytes);
+    (*zeros == [0; 31]).then(|| SignedHash { r, s, recovery_id: v - 27, hash: hash.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::evm::testing::unsigned;
+    use alloy_consensus::TxEip1559;
+    use alloy_primitives::keccak256;
+
+    /// Half of these have a signer. Among them are high values of s, and numbers that are out of range.
+    fn input(number: u8) -> Vec<u8> {
+        let random = |salt: u8| keccak256([number, salt]);
+        let (r, s) = match number % 10 {
+            7 => (B256::ZERO, random(2)),
+            8 => (random(1), B256::repeat_byte(0xff)),
+            _ => (random(1), random(2)),
+        };
+        [random(0), B256::with_last_byte(27 + number % 2), r, s].concat()
+    }
+
+    fn expect_call(data: Vec<u8>) {
+        expect(&[&unsigned(Address::ZERO, TxEip1559 { input: data.into(), ..Default::default() })]);
+    }
+
+    fn counts() -> (usize, usize) {
+        EXPECTED.with_borrow(|expected| (expected.signed.len(), expected.signers.len()))
+    }
+
+    #[test]
+    fn expected_inputs_are_recovered_together_and_answered_as_by_revm() {
+        let inputs: Vec<Vec<u8>> = (0..40).map(input).collect();
+        // A selector, another argument, and the inputs.
+        expect_call([vec![9; 4 + 32], inputs.concat()].concat());
+        assert_eq!(counts(), (40, 0), "nothing is recovered before it is asked for");
+        assert_eq!(recover(&inputs[39], GAS), ec_recover_run(&inputs[39], GAS));
+        assert_eq!(counts(), (40, 0), "that one is too far ahead");
+        recover(&inputs[0], GAS).unwrap();
+        assert_eq!(counts(), (40, BATCH_LEN_MAX));
+        for input in &inputs {
+            let (longer, shorter) = ([&input[..], &[1]].concat(), &input[..INPUT_LEN - 1]);
+            for (input, gas) in
+                [(&input[..], GAS), (input, GAS - 1), (&longer, GAS), (shorter, GAS)]
+            {
+                assert_eq!(recover(input, gas), ec_recover_run(input, gas));
+            }
+        }
+        assert_eq!(counts(), (40, 40));
+        assert!(EXPECTED.with_borrow(|expected| expected.signers.iter().flatten().count()) > 10);
+    }
+
+    #[test]
+    fn other_values_of_v_are_not_expected() {
+        for (at, byte) in [(63, 0), (63, 29), (62, 1), (32, 1)] {
+            let mut input = input(1);
+            input[at] = byte;
+            expect_call(input);
+            assert_eq!(counts(), (0, 0));
+        }
+        expect_call(input(1));
+        assert_eq!(counts(), (1, 0));
+    }
+}
