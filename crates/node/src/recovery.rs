@@ -26,7 +26,7 @@ const CHUNK_LEN_MAX: usize = 64;
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
-/// The process's only [`Recoverer`].
+/// Recovers the senders of all that may join the chain.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
     // With a seed that others know, they could make signatures that take longer.
     let recoverer = Recoverer::new(B256::random());

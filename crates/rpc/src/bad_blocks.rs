@@ -1,10 +1,7 @@
 //! `debug_getBadBlocks`: payloads that this member checked and found invalid.
 
-use crate::{convert, registry::Registry};
-use alloy_consensus::{
-    Block, Sealable, TxEnvelope,
-    transaction::{Recovered, SignerRecoverable},
-};
+use crate::{convert, registry::Registry, senders};
+use alloy_consensus::{Block, Sealable, TxEnvelope};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{SealedBlock, limits::RPC_BAD_BLOCK_COUNT_MAX};
 use parking_lot::Mutex;
@@ -42,13 +39,11 @@ struct BadBlock {
 impl BadBlock {
     fn new(block: &Block<TxEnvelope>) -> Self {
         // The signature may be what is wrong. geth shows the zero address as the sender then.
-        let recover = |tx: &TxEnvelope| {
-            let sender = tx.recover_signer_unchecked().unwrap_or_default();
-            Arc::new(Recovered::new_unchecked(tx.clone(), sender))
-        };
+        let signers = senders::recover(&block.body.transactions);
+        let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {
             header: block.header.clone().seal_slow(),
-            transactions: block.body.transactions.iter().map(recover).collect(),
+            transactions: senders::attach(&block.body.transactions, signers),
             receipts: Vec::new(),
             ommers: block.body.ommers.clone(),
             withdrawals: block.body.withdrawals.clone(),

@@ -38,6 +38,7 @@ mod pubsub;
 mod registry;
 mod report;
 mod search;
+mod senders;
 mod sends;
 mod server;
 mod testing;

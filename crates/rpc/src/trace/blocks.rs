@@ -11,12 +11,10 @@ use crate::{
     errors::{RpcError, RpcResult},
     eth::simulate::changes,
     registry::Registry,
+    senders,
     workers::{CancelToken, timeout_error},
 };
-use alloy_consensus::{
-    Block, Sealable, TxEnvelope,
-    transaction::{Recovered, SignerRecoverable},
-};
+use alloy_consensus::{Block, Sealable, TxEnvelope};
 use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
@@ -41,12 +39,9 @@ fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<
         RpcError::server(format!("could not decode block: {error}"))
     };
     let block = Block::<TxEnvelope>::decode(&mut raw.as_ref()).map_err(|error| invalid(&error))?;
-    let recover = |tx: TxEnvelope| {
-        let sender = tx.recover_signer_unchecked().map_err(|error| invalid(&error))?;
-        Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
-    };
-    let transactions =
-        block.body.transactions.into_iter().map(recover).collect::<RpcResult<_>>()?;
+    let signers: Option<Vec<_>> = senders::recover(&block.body.transactions).into_iter().collect();
+    let signers = signers.ok_or_else(|| invalid(&"invalid transaction v, r, s values"))?;
+    let transactions = senders::attach(&block.body.transactions, signers);
     let parent = block.header.parent_hash;
     if api.store.number_of(&parent)?.is_none_or(|number| number + 1 != block.header.number) {
         return Err(RpcError::server(format!("parent {parent} not found")));
