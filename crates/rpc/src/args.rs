@@ -53,12 +53,8 @@ impl Args {
         }
     }
 
-    /// Storage slots, which need no `0x` in front, as in geth.
-    pub(crate) fn slots<T: DeserializeOwned>(&self, index: usize) -> RpcResult<T> {
-        self.free_text(index)
-    }
-
-    /// An argument whose strings may be any text, also one that looks like bytes without `0x`.
+    /// An argument whose strings may be any text, also one that looks like bytes without `0x`. Storage slots are such, as in
+    /// geth.
     pub(crate) fn free_text<T: DeserializeOwned>(&self, index: usize) -> RpcResult<T> {
         self.decode(index)?.ok_or_else(|| RpcError::missing_argument(index))
     }
@@ -176,7 +172,7 @@ mod tests {
         let bare = message(args.required::<B256>(0).expect_err("no prefix"));
         let expected = "invalid argument 0: hex string without 0x prefix".to_owned();
         assert_eq!(bare, (-32602, expected));
-        assert_eq!(args.slots::<String>(0).ok().as_deref(), Some(hash));
+        assert_eq!(args.free_text::<String>(0).ok().as_deref(), Some(hash));
         assert!(args.required::<Value>(1).is_ok());
         assert!(
             lacks_prefix(r#"{"data": "a9059cbb00"}"#) && !lacks_prefix(r#"["latest", "0xa9"]"#)

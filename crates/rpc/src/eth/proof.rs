@@ -18,7 +18,7 @@ pub(crate) fn register(registry: &mut Registry) {
 
 fn get_proof(api: &Api, args: &Args) -> RpcResult<EIP1186AccountProofResponse> {
     let address: Address = args.required(0)?;
-    let texts: Vec<String> = args.slots(1)?;
+    let texts: Vec<String> = args.free_text(1)?;
     if texts.len() > RPC_PROOF_KEY_COUNT_MAX {
         let text = format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})");
         return Err(RpcError::invalid_params(text));

@@ -94,13 +94,13 @@ fn get_account_info(api: &Api, args: &Args) -> RpcResult<AccountInfo> {
 
 fn get_storage_at(api: &Api, args: &Args) -> RpcResult<B256> {
     let address: Address = args.required(0)?;
-    let slot = parse_slot(&args.slots::<String>(1)?)?;
+    let slot = parse_slot(&args.free_text::<String>(1)?)?;
     let state = api.state(args.block(2)?)?;
     Ok(state.view.storage(address, slot)?.into())
 }
 
 fn get_storage_values(api: &Api, args: &Args) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
-    let request: BTreeMap<Address, Vec<String>> = args.slots(0)?;
+    let request: BTreeMap<Address, Vec<String>> = args.free_text(0)?;
     let slot_count: usize = request.values().map(Vec::len).sum();
     if slot_count == 0 {
         return Err(RpcError::invalid_params("empty request"));
