@@ -10,7 +10,7 @@ use super::{
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
     shares::Workers,
-    verify::{VerifiedBlock, verify},
+    verify::{VerifiedBlock, check_state, execute, needs_trie},
 };
 use crate::{chain::values_at, trie_start};
 use alloy_consensus::{Header, Sealed};
@@ -110,13 +110,15 @@ impl StoredChain {
     pub fn import(&mut self, bytes: &[u8]) -> Result<B256, ImportError> {
         let block = PreparedBlock::read(self.rules.spec(), bytes)?;
         let hash = block.header.hash();
-        self.import_prepared(block)?;
+        self.import_prepared(block, None)?;
         Ok(hash)
     }
 
+    /// As [`Self::import`]. `next` is the block that comes after it.
     pub(super) fn import_prepared(
         &mut self,
         block: PreparedBlock,
+        next: Option<&mut PreparedBlock>,
     ) -> Result<ImportResult, ImportError> {
         let hash = block.header.hash();
         if block.header.number == 0 {
@@ -131,23 +133,43 @@ impl StoredChain {
         }
         let (gas_used, transactions) = (block.header.gas_used, block.block.body.transactions.len());
         if block.header.parent_hash == self.head.header.hash() {
-            self.extend(block)?;
+            self.extend(block, next)?;
         } else {
             self.branch_off(block)?;
         }
         Ok(ImportResult::Imported { gas_used, transactions })
     }
 
-    /// A block on the head.
-    fn extend(&mut self, mut block: PreparedBlock) -> Result<(), ImportError> {
-        let state = self.store.view(self.head.header.number)?;
+    /// A block on the head. If `next` is its child, that is executed while this one is hashed.
+    fn extend(
+        &mut self,
+        mut block: PreparedBlock,
+        next: Option<&mut PreparedBlock>,
+    ) -> Result<(), ImportError> {
         let mut trie = self.take_trie()?;
-        let verified = verify(&self.rules, &self.head, &mut block, state, &mut trie, self.workers)?;
-        self.stages = self.stages.and(verified.stages);
+        let (rules, workers, ancestor) = (&self.rules, self.workers, self.head.header.number);
+        let base = self.store.view(ancestor)?;
+        let verified = block.executed.take().unwrap_or_else(|| {
+            execute(rules, &self.head, &mut block, (&base, Some(&mut trie)), workers)
+        })?;
+        self.stages.execute += verified.took;
         let tip = self.tip_of(&self.head, &verified, &block)?;
+        let block = committed(verified, block);
+        let mut hash = || check_state(rules, &tip.header, &block.diff, &mut trie);
+        let execute_child = |child: &mut PreparedBlock| {
+            let blocks = vec![Arc::new(SideBlock::new(tip.clone(), block.clone()))];
+            let state = BranchState { base, branch: &Branch { ancestor, blocks } };
+            child.executed = Some(execute(rules, &tip, child, (&state, None), workers));
+        };
+        let child = next.filter(|next| next.header.parent_hash == tip.header.hash());
+        let child = child.filter(|child| workers.threads > 1 && !needs_trie(rules.spec(), child));
+        self.stages.hash += match child {
+            Some(child) => rayon::join(hash, || execute_child(child)).0,
+            None => hash(),
+        }?;
         self.trie = Some(trie);
         self.head = tip;
-        self.apply(committed(verified, block));
+        self.apply(block);
         Ok(())
     }
 
@@ -165,9 +187,11 @@ impl StoredChain {
             _ => self.trie_of(&branch)?,
         };
         let state = BranchState { base: self.store.view(branch.ancestor)?, branch: &branch };
-        let verified =
-            verify(&self.rules, &parent_tip, &mut block, state, &mut trie, self.workers)?;
-        self.stages = self.stages.and(verified.stages);
+        let on = (&state as _, Some(&mut trie));
+        let verified = execute(&self.rules, &parent_tip, &mut block, on, self.workers)?;
+        self.stages.execute += verified.took;
+        self.stages.hash +=
+            check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let tip = self.tip_of(&parent_tip, &verified, &block)?;
         let side = SideBlock::new(tip, committed(verified, block));
         if self.rules.prefers(&side.tip, &self.head) {

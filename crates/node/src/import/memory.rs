@@ -5,7 +5,7 @@ use super::{
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
     shares::Workers,
-    verify::verify,
+    verify::{check_state, execute},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip7928::BlockAccessList;
@@ -69,8 +69,9 @@ impl MemoryChain {
         let parent =
             parent.ok_or(ImportError::UnknownParent { parent: block.header.parent_hash })?;
         let mut trie = parent.trie.clone();
-        let (tip, state) = (&parent.tip, &parent.state);
-        let verified = verify(&self.rules, tip, &mut block, state, &mut trie, self.workers)?;
+        let on = (&parent.state as _, Some(&mut trie));
+        let verified = execute(&self.rules, &parent.tip, &mut block, on, self.workers)?;
+        check_state(&self.rules, &verified.header, &verified.executed.diff, &mut trie)?;
         let mut state = parent.state.clone();
         state.apply(&verified.executed.diff);
         let (number, hash) = (verified.header.number, verified.header.hash());

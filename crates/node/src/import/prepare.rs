@@ -1,7 +1,7 @@
 //! The work on a block that does not need its parent: decoding it, recovering its senders, and comparing its body with its
 //! header. It is most of the work of a block of plain transfers, and runs ahead.
 
-use super::ImportError;
+use super::{ImportError, verify::VerifiedBlock};
 use crate::recovery::recover_block;
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
@@ -21,6 +21,8 @@ pub(super) struct PreparedBlock {
     pub(super) total_difficulty: Option<U256>,
     /// The access list that came with the block (EIP-7928); it does not decide whether the block is valid.
     pub(super) access_list: Option<BlockAccessList>,
+    /// The result of executing it, if that was done while its parent was hashed.
+    pub(super) executed: Option<Result<VerifiedBlock, ImportError>>,
 }
 
 impl PreparedBlock {
@@ -51,6 +53,7 @@ impl PreparedBlock {
             block,
             total_difficulty: None,
             access_list: None,
+            executed: None,
         })
     }
 

@@ -1,4 +1,4 @@
-//! A whole import: reading ahead, executing, and writing behind, each on threads of its own.
+//! A whole import as a pipeline: decoding, recovering senders, executing, hashing and writing run at the same time.
 
 use super::{
     ChainSource, FailedBlock, ImportError, ImportFailure, RawBlock, SourceError, Workers,
@@ -33,18 +33,6 @@ pub struct ImportProgress {
     pub gas: u64,
     /// Transactions of the imported ones.
     pub transactions: u64,
-}
-
-impl ImportStages {
-    pub(super) fn and(self, other: Self) -> Self {
-        Self {
-            decode: self.decode + other.decode,
-            recover: self.recover + other.recover,
-            execute: self.execute + other.execute,
-            hash: self.hash + other.hash,
-            write: self.write + other.write,
-        }
-    }
 }
 
 impl ImportProgress {
@@ -86,11 +74,8 @@ pub struct ImportSummary {
     pub failure: Option<ImportFailure>,
 }
 
-/// Blocks in the order of the file, up to the first that does not decode.
-struct Batch {
-    blocks: Vec<PreparedBlock>,
-    failure: Option<ImportFailure>,
-}
+/// Blocks in the order of the file. One that does not decode is the last.
+type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
 
 /// Imports the blocks of a chain file into an open data directory, and writes them to disk. `genesis` is the
 /// file that the caller names; `report` is told after every block. Runs on the current rayon pool.
@@ -105,26 +90,30 @@ pub fn import_chain<R: Read + Send>(
     report: &mut dyn FnMut(&ImportProgress),
 ) -> Result<ImportSummary, ImportError> {
     let mut chain = StoredChain::open(store.clone(), genesis, workers)?;
-    let spec = chain.rules().spec().clone();
+    let spec = &chain.rules().spec().clone();
     let writes = WriteBehind::default();
     let mut progress = ImportProgress::default();
-    let (failure, ahead) = thread::scope(|scope| {
-        let (sender, batches) = mpsc::sync_channel(IMPORT_BATCH_QUEUE_LEN_MAX);
+    let (failure, [decode, recover]) = thread::scope(|scope| {
+        let (decoded, without_senders) = mpsc::sync_channel(0);
+        let (recovered, batches) = mpsc::sync_channel(IMPORT_BATCH_QUEUE_LEN_MAX);
         let named = |name: &str| thread::Builder::new().name(name.to_owned());
         let reader = named("import-reader")
-            .spawn_scoped(scope, move || read_ahead(source, &spec, &sender))
+            .spawn_scoped(scope, move || read_ahead(source, spec, &decoded))
+            .map_err(ImportError::Thread)?;
+        let recoverer = named("import-senders")
+            .spawn_scoped(scope, move || recover_ahead(spec, without_senders, &recovered))
             .map_err(ImportError::Thread)?;
         named("import-writer")
             .spawn_scoped(scope, || writes.run(store))
             .map_err(ImportError::Thread)?;
-        let failure = take(&mut chain, &batches, &writes, &mut progress, report);
-        // The reader ends when its receiver is gone.
-        drop(batches);
+        // A stage ends when its receiver is gone.
+        let failure = take(&mut chain, batches, &writes, &mut progress, report);
         writes.stop();
-        let ahead = reader.join().unwrap_or_else(|panic| resume_unwind(panic));
-        Ok::<_, ImportError>((failure, ahead))
+        let busy =
+            [reader, recoverer].map(|stage| stage.join().unwrap_or_else(|p| resume_unwind(p)));
+        Ok::<_, ImportError>((failure, busy))
     })?;
-    let stages = ImportStages { write: writes.busy_time(), ..ahead.and(chain.stages()) };
+    let stages = ImportStages { decode, recover, write: writes.busy_time(), ..chain.stages() };
     let failure = match writes.result() {
         Ok(()) => failure,
         Err(error) => Some(ImportFailure { block: FailedBlock::None, error: error.into() }),
@@ -143,59 +132,77 @@ pub fn import_chain<R: Read + Send>(
 /// Takes blocks until there are no more or one is refused.
 fn take(
     chain: &mut StoredChain,
-    batches: &Receiver<Batch>,
+    batches: Receiver<Batch>,
     writes: &WriteBehind,
     progress: &mut ImportProgress,
     report: &mut dyn FnMut(&ImportProgress),
 ) -> Option<ImportFailure> {
-    for batch in batches {
-        for block in batch.blocks {
-            let (number, hash) = (block.header.number, Some(block.header.hash()));
-            let known = FailedBlock::Known { number, hash };
-            let failed = |error| Some(ImportFailure { block: known, error });
-            match chain.import_prepared(block) {
-                Ok(ImportResult::Known) => progress.known += 1,
-                Ok(ImportResult::Imported { gas_used, transactions }) => {
-                    progress.imported += 1;
-                    progress.gas += gas_used;
-                    progress.transactions += transactions as u64;
-                    if let Err(error) = writes.applied(chain.store()) {
-                        return failed(error.into());
-                    }
+    let mut blocks = batches.into_iter().flatten().peekable();
+    while let Some(block) = blocks.next() {
+        let block = match block {
+            Ok(block) => block,
+            Err(failure) => return Some(failure),
+        };
+        let (number, hash) = (block.header.number, Some(block.header.hash()));
+        let known = FailedBlock::Known { number, hash };
+        let failed = |error| Some(ImportFailure { block: known, error });
+        let next = blocks.peek_mut().and_then(|next| next.as_mut().ok());
+        match chain.import_prepared(block, next) {
+            Ok(ImportResult::Known) => progress.known += 1,
+            Ok(ImportResult::Imported { gas_used, transactions }) => {
+                progress.imported += 1;
+                progress.gas += gas_used;
+                progress.transactions += transactions as u64;
+                if let Err(error) = writes.applied(chain.store()) {
+                    return failed(error.into());
                 }
-                Err(error) => return failed(error),
             }
-            report(progress);
+            Err(error) => return failed(error),
         }
-        if batch.failure.is_some() {
-            return batch.failure;
-        }
+        report(progress);
     }
     None
 }
 
-/// Reads the file and prepares its blocks, batch by batch. Returns the busy time of its stages.
+/// Reads the file and decodes its blocks, batch by batch. Returns the time that it was busy.
 fn read_ahead<R: Read>(
     mut source: ChainSource<R>,
     spec: &ChainSpec,
-    batches: &SyncSender<Batch>,
-) -> ImportStages {
-    let (mut last, mut stages) = (None, ImportStages::default());
+    decoded: &SyncSender<Batch>,
+) -> Duration {
+    let (mut last, mut busy) = (None, Duration::ZERO);
     loop {
         let decoding = Stopwatch::start();
         let (raw, broken) = read_batch(&mut source);
-        let at_end = raw.is_empty() || broken.is_some();
-        let mut batch = decode(spec, &raw, broken, &mut last);
-        stages.decode += decoding.elapsed();
-        let recovering = Stopwatch::start();
-        batch.blocks.par_iter_mut().for_each(|block| block.recover(spec));
-        stages.recover += recovering.elapsed();
-        let ends = at_end || batch.failure.is_some();
+        let batch = decode(spec, &raw, broken, &mut last);
+        busy += decoding.elapsed();
+        let ends = batch.last().is_none_or(Result::is_err);
         // The import may have ended at a block that it refused.
-        if batches.send(batch).is_err() || ends {
-            return stages;
+        if decoded.send(batch).is_err() || ends {
+            return busy;
         }
     }
+}
+
+/// Recovers the senders of each batch. Returns the time that it was busy.
+fn recover_ahead(
+    spec: &ChainSpec,
+    decoded: Receiver<Batch>,
+    recovered: &SyncSender<Batch>,
+) -> Duration {
+    let mut busy = Duration::ZERO;
+    for mut batch in decoded {
+        let recovering = Stopwatch::start();
+        batch
+            .par_iter_mut()
+            .filter_map(|block| block.as_mut().ok())
+            .for_each(|block| block.recover(spec));
+        busy += recovering.elapsed();
+        if recovered.send(batch).is_err() {
+            break;
+        }
+    }
+    busy
 }
 
 fn read_batch<R: Read>(source: &mut ChainSource<R>) -> (Vec<RawBlock>, Option<SourceError>) {
@@ -228,14 +235,15 @@ fn decode(
         match decoded {
             Ok(block) => {
                 *last = Some(block.header.number);
-                blocks.push(PreparedBlock { total_difficulty: raw.total_difficulty, ..block });
+                blocks.push(Ok(PreparedBlock { total_difficulty: raw.total_difficulty, ..block }));
             }
             Err(error) => {
                 let block = match number_of_broken(&raw.bytes) {
                     Some(number) => FailedBlock::Known { number, hash: None },
                     None => FailedBlock::After { number: *last },
                 };
-                return Batch { blocks, failure: Some(ImportFailure { block, error }) };
+                blocks.push(Err(ImportFailure { block, error }));
+                return blocks;
             }
         }
     }
@@ -243,5 +251,6 @@ fn decode(
         block: FailedBlock::After { number: *last },
         error: error.into(),
     });
-    Batch { blocks, failure }
+    blocks.extend(failure.map(Err));
+    blocks
 }

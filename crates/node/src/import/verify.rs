@@ -1,42 +1,42 @@
 //! One block against everything that it must be.
 
 use super::{
-    ImportError, ImportStages,
+    ImportError,
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
     shares::{self, Workers},
 };
 use crate::clock::Stopwatch;
 use alloy_consensus::{Header, Sealed};
-use alloy_eips::eip7928::BlockAccessList;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Address;
 use blockraft_execution::{BlockInput, ExecutedBlock, execute_block_with_roots, request_contracts};
 use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader, Transaction};
 use blockraft_trie::StateTrie;
 use blockraft_validation::{ConsensusError, check_header, check_ommers};
+use std::time::Duration;
 
-/// A block that is valid on its parent.
+/// A block that is valid on its parent, if [`check_state`] agrees.
 #[derive(Debug)]
 pub(super) struct VerifiedBlock {
     pub(super) header: Sealed<Header>,
     pub(super) transactions: Vec<Transaction>,
     pub(super) executed: ExecutedBlock,
-    /// The time that execution and hashing took.
-    pub(super) stages: ImportStages,
+    /// The time that execution took.
+    pub(super) took: Duration,
 }
 
-/// Checks and executes a block on `tip`, whose state is `state` and `trie`. A valid block's changes are in
-/// the trie afterwards; after an error the trie may hold some of them.
-pub(super) fn verify<S: StateReader>(
+/// Checks and executes a block on `tip`, whose state is `state`: all but its state root. `trie` is of that state, and only a block
+/// that [`needs_trie`] uses it; it holds some of the block's changes afterwards.
+pub(super) fn execute(
     rules: &ChainRules,
     tip: &Tip,
     block: &mut PreparedBlock,
-    state: S,
-    trie: &mut StateTrie,
+    (state, trie): (&dyn StateReader, Option<&mut StateTrie>),
     workers: Workers,
 ) -> Result<VerifiedBlock, ImportError> {
     let spec = rules.spec_after(tip)?;
+    let trie = trie.filter(|_| needs_trie(&spec, block));
     let header = &block.header;
     let body = &block.block.body;
     check_header(&spec, rules.headers, &tip.header, header)?;
@@ -52,38 +52,41 @@ pub(super) fn verify<S: StateReader>(
         withdrawals,
     };
     let executing = Stopwatch::start();
-    let executed = run(&spec, &input, &state, trie, (workers, block.access_list.as_ref()))?;
-    let execute = executing.elapsed();
+    let executed = match trie {
+        // Each diff covers those before it, so the trie of the block may go through them.
+        Some(trie) => execute_block_with_roots(&input, state, &mut |diff| {
+            trie.update(diff);
+            trie.root()
+        })?,
+        None => shares::execute(&input, state, workers, block.access_list.as_ref())?,
+    };
+    Ok(VerifiedBlock { header: header.clone(), transactions, executed, took: executing.elapsed() })
+}
+
+/// Whether a block's receipts carry the state root after their transaction, as they do before Byzantium.
+pub(super) fn needs_trie(spec: &ChainSpec, block: &PreparedBlock) -> bool {
+    let has_transactions = !block.block.body.transactions.is_empty();
+    has_transactions && !spec.is_byzantium_active_at_block(block.header.number)
+}
+
+/// Brings a block's changes into the trie of its parent and checks the state that results. Returns the time that this took.
+/// After an error the trie may hold some of them.
+pub(super) fn check_state(
+    rules: &ChainRules,
+    header: &Header,
+    diff: &StateDiff,
+    trie: &mut StateTrie,
+) -> Result<Duration, ImportError> {
     let hashing = Stopwatch::start();
     if rules.system_contracts {
-        check_contracts(request_contracts(&spec, header.timestamp), &executed.diff, trie)?;
+        check_contracts(request_contracts(rules.spec(), header.timestamp), diff, trie)?;
     }
-    trie.update(&executed.diff);
+    trie.update(diff);
     let expected = trie.root();
     if header.state_root != expected {
         return Err(ImportError::StateRoot { got: header.state_root, expected });
     }
-    let stages = ImportStages { execute, hash: hashing.elapsed(), ..ImportStages::default() };
-    Ok(VerifiedBlock { header: header.clone(), transactions, executed, stages })
-}
-
-fn run(
-    spec: &ChainSpec,
-    input: &BlockInput<'_>,
-    state: &dyn StateReader,
-    trie: &mut StateTrie,
-    (workers, list): (Workers, Option<&BlockAccessList>),
-) -> Result<ExecutedBlock, ImportError> {
-    // Receipts before Byzantium carry the root after their transaction, so there is an order to keep. Each
-    // diff covers those before it, so the trie of the block may go through them.
-    if !spec.is_byzantium_active_at_block(input.header.number) && !input.transactions.is_empty() {
-        let executed = execute_block_with_roots(input, state, &mut |diff| {
-            trie.update(diff);
-            trie.root()
-        })?;
-        return Ok(executed);
-    }
-    Ok(shares::execute(input, state, workers, list)?)
+    Ok(hashing.elapsed())
 }
 
 /// The contracts that a block calls must be there when it ends. `trie` is of the parent.
