@@ -10,6 +10,7 @@ use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, Spawner};
 use blockraft_rpc::{ClusterStatus, Drain, MemberCalls, RunningRpc};
 use blockraft_storage::Store;
+use futures::future::BoxFuture;
 use raft::Consensus;
 use std::{sync::Arc, time::Duration};
 use storage::Persister;
@@ -53,7 +54,12 @@ pub struct Node {
 impl Node {
     /// Starts a member over its data directory. It serves reads as soon as this returns; writes wait
     /// for a leader.
-    pub async fn start(config: NodeConfig) -> Result<Self, NodeError> {
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // Boxed, so that it is compiled here and not again in each program that calls it.
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(config: NodeConfig) -> Result<Self, NodeError> {
         let metrics = telemetry::install()?;
         let spawner = Spawner::default();
         let (store, builder) = storage::open(&config, &spawner).await?;
