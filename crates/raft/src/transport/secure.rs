@@ -19,12 +19,13 @@ use std::{
     task::{Context, Poll},
     time::{Duration, SystemTime},
 };
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf, copy, sink};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, copy, sink};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector, TlsStream,
     rustls::{
-        CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
-        SignatureScheme,
+        CertificateError,
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
         client::{
             Resumption,
             danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -41,6 +42,9 @@ use x509_parser::parse_x509_certificate;
 
 /// The first byte of a TLS connection. A hello begins with another one.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Bytes that are read from an encrypted connection at a time.
+const READ_BYTES: usize = 64 * 1024;
 
 /// How long a refused peer has to read why.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -125,7 +129,7 @@ impl Security {
         // The name is checked after the hello, which tells it.
         let name = ServerName::try_from("member").expect("a host's name");
         let connector = TlsConnector::from(tls.credentials().client);
-        match connector.connect(name, stream).await {
+        match connector.connect(name, buffered(stream)).await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
             // What a member without certificates does when TLS begins.
             Err(error) if is_hang_up(&error) && tls.options.optional => {
@@ -147,7 +151,7 @@ impl Security {
             return Ok(Channel::Plain { stream, is_allowed: tls.options.optional });
         }
         let acceptor = TlsAcceptor::from(tls.credentials().server);
-        match acceptor.accept(stream).into_fallible().await {
+        match acceptor.accept(buffered(stream)).into_fallible().await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
             Err((error, mut stream)) => {
                 // Closed at once, with bytes of the peer unread, the connection would lose the reason.
@@ -167,6 +171,11 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     configure(&stream)?;
     Ok(stream)
+}
+
+/// rustls reads 4 KiB at a time, and would make a system call for each.
+fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
+    BufReader::with_capacity(READ_BYTES, stream)
 }
 
 /// Why TLS did not come about, for an operator.
@@ -233,7 +242,10 @@ impl Credentials {
         let (_, own) = parse_x509_certificate(&chain[0]).map_err(|error| unusable(cert, &error))?;
         let expires = own.validity().not_after.timestamp();
 
-        let provider = Arc::new(crypto::ring::default_provider());
+        let mut provider = crypto::ring::default_provider();
+        // The fastest comes first. It is as strong as the keys of the certificates.
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
+        let provider = Arc::new(provider);
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
         let verifier = verifier.build().map_err(|error| unusable(ca, &error))?;
         let server = ServerConfig::builder_with_provider(provider.clone())
@@ -330,7 +342,7 @@ pub(super) enum Channel {
         /// This member talks to others without certificates.
         is_allowed: bool,
     },
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<BufReader<TcpStream>>>),
 }
 
 impl Channel {
