@@ -77,6 +77,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         let (running, _) = node.start().await?;
         let calls = running.calls();
         begin(&args, &calls).await?;
+        running.admit_clients();
         if let Some(file) = &args.config_out {
             let config = serde_json::to_vec_pretty(&config(&args, &node))?;
             fs::write(file, config).with_context(|| format!("cannot write {}", file.display()))?;

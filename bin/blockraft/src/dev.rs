@@ -53,6 +53,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     };
     runtime()?.block_on(async move {
         let (running, raft_addr) = node.start().await?;
+        running.admit_clients();
         let banner = Banner {
             chain_id: node.genesis.spec.chain_id,
             hardfork: banner::hardfork(&node.genesis),
@@ -96,7 +97,8 @@ pub(crate) struct DevNode {
 }
 
 impl DevNode {
-    /// Starts it and waits until it takes transactions. Also returns its address for other nodes.
+    /// Starts it and waits until it takes transactions. Also returns its address for other nodes. Clients wait until the caller
+    /// admits them: scripts begin as soon as the port answers.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
         let raft_addr = ports::any_free()?;
@@ -133,6 +135,7 @@ impl DevNode {
             commit: version::COMMIT.to_owned(),
             ui: true,
             activity: self.activity.clone(),
+            holds_clients: true,
             virtual_hosts: self.virtual_hosts.clone(),
             namespaces: Vec::new(),
             certificate: None,

@@ -184,6 +184,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         testing: false,
         script_host: script_host::program(),
         activity: None,
+        holds_clients: false,
         cors_domains: args.http_corsdomain.unwrap_or_default(),
         virtual_hosts: args.http_vhosts.unwrap_or_default(),
         namespaces: args.http_api.unwrap_or_default(),

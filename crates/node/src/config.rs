@@ -81,6 +81,8 @@ pub struct NodeConfig {
     pub script_host: Option<PathBuf>,
     /// Takes a line for each transaction and block: the terminal of a development node.
     pub activity: Option<mpsc::Sender<String>>,
+    /// Clients wait until [`Node::admit_clients`](crate::Node::admit_clients).
+    pub holds_clients: bool,
     /// Serves the Engine API. The chain is then one whose blocks come from a consensus client, as if the
     /// genesis file said so.
     pub engine_api: Option<EngineApiConfig>,

@@ -112,6 +112,11 @@ impl Node {
         self.rpc.local_addr()
     }
 
+    /// Begins to serve clients, if the configuration holds them.
+    pub fn admit_clients(&self) {
+        self.rpc.admit_clients();
+    }
+
     /// The methods that clients have.
     pub fn calls(&self) -> MemberCalls {
         self.rpc.member_calls()

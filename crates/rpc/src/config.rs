@@ -48,6 +48,8 @@ pub struct RpcConfig {
     pub script_host: Option<PathBuf>,
     /// Takes a line for each transaction and block, see [`RunningRpc::tell_activity`](crate::RunningRpc::tell_activity).
     pub activity: Option<mpsc::Sender<String>>,
+    /// Clients of the public port wait until [`RunningRpc::admit_clients`](crate::RunningRpc::admit_clients).
+    pub holds_clients: bool,
     /// The Engine API on a port of its own; `None` serves none.
     pub engine: Option<EngineConfig>,
 }
@@ -88,6 +90,7 @@ impl RpcConfig {
             testing: false,
             script_host: None,
             activity: None,
+            holds_clients: false,
             engine: None,
         }
     }

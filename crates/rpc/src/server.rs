@@ -28,11 +28,12 @@ use crate::{
 };
 use blockraft_primitives::limits;
 use connections::Connections;
+use futures::future::OptionFuture;
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
 use port::{Port, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc};
 use tls::Tls;
-use tokio::{net::TcpListener, time::Instant};
+use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_util::task::TaskTracker;
 use tower_http::cors::{AllowOrigin, CorsLayer};
 
@@ -95,6 +96,7 @@ impl RpcServer {
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX,
             answer_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
             connection_count_max: config.connection_count_max,
+            holds_clients: config.holds_clients,
         });
         let public = public.await?;
         public.tasks.spawn(public.stop.close_after(filters::keep_swept(api.clone())));
@@ -119,6 +121,7 @@ impl RpcServer {
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
             answer_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
+            holds_clients: false,
         });
         Ok(RunningRpc { api, public, engine: Some(engine.await?) })
     }
@@ -149,6 +152,7 @@ struct PortConfig {
     request_bytes_max: u32,
     answer_bytes_max: u32,
     connection_count_max: usize,
+    holds_clients: bool,
 }
 
 /// One port with its methods. Dropping it ends its connections.
@@ -157,6 +161,8 @@ struct PortServer {
     local_addr: SocketAddr,
     calls: MemberCalls,
     method_names: BTreeSet<&'static str>,
+    /// Ends the wait of a port that holds its clients.
+    admit: Arc<Notify>,
     tasks: TaskTracker,
     stop: ShutdownTokens,
 }
@@ -193,9 +199,14 @@ impl PortServer {
         if let Some(tls) = port.tls.clone() {
             tasks.spawn(stop.close_after(tls.keep_renewed()));
         }
-        tasks.spawn(stop.close_after(port.listen(listener)));
+        let admit = Arc::new(Notify::new());
+        let admitted = config.holds_clients.then(|| admit.clone().notified_owned());
+        tasks.spawn(stop.close_after(async move {
+            OptionFuture::from(admitted).await;
+            port.listen(listener).await;
+        }));
         tasks.close();
-        Ok(Self { local_addr, calls: for_members, method_names, tasks, stop })
+        Ok(Self { local_addr, calls: for_members, method_names, admit, tasks, stop })
     }
 }
 
@@ -222,6 +233,11 @@ impl RunningRpc {
     /// The listening address, with the chosen port if the configured one was 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.public.local_addr
+    }
+
+    /// Begins to serve clients, if the configuration holds them.
+    pub fn admit_clients(&self) {
+        self.public.admit.notify_one();
     }
 
     /// Tells the configured terminal of every block from now on, for as long as it is polled.

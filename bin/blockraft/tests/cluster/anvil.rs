@@ -323,3 +323,21 @@ async fn the_highest_tip_goes_first_unless_the_order_is_fifo() {
         assert_eq!(block["transactions"], json!(order.map(|at: usize| &hashes[at])), "{flags:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_answer_comes_after_the_flags_are_applied() {
+    let port = free_ports(1).to_string();
+    let flags = ["anvil", "--silent", "--no-mining", "--port", &port];
+    let process = blockraft(&flags).spawn().expect("the binary starts");
+    let client = client(&format!("http://127.0.0.1:{port}"));
+    let node = Anvil { process, client, config: Value::Null };
+    let first = async {
+        loop {
+            match node.try_ask("anvil_getAutomine", json!([])).await {
+                Err(ClientError::Transport(_)) => tokio::task::yield_now().await,
+                answer => return answer.unwrap(),
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), first).await, Ok(json!(false)));
+}

@@ -62,6 +62,7 @@ pub(super) async fn start(
         testing: config.testing,
         script_host: config.script_host.clone(),
         activity: config.activity.clone(),
+        holds_clients: config.holds_clients,
         metrics: Some(Arc::new(move || telemetry::page(&metrics, &store))),
         finality: driven.then(|| chain.finality.subscribe()),
         engine,

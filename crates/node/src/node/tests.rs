@@ -35,6 +35,7 @@ fn config(datadir: &Path) -> NodeConfig {
         testing: false,
         script_host: None,
         activity: None,
+        holds_clients: false,
         engine_api: None,
         drain: Drain::For(Duration::ZERO),
         raft_heartbeat_ms: 50,

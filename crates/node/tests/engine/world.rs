@@ -234,6 +234,7 @@ impl World {
             testing: false,
             script_host: None,
             activity: None,
+            holds_clients: false,
             cors_domains: Vec::new(),
             virtual_hosts: Vec::new(),
             namespaces: Vec::new(),
