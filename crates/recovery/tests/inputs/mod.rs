@@ -4,14 +4,14 @@ use alloy_primitives::{B256, U256, uint};
 use blockraft_recovery::SignedHash;
 use k256::{ProjectivePoint, Scalar, elliptic_curve::point::AffineCoordinates};
 
-pub const ORDER: U256 =
+pub(crate) const ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
 
 /// The most that a batch has: some groups of lanes and a part of one.
 const BATCH_LEN_MAX: u8 = 17;
 
 /// A batch that the bytes describe; missing ones are zeros.
-pub fn batch(bytes: &[u8]) -> Vec<SignedHash> {
+pub(crate) fn batch(bytes: &[u8]) -> Vec<SignedHash> {
     let mut bytes = Bytes(bytes);
     let len = 1 + bytes.next() % BATCH_LEN_MAX;
     (0..len).map(|_| signed(&mut bytes)).collect()
