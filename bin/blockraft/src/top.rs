@@ -244,7 +244,11 @@ mod tests {
             (&[][..], Some(2), "All 3 members are in step. Node 2 leads."),
             (&[2], Some(2), "Node 2, the leader, does not answer. The others elect another one."),
             (&[], None, "The members are electing a leader. Reads go on, writes wait."),
-            (&[1, 3], None, "Only 1 of 3 members answers. Reads go on; writes wait for 2."),
+            (
+                &[1, 3],
+                None,
+                "Only 1 of 3 members answers. Reads go on; writes wait until 2 answer.",
+            ),
         ] {
             assert_eq!(view::sentence(&watched(silent, leader).report).0, expected);
         }

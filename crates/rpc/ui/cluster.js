@@ -29,7 +29,7 @@ export function sentence(frame) {
   const silent = members.filter((member) => !member.node).map((member) => member.id);
   const majority = Math.floor(voters.length / 2) + 1;
   if (answering.length < majority) {
-    return [`Only ${answering.length} of ${voters.length} members ${answering.length === 1 ? "answers" : "answer"}. Reads go on; writes wait for ${majority}.`, true];
+    return [`Only ${answering.length} of ${voters.length} members ${answering.length === 1 ? "answers" : "answer"}. Reads go on; writes wait until ${majority} answer.`, true];
   }
   if (leader === null) return ["The members are electing a leader. Reads go on, writes wait.", true];
   const faulty = members.find((member) => member.node?.fault);

@@ -58,7 +58,7 @@ pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
     if answering < majority {
         let verb = if answering == 1 { "answers" } else { "answer" };
         let text = format!(
-            "Only {answering} of {voters} members {verb}. Reads go on; writes wait for {majority}."
+            "Only {answering} of {voters} members {verb}. Reads go on; writes wait until {majority} answer."
         );
         return (text, true);
     }
