@@ -13,6 +13,11 @@
 //! **Terms**: R is the point whose x coordinate a signature gives; its key is `u1 G + u2 R` with `u1 = -hash / r` and `u2 = s / r`; an
 //! *exceptional* lane met an addition that the formulas cannot do, and says so.
 
+#![cfg_attr(
+    not(all(target_arch = "x86_64", not(portable))),
+    allow(dead_code, reason = "only the lanes use the arithmetic of the field")
+)]
+
 mod anchor;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod lanes;
