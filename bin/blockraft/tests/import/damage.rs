@@ -11,15 +11,20 @@ fn a_bad_block_is_named_with_its_rule_and_what_came_before_it_is_kept() {
     let Some(chain) = every_fork(dir.path()) else { return };
     let blocks = blocks_of(&chain.bytes());
     let file = dir.path().join("bad.rlp");
-    let mut flipped = blocks[29].clone();
-    // Within the state root: after the list headers, the parent's hash, the ommers' hash, and the miner.
-    flipped[3 + 3 + 33 + 33 + 21 + 5] ^= 1;
-    let flipped = [blocks[..29].concat(), flipped, blocks[30..].concat()].concat();
+    let flip = |at: usize| {
+        let mut flipped = blocks[29].clone();
+        flipped[at] ^= 1;
+        [blocks[..29].concat(), flipped, blocks[30..].concat()].concat()
+    };
+    // After the list headers, the parent's hash, the ommers' hash, and the miner.
+    let in_state_root = 3 + 3 + 33 + 33 + 21 + 5;
     let cut = [blocks[..29].concat(), blocks[29][..100].to_vec()].concat();
     let garbage = [blocks[..29].concat(), b"garbage".to_vec()].concat();
     let skipped = [blocks[..29].concat(), blocks[30..].concat()].concat();
     let rows = [
-        (flipped, "block 30 (0x", "state root 0x"),
+        (flip(in_state_root), "block 30 (0x", "state root 0x"),
+        // This one is found while block 29 is hashed.
+        (flip(in_state_root + 2 * 33), "block 30 (0x", "receipts root"),
         (cut, "after block 29: ", "the file ends within the record that begins at byte "),
         (garbage, "after block 29: ", "this is not the RLP of a block"),
         (skipped, "block 31 (0x", "parent 0x"),
