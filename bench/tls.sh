@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Three members with certificates and without, turn by turn: 100,000 transfers, included a second, medians of five turns.
+# Three members with certificates and without, turn by turn: 100,000 transfers, included a second, medians of TURNS turns (9).
 # Usage: tls.sh FOLDER, which has blockraft and blockraft-bench. PORT is the first of six ports.
 set -euo pipefail
 PATH="$(realpath "${1:?usage: tls.sh FOLDER}"):$PATH"
@@ -34,6 +34,10 @@ measure() { # tls or plain
     stop
     rm -rf data-*
 }
-for _ in 1 2 3 4 5; do measure tls; measure plain; done
-median() { sort -n "$1" | sed -n 3p; }
+turns="${TURNS:-9}"
+# Each goes first in every other turn: a machine slows down or recovers over minutes.
+for turn in $(seq "$turns"); do
+    if ((turn % 2)); then measure plain; measure tls; else measure tls; measure plain; fi
+done
+median() { sort -n "$1" | sed -n "$(((turns + 1) / 2))p"; }
 awk '{ printf "TLS %d/s, plain %d/s: %.2fx\n", $1, $2, $1 / $2 }' <<<"$(median tls) $(median plain)"
