@@ -13,7 +13,11 @@ env -u RUST_LOG "${2:?usage: reads.sh BLOCKRAFT ANVIL}" --silent --port "$theirs
 if command -v nginx >/dev/null; then
     cat >"$work/nginx.conf" <<CONF
 daemon off; worker_processes auto; pid $work/nginx.pid; events {}
-http { access_log off; keepalive_requests 10000000; server { listen 127.0.0.1:$constant reuseport; return 200 '{"result":"0x0"}'; } }
+http {
+    access_log off; keepalive_requests 10000000;
+    $(printf "%s_temp_path $work; " client_body proxy fastcgi uwsgi scgi)
+    server { listen 127.0.0.1:$constant reuseport; return 200 '{"result":"0x0"}'; }
+}
 CONF
     nginx -e stderr -c "$work/nginx.conf" &
     ports+=("$constant")
