@@ -13,11 +13,6 @@
 //! **Terms**: R is the point whose x coordinate a signature gives; its key is `u1 G + u2 R` with `u1 = -hash / r` and `u2 = s / r`; an
 //! *exceptional* lane met an addition that the formulas cannot do, and says so.
 
-#![cfg_attr(
-    not(all(target_arch = "x86_64", not(portable))),
-    allow(dead_code, reason = "only the lanes use the arithmetic of the field")
-)]
-
 mod anchor;
 #[cfg(all(target_arch = "x86_64", not(portable)))]
 mod lanes;
@@ -26,6 +21,7 @@ mod lanes;
 mod lanes;
 mod modular;
 mod outcome;
+#[cfg(all(target_arch = "x86_64", not(portable)))]
 mod prime;
 mod recoverer;
 mod scalar;

@@ -17,6 +17,10 @@ pub(crate) struct Task {
 
 /// The result of a [`Task`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(
+    not(all(target_arch = "x86_64", not(portable))),
+    expect(dead_code, reason = "only the lanes find keys")
+)]
 pub(crate) enum Outcome {
     /// x and y of the key.
     Key(U256, U256),

@@ -3,11 +3,9 @@
 use crate::modular::Modulus;
 use alloy_primitives::{U256, uint};
 
-/// The modulus p.
-pub(crate) const PRIME: U256 =
-    uint!(0xfffffffffffffffffffffffffffffffffffffffffffffffffffffffefffffc2f_U256);
+pub(crate) use crate::signed::PRIME;
 
-/// The same for single products.
+/// The modulus p, for single products.
 pub(crate) const FIELD: Modulus = Modulus::new(PRIME);
 
 /// A cube root of one: `lambda (x, y) = (BETA x, y)` for every point.

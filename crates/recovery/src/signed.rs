@@ -1,11 +1,15 @@
 //! A signature with what it signs, and the key by libsecp256k1.
 
-use crate::{prime::PRIME, scalar::ORDER};
-use alloy_primitives::{B256, B512, Signature, U256};
+use crate::scalar::ORDER;
+use alloy_primitives::{B256, B512, Signature, U256, uint};
 use secp256k1::{
     Message, SECP256K1,
     ecdsa::{RecoverableSignature, RecoveryId},
 };
+
+/// The modulus p of the curve's field.
+pub(crate) const PRIME: U256 =
+    uint!(0xfffffffffffffffffffffffffffffffffffffffffffffffffffffffefffffc2f_U256);
 
 /// An ECDSA signature over secp256k1 and the signed hash, from which a public key is recovered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
