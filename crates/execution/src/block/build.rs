@@ -10,7 +10,7 @@ use crate::{
         env::{BlockAttributes, evm_env, next_header},
         error::ExecutionError,
         input::{BuildInput, ExecutionOptions},
-        prefetch::KeccakPrefetch,
+        prefetch::Prefetch,
         refusal::Refusal,
     },
     rules::gas::tx_gas_min,
@@ -139,7 +139,7 @@ fn try_to_run(
     let options = RunnerOptions { tx_count: expected, ..options };
     let mut runner = Runner::begin(spec, env, state, &header, options)?;
     let mut selection = Selection::new(spec, &header, attributes, expected);
-    let prefetch = KeccakPrefetch::new(candidates.iter());
+    let prefetch = Prefetch::new(candidates.iter());
     for (index, tx) in candidates.iter().enumerate() {
         prefetch.prepare(index);
         if index >= count || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx) {

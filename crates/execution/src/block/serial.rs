@@ -6,7 +6,7 @@ use super::{
 };
 use crate::evm::{
     access_list::AccessListBuilder, env::evm_env, error::ExecutionError, input::BlockInput,
-    prefetch::KeccakPrefetch,
+    prefetch::Prefetch,
 };
 use alloy_consensus::Header;
 use alloy_eips::eip7685::Requests;
@@ -41,7 +41,7 @@ pub(crate) fn run(
     let env = evm_env(spec, header);
     let is_fast = options.handler == HandlerKind::Fast;
     let mut runner = Runner::begin(spec, env, state, header, options)?;
-    let prefetch = is_fast.then(|| KeccakPrefetch::new(transactions.iter()));
+    let prefetch = is_fast.then(|| Prefetch::new(transactions.iter()));
     for (index, tx) in transactions.iter().enumerate() {
         if let Some(prefetch) = &prefetch {
             prefetch.prepare(index);

@@ -1,4 +1,4 @@
-//! Computes the hashes of mapping entries before transactions ask for them.
+//! Prepares what transactions will ask for: the hashes of mapping entries, and the [`signatures`] that they carry.
 //!
 //! Solidity hashes 64 bytes to find an entry of a mapping, which takes a good part of a token transfer's time. Most entries are
 //! known from the call: that of the sender and those of accounts in the arguments, in the mappings that the same function used
@@ -53,9 +53,9 @@ enum KeySource {
     Argument(u8),
 }
 
-/// Hashes for the transactions that a thread runs, in their order.
+/// What is prepared for the transactions that a thread runs, in their order.
 #[derive(Debug)]
-pub(crate) struct KeccakPrefetch<'a> {
+pub(crate) struct Prefetch<'a> {
     transactions: Vec<&'a Transaction>,
     /// By group of [`TOGETHER`] transactions.
     groups: Box<[OnceCell<Vec<PredictedHash>>]>,
@@ -69,7 +69,7 @@ struct PredictedHash {
     hash: B256,
 }
 
-impl<'a> KeccakPrefetch<'a> {
+impl<'a> Prefetch<'a> {
     pub(crate) fn new(transactions: impl Iterator<Item = &'a Transaction>) -> Self {
         let transactions: Vec<_> = transactions.collect();
         let groups = transactions.chunks(TOGETHER).map(|_| OnceCell::new()).collect();
@@ -227,7 +227,7 @@ mod tests {
     fn entries_of_one_transfer_are_predicted_for_others() {
         let next = TOGETHER as u8;
         let transfers: Vec<_> = (1..next + 2).map(|n| token_transfer(n, n + 100)).collect();
-        let prefetch = KeccakPrefetch::new(transfers.iter());
+        let prefetch = Prefetch::new(transfers.iter());
         assert!(prefetch.predict(0).is_empty(), "nothing is known yet");
 
         hash_of(&balance(1));

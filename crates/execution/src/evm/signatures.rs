@@ -123,7 +123,10 @@ fn parse(input: &[u8; INPUT_LEN]) -> Option<SignedHash> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::evm::testing::unsigned;
+    use crate::evm::{
+        prefetch::{Prefetch, TOGETHER},
+        testing::unsigned,
+    };
     use alloy_consensus::TxEip1559;
     use alloy_primitives::keccak256;
 
@@ -138,8 +141,12 @@ mod tests {
         [random(0), B256::with_last_byte(27 + number % 2), r, s].concat()
     }
 
+    fn call(data: Vec<u8>) -> Transaction {
+        unsigned(Address::ZERO, TxEip1559 { input: data.into(), ..Default::default() })
+    }
+
     fn expect_call(data: Vec<u8>) {
-        expect(&[&unsigned(Address::ZERO, TxEip1559 { input: data.into(), ..Default::default() })]);
+        expect(&[&call(data)]);
     }
 
     fn counts() -> (usize, usize) {
@@ -166,6 +173,16 @@ mod tests {
         }
         assert_eq!(counts(), (40, 40));
         assert!(EXPECTED.with_borrow(|expected| expected.signers.iter().flatten().count()) > 10);
+    }
+
+    #[test]
+    fn the_first_transaction_of_a_group_announces_its_signatures() {
+        let calls: Vec<Transaction> = (0..TOGETHER as u8 + 3).map(input).map(call).collect();
+        let prefetch = Prefetch::new(calls.iter());
+        for (index, count) in [(0, TOGETHER), (1, TOGETHER), (TOGETHER, 3)] {
+            prefetch.prepare(index);
+            assert_eq!(counts(), (count, 0), "before transaction {index}");
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::{
         error::ExecutionError,
         executor::TxExecutor,
         input::{BlockInput, ExecutionOptions, PARALLEL_FORKS, account_count},
-        prefetch::{KeccakPrefetch, TOGETHER},
+        prefetch::{Prefetch, TOGETHER},
         system_calls::calls_before,
     },
     rwset::{
@@ -80,7 +80,7 @@ impl<'a, 's> Worker<'a, 's> {
         is_over: impl Fn() -> bool,
     ) {
         let Self { transactions, executor, outputs, packer } = self;
-        let prefetch = KeccakPrefetch::new(indices.iter().map(|index| &transactions[*index]));
+        let prefetch = Prefetch::new(indices.iter().map(|index| &transactions[*index]));
         for (first, indices) in (0..).step_by(TOGETHER).zip(indices.chunks(TOGETHER)) {
             if is_over() {
                 return;

@@ -7,7 +7,7 @@ use crate::{
         database::{DatabaseError, ParentBlock, account_info},
         handler::{self, BlockEvm, CallPrices, EvmResult, TipPayment},
         instructions::{BlockDatabase, new_evm},
-        prefetch::KeccakPrefetch,
+        prefetch::Prefetch,
         transfer::{TRANSFER_GAS, TransferResult, TransferRules},
         watchdog::Watch,
     },
@@ -78,7 +78,7 @@ impl<'a> StepRunner<'a> {
         first: usize,
         transactions: &[Transaction],
     ) -> Option<Vec<StepResult>> {
-        let prefetch = KeccakPrefetch::new(transactions.iter());
+        let prefetch = Prefetch::new(transactions.iter());
         let run = |(number, tx)| {
             prefetch.prepare(number);
             self.evm.ctx.journaled_state.database.step = (first + number) as u64 + 1;
