@@ -168,6 +168,7 @@ impl Planner {
     fn items(&self, transactions: &[Transaction], map: &PartitionMap) -> Vec<Item> {
         let item = |tx: &Transaction| Item {
             cost_ns: self.predictor.cost_ns(tx),
+            is_plain_transfer: self.predictor.is_plain_transfer(tx),
             writes: self.predictor.predicted_writes(tx),
             owner: map.owner(PartitionId::of(main_account(tx))),
         };
@@ -226,7 +227,8 @@ impl Estimate {
     fn new(items: &[Item], threads: u64) -> Self {
         let work_ns: u64 = items.iter().map(|item| item.cost_ns).sum();
         let leader_ns = items.len() as u64 * LEADER_NS;
-        let saved = items.iter().map(|i| (i.cost_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
+        let calls = items.iter().filter(|item| !item.is_plain_transfer);
+        let saved = calls.map(|i| (i.cost_ns / threads).saturating_sub(REMOTE_OUTCOME_NS));
         let alone_ns = work_ns / threads + leader_ns;
         Self { work_ns, leader_ns, alone_ns, saved_ns_max: saved.sum() }
     }

@@ -13,6 +13,8 @@ const PIECE_COUNT_MAX: u64 = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub(super) cost_ns: u64,
+    /// It takes no longer to run than its outcome takes to check, on a leader of any speed.
+    pub(super) is_plain_transfer: bool,
     /// Fingerprints of the predicted writes, the sender's account first: it orders the sender's nonces.
     pub(super) writes: Vec<u64>,
     /// The member that owns the partition of its main account.
@@ -223,7 +225,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     fn item(cost_ns: u64, writes: &[u64]) -> Item {
-        Item { cost_ns, writes: writes.to_vec(), owner: 1 }
+        Item { cost_ns, is_plain_transfer: false, writes: writes.to_vec(), owner: 1 }
     }
 
     fn workers(count: u64) -> Vec<Worker> {

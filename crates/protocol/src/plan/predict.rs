@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 /// Assumed time for 1000 gas before one was measured, nanoseconds.
 const NS_PER_KILOGAS: u64 = 250;
+/// Gas of a transfer to an account without code.
+const TRANSFER_GAS: u64 = 21_000;
 /// Most gas that an unknown call is predicted to use.
 const UNKNOWN_GAS_MAX: u64 = 150_000;
 /// Arguments of a call that are matched.
@@ -166,6 +168,12 @@ impl Predictor {
     /// Predicted cost on this node, nanoseconds.
     pub fn cost_ns(&self, tx: &Transaction) -> u64 {
         self.predict(tx, CallKind::of(tx)).0
+    }
+
+    /// Whether a transaction is predicted to move ether and run no code.
+    pub fn is_plain_transfer(&self, tx: &Transaction) -> bool {
+        let kind = CallKind::of(tx);
+        kind == CallKind::Transfer && self.predict(tx, kind).1 <= TRANSFER_GAS
     }
 
     /// Predicted nanoseconds and gas.

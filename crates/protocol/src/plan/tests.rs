@@ -32,6 +32,14 @@ fn calls(count: u64) -> Vec<Transaction> {
     (0..count).map(|from| call(from, POOL, from)).collect()
 }
 
+fn transfers(count: u64) -> Vec<Transaction> {
+    let transfer = |from| {
+        let to = TxKind::Call(Address::repeat_byte(from as u8));
+        unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
+    };
+    (0..count).map(transfer).collect()
+}
+
 /// A planner that knows calls of the pool to take 100 microseconds and to write one slot by argument,
 /// or one slot for all.
 fn trained_planner(hot: bool) -> Planner {
@@ -87,26 +95,30 @@ fn calls_that_write_one_slot_stay_together() {
 #[test]
 fn a_block_that_would_not_gain_stays_with_the_leader() {
     let planner = trained_planner(false);
-    let transfers: Vec<Transaction> = (0..2_000)
-        .map(|from| {
-            let to = TxKind::Call(Address::repeat_byte(from as u8));
-            unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
-        })
-        .collect();
-    let mut learned = planner.clone();
-    learned.learn(&transfers[0], 21_000, None);
-    for _ in 0..100 {
-        learned.calibrate(transfers.iter(), transfers.len() as u64 * 1_500);
-    }
-    let rows: [(&Planner, &[Transaction], Vec<Worker>, LocalReason); 4] = [
-        (&planner, &calls(300), workers(1, 0), LocalReason::Alone),
-        (&planner, &calls(5), workers(3, 0), LocalReason::Light),
-        (&planner, &calls(300), workers(3, 60_000_000), LocalReason::NoGain),
-        (&learned, &transfers, workers(3, 500_000), LocalReason::NoGain),
+    let rows = [
+        (calls(300), workers(1, 0), LocalReason::Alone),
+        (calls(5), workers(3, 0), LocalReason::Light),
+        (calls(300), workers(3, 60_000_000), LocalReason::NoGain),
+        (transfers(2_000), workers(3, 500_000), LocalReason::NoGain),
     ];
-    for (planner, transactions, workers, reason) in rows {
-        assert_eq!(plan(planner, transactions, &workers), Plan::Local(reason));
+    for (transactions, workers, reason) in rows {
+        assert_eq!(plan(&planner, &transactions, &workers), Plan::Local(reason));
     }
+}
+
+#[test]
+fn plain_transfers_stay_with_a_leader_however_slow_it_is() {
+    let transactions = transfers(2_000);
+    let plan_after = |gas_used, each_ns: u64| {
+        let mut planner = Planner::default();
+        planner.learn(&transactions[0], gas_used, None);
+        planner.calibrate(transactions.iter(), transactions.len() as u64 * each_ns);
+        plan(&planner, &transactions, &workers(3, 500_000))
+    };
+    for each_ns in [1_500, 15_000, 150_000] {
+        assert_eq!(plan_after(21_000, each_ns), Plan::Local(LocalReason::NoGain), "{each_ns} ns");
+    }
+    assert!(matches!(plan_after(400_000, 150_000), Plan::Shares(_)), "these receivers run code");
 }
 
 #[test]
@@ -126,12 +138,7 @@ fn on_demand_everything_is_shared_out() {
     let always = |transactions: &[Transaction], workers: &[Worker]| {
         planner.plan(transactions, &map, workers, (Distribution::Always, 1))
     };
-    let transfers: Vec<Transaction> = (0..6)
-        .map(|from| {
-            let to = TxKind::Call(POOL);
-            unsigned_transaction(from, TxEip1559 { to, gas_limit: 21_000, ..TxEip1559::default() })
-        })
-        .collect();
+    let transfers = transfers(6);
     let Plan::Shares(shares) = always(&transfers, &workers) else { panic!("not shared") };
     assert_eq!(shares.iter().map(|share| share.indices.len()).collect::<Vec<_>>(), [2, 2, 2]);
     assert_eq!(always(&transfers, &workers[..1]), Plan::Local(LocalReason::Alone));
