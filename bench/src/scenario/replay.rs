@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
-use blockraft_storage::Store;
+use blockraft_storage::{Store, read_genesis};
 use blockraft_trie::StateTrie;
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use std::path::Path;
 pub(crate) fn replay(datadir: &Path) -> anyhow::Result<u64> {
     let store = Store::open(datadir).with_context(|| datadir.display().to_string())?;
     let genesis = store.genesis();
-    let allocation = genesis.state();
+    // The store's genesis has no accounts.
+    let allocation = read_genesis(datadir)?.context("no genesis")?.state();
     let mut state = MemoryState::default();
     state.apply(&allocation);
     state.block_hashes.insert(0, genesis.hash());
