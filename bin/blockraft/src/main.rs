@@ -4,42 +4,13 @@
 //! keys), `banner.rs` (what a newcomer sees) and `output.rs` (the only place that prints).
 
 mod accounts;
-mod activity;
-mod anvil;
-mod banner;
-mod blocktest;
-mod certificates;
 mod cli;
-mod datadir;
-mod db;
-mod dev;
-mod devnet;
-mod engine_api;
-mod export;
-mod files;
-mod fixtures;
-mod https;
-mod import;
-mod init;
-mod manual;
-mod member;
-mod memory;
-mod node;
-mod output;
-mod ports;
-mod processors;
-mod progress;
-mod recover;
+mod commands;
+mod conformance;
+mod development;
 #[cfg(test)]
 mod reference;
-mod replay;
-mod script_host;
-mod settings;
-mod signals;
-mod snapshot;
-mod statetest;
-mod status;
-mod top;
+mod system;
 mod version;
 
 use clap::{CommandFactory, FromArgMatches};
@@ -53,32 +24,32 @@ fn main() -> ExitCode {
     let matches = without_stray_variables(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let result = match cli.command {
-        Command::Dev(args) => dev::run(args, cli.output),
-        Command::Anvil(args) => anvil::run(*args, cli.output),
-        Command::Devnet(args) => devnet::run(args, cli.output),
-        Command::Node(args) => node::run(*args),
-        Command::Init(args) => init::run(args, cli.output),
-        Command::Import(args) => import::run(args, cli.output),
-        Command::Export(args) => export::run(args, cli.output),
-        Command::Blocktest(args) => blocktest::run(args),
-        Command::Statetest(args) => statetest::run(args),
-        Command::Replay(args) => replay::run(&args, cli.output),
-        Command::Db(command) => return db::run(command, cli.output),
-        Command::Status(args) => status::run(args, cli.output),
-        Command::Top(args) => top::run(&args, cli.output),
-        Command::Settings(command) => settings::run(command, cli.output),
-        Command::Snapshot(command) => snapshot::run(command, cli.output),
-        Command::Recover(args) => recover::run(&args, cli.output),
-        Command::Cluster(command) => certificates::run(command, cli.output),
-        Command::Member(command) => member::run(command, cli.output),
-        Command::Completions(args) => manual::completions(&args),
-        Command::Man(args) => manual::man(&args),
-        Command::HostScripts => script_host::run(),
+        Command::Dev(args) => development::dev::run(args, cli.output),
+        Command::Anvil(args) => development::anvil::run(*args, cli.output),
+        Command::Devnet(args) => development::devnet::run(args, cli.output),
+        Command::Node(args) => commands::node::run(*args),
+        Command::Init(args) => commands::init::run(args, cli.output),
+        Command::Import(args) => commands::import::run(args, cli.output),
+        Command::Export(args) => commands::export::run(args, cli.output),
+        Command::Blocktest(args) => conformance::blocktest::run(args),
+        Command::Statetest(args) => conformance::statetest::run(args),
+        Command::Replay(args) => commands::replay::run(&args, cli.output),
+        Command::Db(command) => return commands::db::run(command, cli.output),
+        Command::Status(args) => commands::status::run(args, cli.output),
+        Command::Top(args) => commands::top::run(&args, cli.output),
+        Command::Settings(command) => commands::settings::run(command, cli.output),
+        Command::Snapshot(command) => commands::snapshot::run(command, cli.output),
+        Command::Recover(args) => commands::recover::run(&args, cli.output),
+        Command::Cluster(command) => commands::certificates::run(command, cli.output),
+        Command::Member(command) => commands::member::run(command, cli.output),
+        Command::Completions(args) => commands::manual::completions(&args),
+        Command::Man(args) => commands::manual::man(&args),
+        Command::HostScripts => commands::script_host::run(),
     };
     match result {
         Ok(code) => code,
         Err(error) => {
-            output::error(&error, cli.output);
+            system::output::error(&error, cli.output);
             ExitCode::FAILURE
         }
     }

@@ -17,7 +17,7 @@ fn reference_pages_are_current() {
         ("commands.md", commands()),
         ("config.md", config(&read("etc/package/node.toml"))),
         ("rpc.md", methods(&read("rpc-spec/openrpc.json"), &read("rpc-spec/engine.json"))),
-        ("metrics.md", metrics(&read("crates/node/src/telemetry.rs"))),
+        ("metrics.md", metrics(&read("crates/node/src/observe/telemetry.rs"))),
         ("limits.md", numbers(&read("crates/primitives/src/limits.rs"))),
     ];
     for (name, text) in pages {
@@ -47,7 +47,7 @@ fn commands() -> String {
     command.build();
     let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
         Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 no leader or not ready (`status`).";
-    let mut text = page("Commands", "`bin/blockraft/src/cli.rs`", introduction);
+    let mut text = page("Commands", "`bin/blockraft/src/cli/mod.rs`", introduction);
     write_commands(&mut text, &command, "blockraft");
     text
 }
@@ -132,7 +132,7 @@ fn config(example: &str) -> String {
     );
     let mut text = page(
         "Configuration file",
-        "`bin/blockraft/src/cli.rs` and `etc/package/node.toml`",
+        "`bin/blockraft/src/cli/mod.rs` and `etc/package/node.toml`",
         &introduction,
     );
     let mut command = Cli::command();
@@ -183,7 +183,7 @@ fn methods(public: &str, engine: &str) -> String {
 fn metrics(source: &str) -> String {
     let introduction = "`GET /metrics` of every member, in Prometheus' text format. [Monitoring](../operate/monitoring.md) says which of them deserve an alert.\n\n\
         | metric | meaning |\n|---|---|";
-    let mut text = page("Metrics", "`crates/node/src/telemetry.rs`", introduction);
+    let mut text = page("Metrics", "`crates/node/src/observe/telemetry.rs`", introduction);
     let help = source.split_once("const HELP: &str = \"\\\n").unwrap().1;
     for line in help.split("\";").next().unwrap().lines() {
         let (name, meaning) = line.split_once(' ').unwrap();

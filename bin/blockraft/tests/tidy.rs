@@ -48,7 +48,7 @@ const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/la
 
 /// What streams a finished snapshot: a file that storage named, and checks before it installs it.
 const SNAPSHOT_STREAMS: [&str; 2] =
-    ["crates/node/src/application.rs", "crates/raft/src/network/snapshot.rs"];
+    ["crates/node/src/chain/application.rs", "crates/raft/src/network/snapshot.rs"];
 
 /// A Rust file longer than this has more than one subject, or is listed below.
 const LINES_MAX: usize = 700;
@@ -324,7 +324,7 @@ fn nothing_is_left_for_later_in_the_code() {
 
 #[test]
 fn every_metric_says_what_it_is() {
-    let help = read("crates/node/src/telemetry.rs");
+    let help = read("crates/node/src/observe/telemetry.rs");
     let mut complaints = Vec::new();
     for file in files_ending(".rs").iter().filter(|name| name.starts_with("crates/")) {
         let source = read(file);
@@ -339,7 +339,7 @@ fn every_metric_says_what_it_is() {
             }
         }
     }
-    none("a metric has a help text, in crates/node/src/telemetry.rs", complaints);
+    none("a metric has a help text, in crates/node/src/observe/telemetry.rs", complaints);
 }
 
 #[test]

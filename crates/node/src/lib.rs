@@ -12,51 +12,31 @@
 //! such units; the *data plane* carries messages between nodes beside Raft; an *operator* changes the membership and takes
 //! snapshots; the *scrub* looks for damage of the state on disk.
 
-mod apart;
-mod application;
+mod admin;
+mod blocks;
 mod chain;
 mod clock;
-mod cluster_watcher;
+mod cluster;
 mod config;
-mod data_plane;
 mod development;
-mod distributor;
 mod engine;
 mod error;
-mod executor;
-mod fitness;
-mod founding;
-mod gateway;
 pub mod import;
-mod introduction;
-mod job_runner;
+mod launch;
 pub mod maintenance;
-mod members;
-pub mod membership;
-mod node;
-pub mod operator;
-mod own_entries;
-mod past_trie;
-mod persister;
-mod producer;
-mod reading;
-mod recovery;
-mod reporter;
-mod root_distributor;
-mod scrub;
-pub mod settings;
-mod status;
-mod telemetry;
-mod timeline;
-mod trie_start;
-mod upkeep;
+mod observe;
+mod peers;
+mod sharing;
 
+pub use admin::operator;
 pub use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{
     Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError, MemberCalls,
 };
+pub use chain::read_only::is_read_only;
+pub use cluster::membership;
+pub use cluster::settings;
 pub use config::{EngineApiConfig, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
 pub use error::NodeError;
-pub use node::Node;
-pub use reading::is_read_only;
+pub use launch::Node;

@@ -11,67 +11,36 @@
 //! **Terms**: a *head* is a block that has just become visible; *pending* is the replicated pool on top of
 //! the last block; a *submission* is a raw transaction on its way to the leader.
 
-mod activity;
-mod admin;
-mod api;
-mod args;
-mod bad_blocks;
-mod block_id;
-mod calls;
 mod config;
 mod context;
-mod convert;
-mod development;
-mod drain;
-mod engine;
-mod errors;
-mod eth;
-mod evidence;
-mod filters;
-mod health;
-mod http;
-mod members;
+mod dispatch;
+mod error;
 mod methods;
-mod net;
-mod ots;
-mod pubsub;
-mod registry;
-mod report;
-mod search;
-mod senders;
-mod sends;
-mod server;
-mod testing;
-mod timeline;
-mod trace;
-mod txpool;
-mod ui;
-mod wallet;
-mod witness;
-mod workers;
+mod pages;
+mod transport;
 
-pub use bad_blocks::BadBlocks;
 pub use config::{MetricsSource, RpcConfig};
-pub use context::{
+pub use context::members::{BarrierSource, MemberCalls, MemberSource};
+pub use context::node::{
     ClusterStatus, DevelopmentCall, DevelopmentError, DevelopmentSource, HeadChange, MemberStatus,
     NodeStatus, ProofError, ProofSource, Role, RootSource, RpcContext, Submission, SubmitError,
     SyncRange, Verdict,
 };
-pub use drain::Drain;
-pub use engine::{
+pub use methods::bad_blocks::BadBlocks;
+pub use methods::engine::{
     BuiltPayload, EngineAnswer, EngineCall, EngineConfig, EngineError, EngineReply,
     ForkchoiceState, ForkchoiceUpdated, JwtSecret, JwtSecretError, PayloadId, PayloadStatus,
     PayloadStatusEnum, UnixClock,
 };
-pub use evidence::{Disagreement, DisagreementAnswer, EvidenceSource};
-pub use members::{BarrierSource, MemberCalls, MemberSource};
-pub use report::{
+pub use methods::evidence::{Disagreement, DisagreementAnswer, EvidenceSource};
+pub use methods::report::{
     AllTimelinesSource, BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport,
     MemberReport, NodeReport, PartReport, QueueReport, ReportSource, StageReport,
 };
-pub use server::{
+pub use methods::timeline::{StageTimes, TimelineSource, TxTimeline};
+pub use methods::trace::host_scripts;
+pub use methods::witness::{ExecutionWitness, WitnessSource};
+pub use pages::drain::Drain;
+pub use transport::{
     Certificate, CertificateError, CertificateSource, RpcServer, RpcServerError, RunningRpc,
 };
-pub use timeline::{StageTimes, TimelineSource, TxTimeline};
-pub use trace::host_scripts;
-pub use witness::{ExecutionWitness, WitnessSource};

@@ -1,4 +1,4 @@
-//! The replicated state machine of a simulated node: what `node/src/chain.rs` does over MDBX, over
+//! The replicated state machine of a simulated node: what `node/src/chain/mod.rs` does over MDBX, over
 //! memory. Steps are applied at once and stored later, so a crash takes the newest ones away again.
 
 use crate::{Mutant, invariants::Fingerprint};

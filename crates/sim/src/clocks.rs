@@ -1,4 +1,4 @@
-//! The wall clocks of simulated machines, and how members compare them, as `node/src/fitness.rs` does. Times are
+//! The wall clocks of simulated machines, and how members compare them, as `node/src/cluster/fitness.rs` does. Times are
 //! milliseconds ahead of the true time.
 
 use crate::{

@@ -1,4 +1,4 @@
-//! Takes raw transactions from clients and gets them to the leader, as `node/src/gateway.rs` does.
+//! Takes raw transactions from clients and gets them to the leader, as `node/src/blocks/gateway.rs` does.
 
 use crate::{
     node::{ClientAnswer, Context, Effect, Node, NodeEvent, Packet},

@@ -1,4 +1,4 @@
-//! The membership of a simulated cluster, and the changes that its leader makes, as in `node/src/upkeep.rs`.
+//! The membership of a simulated cluster, and the changes that its leader makes, as in `node/src/cluster/reconcile.rs`.
 
 use blockraft_primitives::{NodeId, node_number};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Feeds the protocol's `Leader` and carries its commands out, as `node/src/producer.rs` does.
+//! Feeds the protocol's `Leader` and carries its commands out, as `node/src/blocks/producer.rs` does.
 
 use crate::{
     Mutant,

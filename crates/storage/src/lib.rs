@@ -20,51 +20,30 @@
 //! is no more and has a history; a *generation* one set of chain and shards, replaced whole by a snapshot.
 //! What lies where: `tables.rs` and `datadir.rs`.
 
-mod body;
 mod chain;
-mod changes;
-mod codec;
 mod damage;
-mod database;
 mod datadir;
-mod disk;
-mod env;
 mod error;
-mod evidence;
-mod genesis;
-mod head_changes;
-mod history_index;
-mod log_index;
-mod machine;
-mod maintenance;
-mod overlay;
-mod persist;
-mod plain;
-mod raft_log;
-mod recent;
-mod reverse;
-mod shard;
-mod snapshot;
-mod staging;
+mod log;
+mod mdbx;
+mod state;
 mod store;
 mod tables;
 mod types;
-mod unwind;
-mod view;
 
 pub use damage::Damage;
-pub use disk::{DiskSpace, disk_space};
+pub use datadir::disk::{DiskSpace, disk_space};
+pub use datadir::machine::{ProcessUse, free_disk_bytes, memory_limit_bytes};
 pub use error::StorageError;
-pub use head_changes::HeadChangeGuard;
-pub use machine::{ProcessUse, free_disk_bytes, memory_limit_bytes};
-pub use maintenance::{EnvironmentSize, Maintenance, TableSizes};
-pub use plain::PlainTables;
-pub use raft_log::RaftLog;
-pub use shard::ScanCounts;
-pub use staging::Staging;
+pub use log::RaftLog;
+pub use mdbx::plain::PlainTables;
+pub use state::shard::ScanCounts;
+pub use store::head_changes::HeadChangeGuard;
+pub use store::maintenance::{EnvironmentSize, Maintenance, TableSizes};
+pub use store::staging::Staging;
+pub use store::view::StateView;
 pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules};
 pub use types::{
     AccountVisitor, AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
     NamedSlot, PersistReport, SnapshotFile, StoreOptions, TransactionLocation,
 };
-pub use view::StateView;

@@ -9,10 +9,12 @@ use super::{
 };
 use crate::{
     clock::Stopwatch,
-    distributor::{CostSamples, Distributor},
     error::NodeError,
-    root_distributor::RootDistributor,
-    timeline::{BlockParts, BuildStages},
+    observe::timeline::{BlockParts, BuildStages},
+    sharing::{
+        distributor::{CostSamples, Distributor},
+        root_distributor::RootDistributor,
+    },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip4895::Withdrawal;

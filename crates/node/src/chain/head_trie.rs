@@ -10,9 +10,11 @@ use super::{
     unapplied::{UnappliedBlock, above_head},
 };
 use crate::{
+    chain::{
+        past_trie::PastTries,
+        trie_start::{self, TrieOptions},
+    },
     error::NodeError,
-    past_trie::PastTries,
-    trie_start::{self, TrieOptions},
 };
 use alloy_consensus::Header;
 use alloy_primitives::{B256, keccak256};

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    root_distributor::{RootDistributor, RootJob},
+    sharing::root_distributor::{RootDistributor, RootJob},
 };
 use alloy_primitives::{B256, Bytes};
 use alloy_rlp::Decodable;

@@ -1,6 +1,6 @@
 //! Entries of a consensus client on their way into the log, from any member.
 
-use crate::{chain::Chain, data_plane::Peers, fitness::Fitness};
+use crate::{chain::Chain, cluster::fitness::Fitness, peers::data_plane::Peers};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     LogEntry, NamedPayload, NodeId, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number,

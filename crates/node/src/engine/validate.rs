@@ -6,7 +6,7 @@ use crate::{
     clock::Stopwatch,
     error::NodeError,
     import::ImportError,
-    recovery::recover_block,
+    sharing::senders::recover_block,
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::{BlockAccessList, validate_block_access_list};

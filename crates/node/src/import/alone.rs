@@ -1,7 +1,7 @@
 //! Single transactions: what the public state tests run.
 
 use super::ImportError;
-use crate::recovery::recover_block;
+use crate::sharing::senders::recover_block;
 use alloy_consensus::{Header, TxEnvelope};
 use alloy_eips::eip2718::Decodable2718;
 use alloy_primitives::B256;

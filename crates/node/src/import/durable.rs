@@ -12,7 +12,7 @@ use super::{
     shares::Workers,
     verify::{VerifiedBlock, check_state, execute, needs_trie},
 };
-use crate::{chain::values_at, trie_start};
+use crate::chain::{trie_start, values_at};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;

@@ -2,7 +2,7 @@
 //! header. It is most of the work of a block of plain transfers, and runs ahead.
 
 use super::{ImportError, verify::VerifiedBlock};
-use crate::recovery::recover_block;
+use crate::sharing::senders::recover_block;
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{U256, keccak256};

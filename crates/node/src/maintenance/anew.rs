@@ -1,7 +1,7 @@
 //! A data directory whose chain is given up.
 
 use super::heal::{on_worker, retry_while_locked};
-use crate::{NodeError, apart::is_unused};
+use crate::{NodeError, cluster::split_brain::is_unused};
 use blockraft_storage::{Staging, Store, read_genesis};
 use std::path::Path;
 

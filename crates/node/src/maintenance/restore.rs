@@ -1,6 +1,6 @@
 //! A data directory from a snapshot: a cluster begins where another one was.
 
-use crate::{NodeError, founding::give_new_id};
+use crate::{NodeError, cluster::bootstrap::give_new_id};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_raft::{Member, go_alone};
 use blockraft_storage::{Identity, Staging, Store, has_chain};

@@ -1,0 +1,203 @@
+//! `blockraft cluster ca|cert`: certificates for the connections between a cluster's members.
+//!
+//! Each cluster has an authority of its own; a certificate of it is what makes a machine a member.
+
+use crate::{
+    cli::{CaArgs, CertArgs, ClusterCommand, DEFAULT_CLUSTER_NAME},
+    system::output::{self, OutputFormat},
+};
+use anyhow::{Context, ensure};
+use blockraft_primitives::NodeId;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use std::{
+    fs::{self, File, Permissions},
+    io::Write as _,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::{Duration, SystemTime},
+};
+
+const CA_CERT: &str = "ca.pem";
+const CA_KEY: &str = "ca.key";
+const DAY: Duration = Duration::from_secs(86_400);
+/// Clocks of machines may differ by so much.
+const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
+/// Days for which an authority and certificates hold that are made without being asked for.
+pub(crate) const DAYS_LONG: u32 = 3650;
+
+/// A member's files.
+pub(crate) struct MemberFiles {
+    pub(crate) ca: PathBuf,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+pub(crate) fn run(command: ClusterCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    match command {
+        ClusterCommand::Ca(args) => run_ca(&args, format)?,
+        ClusterCommand::Cert(args) => run_cert(&args, format)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let CaArgs { dir, cluster_name, days } = args;
+    make_authority(dir, cluster_name, *days)?;
+    let (cert, key) = (dir.join(CA_CERT), dir.join(CA_KEY));
+    match format {
+        OutputFormat::Json => output::print_json(&serde_json::json!({ "ca": cert, "key": key })),
+        OutputFormat::Text => output::print(&format!(
+            "{} is the authority of cluster {cluster_name}; keep {} where no member runs\n\n\
+             next, a certificate for each member:\n  blockraft cluster cert --dir {} --node-id 1,2,3",
+            cert.display(),
+            key.display(),
+            dir.display(),
+        )),
+    }
+    Ok(())
+}
+
+fn run_cert(args: &CertArgs, format: OutputFormat) -> anyhow::Result<()> {
+    let CertArgs { dir, node_id, missing, days } = args;
+    let made = match missing {
+        true => make_missing(dir, node_id, *days)?,
+        false => make_certificates(dir, node_id, *days)?,
+    };
+    match format {
+        OutputFormat::Json => {
+            let file = |(id, files): (&NodeId, &MemberFiles)| {
+                let MemberFiles { ca, cert, key } = files;
+                serde_json::json!({ "nodeId": id, "ca": ca, "cert": cert, "key": key })
+            };
+            output::print_json(&node_id.iter().zip(&made).map(file).collect::<Vec<_>>());
+        }
+        OutputFormat::Text => {
+            let mut text = String::new();
+            for MemberFiles { cert, key, .. } in &made {
+                text += &format!("{} {}\n", cert.display(), key.display());
+            }
+            output::print(&format!(
+                "{text}\nnext, copy {CA_CERT} and a member's own two files to its machine, and start it with:\n  \
+                 blockraft node ... --raft-tls-ca {CA_CERT} --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key",
+                id = node_id[0],
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The certificates of members; those that are missing are made, and so is the authority.
+pub(crate) fn make_missing(
+    dir: &Path,
+    ids: &[NodeId],
+    days: u32,
+) -> anyhow::Result<Vec<MemberFiles>> {
+    if !dir.join(CA_CERT).exists() {
+        make_authority(dir, DEFAULT_CLUSTER_NAME, DAYS_LONG)?;
+    }
+    let is_new = |id: &NodeId| !member_files(dir, *id).cert.exists();
+    let missing: Vec<NodeId> = ids.iter().copied().filter(is_new).collect();
+    make_certificates(dir, &missing, days)?;
+    Ok(ids.iter().map(|id| member_files(dir, *id)).collect())
+}
+
+fn make_authority(dir: &Path, cluster_name: &str, days: u32) -> anyhow::Result<()> {
+    let (cert_path, key_path) = (dir.join(CA_CERT), dir.join(CA_KEY));
+    for path in [&cert_path, &key_path] {
+        ensure!(
+            !path.exists(),
+            "{} is there already: members with certificates of another authority are refused",
+            path.display()
+        );
+    }
+    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    let key = KeyPair::generate()?;
+    let mut params = params(cluster_name, &format!("{cluster_name} authority"), days, vec![])?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let cert = params.self_signed(&key)?;
+    write(&key_path, &key.serialize_pem(), 0o600)?;
+    write(&cert_path, &cert.pem(), 0o644)
+}
+
+fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Vec<MemberFiles>> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let read = |name: &str| {
+        let path = dir.join(name);
+        let text = fs::read_to_string(&path);
+        text.with_context(|| {
+            format!("cannot read {}: `blockraft cluster ca` makes it", path.display())
+        })
+    };
+    let (ca, ca_key) = (read(CA_CERT)?, KeyPair::from_pem(&read(CA_KEY)?).context(CA_KEY)?);
+    let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT)?;
+    let cluster_name = cluster_name_of(&ca).context(CA_CERT)?;
+    let mut made = Vec::new();
+    for id in ids {
+        ensure!(*id > 0, "a node id is 1 or more");
+        let (name, files) = (format!("node-{id}"), member_files(dir, *id));
+        let mut params = params(&cluster_name, &name, days, vec![name.clone()])?;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let key = KeyPair::generate()?;
+        let cert = params.signed_by(&key, &issuer)?;
+        write(&files.key, &key.serialize_pem(), 0o600)?;
+        write(&files.cert, &cert.pem(), 0o644)?;
+        made.push(files);
+    }
+    Ok(made)
+}
+
+fn member_files(dir: &Path, id: NodeId) -> MemberFiles {
+    MemberFiles {
+        ca: dir.join(CA_CERT),
+        cert: dir.join(format!("node-{id}.pem")),
+        key: dir.join(format!("node-{id}.key")),
+    }
+}
+
+/// A certificate names cluster and member.
+#[expect(clippy::disallowed_methods, reason = "a certificate holds from now on")]
+fn params(
+    cluster_name: &str,
+    name: &str,
+    days: u32,
+    hosts: Vec<String>,
+) -> anyhow::Result<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, cluster_name);
+    params.distinguished_name.push(DnType::CommonName, name);
+    let now = SystemTime::now();
+    params.not_before = (now - CLOCK_SLACK).into();
+    params.not_after = (now + DAY * days).into();
+    Ok(params)
+}
+
+fn cluster_name_of(ca: &str) -> anyhow::Result<String> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(ca.as_bytes())?;
+    let cert = pem.parse_x509()?;
+    let name = cert.subject().iter_organization().next().and_then(|name| name.as_str().ok());
+    Ok(name.unwrap_or("blockraft").to_owned())
+}
+
+/// Writes a file whole or not at all: a member that runs reads renewed ones by itself.
+fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let write = || {
+        let mut file = File::create(&temporary)?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}

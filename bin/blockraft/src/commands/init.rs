@@ -1,0 +1,309 @@
+//! `blockraft init`: a data directory from a genesis file.
+
+use crate::{
+    accounts::DevAccount,
+    cli::{ChainArgs, DEFAULT_CLUSTER_NAME, Hardfork, InitArgs},
+    system::{
+        memory,
+        output::{self, OutputFormat},
+    },
+};
+use alloy_genesis::ChainConfig;
+use alloy_primitives::{B256, keccak256};
+use anyhow::Context;
+use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_storage::{Identity, StorageError, has_chain};
+use std::{
+    fs::{self, File},
+    net::SocketAddr,
+    path::Path,
+    process::ExitCode,
+};
+
+/// The genesis of `dev` and `devnet` when none is named.
+const DEV_GENESIS: &str = include_str!("../../../../genesis/dev.json");
+
+/// A longer genesis file takes seconds to read.
+const LARGE_GENESIS_BYTES: u64 = 50 << 20;
+
+pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let InitArgs { genesis: file, datadir, node_id, cluster_name } = args;
+    memory::use_small_pages();
+    let genesis = prepare_from(&datadir, &file, node_id, &cluster_name)?;
+    if let Some(warning) = missing_contracts(&genesis) {
+        output::progress(&warning);
+    }
+    match format {
+        OutputFormat::Json => output::print_json(&serde_json::json!({
+            "datadir": datadir,
+            "nodeId": node_id,
+            "chainId": genesis.spec.chain_id,
+            "genesisHash": genesis.hash(),
+            "stateRoot": genesis.header.state_root,
+        })),
+        OutputFormat::Text => output::print(&format!(
+            "initialised {} for node {}\nchain id     {}\ngenesis hash {}\nstate root   {}\n\n\
+             next, with the same --members on every first machine of the cluster (here three, one is enough):\n  \
+             blockraft node --datadir {} --raft-addr 0.0.0.0:8645 --rpc-addr 127.0.0.1:8545 \\\n    \
+             --members 1=HOST1:8645/HOST1:8545,2=HOST2:8645/HOST2:8545,3=HOST3:8645/HOST3:8545",
+            datadir.display(),
+            node_id,
+            genesis.spec.chain_id,
+            genesis.hash(),
+            genesis.header.state_root,
+            datadir.display(),
+        )),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads and checks a genesis file.
+pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
+    let file =
+        File::open(path).with_context(|| format!("cannot read genesis file {}", path.display()))?;
+    let bytes = file.metadata().map_or(0, |metadata| metadata.len());
+    if bytes > LARGE_GENESIS_BYTES {
+        output::progress(&format!(
+            "reading and hashing the accounts of {} ({} MiB)",
+            path.display(),
+            bytes >> 20
+        ));
+    }
+    ClusterGenesis::from_file(file).with_context(|| path.display().to_string())
+}
+
+/// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing directory keeps its own; the
+/// differences are printed.
+pub(crate) fn prepare_from(
+    datadir: &Path,
+    file: &Path,
+    node_id: NodeId,
+    cluster_name: &str,
+) -> anyhow::Result<ClusterGenesis> {
+    let prepared = read_genesis(file).and_then(|genesis| {
+        prepare(datadir, &genesis, node_id, cluster_name)?;
+        Ok(genesis)
+    });
+    match prepared {
+        Ok(genesis) => {
+            let there = blockraft_storage::read_rules(datadir, genesis.header.state_root)?;
+            for difference in there.differences(&genesis) {
+                output::progress(&format!("{} keeps {difference}", datadir.display()));
+            }
+            // Both have one state root, so the accounts are the same.
+            Ok(ClusterGenesis { accounts: genesis.accounts, ..there })
+        }
+        Err(_) if is_made_from(datadir, file, node_id, cluster_name) => {
+            output::progress(&format!(
+                "{} was made by an earlier release, which read {} in another way: it stays as it is",
+                datadir.display(),
+                file.display(),
+            ));
+            blockraft_storage::read_genesis(datadir)?.context("no genesis")
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether an earlier release made the directory from this file. It ignored keys in other letter case.
+fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str) -> bool {
+    let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return false };
+    let Ok(text) = fs::read_to_string(file) else { return false };
+    let Ok(genesis) = ClusterGenesis::from_json(&text) else { return false };
+    there.hash() == genesis.hash() && prepare(datadir, &genesis, node_id, cluster_name).is_ok()
+}
+
+/// The genesis of `dev` and `devnet`: the named file, or the built-in one with these accounts funded. Block time and gas limit are
+/// those of the arguments, if given. It says that the chain is for development.
+pub(crate) fn development_genesis(
+    args: &ChainArgs,
+    accounts: &[DevAccount],
+    block_time_ms: Option<u64>,
+) -> anyhow::Result<ClusterGenesis> {
+    let mut genesis = match &args.genesis {
+        Some(path) => read_genesis(path)?.to_genesis(),
+        None => {
+            let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)
+                .context("the built-in genesis")?
+                .to_genesis();
+            crate::accounts::fund(&mut genesis, accounts, args.balance);
+            genesis
+        }
+    };
+    if let Some(gas) = args.gas_limit {
+        genesis.gas_limit = gas;
+    }
+    if let Some(chain_id) = args.chain_id {
+        genesis.config.chain_id = chain_id;
+    }
+    if let Some(hardfork) = args.hardfork {
+        set_hardfork(&mut genesis.config, hardfork);
+    }
+    let mut options = ClusterGenesis::new(genesis.clone())?.options;
+    options.development = true;
+    options.block_time_ms = block_time_ms.unwrap_or(options.block_time_ms);
+    options.gas_limit = args.gas_limit.or(options.gas_limit);
+    genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+    Ok(ClusterGenesis::new(genesis)?)
+}
+
+/// Activates the forks up to `newest` from block 0, and no later one.
+fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
+    let from_genesis = |fork| (fork as u8 <= newest as u8).then_some(0);
+    config.shanghai_time = from_genesis(Hardfork::Shanghai);
+    config.cancun_time = from_genesis(Hardfork::Cancun);
+    config.prague_time = from_genesis(Hardfork::Prague);
+    config.osaka_time = from_genesis(Hardfork::Osaka);
+    config.amsterdam_time = from_genesis(Hardfork::Amsterdam);
+}
+
+/// Fails where a directory belongs to the other one of `dev` and `devnet`.
+pub(crate) fn check_kind(datadir: &Path, is_devnet: bool) -> anyhow::Result<()> {
+    let (other, command) = match is_devnet {
+        true => (has_chain(datadir), "dev"),
+        false => (has_chain(&datadir.join("node-1")), "devnet"),
+    };
+    let datadir = datadir.display();
+    anyhow::ensure!(
+        !other,
+        "{datadir} was made by `blockraft {command}`: go on with `blockraft {command} --datadir {datadir}`"
+    );
+    Ok(())
+}
+
+/// The genesis of the chain in a data directory; `wanted` if the directory is new or the arguments name a genesis file. Removes the
+/// accounts that the chain has not funded.
+pub(crate) fn existing_genesis(
+    datadir: &Path,
+    args: &ChainArgs,
+    wanted: ClusterGenesis,
+    accounts: &mut Vec<DevAccount>,
+) -> anyhow::Result<ClusterGenesis> {
+    let there = blockraft_storage::read_genesis(datadir)?;
+    let Some(there) = there.filter(|there| args.genesis.is_none() && there.hash() != wanted.hash())
+    else {
+        return Ok(wanted);
+    };
+    accounts.retain(|account| there.accounts.get(account.address).is_some());
+    Ok(there)
+}
+
+/// A warning of contracts that blocks of this chain will call and that its block 0 does not have.
+fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
+    let missing = blockraft_execution::request_contracts(&genesis.spec, u64::MAX - 1)
+        .iter()
+        .filter(|address| {
+            genesis.accounts.get(**address).is_none_or(|account| account.code.is_none())
+        })
+        .map(ToString::to_string)
+        .collect::<Vec<_>>();
+    (!missing.is_empty()).then(|| {
+        format!(
+            "warning: the genesis file has no code at {}, which blocks of its forks call: other clients take \
+             such blocks for invalid",
+            missing.join(", ")
+        )
+    })
+}
+
+/// Prepares a data directory. One that is already prepared for the same chain and member stays as it is.
+pub(crate) fn prepare(
+    datadir: &Path,
+    genesis: &ClusterGenesis,
+    node_id: NodeId,
+    cluster_name: &str,
+) -> anyhow::Result<()> {
+    let earlier = genesis.of_first_release().filter(|earlier| {
+        let there = blockraft_storage::read_rules(datadir, earlier.header.state_root);
+        there.is_ok_and(|there| there.hash() == earlier.hash())
+    });
+    let genesis = earlier.as_ref().unwrap_or(genesis);
+    let identity = identity(genesis, node_id, cluster_name)?;
+    blockraft_storage::init(datadir, genesis, &identity).map_err(|error| {
+        let others = match &error {
+            StorageError::AnotherGenesis { .. } | StorageError::AnotherCluster { .. } => {
+                other_rules(datadir, genesis)
+            }
+            _ => String::new(),
+        };
+        anyhow::Error::new(error)
+            .context(format!("cannot initialise {}{others}", datadir.display()))
+    })
+}
+
+/// The differences between a directory's genesis and this one, as text.
+fn other_rules(datadir: &Path, genesis: &ClusterGenesis) -> String {
+    const SHOWN: usize = 8;
+    let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return String::new() };
+    let mut differences =
+        there.differences(genesis).into_iter().chain(there.account_differences(genesis));
+    let mut text = String::new();
+    for difference in differences.by_ref().take(SHOWN) {
+        text += &format!("\n  it has {difference}");
+    }
+    if let more @ 1.. = differences.count() {
+        text += &format!("\n  and {more} more differences");
+    }
+    if text.is_empty() { text } else { text + "\n" }
+}
+
+/// The identity of a cluster's member.
+pub(crate) fn identity(
+    genesis: &ClusterGenesis,
+    node_id: NodeId,
+    cluster_name: &str,
+) -> anyhow::Result<Identity> {
+    anyhow::ensure!(node_id > 0, "a node id is 1 or more");
+    Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
+}
+
+/// The flag that a node needs beside its genesis file to join the cluster of a data directory.
+pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<&'static str> {
+    let genesis = blockraft_storage::read_genesis(datadir)?.context("no genesis")?;
+    let identity = blockraft_storage::read_identity(datadir)?;
+    let is_default = identity.cluster_id == cluster_id(&genesis, DEFAULT_CLUSTER_NAME);
+    Ok(if is_default { "" } else { " --cluster-name THE-CLUSTERS-NAME" })
+}
+
+/// The address to listen on for a member with this public address: all addresses of the host if that is a name.
+pub(crate) fn listening(address: &str) -> String {
+    match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
+        (Err(_), Some((_, port))) => format!("0.0.0.0:{port}"),
+        _ => address.to_owned(),
+    }
+}
+
+/// The id of a cluster: a hash of block 0, the cluster's name, and the chain id and forks, which block 0 does not contain. Options of
+/// `config.blockraft` are left out.
+pub(crate) fn cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
+    let mut rules = genesis.genesis.config.clone();
+    rules.extra_fields.remove("blockraft");
+    let rules = serde_json::to_vec(&rules).expect("it was read from JSON");
+    keccak256(
+        [genesis.hash().as_slice(), keccak256(rules).as_slice(), cluster_name.as_bytes()].concat(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_with_a_hosts_name_listens_everywhere() {
+        assert_eq!(listening("db4:8645"), "0.0.0.0:8645");
+        assert_eq!(listening("10.0.0.4:8645"), "10.0.0.4:8645");
+        assert_eq!(listening("[::1]:8645"), "[::1]:8645");
+    }
+
+    #[test]
+    fn clusters_differ_by_name_and_rules() {
+        let id = |text: &str, name| cluster_id(&ClusterGenesis::from_json(text).unwrap(), name);
+        let other_chain = DEV_GENESIS.replace("1337", "1338");
+        let other_pace = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");
+        assert!(other_chain != DEV_GENESIS && other_pace != DEV_GENESIS);
+        let mine = id(DEV_GENESIS, "a");
+        assert_ne!(id(DEV_GENESIS, "b"), mine);
+        assert_ne!(id(&other_chain, "a"), mine);
+        assert_eq!(id(&other_pace, "a"), mine);
+    }
+}

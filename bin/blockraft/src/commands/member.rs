@@ -1,0 +1,63 @@
+//! `blockraft member`: the members of a running cluster, and changes of the membership.
+
+use crate::{
+    cli::{MemberCommand, RunningNodeArgs},
+    commands::{
+        init::{cluster_flag, listening},
+        node::runtime,
+        status::write_members,
+    },
+    system::output::{self, OutputFormat},
+};
+use blockraft_node::{membership::Command, operator::change_members};
+use blockraft_rpc::ClusterStatus;
+use std::{path::Path, process::ExitCode};
+
+pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let (command, RunningNodeArgs { datadir }) = match command {
+        MemberCommand::List { node } => (Command::List, node),
+        MemberCommand::Add { member, node } => {
+            let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
+            (Command::Add { id, raft_addr, rpc_addr }, node)
+        }
+        MemberCommand::Promote { id, node } => (Command::Promote { id }, node),
+        MemberCommand::Remove { id, node } => (Command::Remove { id }, node),
+        MemberCommand::MoveLeader { id, node } => (Command::MoveLeader { to: id }, node),
+    };
+    let cluster = runtime()?.block_on(change_members(&datadir, command.clone()))?;
+    match format {
+        OutputFormat::Json => output::print_json(&cluster),
+        OutputFormat::Text => output::print(&text(&command, &cluster, &datadir)?),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The members, and what to do next.
+fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::Result<String> {
+    let mut out = String::new();
+    write_members(&mut out, cluster)?;
+    out.truncate(out.trim_end().len());
+    let name = cluster_flag(datadir)?;
+    let datadir = datadir.display();
+    match command {
+        Command::List | Command::Promote { .. } | Command::MoveLeader { .. } => {}
+        Command::Add { id, raft_addr, rpc_addr } => {
+            let (raft, rpc) = (listening(raft_addr), listening(rpc_addr));
+            out += &format!(
+                "\n\nnext, on the new member's machine, with the cluster's genesis file (every data directory has it):\n  \
+                 blockraft node --node-id {id} --genesis {datadir}/genesis.json --datadir NEW-DATADIR \\\n    \
+                 --raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}\n\
+                 if the members have certificates, first make one for it, where ca.key is:\n  \
+                 blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\
+                 copy its two files and ca.pem to the new machine, and add to the command above:\n  \
+                 --raft-tls-ca ca.pem --raft-tls-cert node-{id}.pem --raft-tls-key node-{id}.key\n\
+                 then, when `blockraft member list` shows no lag:\n  \
+                 blockraft member promote {id} --datadir {datadir}"
+            );
+        }
+        Command::Remove { id } => {
+            out += &format!("\n\nnode {id} gets no more blocks: stop it");
+        }
+    }
+    Ok(out)
+}

@@ -1,0 +1,18 @@
+//! The commands that run, inspect and maintain a node.
+
+pub(crate) mod certificates;
+pub(crate) mod db;
+pub(crate) mod engine_api;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod init;
+pub(crate) mod manual;
+pub(crate) mod member;
+pub(crate) mod node;
+pub(crate) mod recover;
+pub(crate) mod replay;
+pub(crate) mod script_host;
+pub(crate) mod settings;
+pub(crate) mod snapshot;
+pub(crate) mod status;
+pub(crate) mod top;

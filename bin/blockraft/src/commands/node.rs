@@ -1,0 +1,219 @@
+//! `blockraft node`: one member of a cluster.
+
+use crate::{
+    cli::{DEFAULT_CLUSTER_NAME, History, MemberArg, NodeArgs, config_file},
+    commands::{engine_api, init, script_host},
+    system::{datadir, files, https, memory, output, ports, processors, signals},
+    version,
+};
+use anyhow::Context;
+use blockraft_node::{
+    Distribution, Drain, Member, Node, NodeConfig, NodeError, is_read_only, maintenance,
+};
+use blockraft_primitives::{limits, node_number};
+use blockraft_storage::StoreOptions;
+use std::{num::NonZeroU64, path::Path, process::ExitCode};
+use tracing_subscriber::EnvFilter;
+
+pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
+    let args = match &args.config {
+        Some(path) => {
+            let file = config_file::read(path)?;
+            args.over(file)
+        }
+        None => args,
+    };
+    start_logging(args.log_json.unwrap_or(false));
+    memory::use_small_pages();
+    let exit_with_parent = args.exit_with_parent;
+    let config = node_config(args)?;
+    warn_of_open_port(&config);
+    runtime()?.block_on(serve(config, exit_with_parent))
+}
+
+/// Warns where peers need no certificate. `--members` names the founders only, so one entry there does not make a node alone.
+fn warn_of_open_port(config: &NodeConfig) {
+    let is_alone = config.members.len() == 1 && config.raft_addr.ip().is_loopback();
+    if is_alone || config.security.is_required() {
+        return;
+    }
+    if config.security.is_on() {
+        tracing::warn!(
+            "with --raft-tls-optional any machine can connect without a certificate, and ask to join: restart without it \
+             when all members have theirs"
+        );
+    } else {
+        tracing::warn!(
+            "connections between members are not encrypted, and any machine can ask to join: `blockraft cluster` makes \
+             certificates"
+        );
+    }
+}
+
+/// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is healed and
+/// started again, once; so is one that has founded a chain apart from its cluster, without that chain.
+pub(crate) async fn serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
+    let error = loop {
+        match start_and_serve(config.clone(), exit_with_parent).await {
+            Ok(code) => return Ok(code),
+            Err(error) if matches!(error.downcast_ref(), Some(NodeError::FoundedApart)) => {
+                maintenance::reset_to_genesis(&config.datadir).await?;
+            }
+            Err(error) => break error,
+        }
+    };
+    if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_wrong_state) {
+        return Err(error);
+    }
+    tracing::error!(%error, "the state is checked and repaired before this node serves again");
+    let repaired = tokio::select! {
+        stop = signals::stop_requested(exit_with_parent) => { stop?; return Ok(ExitCode::SUCCESS); }
+        repaired = maintenance::heal(&config) => repaired.context("the state cannot be repaired")?,
+    };
+    tracing::warn!(shards = ?repaired.shards, "the state on disk is right: the node starts again");
+    start_and_serve(config, exit_with_parent).await
+}
+
+async fn start_and_serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
+    let node = Node::start(config).await?;
+    serve_started(node, exit_with_parent).await
+}
+
+/// The same for a node that has been started already.
+pub(crate) async fn serve_started(
+    mut node: Node,
+    exit_with_parent: bool,
+) -> anyhow::Result<ExitCode> {
+    let failed = tokio::select! {
+        stop = signals::stop_requested(exit_with_parent) => { stop?; None }
+        error = node.failed() => Some(error),
+    };
+    tokio::select! {
+        () = node.shutdown() => {}
+        again = signals::interrupted_again() => {
+            again?;
+            return Ok(ExitCode::from(130));
+        }
+    }
+    match failed {
+        None => Ok(ExitCode::SUCCESS),
+        Some(error) => Err(error.into()),
+    }
+}
+
+/// The runtime of a serving process.
+pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    files::open_as_many_as_allowed();
+    tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("blockraft")
+        .build()
+        .context("cannot start the runtime")
+}
+
+/// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
+/// crates log the leader, unreachable members and the reason of Raft's end.
+const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,hyper=warn";
+
+/// Log lines go to standard error; `RUST_LOG` filters them.
+pub(crate) fn start_logging(json: bool) {
+    log(LOGGED, json);
+}
+
+/// The same for a node whose terminal is for its chain: warnings and errors alone.
+pub(crate) fn start_quiet_logging() {
+    log("warn,openraft=off", false);
+}
+
+fn log(default: &str, json: bool) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // A second call (a test, say) keeps the first subscriber.
+    let _ = if json { lines.json().try_init() } else { lines.with_ansi(false).try_init() };
+}
+
+fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
+    let submission = args.submission()?;
+    let datadir = args.datadir.context("a node needs a data directory: --datadir")?;
+    let rpc_addr = args.rpc_addr.unwrap_or_else(|| ([127, 0, 0, 1], 8545).into());
+    if let Some(genesis) = &args.genesis {
+        let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
+        let cluster_name = args.cluster_name.as_deref().unwrap_or(DEFAULT_CLUSTER_NAME);
+        init::prepare_from(&datadir, genesis, node_id, cluster_name)?;
+    }
+    let alone = match args.raft_addr.is_none() && args.members.is_none() {
+        true => sole_member(&datadir)?,
+        false => None,
+    };
+    let (raft_addr, members) = match alone {
+        Some(id) => {
+            let raft_addr = ports::any_free()?;
+            let (raft, rpc) = (raft_addr.to_string(), rpc_addr.to_string());
+            (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
+        }
+        None => (args.raft_addr, args.members.unwrap_or_default()),
+    };
+    let raft_addr = raft_addr.context("a node needs an address for its peers: --raft-addr")?;
+    if members.is_empty() {
+        output::progress(
+            "no members configured: this node goes on in its cluster, or waits to be added to one",
+        );
+    }
+    for (index, member) in members.iter().enumerate() {
+        let is_twice = members[..index].iter().any(|earlier| earlier.id == member.id);
+        anyhow::ensure!(!is_twice, "--members names node {} twice", member.id);
+    }
+    Ok(NodeConfig {
+        node_id: args.node_id,
+        raft_addr,
+        security: args.raft_tls.security()?,
+        rpc_addr,
+        members: members
+            .into_iter()
+            .map(|m| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr }))
+            .collect(),
+        bootstrap: args.bootstrap.unwrap_or(true),
+        // A devnet's nodes are known to each other alone.
+        is_unknown: args.exit_with_parent,
+        block_time_ms: args.block_time.map(|t| t.0),
+        fee_recipient: args.fee_recipient,
+        submission,
+        client_version: version::client_version(args.client_name.as_deref()),
+        commit: version::COMMIT.to_owned(),
+        ui: args.ui.unwrap_or(false),
+        signers: Vec::new(),
+        testing: false,
+        script_host: script_host::program(),
+        activity: None,
+        holds_clients: false,
+        cors_domains: args.http_corsdomain.unwrap_or_default(),
+        virtual_hosts: args.http_vhosts.unwrap_or_default(),
+        namespaces: args.http_api.unwrap_or_default(),
+        certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
+        engine_api: engine_api::config(&args.authrpc, &datadir)?,
+        drain: args.drain.map_or(Drain::Noticed, Drain::For),
+        raft_heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(blockraft_node::RAFT_HEARTBEAT_MS),
+        raft_election_ms: args.raft_election_ms.unwrap_or(blockraft_node::RAFT_ELECTION_MS),
+        snapshot_entry_interval: args
+            .raft_snapshot_entries
+            .map_or(limits::SNAPSHOT_ENTRY_INTERVAL, NonZeroU64::get),
+        log_entries_kept: args.raft_log_entries_kept.unwrap_or(limits::LOG_ENTRIES_KEPT),
+        history_blocks: args.history.map(History::blocks),
+        trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
+        trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
+        threads: Some(processors::threads(args.threads.map(usize::from))),
+        distribution: args.distribution.unwrap_or_default().into(),
+        root_sharing: args.root_sharing.map_or(Distribution::Off, Distribution::from),
+        recover_at: args.recover_at.unwrap_or_default().into(),
+        datadir,
+    })
+}
+
+/// The identity of a directory with an imported chain, which is served without peers.
+fn sole_member(datadir: &Path) -> anyhow::Result<Option<u64>> {
+    if !blockraft_storage::has_chain(datadir) {
+        return Ok(None);
+    }
+    let store = datadir::open(datadir, StoreOptions::default())?;
+    Ok(is_read_only(&store).then(|| node_number(store.identity().node_id)))
+}

@@ -1,0 +1,63 @@
+//! `blockraft recover`: what is left of a cluster that has lost its majority for good.
+
+use crate::{
+    cli::RecoverArgs,
+    commands::init::cluster_id,
+    system::output::{self, OutputFormat},
+};
+use blockraft_node::maintenance::{self, Maintenance, StoreOptions};
+use blockraft_primitives::node_number;
+use std::{collections::BTreeSet, process::ExitCode};
+
+pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let RecoverArgs { datadir, force_new_cluster, cluster_name } = args;
+    let mut maintenance = Maintenance::open(datadir, StoreOptions::default())?;
+    let survivor = maintenance::survey(&maintenance)?;
+    if let (true, Some(name)) = (force_new_cluster, cluster_name) {
+        let cluster_id = cluster_id(maintenance.genesis(), name);
+        anyhow::ensure!(
+            cluster_id != maintenance.identity().cluster_id,
+            "the cluster has the name {name} already: with another one, members that come back cannot go on as the old cluster"
+        );
+        maintenance::found_cluster(&mut maintenance, &survivor, cluster_id)?;
+    }
+    let id = node_number(maintenance.identity().node_id);
+    let (last, block) = (survivor.last, maintenance.head().number);
+    let members: BTreeSet<u64> = survivor.members.into_keys().map(node_number).collect();
+    match format {
+        OutputFormat::Json => output::print_json(&serde_json::json!({
+            "nodeId": id,
+            "members": members,
+            "lastLogEntry": { "term": last.term, "index": last.index },
+            "blockOnDisk": block,
+            "isAlone": force_new_cluster,
+        })),
+        OutputFormat::Text => output::print(&format!(
+            "Node            {id}, of the members {members:?}\n\
+             Last log entry  term {}, index {}\n\
+             Block on disk   {block}\n\n{}",
+            last.term,
+            last.index,
+            next(args),
+        )),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The next steps for the operator.
+fn next(args: &RecoverArgs) -> String {
+    let datadir = args.datadir.display();
+    match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
+        Some(name) => format!(
+            "It is the only member of cluster {name} now. Start it without --members, and with --cluster-name {name} if it is\n\
+             given a genesis file. Then take others in, one by one, and start each with an empty data directory only after it\n\
+             was added: blockraft member add --help"
+        ),
+        None => format!(
+            "Nothing was changed. If a majority of the members can be started again, do that: nothing is lost then. If not,\n\
+             look at each that is left, and take the one whose last log entry has the greatest term, then the greatest\n\
+             index. It goes on alone, without what only the lost members had, after:\n  \
+             blockraft recover --datadir {datadir} --force-new-cluster --cluster-name NEW-NAME"
+        ),
+    }
+}

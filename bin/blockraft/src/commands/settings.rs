@@ -1,0 +1,125 @@
+//! `blockraft settings`: what the members of a running cluster go by, and changes of that.
+
+use crate::{
+    cli::SettingsCommand,
+    commands::node::runtime,
+    system::output::{self, OutputFormat},
+};
+use blockraft_node::{
+    operator,
+    settings::{ClusterSettings, Command, Release},
+};
+use blockraft_primitives::{BlobLimits, SettingsChange};
+use std::{fmt::Write as _, process::ExitCode};
+
+pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let (command, datadir) = match command {
+        SettingsCommand::Show { node } => (Command::Show, node.datadir),
+        SettingsCommand::Set(args) => (Command::Set(args.change()), args.node.datadir),
+    };
+    let settings = runtime()?.block_on(operator::settings(&datadir, command))?;
+    match format {
+        OutputFormat::Json => output::print_json(&settings),
+        OutputFormat::Text => output::print(text(&settings).trim_end()),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn text(settings: &ClusterSettings) -> String {
+    let mut out = String::new();
+    write_settings(&mut out, settings).expect("writing to a string does not fail");
+    out
+}
+
+fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Result {
+    let set = &settings.set;
+    let (genesis, flag) = ("genesis file", |flag| format!("genesis file, or the leader's {flag}"));
+    let rows = [
+        ("gas limit", settings.gas_limit.to_string(), set.gas_limit.is_some(), genesis.to_owned()),
+        (
+            "block time",
+            block_time(settings.block_time_ms),
+            set.block_time_ms.is_some(),
+            flag("--block-time"),
+        ),
+        (
+            "empty block time",
+            empty_block_time(settings.empty_block_time_ms),
+            set.empty_block_time_ms.is_some(),
+            genesis.to_owned(),
+        ),
+        (
+            "minimum priority fee",
+            format!("{} wei", settings.min_priority_fee),
+            set.min_priority_fee.is_some(),
+            genesis.to_owned(),
+        ),
+        (
+            "fee recipient",
+            settings.fee_recipient.to_string(),
+            set.fee_recipient.is_some(),
+            flag("--fee-recipient"),
+        ),
+    ];
+    writeln!(out, "From block {} on", settings.next_block)?;
+    for (name, value, is_set, otherwise) in rows {
+        let source = if is_set { "set" } else { &otherwise };
+        writeln!(out, "  {name:<20}  {value:<42}  {source}")?;
+    }
+    // Those that began with the chain say nothing new.
+    for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
+        let source = if set.forks.contains_key(key) { "set" } else { genesis };
+        writeln!(out, "  {key:<20}  {at:<42}  {source}")?;
+    }
+    for (fork, blobs) in &set.blob_schedule {
+        let BlobLimits { target, max, base_fee_update_fraction } = blobs;
+        let value = format!("{target} of {max}, fraction {base_fee_update_fraction}");
+        writeln!(out, "  {:<20}  {value:<42}  set", format!("blobs of {fork}"))?;
+    }
+    for change in &settings.waiting {
+        let from = change.from_block.unwrap_or_default();
+        writeln!(out, "From block {from} on: {}", values(change))?;
+    }
+    for address in &settings.missing_contracts {
+        writeln!(out, "Blocks of Amsterdam call {address}, which has no code: deploy it first")?;
+    }
+    for member in &settings.members {
+        let id = member.id;
+        match member.release {
+            Release::Current => {}
+            Release::Older => {
+                writeln!(out, "Node {id} runs a release without settings: update it")?
+            }
+            Release::Unknown => {
+                writeln!(out, "Node {id} does not answer: see that it runs this release")?
+            }
+        }
+        if !member.missing_forks.is_empty() {
+            let forks = member.missing_forks.join(", ");
+            writeln!(out, "Node {id} cannot run {forks}: update it before that begins")?;
+        }
+    }
+    Ok(())
+}
+
+fn block_time(ms: u64) -> String {
+    match ms {
+        0 => "as soon as there is a transaction".to_owned(),
+        ms => format!("{ms} ms"),
+    }
+}
+
+fn empty_block_time(ms: u64) -> String {
+    match ms {
+        0 => "the same".to_owned(),
+        ms => format!("{ms} ms"),
+    }
+}
+
+/// The values that a change has.
+fn values(change: &SettingsChange) -> String {
+    let change = SettingsChange { from_block: None, ..change.clone() };
+    let values = serde_json::to_value(change).expect("settings are plain data");
+    let values = values.as_object().into_iter().flatten();
+    values.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,256 @@
+//! `blockraft top`: the cluster at work, in a terminal. Into a pipe it writes one picture.
+
+mod view;
+
+use crate::{
+    cli::TopArgs,
+    commands::node::runtime,
+    system::output::{self, OutputFormat},
+};
+use anyhow::Context;
+use blockraft_primitives::limits::TIMELINE_BLOCK_COUNT_MAX;
+use blockraft_rpc::{BlockReport, ClusterReport};
+use jsonrpsee::{core::client::ClientT, http_client::HttpClientBuilder, rpc_params};
+use ratatui::{
+    Terminal,
+    backend::TestBackend,
+    crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers},
+};
+use std::{
+    io::{self, IsTerminal},
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+/// Time between two looks at the cluster.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// How long a node may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Blocks that are remembered for the picture.
+const BLOCK_COUNT_MAX: usize = 8 * TIMELINE_BLOCK_COUNT_MAX;
+/// Columns and rows of a picture in a pipe.
+const PIPE_SIZE: (u16, u16) = (110, 36);
+
+pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let runtime = runtime()?;
+    let mut watched = WatchState::new(&args.rpc);
+    runtime.block_on(watched.ask()).with_context(|| {
+        format!("no report from {}: name a running node with --rpc", watched.rpc)
+    })?;
+    if format == OutputFormat::Json {
+        output::print_json(&watched.report);
+    } else if io::stdout().is_terminal() {
+        let mut terminal = ratatui::try_init().context("cannot draw in this terminal")?;
+        let ended = watch(&mut terminal, &mut watched, &runtime);
+        ratatui::restore();
+        ended?;
+    } else {
+        output::print(&picture(&watched, PIPE_SIZE)?);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What is known of the cluster, and the node that tells it.
+#[derive(Debug)]
+struct WatchState {
+    /// The address of `--rpc`.
+    home: String,
+    /// The address that is asked.
+    rpc: String,
+    report: ClusterReport,
+    /// Blocks of this and earlier reports, oldest first.
+    blocks: Vec<BlockReport>,
+    /// Why the last question had no answer.
+    lost: Option<String>,
+}
+
+impl WatchState {
+    fn new(rpc: &str) -> Self {
+        let report = ClusterReport::default();
+        Self { home: rpc.to_owned(), rpc: rpc.to_owned(), report, blocks: Vec::new(), lost: None }
+    }
+
+    async fn ask(&mut self) -> anyhow::Result<()> {
+        let client = HttpClientBuilder::default()
+            .request_timeout(ANSWER_TIMEOUT)
+            .build(&self.rpc)
+            .with_context(|| format!("{} is not an HTTP address", self.rpc))?;
+        let known = self.report.blocks.last().map_or(0, |block| block.sequence);
+        let mut report: ClusterReport =
+            client.request("blockraft_clusterReport", rpc_params![known]).await?;
+        for block in &report.blocks {
+            // A consensus client may take blocks back.
+            self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));
+            self.blocks.push(block.clone());
+        }
+        let surplus = self.blocks.len().saturating_sub(BLOCK_COUNT_MAX);
+        self.blocks.drain(..surplus);
+        if report.blocks.is_empty() {
+            // The next question asks for what comes after these.
+            report.blocks = std::mem::take(&mut self.report.blocks);
+        }
+        self.report = report;
+        self.lost = None;
+        Ok(())
+    }
+
+    /// Asks again. If the node does not answer, the next question goes to another member.
+    async fn follow(&mut self) {
+        let Err(error) = self.ask().await else { return };
+        self.lost = Some(format!("{} does not answer: {error:#}", self.rpc));
+        self.rpc = self.next_address();
+        // Each node counts its blocks for itself.
+        self.report.blocks.clear();
+    }
+
+    /// The address after the one that is asked, in a circle of `--rpc` and the members. Members get the scheme of `--rpc`.
+    fn next_address(&self) -> String {
+        let scheme = self.home.split_once("://").map_or("http", |(scheme, _)| scheme);
+        let mut addresses = vec![self.home.clone()];
+        for member in &self.report.members {
+            let address = format!("{scheme}://{}", member.rpc_addr);
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        let last = addresses.iter().position(|address| *address == self.rpc);
+        addresses.swap_remove(last.map_or(0, |last| (last + 1) % addresses.len()))
+    }
+}
+
+/// Draws until a key ends it.
+fn watch(
+    terminal: &mut ratatui::DefaultTerminal,
+    watched: &mut WatchState,
+    runtime: &tokio::runtime::Runtime,
+) -> anyhow::Result<()> {
+    let mut asked_at = now();
+    loop {
+        terminal.draw(|frame| view::draw(frame, watched)).context("cannot draw")?;
+        let rest = INTERVAL.saturating_sub(asked_at.elapsed());
+        if event::poll(rest).context("cannot read the keyboard")? {
+            if let Event::Key(key) = event::read()?
+                && key.kind == KeyEventKind::Press
+                && (matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
+                    || (key.code == KeyCode::Char('c') && key.modifiers == KeyModifiers::CONTROL))
+            {
+                return Ok(());
+            }
+            continue;
+        }
+        asked_at = now();
+        runtime.block_on(watched.follow());
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a screen is drawn by the clock")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+/// One picture as plain text.
+fn picture(watched: &WatchState, (width, height): (u16, u16)) -> anyhow::Result<String> {
+    let mut terminal = Terminal::new(TestBackend::new(width, height))?;
+    terminal.draw(|frame| view::draw(frame, watched))?;
+    let buffer = terminal.backend().buffer();
+    let rows = buffer.content().chunks(usize::from(width));
+    let lines = rows.map(|row| row.iter().map(|cell| cell.symbol()).collect::<String>());
+    let text = lines.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n");
+    Ok(text.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_rpc::{ElectionReport, MemberReport, NodeReport, StageReport};
+
+    fn watched(silent: &[u64], leader: Option<u64>) -> WatchState {
+        let member = |id: u64| {
+            let mut node = NodeReport { memory_bytes: 200 << 20, ..NodeReport::default() };
+            node.status.cluster.node_id = id;
+            let stage = "execute".to_owned();
+            node.stages = vec![StageReport { stage, count: 4, p50_us: 1500, p99_us: 22_000 }];
+            let lag = (Some(id) != leader).then_some(2);
+            let node = (!silent.contains(&id)).then_some(node);
+            MemberReport { id, voter: true, lag, node, ..MemberReport::default() }
+        };
+        let block = |number: u64| BlockReport {
+            sequence: number,
+            number,
+            applied_unix_ms: 100_000 + number * 250,
+            transaction_count: 7,
+            builder_id: leader,
+            ..BlockReport::default()
+        };
+        let election = ElectionReport {
+            term: 2,
+            from: Some(1),
+            to: 2,
+            unix_ms: 101_000,
+            silence_ms: 402,
+            last_block: Some(3),
+            block_gap_ms: Some(803),
+        };
+        let report = ClusterReport {
+            node_id: 2,
+            unix_ms: 102_000,
+            leader,
+            term: 2,
+            members: (1..=3).map(member).collect(),
+            elections: vec![election],
+            ..ClusterReport::default()
+        };
+        WatchState {
+            report,
+            blocks: (1..=8).map(block).collect(),
+            ..WatchState::new("http://node")
+        }
+    }
+
+    #[test]
+    fn a_picture_shows_members_stages_blocks_and_the_gap() {
+        let text = picture(&watched(&[1], Some(2)), (100, 30)).unwrap();
+        for part in [
+            "Node 1 does not answer. The others carry on under node 2.",
+            "leader",
+            "no answer",
+            "1.5 ms",
+            "22 ms",
+            "803 ms",
+        ] {
+            assert!(text.contains(part), "{part}:\n{text}");
+        }
+    }
+
+    #[test]
+    fn silent_members_lead_back_to_the_address_that_was_given() {
+        for (home, expected) in [
+            ("https://proxy", &["https://a:1", "https://b:1", "https://proxy"][..]),
+            ("http://b:1", &["http://a:1", "http://b:1", "http://a:1"]),
+        ] {
+            let mut watched = WatchState::new(home);
+            let member = |at: &str| MemberReport { rpc_addr: at.to_owned(), ..Default::default() };
+            watched.report.members = vec![member("a:1"), member("b:1")];
+            for address in expected {
+                watched.rpc = watched.next_address();
+                assert_eq!(watched.rpc, *address);
+            }
+        }
+    }
+
+    #[test]
+    fn the_sentence_says_what_a_person_would() {
+        for (silent, leader, expected) in [
+            (&[][..], Some(2), "All 3 members are in step. Node 2 leads."),
+            (&[2], Some(2), "Node 2, the leader, does not answer. The others elect another one."),
+            (&[], None, "The members are electing a leader. Reads go on, writes wait."),
+            (
+                &[1, 3],
+                None,
+                "Only 1 of 3 members answers. Reads go on; writes wait until 2 answer.",
+            ),
+        ] {
+            assert_eq!(view::sentence(&watched(silent, leader).report).0, expected);
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! Prints the lines of a development node's transactions and blocks.
+
+use crate::system::output;
+use tokio::sync::mpsc;
+
+/// Lines that wait for the terminal; more are left out.
+const QUEUE_LEN_MAX: usize = 4_096;
+
+/// Takes lines and prints them, those of `console.log` if they are wanted, on a thread of their own, so that a reader that does not read holds nothing up.
+pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<String>> {
+    let (lines, mut queue) = mpsc::channel::<String>(QUEUE_LEN_MAX);
+    let print = move || {
+        while let Some(line) = queue.blocking_recv() {
+            let is_wanted = with_console || !line.starts_with("console.log");
+            if is_wanted && !output::line(&line) {
+                return;
+            }
+        }
+    };
+    let printing = std::thread::Builder::new().name("activity".to_owned()).spawn(print);
+    printing.ok().map(|_| lines)
+}

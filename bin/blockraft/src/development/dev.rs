@@ -1,0 +1,188 @@
+//! `blockraft dev`: one node in this process, instant blocks.
+
+use crate::{
+    accounts::{self, DevAccount},
+    cli::{DEFAULT_CLUSTER_NAME, DevArgs},
+    commands::{
+        engine_api, init,
+        node::{runtime, serve_started, start_logging},
+        script_host,
+    },
+    development::{
+        activity,
+        banner::{self, Banner, RunningNode},
+    },
+    system::{
+        memory,
+        output::{self, OutputFormat},
+        ports,
+    },
+    version,
+};
+use anyhow::Context;
+use blockraft_node::{
+    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoveryPolicy, Security,
+    SubmissionRules,
+};
+use blockraft_primitives::{ClusterGenesis, limits};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+use tokio::sync::mpsc;
+
+pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    start_logging(false);
+    memory::use_small_pages();
+    let rpc_addr = ports::loopback(args.port, 0)?;
+    ports::check_free(rpc_addr, "--port")?;
+    let datadir = datadir_or_fresh(args.chain.datadir.clone(), "dev")?;
+    init::check_kind(&datadir, false)?;
+    let (mnemonic, count) = (&args.chain.mnemonic, args.chain.accounts);
+    let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
+    let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
+    let genesis = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
+    let genesis = init::existing_genesis(&datadir, &args.chain, genesis, &mut accounts)?;
+    accounts::read_balances(&genesis.accounts, &mut accounts);
+    let is_silent = args.silent || format == OutputFormat::Json;
+    let node = DevNode {
+        engine_api: engine_api::config(&args.authrpc, &datadir)?,
+        datadir,
+        rpc_addr,
+        genesis,
+        accounts,
+        block_time_ms,
+        history_blocks: args.chain.history.blocks(),
+        cors_domains: vec!["*".to_owned()],
+        virtual_hosts: Vec::new(),
+        client_version: version::client_version(args.client_name.as_deref()),
+        activity: if is_silent { None } else { activity::printer(true) },
+    };
+    runtime()?.block_on(async move {
+        let (running, raft_addr) = node.start().await?;
+        running.admit_clients();
+        let banner = Banner {
+            chain_id: node.genesis.spec.chain_id,
+            hardfork: banner::hardfork(&node.genesis),
+            accounts: node.accounts,
+            mnemonic: args.chain.mnemonic,
+            block_time_ms,
+            nodes: vec![RunningNode {
+                id: 1,
+                rpc: format!("http://{}", running.rpc_addr()),
+                raft: raft_addr.to_string(),
+                datadir: node.datadir,
+                pid: std::process::id(),
+            }],
+            leader: Some(1),
+            read_only: running.read_only(),
+        };
+        match format {
+            OutputFormat::Text => output::print(&banner::text(&banner)),
+            OutputFormat::Json => output::print_json(&banner),
+        }
+        serve_started(running, false).await
+    })
+}
+
+/// A node that is its whole cluster, for development.
+#[derive(Debug)]
+pub(crate) struct DevNode {
+    pub(crate) datadir: PathBuf,
+    pub(crate) rpc_addr: SocketAddr,
+    pub(crate) genesis: ClusterGenesis,
+    /// The node signs for them.
+    pub(crate) accounts: Vec<DevAccount>,
+    pub(crate) block_time_ms: u64,
+    pub(crate) history_blocks: u64,
+    /// Origins of pages that may call.
+    pub(crate) cors_domains: Vec<String>,
+    pub(crate) virtual_hosts: Vec<String>,
+    pub(crate) engine_api: Option<EngineApiConfig>,
+    pub(crate) client_version: String,
+    pub(crate) activity: Option<mpsc::Sender<String>>,
+}
+
+impl DevNode {
+    /// Starts it and waits until it takes transactions. Also returns its address for other nodes. Clients wait until the caller
+    /// admits them: scripts begin as soon as the port answers.
+    pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
+        init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
+        let raft_addr = ports::any_free()?;
+        let node = Node::start(self.config(raft_addr)?).await?;
+        node.ready().await.context("the node did not become ready")?;
+        Ok((node, raft_addr))
+    }
+
+    fn config(&self, raft_addr: SocketAddr) -> anyhow::Result<NodeConfig> {
+        let rpc_addr = self.rpc_addr;
+        let member = Member { raft_addr: raft_addr.to_string(), rpc_addr: rpc_addr.to_string() };
+        Ok(NodeConfig {
+            node_id: Some(1),
+            datadir: self.datadir.clone(),
+            raft_addr,
+            rpc_addr,
+            members: vec![(1, member)],
+            bootstrap: true,
+            is_unknown: true,
+            block_time_ms: Some(self.block_time_ms),
+            fee_recipient: None,
+            // As test suites and pages under development expect it: any page may ask, presigned deployments are taken,
+            // and fees have no cap.
+            submission: SubmissionRules {
+                fee_cap: None,
+                unprotected: true,
+                ..SubmissionRules::default()
+            },
+            cors_domains: self.cors_domains.clone(),
+            signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
+            testing: true,
+            script_host: script_host::program(),
+            client_version: self.client_version.clone(),
+            commit: version::COMMIT.to_owned(),
+            ui: true,
+            activity: self.activity.clone(),
+            holds_clients: true,
+            virtual_hosts: self.virtual_hosts.clone(),
+            namespaces: Vec::new(),
+            certificate: None,
+            engine_api: self.engine_api.clone(),
+            drain: Drain::For(Duration::ZERO),
+            raft_heartbeat_ms: blockraft_node::RAFT_HEARTBEAT_MS,
+            raft_election_ms: blockraft_node::RAFT_ELECTION_MS,
+            snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
+            log_entries_kept: limits::LOG_ENTRIES_KEPT,
+            history_blocks: Some(self.history_blocks),
+            trie_memory_bytes: None,
+            trie_checkpoint: false,
+            threads: None,
+            distribution: Distribution::Off,
+            root_sharing: Distribution::Off,
+            security: Security::default(),
+            recover_at: RecoveryPolicy::Gateway,
+        })
+    }
+}
+
+/// The directory asked for, or a new one under the system's temporary folder.
+pub(crate) fn datadir_or_fresh(asked: Option<PathBuf>, kind: &str) -> anyhow::Result<PathBuf> {
+    asked.map_or_else(|| fresh_datadir(&std::env::temp_dir(), kind), Ok)
+}
+
+/// A new directory whose name says which process made it, see [`crate::development::anvil`].
+pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
+    for attempt in 0..1000 {
+        let name = format!("blockraft-{kind}-{}-{attempt}", std::process::id());
+        let datadir = folder.join(name);
+        match std::fs::create_dir(&datadir) {
+            Ok(()) => return Ok(datadir),
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot create {}", datadir.display()));
+            }
+        }
+    }
+    anyhow::bail!("no free name for a data directory in {}", folder.display())
+}

@@ -1,0 +1,5 @@
+//! Services for operators: the command socket, reports and the background scrub.
+
+pub mod operator;
+pub(crate) mod reporter;
+pub(crate) mod scrub;

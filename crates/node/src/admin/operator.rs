@@ -1,0 +1,212 @@
+//! The operator's socket of a running node, in its data directory. Only the directory's owner may use it. A
+//! connection carries one request and its answer, each a line of JSON.
+
+use crate::cluster::{
+    membership::{self, Command, Reply},
+    settings::{self, ClusterSettings, SettingsService},
+};
+use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
+use blockraft_raft::{RaftNode, Transport};
+use blockraft_rpc::ClusterStatus;
+use blockraft_storage::{SnapshotFile, Store};
+use futures::stream::{FuturesUnordered, StreamExt};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{UnixListener, UnixStream},
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+/// How long a request may take after the connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause when no connection can be taken: out of file descriptors, say.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// An operator's request.
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Have the cluster do this. Answered with a [`Reply`].
+    Members(Command),
+    /// Write a snapshot of what this node has. Answered with a [`SavedSnapshot`], or why there is none.
+    Snapshot,
+    /// Tell or change the settings. Answered with a [`settings::Reply`].
+    Settings(settings::Command),
+}
+
+/// A snapshot in a node's data directory, which is kept until there are two newer ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedSnapshot {
+    /// Its file.
+    pub path: PathBuf,
+    /// The last block in it.
+    pub block: u64,
+}
+
+/// Why a node did not do what it was asked for.
+#[derive(Debug, thiserror::Error)]
+pub enum AskError {
+    /// No node listens there.
+    #[error("no node of this user runs on {datadir}: {source}")]
+    NoNode {
+        /// The data directory.
+        datadir: PathBuf,
+        /// The operating system's words.
+        source: io::Error,
+    },
+    /// The connection broke, or the answer is none.
+    #[error("the node did not answer, look at the cluster before you ask again: {0}")]
+    NoAnswer(#[from] io::Error),
+    /// Nothing could be done: there is no leader.
+    #[error("no leader is known")]
+    NoLeader,
+    /// The node or the cluster refuses.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The services that operators' commands need.
+pub(crate) struct AdminContext {
+    pub(crate) raft: RaftNode,
+    pub(crate) transport: Transport,
+    pub(crate) store: Store,
+    pub(crate) settings: SettingsService,
+}
+
+/// Has the cluster of the node that runs over `datadir` carry out a command: the cluster after it, as its leader sees it.
+pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterStatus, AskError> {
+    match ask(datadir, &Request::Members(command)).await? {
+        Reply::Done(cluster) => Ok(cluster),
+        Reply::Refused(reason) => Err(AskError::Refused(reason)),
+        Reply::NotLeader => Err(AskError::NoLeader),
+    }
+}
+
+/// Has the cluster of the node that runs over `datadir` tell or change its settings: those after it.
+pub async fn settings(
+    datadir: &Path,
+    command: settings::Command,
+) -> Result<ClusterSettings, AskError> {
+    match ask(datadir, &Request::Settings(command)).await? {
+        settings::Reply::Done(settings) => Ok(*settings),
+        settings::Reply::Refused(reason) => Err(AskError::Refused(reason)),
+        settings::Reply::NotLeader => Err(AskError::NoLeader),
+    }
+}
+
+/// Has the node that runs over `datadir` write a snapshot.
+pub async fn save_snapshot(datadir: &Path) -> Result<SavedSnapshot, AskError> {
+    let saved: Result<SavedSnapshot, String> = ask(datadir, &Request::Snapshot).await?;
+    let SavedSnapshot { path, block } = saved.map_err(AskError::Refused)?;
+    Ok(SavedSnapshot { path: datadir.join(path), block })
+}
+
+async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
+    let no_node = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
+    let mut stream = UnixStream::connect(path(datadir)).await.map_err(no_node)?;
+    stream.write_all(&line(request)).await?;
+    let mut answer = String::new();
+    BufReader::new(stream).read_line(&mut answer).await?;
+    Ok(serde_json::from_str(&answer).map_err(io::Error::from)?)
+}
+
+fn path(datadir: &Path) -> PathBuf {
+    datadir.join("operator.sock")
+}
+
+fn line(message: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(message).expect("messages are plain data");
+    line.push(b'\n');
+    line
+}
+
+/// Answers operators for as long as it is polled. `datadir` is this process's own.
+pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
+    let path = path(&datadir);
+    let listener = match listen(&path) {
+        Ok(listener) => listener,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "`blockraft member` cannot reach this node");
+            return;
+        }
+    };
+    let mut answers = FuturesUnordered::new();
+    loop {
+        let failed = tokio::select! {
+            accepted = listener.accept(), if answers.len() < OPERATOR_COUNT_MAX => match accepted {
+                Ok((stream, _)) => {
+                    answers.push(node.answer(stream));
+                    continue;
+                }
+                Err(error) => {
+                    sleep(RETRY_PAUSE).await;
+                    error
+                }
+            },
+            Some(answered) = answers.next() => match answered {
+                Ok(()) => continue,
+                Err(error) => error,
+            },
+        };
+        tracing::warn!(error = %failed, "an operator has no answer");
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    // What a process left that was killed.
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+impl AdminContext {
+    async fn answer(&self, stream: UnixStream) -> io::Result<()> {
+        let mut stream = BufReader::new(stream);
+        let mut request = String::new();
+        let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
+        timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await??;
+        let answer = match serde_json::from_str(&request)? {
+            Request::Members(command) => {
+                line(&membership::carry_out(&self.raft, &self.transport, &command).await)
+            }
+            Request::Snapshot => line(&self.save_snapshot().await),
+            Request::Settings(command) => line(&self.settings.carry_out(&command).await),
+        };
+        stream.write_all(&answer).await
+    }
+
+    async fn save_snapshot(&self) -> Result<SavedSnapshot, String> {
+        let store = self.store.clone();
+        let writing = spawn_blocking(move || {
+            // All that clients were told by now.
+            let applied = store.applied().position;
+            loop {
+                store.persist()?;
+                if store.persisted().position >= applied {
+                    return store.write_snapshot();
+                }
+            }
+        });
+        let written = writing.await.map_err(|error| error.to_string())?;
+        written.map(SavedSnapshot::from).map_err(|error| error.to_string())
+    }
+}
+
+impl From<SnapshotFile> for SavedSnapshot {
+    fn from(snapshot: SnapshotFile) -> Self {
+        // The caller may see the data directory under another path.
+        let within = snapshot.path.components().rev().take(2).collect::<Vec<_>>();
+        Self { path: within.into_iter().rev().collect(), block: snapshot.head.0 }
+    }
+}

@@ -1,0 +1,390 @@
+//! Reports on this member and its cluster for the live page, `blockraft top` and two RPC methods.
+//!
+//! The member that is asked asks the others. A report costs something only when it is made, and callers within a fifth of a
+//! second share one.
+
+use crate::{
+    blocks::{executor::ExecutorHandle, producer::ProducerHandle},
+    chain::Chain,
+    clock::BlockClock,
+};
+use alloy_primitives::B256;
+use blockraft_primitives::{
+    NodeId,
+    limits::{PEER_REPORT_WAIT_MS, TIMELINE_BLOCK_COUNT_MAX},
+    node_number,
+};
+use blockraft_raft::{HandlerError, Plane, RaftNode, RaftStatus, Transport, TransportError};
+use blockraft_rpc::{
+    BlockReport, BuildReport, ClusterReport, ClusterStatus, HelpReport, MemberReport, NodeReport,
+    NodeStatus, QueueReport, Submission, TxTimeline,
+};
+use blockraft_storage::ProcessUse;
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Mutex, mpsc::WeakSender, watch},
+    time::Instant,
+};
+
+/// The kind of these messages on the data plane.
+pub(crate) const REPORT_KIND: u8 = 48;
+/// A report counts for so long.
+const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
+/// The same for what the system says of the process, which takes longer to read.
+const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
+/// A member of an earlier release is left alone for so long.
+const OLDER_MEMBER_PAUSE: Duration = Duration::from_secs(60);
+
+/// Work that this member has done for others since it started.
+#[derive(Debug, Default)]
+pub(crate) struct SharedWorkTotals {
+    pub(crate) transactions: AtomicU64,
+    pub(crate) senders: AtomicU64,
+    pub(crate) subtries: AtomicU64,
+}
+
+impl SharedWorkTotals {
+    /// Adds to one of the counters.
+    pub(crate) fn add(counter: &AtomicU64, count: usize) {
+        counter.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    fn report(&self) -> HelpReport {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        HelpReport {
+            transactions: read(&self.transactions),
+            senders: read(&self.senders),
+            subtries: read(&self.subtries),
+        }
+    }
+}
+
+/// A question to another member, postcard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Question {
+    /// How are you, and how did you build the blocks from this number on?
+    Node { blocks_from: u64 },
+    /// What did you see of this transaction?
+    Transaction(B256),
+}
+
+/// The answer to [`Question::Node`], JSON: members of other releases read what they know.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct NodeAnswer {
+    report: NodeReport,
+    builds: Vec<(B256, BuildReport)>,
+}
+
+/// Makes the reports on this member and its cluster.
+pub(crate) struct Reporter {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) raft: RaftNode,
+    pub(crate) transport: Transport,
+    pub(crate) cluster: watch::Receiver<ClusterStatus>,
+    pub(crate) producer: ProducerHandle,
+    pub(crate) executor: ExecutorHandle,
+    /// The gateway's queue, once there is one.
+    pub(crate) submissions: OnceLock<WeakSender<Submission>>,
+    pub(crate) client_version: String,
+    pub(crate) last: Mutex<LastReport>,
+    pub(crate) process: parking_lot::Mutex<Option<(Instant, ProcessUse)>>,
+}
+
+/// The last report, and what the next one needs.
+#[derive(Debug, Default)]
+pub(crate) struct LastReport {
+    made_at: Option<Instant>,
+    report: Arc<ClusterReport>,
+    blocks: VecDeque<BlockReport>,
+    /// Members that do not know the question, and when they said so.
+    older: BTreeMap<NodeId, Instant>,
+}
+
+/// What another member answered, and how long it took.
+type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), TransportError>);
+
+impl fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reporter").finish_non_exhaustive()
+    }
+}
+
+impl Reporter {
+    /// The cluster now.
+    pub(crate) async fn report(&self) -> Arc<ClusterReport> {
+        let mut last = self.last.lock().await;
+        if last.made_at.is_some_and(|at| at.elapsed() < REPORT_AGE_MAX) {
+            return last.report.clone();
+        }
+        let raft = self.raft.status().borrow().clone();
+        // Taken first: what the members say afterwards tells how these were built.
+        let known = last.blocks.back().map_or(0, |block| block.sequence);
+        let new = self.chain.timelines.blocks_after(known);
+        let blocks_from = new.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
+        last.older.retain(|_, said_at| said_at.elapsed() < OLDER_MEMBER_PAUSE);
+        let others = raft.members.iter().map(|member| member.id);
+        let others = others.filter(|id| *id != raft.id && !last.older.contains_key(id));
+        let answers = join_all(others.map(|id| self.ask_node(id, blocks_from))).await;
+
+        let older = answers.iter().filter(|(_, answer)| is_older(answer)).map(|(id, _)| *id);
+        last.older.extend(older.map(|id| (id, Instant::now())));
+        let mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)> = answers
+            .into_iter()
+            .filter_map(|(id, answer)| answer.ok().map(|(answer, took)| (id, (answer, Some(took)))))
+            .collect();
+        nodes.insert(raft.id, (self.own_answer(blocks_from), None));
+        let mut builds: BTreeMap<B256, BuildReport> =
+            nodes.values_mut().flat_map(|(answer, _)| std::mem::take(&mut answer.builds)).collect();
+        last.blocks.extend(
+            new.into_iter().map(|new| BlockReport { build: builds.remove(&new.hash), ..new }),
+        );
+        let surplus = last.blocks.len().saturating_sub(TIMELINE_BLOCK_COUNT_MAX);
+        last.blocks.drain(..surplus);
+
+        let own = self.cluster_status();
+        last.report = Arc::new(ClusterReport {
+            node_id: own.node_id,
+            unix_ms: BlockClock::wall_clock_ms(),
+            chain_id: self.chain.store.genesis().spec.chain_id,
+            block_time_ms: self.chain.pace().block_time_ms,
+            leader: own.leader,
+            term: own.term,
+            members: members(&raft, own.leader, nodes),
+            blocks: last.blocks.iter().cloned().collect(),
+            elections: self.chain.timelines.elections(),
+        });
+        last.made_at = Some(Instant::now());
+        last.report.clone()
+    }
+
+    /// What each member saw of a transaction.
+    pub(crate) async fn timelines(&self, transaction: B256) -> Vec<TxTimeline> {
+        let raft = self.raft.status().borrow().clone();
+        let asked = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn timeline_at(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
+        let own_id = self.chain.store.identity().node_id;
+        let answer = match member == own_id {
+            true => self.own_timeline(transaction).await.ok(),
+            false => self.ask(member, Question::Transaction(transaction)).await.ok(),
+        };
+        serde_json::from_slice::<Option<TxTimeline>>(&answer?).ok().flatten()
+    }
+
+    /// Answers another member.
+    pub(crate) async fn answer(&self, question: &[u8]) -> Result<Bytes, HandlerError> {
+        match postcard::from_bytes(question) {
+            Ok(Question::Node { blocks_from }) => Ok(json(&self.own_answer(blocks_from))),
+            Ok(Question::Transaction(hash)) => self.own_timeline(hash).await,
+            Err(error) => Err(HandlerError(error.to_string())),
+        }
+    }
+
+    async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> TimedAnswer {
+        let asked_at = Instant::now();
+        let answer = self.ask(peer, Question::Node { blocks_from }).await;
+        let read = |bytes: Bytes| {
+            serde_json::from_slice(&bytes).unwrap_or_else(|error| {
+                tracing::debug!(peer = node_number(peer), %error, "malformed report of a member");
+                NodeAnswer::default()
+            })
+        };
+        (peer, answer.map(|bytes| (read(bytes), asked_at.elapsed())))
+    }
+
+    async fn ask(&self, peer: NodeId, question: Question) -> Result<Bytes, TransportError> {
+        let question = postcard::to_stdvec(&question).expect("a question has plain fields");
+        let wait = Duration::from_millis(PEER_REPORT_WAIT_MS);
+        self.transport.request(peer, Plane::Data, REPORT_KIND, question.into(), wait).await
+    }
+
+    async fn own_timeline(&self, transaction: B256) -> Result<Bytes, HandlerError> {
+        let chain = self.chain.clone();
+        let number = node_number(chain.store.identity().node_id);
+        let reading = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
+        match reading.await {
+            Ok(Ok(timeline)) => Ok(json(&timeline)),
+            Ok(Err(error)) => Err(HandlerError(error.to_string())),
+            Err(error) => Err(HandlerError(error.to_string())),
+        }
+    }
+
+    fn cluster_status(&self) -> ClusterStatus {
+        self.cluster.borrow().at(Instant::now(), self.chain.store.head().number)
+    }
+
+    fn own_answer(&self, blocks_from: u64) -> NodeAnswer {
+        let mut cluster = self.cluster_status();
+        if cluster.leader != Some(cluster.node_id) {
+            cluster.members.clear();
+        }
+        let head = self.chain.store.head();
+        let (pool_pending, pool_queued) = self.chain.pool.read().status();
+        let silences = self.raft.silences().into_iter();
+        let gateway = self.submissions.get().and_then(WeakSender::upgrade);
+        let process = self.process_use();
+        let report = NodeReport {
+            status: NodeStatus {
+                cluster,
+                block_number: head.number,
+                block_hash: head.hash(),
+                pool_pending: pool_pending as u64,
+                pool_queued: pool_queued as u64,
+                client_version: self.client_version.clone(),
+            },
+            heard_ms: silences.map(|(id, at)| (node_number(id), at.as_millis() as u64)).collect(),
+            queues: QueueReport {
+                gateway: gateway
+                    .map_or(0, |queue| (queue.max_capacity() - queue.capacity()) as u64),
+                admission: self.producer.queue_len() as u64,
+                proposed_blocks: self.chain.timelines.proposed_count() as u64,
+                units: self.executor.queue_len() as u64,
+                unwritten_blocks: self.chain.store.backlog().blocks as u64,
+            },
+            stages: self.chain.timelines.stages(),
+            helped: self.chain.help.report(),
+            cpu_ms: (process.cpu_seconds * 1000.0) as u64,
+            memory_bytes: process.resident_bytes,
+        };
+        NodeAnswer { report, builds: self.chain.timelines.builds_from(blocks_from) }
+    }
+
+    fn process_use(&self) -> ProcessUse {
+        let mut last = self.process.lock();
+        match *last {
+            Some((at, known)) if at.elapsed() < PROCESS_AGE_MAX => known,
+            _ => {
+                let read = ProcessUse::of_this_process().unwrap_or_default();
+                *last = Some((Instant::now(), read));
+                read
+            }
+        }
+    }
+}
+
+/// Whether a member does not know the question.
+fn is_older(answer: &Result<(NodeAnswer, Duration), TransportError>) -> bool {
+    matches!(answer, Err(TransportError::Refused { .. }))
+}
+
+/// The members, with what they have answered.
+fn members(
+    raft: &RaftStatus,
+    leader: Option<u64>,
+    mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)>,
+) -> Vec<MemberReport> {
+    let report_of = |id| {
+        nodes.values().map(|(answer, _)| &answer.report).find(|r| r.status.cluster.node_id == id)
+    };
+    let led = leader
+        .and_then(report_of)
+        .map(|report| (report.status.cluster.clone(), report.heard_ms.clone()));
+    let (cluster, heard) = led.unwrap_or_default();
+    let own_heard = nodes.get(&raft.id).map(|(answer, _)| answer.report.heard_ms.clone());
+    let own_heard = own_heard.unwrap_or_default();
+    let mut members: Vec<MemberReport> = raft
+        .members
+        .iter()
+        .map(|member| {
+            let id = node_number(member.id);
+            let known = cluster.members.iter().find(|known| known.id == id);
+            let matched = known.and_then(|known| known.matched);
+            let (node, round_trip) = nodes.remove(&member.id).unzip();
+            MemberReport {
+                id,
+                raft_addr: member.member.raft_addr.clone(),
+                rpc_addr: member.member.rpc_addr.clone(),
+                voter: member.voter,
+                lag: matched.map(|matched| cluster.last_log_index.saturating_sub(matched)),
+                heard_ms: heard.get(&id).or_else(|| own_heard.get(&id)).copied(),
+                round_trip_us: round_trip.flatten().map(|took| took.as_micros() as u64),
+                node: node.map(|answer| answer.report),
+            }
+        })
+        .collect();
+    members.sort_by_key(|member| member.id);
+    members
+}
+
+fn json(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).expect("reports have string keys").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_raft::{Member, MemberStatus};
+
+    fn answer(id: u64, heard: &[(u64, u64)]) -> NodeAnswer {
+        let mut report = NodeReport::default();
+        report.status.cluster.node_id = id;
+        report.heard_ms = heard.iter().copied().collect();
+        NodeAnswer { report, builds: Vec::new() }
+    }
+
+    #[test]
+    fn a_leader_knows_the_others_and_a_silent_member_stays_in_the_list() {
+        let member = |id: u64| MemberStatus {
+            id,
+            member: Member { raft_addr: format!("r{id}"), rpc_addr: format!("c{id}") },
+            voter: true,
+            matched_index: None,
+            answers: None,
+        };
+        let raft = RaftStatus {
+            id: 2,
+            members: vec![member(1), member(2), member(3)],
+            ..RaftStatus::default()
+        };
+        let mut leader = answer(1, &[(2, 7), (3, 900)]);
+        leader.report.status.cluster.last_log_index = 50;
+        leader.report.status.cluster.members = [(2, 49), (3, 20)]
+            .map(|(id, matched)| blockraft_rpc::MemberStatus {
+                id,
+                matched: Some(matched),
+                ..Default::default()
+            })
+            .to_vec();
+        let nodes = BTreeMap::from([
+            (1, (leader, Some(Duration::from_micros(300)))),
+            (2, (answer(2, &[(1, 12)]), None)),
+        ]);
+        let told = members(&raft, Some(1), nodes);
+        let seen: Vec<_> = told
+            .iter()
+            .map(|m| (m.id, m.lag, m.heard_ms, m.round_trip_us, m.node.is_some()))
+            .collect();
+        assert_eq!(
+            seen,
+            [
+                (1, None, Some(12), Some(300), true),
+                (2, Some(1), Some(7), None, true),
+                (3, Some(30), Some(900), None, false),
+            ]
+        );
+    }
+
+    #[test]
+    fn members_of_other_releases_understand_what_they_know() {
+        let mut answer = serde_json::to_value(answer(3, &[(1, 8)])).unwrap();
+        let report = answer["report"].as_object_mut().unwrap();
+        report.remove("cpuMs");
+        report.insert("new".to_owned(), 1.into());
+        let read: NodeAnswer = serde_json::from_value(answer).unwrap();
+        assert_eq!((read.report.status.cluster.node_id, read.report.heard_ms[&1]), (3, 8));
+    }
+}

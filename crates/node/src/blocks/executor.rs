@@ -1,0 +1,167 @@
+//! The task that does units of work for other members.
+
+use crate::{admin::reporter::SharedWorkTotals, chain::BlockBuilder, clock::Stopwatch};
+use blockraft_primitives::{
+    NodeId,
+    limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
+};
+use blockraft_protocol::{
+    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply, UnitWork,
+};
+use blockraft_raft::{RaftStatus, Spawner};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{Semaphore, mpsc, oneshot, watch},
+    time::{Instant, timeout_at},
+};
+
+/// Sends units to the executor; cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct ExecutorHandle {
+    node_id: NodeId,
+    calls: mpsc::Sender<UnitCall>,
+}
+
+#[derive(Debug)]
+struct UnitCall {
+    unit: Unit,
+    reply: oneshot::Sender<Response>,
+}
+
+/// The task's state.
+#[derive(Clone)]
+pub(crate) struct Executor {
+    pub(crate) builder: Arc<BlockBuilder>,
+    pub(crate) node_id: NodeId,
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    /// Changes with every applied entry.
+    pub(crate) progress: watch::Receiver<u64>,
+    pub(crate) spawner: Spawner,
+    guard: Arc<Mutex<UnitGuard>>,
+}
+
+impl ExecutorHandle {
+    /// Creates a handle, and the queue for [`Executor::run`].
+    pub(crate) fn channel(node_id: NodeId) -> (Self, ExecutorQueue) {
+        let (calls, queue) = mpsc::channel(UNIT_QUEUE_LEN_MAX);
+        (Self { node_id, calls }, ExecutorQueue(queue))
+    }
+
+    /// Units that wait for the executor.
+    pub(crate) fn queue_len(&self) -> usize {
+        self.calls.max_capacity() - self.calls.capacity()
+    }
+
+    /// Has a unit done. A full queue refuses it at once: the sender can ask another member.
+    pub(crate) async fn work(&self, unit: Unit) -> Response {
+        let echo = unit.id;
+        let refuse = |refusal| {
+            Response::NotExecuted(UnitRefusalReply { echo, executor: self.node_id, refusal })
+        };
+        let (reply, answer) = oneshot::channel();
+        match self.calls.try_send(UnitCall { unit, reply }) {
+            Ok(()) => answer.await.unwrap_or_else(|_| refuse(UnitRefusal::Failed)),
+            Err(_) => refuse(UnitRefusal::Busy),
+        }
+    }
+}
+
+/// The executor's end of its handle.
+#[derive(Debug)]
+pub(crate) struct ExecutorQueue(mpsc::Receiver<UnitCall>);
+
+impl Executor {
+    pub(crate) fn new(
+        builder: Arc<BlockBuilder>,
+        node_id: NodeId,
+        raft: watch::Receiver<RaftStatus>,
+        progress: watch::Receiver<u64>,
+        spawner: Spawner,
+    ) -> Self {
+        Self { builder, node_id, raft, progress, spawner, guard: Arc::default() }
+    }
+
+    /// Runs until the node stops. It does as many units at a time as the node has threads for blocks, which are idle on a
+    /// follower.
+    pub(crate) async fn run(self, mut queue: ExecutorQueue) {
+        let workers = Arc::new(Semaphore::new(self.builder.threads()));
+        let stop = self.spawner.stop.clone();
+        loop {
+            let next = async {
+                // The semaphore is never closed.
+                let worker = workers.clone().acquire_owned().await.ok()?;
+                Some((worker, queue.0.recv().await?))
+            };
+            let Some(Some((worker, call))) = stop.run_until_cancelled(next).await else { return };
+            metrics::gauge!("blockraft_queue_length", "queue" => "units").set(queue.0.len() as f64);
+            let executor = self.clone();
+            self.spawner.tasks.spawn(async move {
+                let response = executor.answer(call.unit).await;
+                drop(worker);
+                // The connection may be gone.
+                let _ = call.reply.send(response);
+            });
+        }
+    }
+
+    async fn answer(mut self, unit: Unit) -> Response {
+        let (echo, executor) = (unit.id, self.node_id);
+        let done = match self.wait_for_parent(&unit).await {
+            Ok(()) => {
+                let builder = self.builder.clone();
+                let running =
+                    self.spawner.tasks.spawn_blocking(move || do_work(&builder, &unit, executor));
+                // A panic has been reported; the sender does the work itself.
+                running.await.unwrap_or(Err(UnitRefusal::Failed))
+            }
+            Err(refusal) => Err(refusal),
+        };
+        done.unwrap_or_else(|refusal| {
+            tracing::debug!(%refusal, height = echo.fence.height, "a unit of work is refused");
+            metrics::counter!("blockraft_execution_units_not_run_total", "reason" => refusal.name())
+                .increment(1);
+            Response::NotExecuted(UnitRefusalReply { echo, executor, refusal })
+        })
+    }
+
+    /// Waits until the unit's parent and pool are applied, up to a limit.
+    async fn wait_for_parent(&mut self, unit: &Unit) -> Result<(), UnitRefusal> {
+        let until = Instant::now() + Duration::from_millis(UNIT_PARENT_WAIT_MS);
+        loop {
+            self.progress.borrow_and_update();
+            let position = self.builder.chain.position(&self.raft.borrow());
+            match self.guard.lock().check(unit, &position) {
+                UnitDecision::Run => return Ok(()),
+                UnitDecision::Refuse(refusal) => return Err(refusal),
+                UnitDecision::Wait => {}
+            }
+            match timeout_at(until, self.progress.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) | Err(_) => return Err(position.lag_refusal()),
+            }
+        }
+    }
+}
+
+/// Does a unit on a worker thread.
+fn do_work(builder: &BlockBuilder, unit: &Unit, executor: NodeId) -> Result<Response, UnitRefusal> {
+    let stopwatch = Stopwatch::start();
+    let answer = |result, stage| {
+        let run_us = stopwatch.elapsed_ns() / 1000;
+        stopwatch.record_stage(stage);
+        UnitAnswer { echo: unit.id, executor, run_us, result }
+    };
+    if let UnitWork::Subtries(work) = &unit.work {
+        let answer = answer(builder.chain.hash_subtries(&unit.id.fence, work)?, "root_unit");
+        metrics::counter!("blockraft_root_units_hashed_total").increment(1);
+        SharedWorkTotals::add(&builder.chain.help.subtries, work.partitions.len());
+        return Ok(Response::Hashed(answer));
+    }
+    let answer = answer(builder.run_unit(unit)?.into(), "unit");
+    let count = unit.work.transaction_count() as u64;
+    metrics::counter!("blockraft_execution_units_run_total").increment(1);
+    metrics::counter!("blockraft_execution_unit_txs_total").increment(count);
+    SharedWorkTotals::add(&builder.chain.help.transactions, unit.work.transaction_count());
+    Ok(Response::Executed(answer))
+}

@@ -1,0 +1,384 @@
+//! The task that takes raw transactions from clients. It has them decoded and their senders recovered in batches
+//! (`recovery.rs`), submits them to the leader, and answers.
+//!
+//! Batches reach the leader in the order in which their transactions arrived, so that the nonces of
+//! one client stay in order; verdicts are awaited side by side. A batch whose leader was lost is sent
+//! again: admitting is idempotent, because the pool knows each transaction by its hash.
+//!
+//! What breaks the rules of this node's head is refused once the node has all that its leader has: a fork or a setting that it
+//! does not know yet may allow it.
+
+use crate::{
+    blocks::producer::ProducerHandle,
+    chain::Chain,
+    peers::data_plane::{Peers, PendingVerdicts},
+    sharing::senders::{Recovery, Results},
+};
+use alloy_primitives::Bytes;
+use blockraft_primitives::{
+    AdmitBatch, NodeId, Transaction,
+    limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
+    node_number,
+};
+use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
+use blockraft_raft::{RaftNode, RaftStatus, Spawner};
+use blockraft_rpc::{Submission, SubmitError, Verdict};
+use futures::{
+    future::FutureExt,
+    stream::{FuturesOrdered, StreamExt},
+};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::JoinHandle,
+    time::Instant,
+};
+
+/// Batches that are being decoded or wait for their turn to be sent.
+const DECODING_COUNT_MAX: usize = 8;
+/// Pause before a batch is offered again after a leader was lost.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+
+/// The gateway's state.
+#[derive(Clone)]
+pub(crate) struct Gateway {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) node_id: NodeId,
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    pub(crate) log: RaftNode,
+    pub(crate) producer: ProducerHandle,
+    pub(crate) peers: Peers,
+    pub(crate) spawner: Spawner,
+    pub(crate) submission: SubmissionRules,
+    pub(crate) recovery: Arc<Recovery>,
+}
+
+/// Collects the verdicts of one submission and answers when the last one has arrived.
+struct Answer {
+    verdicts: Vec<Option<Verdict>>,
+    missing: usize,
+    reply: Option<oneshot::Sender<Vec<Verdict>>>,
+}
+
+/// The place of one transaction in its submission's answer.
+struct Reply {
+    answer: Arc<Mutex<Answer>>,
+    place: usize,
+}
+
+impl Reply {
+    /// Callbacks for the verdicts, one for each transaction of a submission. If one is dropped without a verdict, the
+    /// client's channel closes.
+    fn all(count: usize, reply: oneshot::Sender<Vec<Verdict>>) -> impl Iterator<Item = Self> {
+        let verdicts = (0..count).map(|_| None).collect();
+        let answer = Answer { verdicts, missing: count, reply: Some(reply) };
+        let answer = Arc::new(Mutex::new(answer));
+        (0..count).map(move |place| Self { answer: answer.clone(), place })
+    }
+
+    fn send(self, verdict: Verdict) {
+        let mut answer = self.answer.lock();
+        answer.verdicts[self.place] = Some(verdict);
+        answer.missing -= 1;
+        if answer.missing > 0 {
+            return;
+        }
+        let verdicts = std::mem::take(&mut answer.verdicts).into_iter().flatten().collect();
+        if let Some(reply) = answer.reply.take() {
+            // The client may be gone; that changes nothing.
+            let _ = reply.send(verdicts);
+        }
+    }
+}
+
+/// Transactions that passed every check which needs no state, with the replies that are owed.
+#[derive(Default)]
+struct DecodedBatch {
+    transactions: Vec<Transaction>,
+    replies: Vec<Reply>,
+}
+
+/// Raw transactions that break the rules of this node's head.
+struct DeferredBatch {
+    rules: AdmissionRules,
+    transactions: Vec<(Bytes, PoolError, Reply)>,
+}
+
+impl Gateway {
+    /// Runs until every sender of submissions is gone.
+    pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
+        let mut decoding = FuturesOrdered::<JoinHandle<(DecodedBatch, DeferredBatch)>>::new();
+        let mut waiting = None;
+        loop {
+            tokio::select! {
+                biased;
+                Some(decoded) = decoding.next() => {
+                    if let Ok((decoded, doubtful)) = decoded {
+                        self.offer(decoded).await;
+                        if !doubtful.transactions.is_empty() {
+                            self.spawn(self.clone().reconsider(doubtful));
+                        }
+                    }
+                }
+                first = submissions.recv(), if waiting.is_none() => {
+                    let Some(first) = first else { return };
+                    waiting = Some(first);
+                }
+                // What comes in while all cores recover becomes one batch, which takes less time than many.
+                turn = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
+                    let Some(first) = waiting.take() else { continue };
+                    let batch = gather(first, &mut submissions);
+                    metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
+                        .set(submissions.len() as f64);
+                    let chain = self.chain.clone();
+                    let rules = self.rules();
+                    let received = chain.timelines.now();
+                    let recovery = self.recovery.clone();
+                    decoding.push_back(self.spawner.tasks.spawn(async move {
+                        let raw = batch.iter().flat_map(|s| s.raw.iter().cloned()).collect();
+                        let results = recovery.decode(raw, rules, turn).await;
+                        let (decoded, doubtful) = answer_refusals(batch, results);
+                        chain.timelines.record_arrival(&decoded.transactions, received);
+                        (decoded, DeferredBatch { rules, transactions: doubtful })
+                    }));
+                }
+            }
+        }
+    }
+
+    /// What a transaction must meet here without a look at the state.
+    fn rules(&self) -> AdmissionRules {
+        let mut rules = self.chain.rules();
+        rules.submission = self.submission;
+        rules.base_fee = self.chain.least_fee();
+        rules
+    }
+
+    /// Judges transactions again by the rules that hold once this node has caught up.
+    async fn reconsider(self, doubtful: DeferredBatch) {
+        let deadline = Duration::from_millis(LEADER_WAIT_MS);
+        let is_current = tokio::time::timeout(deadline, self.catch_up()).await.is_ok();
+        let rules = self.rules();
+        let mut decoded = DecodedBatch::default();
+        let (raw, refused): (Vec<_>, Vec<_>) = doubtful
+            .transactions
+            .into_iter()
+            .map(|(raw, error, reply)| (raw, (error, reply)))
+            .unzip();
+        let mut results: Vec<_> = Vec::new();
+        if rules != doubtful.rules {
+            let turn = self.recovery.turn().await;
+            results = self.recovery.decode(raw, rules, turn).await;
+        }
+        let mut results = results.into_iter();
+        for (error, reply) in refused {
+            match results.next().unwrap_or(Err(error)) {
+                Ok(tx) => {
+                    decoded.transactions.push(tx);
+                    decoded.replies.push(reply);
+                }
+                Err(error) if is_current => reply.send(Err(error.into())),
+                Err(_) => reply.send(Err(self.no_leader())),
+            }
+        }
+        self.offer(decoded).await;
+    }
+
+    /// Waits until this node has applied what its leader has.
+    async fn catch_up(&self) {
+        let mut raft = self.raft.clone();
+        loop {
+            let leader = raft.borrow_and_update().leader;
+            let reached = match leader {
+                Some(id) if id == self.node_id => self.log.barrier().await.ok(),
+                Some(id) => {
+                    let status = self.peers.status(id).await;
+                    let status = status.filter(|status| status.leader == Some(node_number(id)));
+                    status.map(|status| status.applied_index)
+                }
+                None => None,
+            };
+            if let Some(index) = reached {
+                // Fails only when the node stops.
+                let _ = raft.wait_for(|status| status.applied_index >= Some(index)).await;
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn no_leader(&self) -> SubmitError {
+        let status = self.raft.borrow();
+        SubmitError::NoLeader {
+            term: status.term,
+            last_leader: status.leader,
+            retry_after_ms: 1000,
+        }
+    }
+
+    /// Sends a batch on its way in order, and lets its verdicts come when they come.
+    async fn offer(&self, mut decoded: DecodedBatch) {
+        self.answer_known(&mut decoded);
+        for part in parts(decoded) {
+            let first_try = self.start(&part.transactions).await;
+            self.spawn(self.clone().finish(part, first_try));
+        }
+    }
+
+    /// Runs work that waits for a leader. A stop of the node ends it: its clients are gone by then.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawner.tasks.spawn(self.spawner.stop.clone().run_until_cancelled_owned(work));
+    }
+
+    /// Answers what the cluster has already: the same raw transaction, sent twice, anywhere, gives
+    /// the same hash.
+    fn answer_known(&self, decoded: &mut DecodedBatch) {
+        let all = std::mem::take(decoded);
+        let known = self.chain.are_known(&all.transactions);
+        for ((tx, reply), known) in all.transactions.into_iter().zip(all.replies).zip(known) {
+            if known {
+                reply.send(Ok(*tx.tx_hash()));
+            } else {
+                decoded.transactions.push(tx);
+                decoded.replies.push(reply);
+            }
+        }
+    }
+
+    /// Sends the batch to the leader that this node knows of, in the order of these calls. The verdicts arrive later.
+    async fn start(&self, transactions: &[Transaction]) -> PendingVerdicts {
+        let leader = self.raft.borrow().leader;
+        let not_proposed = || futures::future::ready(Err(Refusal::NotLeader { leader })).boxed();
+        match leader {
+            None => not_proposed(),
+            Some(id) if id == self.node_id => {
+                let Some(verdicts) = self.producer.submit(transactions.to_vec()).await else {
+                    return not_proposed();
+                };
+                verdicts.map(|v| v.unwrap_or(Err(Refusal::OutcomeUnknown))).boxed()
+            }
+            Some(id) => {
+                metrics::counter!("blockraft_rpc_server_forwarded_total")
+                    .increment(transactions.len() as u64);
+                let batch = AdmitBatch { transactions: transactions.to_vec() };
+                let mut pending = self.peers.submit(id, batch);
+                match (&mut pending).now_or_never() {
+                    Some(verdicts) => futures::future::ready(verdicts).boxed(),
+                    None => pending,
+                }
+            }
+        }
+    }
+
+    /// Waits for the verdicts, offering the batch again for as long as a write may wait.
+    async fn finish(self, part: DecodedBatch, first_try: PendingVerdicts) {
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let mut raft = self.raft.clone();
+        let mut pending = first_try;
+        let mut maybe_proposed = false;
+        loop {
+            // A leader that has lost its majority may hold a batch for as long as that lasts.
+            let answer = tokio::time::timeout_at(deadline, pending).await;
+            match answer.unwrap_or(Err(Refusal::OutcomeUnknown)) {
+                Ok(verdicts) => return self.answer(part, verdicts),
+                Err(Refusal::NotLeader { .. }) => {}
+                Err(Refusal::OutcomeUnknown) => maybe_proposed = true,
+                Err(Refusal::QueueFull | Refusal::BatchTooLarge) => return refuse(part),
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+            // A change of Raft's state is worth another attempt at once.
+            let _ = tokio::time::timeout(RETRY_PAUSE, raft.changed()).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
+            pending = self.start(&part.transactions).await;
+        }
+        for (tx, reply) in part.transactions.iter().zip(part.replies) {
+            let error = if self.chain.is_known(tx.tx_hash()) {
+                reply.send(Ok(*tx.tx_hash()));
+                continue;
+            } else if maybe_proposed {
+                SubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
+            } else {
+                self.no_leader()
+            };
+            reply.send(Err(error));
+        }
+    }
+
+    fn answer(&self, part: DecodedBatch, verdicts: Vec<Result<(), PoolError>>) {
+        for ((tx, reply), verdict) in part.transactions.iter().zip(part.replies).zip(verdicts) {
+            let hash = *tx.tx_hash();
+            let answer = match verdict {
+                Ok(()) | Err(PoolError::AlreadyKnown) => Ok(hash),
+                Err(error) => Err(error.into()),
+            };
+            reply.send(answer);
+        }
+    }
+}
+
+/// The leader has no room: the client may try again.
+fn refuse(part: DecodedBatch) {
+    for reply in part.replies {
+        reply.send(Err(SubmitError::Busy));
+    }
+}
+
+/// Joins the submissions that have arrived, up to about the size of a log entry.
+fn gather(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
+    let mut count = first.raw.len();
+    let mut batch = vec![first];
+    while count < ADMIT_TX_COUNT_MAX
+        && let Ok(next) = more.try_recv()
+    {
+        count += next.raw.len();
+        batch.push(next);
+    }
+    batch
+}
+
+/// Answers what is refused for good. What may be taken after a later block comes with the reason.
+fn answer_refusals(
+    batch: Vec<Submission>,
+    results: Results,
+) -> (DecodedBatch, Vec<(Bytes, PoolError, Reply)>) {
+    let all = batch.into_iter().flat_map(|Submission { raw, reply, .. }| {
+        let replies = Reply::all(raw.len(), reply);
+        raw.into_iter().zip(replies)
+    });
+    let (mut decoded, mut doubtful) = (DecodedBatch::default(), Vec::new());
+    for ((raw, reply), result) in all.zip(results) {
+        match result {
+            Ok(tx) => {
+                decoded.transactions.push(tx);
+                decoded.replies.push(reply);
+            }
+            Err(error) if error.may_pass_later() => doubtful.push((raw, error, reply)),
+            Err(error) => reply.send(Err(error.into())),
+        }
+    }
+    (decoded, doubtful)
+}
+
+/// Cuts a batch so that each part fits one `Admit` entry.
+fn parts(decoded: DecodedBatch) -> Vec<DecodedBatch> {
+    let mut parts: Vec<DecodedBatch> = Vec::new();
+    let mut bytes = 0;
+    for (tx, reply) in decoded.transactions.into_iter().zip(decoded.replies) {
+        let length = alloy_eips::Encodable2718::encode_2718_len(tx.inner());
+        let fits = parts.last().is_some_and(|part| {
+            bytes + length <= ADMIT_BYTES_MAX && part.transactions.len() < ADMIT_TX_COUNT_MAX
+        });
+        if !fits {
+            parts.push(DecodedBatch::default());
+            bytes = 0;
+        }
+        bytes += length;
+        let part = parts.last_mut().expect("one was pushed if there was none");
+        part.transactions.push(tx);
+        part.replies.push(reply);
+    }
+    parts
+}

@@ -1,0 +1,5 @@
+//! The tasks that turn transactions into blocks.
+
+pub(crate) mod executor;
+pub(crate) mod gateway;
+pub(crate) mod producer;

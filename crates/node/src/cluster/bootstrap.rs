@@ -1,0 +1,268 @@
+//! A node without a log. It founds a cluster with the other first members when all of them are there and none has a log;
+//! otherwise it waits until a cluster takes it in ([`crate::cluster::reconcile`]).
+
+use crate::{
+    cluster::introduction::{Introducer, Introduction},
+    error::NodeError,
+};
+use alloy_primitives::B256;
+use blockraft_primitives::{NodeId, node_number, raft_id};
+use blockraft_raft::{
+    Member, MembershipChangeError, RaftNode, Transport, members_at, members_ever, survey,
+};
+use blockraft_storage::Store;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// Pause between two looks at the others.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// How long the only first member of a cluster listens before it founds one. A cluster that it belonged to before it lost
+/// its log dials it more often than that.
+const LISTENING: Duration = Duration::from_secs(3);
+
+/// Makes the Raft id of a log that is new.
+pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
+    let number = node_number(store.identity().node_id);
+    let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
+    Ok(store.set_node_id(raft_id(number, random).ok_or(NodeError::NodeIdTooGreat(number))?)?)
+}
+
+/// Refuses to start over a log of a cluster that never had the nodes of `--members`. Those that it had may have been removed
+/// or have moved: the log knows better.
+pub(crate) fn check_members(
+    configured: &BTreeMap<u64, Member>,
+    store: &Store,
+) -> Result<(), NodeError> {
+    let (log, applied) = (store.raft_log(), store.applied());
+    let is_known = |ids: &BTreeSet<NodeId>| {
+        configured.keys().all(|number| ids.iter().any(|id| node_number(*id) == *number))
+    };
+    if log.bounds()?.last.is_none() || is_known(&members_at(&applied)?) {
+        return Ok(());
+    }
+    let (ever, is_whole) = members_ever(&log)?;
+    if is_known(&ever) {
+        return Ok(());
+    }
+    let members = survey(&log, &applied)?.members;
+    let error = NodeError::OtherMembers {
+        configured: list(configured.iter().map(|(number, member)| (*number, member))),
+        logged: list(members.iter().map(|(id, member)| (node_number(*id), member))),
+    };
+    if is_whole {
+        return Err(error);
+    }
+    // They may have been members before what is left of the log.
+    tracing::warn!("{error}");
+    Ok(())
+}
+
+fn list<'a>(members: impl Iterator<Item = (u64, &'a Member)>) -> String {
+    // A machine may have two ids while it gets the log again.
+    let members: BTreeSet<_> =
+        members.map(|(number, member)| (number, &member.raft_addr)).collect();
+    let members = members.iter().map(|(number, address)| format!("node {number} ({address})"));
+    members.collect::<Vec<_>>().join(", ")
+}
+
+/// A node that has no log yet.
+pub(crate) struct FoundingTask {
+    pub(crate) raft: RaftNode,
+    pub(crate) transport: Transport,
+    pub(crate) introducer: Arc<Introducer>,
+    /// It may found a cluster.
+    pub(crate) is_founder: bool,
+    /// No cluster can know of it: it need not listen.
+    pub(crate) is_unknown: bool,
+}
+
+/// The next step of a node without a log.
+#[derive(Debug, PartialEq, Eq)]
+enum Plan {
+    /// Found the cluster of these members.
+    Found(BTreeSet<NodeId>),
+    /// Tell the node at this address that this one is there.
+    Join(String),
+    /// Look again later. The text says why.
+    Wait(String),
+}
+
+impl FoundingTask {
+    /// Runs until the node has a log.
+    pub(crate) async fn run(self) {
+        let began = Instant::now();
+        let mut told = String::new();
+        while self.raft.status().borrow().last_log_index.is_none() {
+            let own = self.introducer.own();
+            let others = self.introducer.configured_members().iter();
+            let others = others.filter(|(number, _)| **number != node_number(own.id));
+            let answers = others.map(async |(number, member)| {
+                (*number, self.introducer.ask(&member.raft_addr).await.map_err(|e| e.to_string()))
+            });
+            let answers = futures::future::join_all(answers).await.into_iter().collect();
+            let is_heard = self.is_dialled(&answers) || !self.has_listened(&own, began);
+            let reason = match plan(&own, &answers, self.is_founder, is_heard) {
+                Plan::Found(ids) => match self.found(&ids).await {
+                    Ok(()) => {
+                        return tracing::info!(members = ?own.founders, "the cluster is founded");
+                    }
+                    Err(error) => error.to_string(),
+                },
+                Plan::Join(address) => match self.introducer.ask(&address).await {
+                    Ok(_) => {
+                        "the cluster has a log: this node waits until it is taken in".to_owned()
+                    }
+                    Err(error) => format!("the cluster's leader does not answer: {error}"),
+                },
+                Plan::Wait(reason) => reason,
+            };
+            if told != reason {
+                tracing::info!("no log yet: {reason}");
+                told = reason;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn found(&self, ids: &BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
+        let configured = self.introducer.configured_members();
+        let members = ids.iter().map(|id| (*id, configured[&node_number(*id)].clone()));
+        self.raft.initialize(members.collect()).await
+    }
+
+    /// Whether a node with a log has dialled this one of late.
+    fn is_dialled(&self, answers: &Answers) -> bool {
+        let founders: BTreeSet<NodeId> = answers.values().flatten().map(|other| other.id).collect();
+        let has_log = |id| !founders.contains(&id) && !self.introducer.is_newcomer(id);
+        self.transport.silence_of_callers(has_log).is_some_and(|silence| silence < LISTENING)
+    }
+
+    /// Others would tell of a cluster that this node belonged to, where there are others.
+    fn has_listened(&self, own: &Introduction, began: Instant) -> bool {
+        self.is_unknown || own.founders.len() > 1 || began.elapsed() >= LISTENING
+    }
+}
+
+/// The answers of the other first members, by number.
+type Answers = BTreeMap<u64, Result<Introduction, String>>;
+
+/// `is_heard`: a cluster may be there that wants this node back.
+fn plan(own: &Introduction, answers: &Answers, is_founder: bool, is_heard: bool) -> Plan {
+    let number = node_number(own.id);
+    if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {
+        let leader = member.leader.unwrap_or(member.id);
+        return match member.members.get(&leader) {
+            Some(address) => Plan::Join(address.clone()),
+            None => Plan::Wait(format!("node {} has one, and no leader", node_number(member.id))),
+        };
+    }
+    if !is_founder || !own.founders.contains(&number) {
+        return Plan::Wait("this node waits until a cluster takes it in".to_owned());
+    }
+    for (expected, answer) in answers {
+        match answer {
+            Err(reason) => {
+                return Plan::Wait(format!(
+                    "a cluster is founded when all members of --members are there, node {expected} is not: {reason}"
+                ));
+            }
+            Ok(other) if node_number(other.id) != *expected => {
+                let got = node_number(other.id);
+                return Plan::Wait(format!(
+                    "--members names node {expected}, at its address answers node {got}"
+                ));
+            }
+            Ok(other) if other.founders != own.founders => {
+                return Plan::Wait(format!(
+                    "--members names the nodes {:?} here and {:?} at node {expected}: make them equal",
+                    own.founders, other.founders
+                ));
+            }
+            Ok(_) => {}
+        }
+    }
+    if is_heard {
+        return Plan::Wait("this node listens for a cluster that it belonged to".to_owned());
+    }
+    match own.founders.first() {
+        Some(first) if *first != number => Plan::Wait(format!("node {first} founds the cluster")),
+        _ => {
+            Plan::Found(answers.values().flatten().map(|other| other.id).chain([own.id]).collect())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_primitives::raft_id;
+
+    fn id(number: u64) -> NodeId {
+        raft_id(number, 5).unwrap()
+    }
+
+    /// A node without a log that was started with `--members` of these numbers.
+    fn newcomer(number: u64, founders: &[u64]) -> Introduction {
+        let founders = founders.iter().copied().collect();
+        Introduction { id: id(number), founders, ..Introduction::default() }
+    }
+
+    fn wait(reason: &str) -> Plan {
+        Plan::Wait(reason.to_owned())
+    }
+
+    #[test]
+    fn the_first_of_all_first_members_founds_the_cluster() {
+        let all = [1, 2, 3].map(|number| newcomer(number, &[1, 2, 3]));
+        let plan_of = |number: usize| {
+            let others = all.iter().filter(|other| other.id != all[number - 1].id);
+            let answers = others.map(|other| (node_number(other.id), Ok(other.clone()))).collect();
+            plan(&all[number - 1], &answers, true, false)
+        };
+        assert_eq!(plan_of(1), Plan::Found([1, 2, 3].map(id).into()));
+        assert_eq!(plan_of(2), wait("node 1 founds the cluster"));
+        assert_eq!(plan_of(3), wait("node 1 founds the cluster"));
+    }
+
+    #[test]
+    fn nothing_is_founded_where_a_log_may_be() {
+        let own = newcomer(1, &[1, 2, 3]);
+        let second = Ok(newcomer(2, &[1, 2, 3]));
+        let check = |third, expected| {
+            let answers = BTreeMap::from([(2, second.clone()), (3, third)]);
+            assert_eq!(plan(&own, &answers, true, false), expected);
+        };
+        check(
+            Err("connection refused".to_owned()),
+            wait(
+                "a cluster is founded when all members of --members are there, node 3 is not: connection refused",
+            ),
+        );
+        let members = BTreeMap::from([(2, "old:2".to_owned()), (3, "c:1".to_owned())]);
+        let with_log = Introduction { id: 3, members, ..newcomer(3, &[3]) };
+        check(Ok(with_log.clone()), Plan::Join("c:1".to_owned()));
+        check(Ok(Introduction { leader: Some(2), ..with_log }), Plan::Join("old:2".to_owned()));
+        check(
+            Ok(newcomer(3, &[3])),
+            wait("--members names the nodes {1, 2, 3} here and {3} at node 3: make them equal"),
+        );
+        check(
+            Ok(newcomer(1, &[1, 2, 3])),
+            wait("--members names node 3, at its address answers node 1"),
+        );
+    }
+
+    #[test]
+    fn a_cluster_of_one_is_founded_when_nothing_else_is_heard() {
+        let own = newcomer(1, &[1]);
+        let alone = |is_founder, is_heard| plan(&own, &BTreeMap::new(), is_founder, is_heard);
+        assert_eq!(alone(true, false), Plan::Found([id(1)].into()));
+        assert_eq!(alone(true, true), wait("this node listens for a cluster that it belonged to"));
+        assert_eq!(alone(false, false), wait("this node waits until a cluster takes it in"));
+    }
+}

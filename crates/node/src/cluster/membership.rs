@@ -1,0 +1,357 @@
+//! Changes of a running cluster's membership. An operator asks any member
+//! ([`change_members`](crate::admin::operator::change_members)); the leader checks that the cluster keeps its majority, and
+//! makes the change. Members are named by their numbers ([`node_number`]); while a machine that lost its log gets it again,
+//! two Raft ids have its number.
+
+use crate::cluster::status::cluster_status;
+use blockraft_primitives::{
+    NodeId,
+    limits::{LEADER_WAIT_MS, PROMOTED_LAG_ENTRY_COUNT_MAX},
+    node_number,
+};
+use blockraft_raft::{
+    HandlerError, Member, MemberStatus, MembershipChangeError, Plane, RaftNode, RaftStatus,
+    TransferError, Transport, TransportError,
+};
+use blockraft_rpc::ClusterStatus;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// A command of an operator about the membership.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
+pub enum Command {
+    /// Show the members.
+    List,
+    /// Take a node in that gets the log and does not vote.
+    Add {
+        /// Its id.
+        id: NodeId,
+        /// `host:port` for the other members.
+        raft_addr: String,
+        /// `host:port` for clients.
+        rpc_addr: String,
+    },
+    /// Let a member vote.
+    Promote {
+        /// Its id.
+        id: NodeId,
+    },
+    /// Leave a member out from now on.
+    Remove {
+        /// Its id.
+        id: NodeId,
+    },
+    /// Have another member lead.
+    MoveLeader {
+        /// Its id; by default the member with the longest log.
+        to: Option<NodeId>,
+    },
+}
+
+/// The answer to a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// It is done: the cluster, as the leader that did it sees it.
+    Done(ClusterStatus),
+    /// Why not.
+    Refused(String),
+    /// This node does not lead, or not any more.
+    NotLeader,
+}
+
+/// The kind of these messages on the data plane.
+pub(crate) const MEMBERSHIP_KIND: u8 = 2;
+
+/// How long a change may take to be committed.
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause before a command is repeated while there is no leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Has the leader carry out a command.
+pub(crate) async fn carry_out(raft: &RaftNode, transport: &Transport, command: &Command) -> Reply {
+    let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+    loop {
+        let (id, leader) = {
+            let status = raft.status();
+            let status = status.borrow();
+            (status.id, status.leader)
+        };
+        let reply = match leader {
+            Some(leader) if leader == id => lead(raft, command).await,
+            Some(leader) => relay(transport, leader, command).await,
+            None => Reply::NotLeader,
+        };
+        if reply != Reply::NotLeader || Instant::now() >= deadline {
+            return reply;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn relay(transport: &Transport, leader: NodeId, command: &Command) -> Reply {
+    let request = serde_json::to_vec(command).expect("a command is plain data");
+    let (plane, patience) = (Plane::Data, 2 * COMMIT_TIMEOUT);
+    match transport.request(leader, plane, MEMBERSHIP_KIND, request.into(), patience).await {
+        Ok(answer) => serde_json::from_slice(&answer)
+            .unwrap_or_else(|error| Reply::Refused(error.to_string())),
+        // A member that turns this node away is no longer its leader.
+        Err(
+            TransportError::Unreachable { .. }
+            | TransportError::UnknownPeer(_)
+            | TransportError::Rejected { .. },
+        ) => Reply::NotLeader,
+        Err(error) => Reply::Refused(error.to_string()),
+    }
+}
+
+/// Answers a command that an operator gave another member.
+pub(crate) async fn answer(raft: &RaftNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let command =
+        serde_json::from_slice(request).map_err(|error| HandlerError(error.to_string()))?;
+    let reply = lead(raft, &command).await;
+    Ok(serde_json::to_vec(&reply).expect("a reply is plain data").into())
+}
+
+/// Carries out a command, if this node leads.
+async fn lead(raft: &RaftNode, command: &Command) -> Reply {
+    let status = raft.status().borrow().clone();
+    if !status.is_leader() {
+        return Reply::NotLeader;
+    }
+    if let Err(reason) = allow(command, &status) {
+        return Reply::Refused(reason);
+    }
+    match timeout(COMMIT_TIMEOUT, change(raft, command, &status)).await {
+        Ok(Ok(())) => {
+            if *command != Command::List {
+                tracing::info!(?command, "an operator changed the cluster");
+            }
+            Reply::Done(cluster_status(&raft.status().borrow(), None))
+        }
+        Ok(Err(reply)) => reply,
+        Err(_) => Reply::Refused(format!(
+            "not committed within {} s, and may still be: look at the members before you ask again",
+            COMMIT_TIMEOUT.as_secs()
+        )),
+    }
+}
+
+/// Makes a change and waits until this node shows it.
+async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Result<(), Reply> {
+    match command {
+        Command::List => {}
+        // The machine may have no log yet, and so no Raft id. Its place has its number until the leader meets it.
+        Command::Add { id, raft_addr, rpc_addr } => {
+            let member = Member { raft_addr: raft_addr.clone(), rpc_addr: rpc_addr.clone() };
+            raft.add_learner(*id, member, BTreeSet::new()).await?;
+        }
+        Command::Promote { id } => {
+            let (voters, learners): (Vec<_>, _) = with_number(status, *id).partition(|m| m.voter);
+            let learner = newest(learners).ok_or_else(|| Reply::Refused(not_a_member(*id)))?;
+            raft.promote(learner.id, voters.iter().map(|member| member.id).collect()).await?;
+        }
+        // The next leader takes it out: the cluster would have to elect one first, if it did so itself.
+        Command::Remove { id } if *id == node_number(status.id) => {
+            raft.transfer_leadership(None).await?;
+            return Err(Reply::NotLeader);
+        }
+        Command::Remove { id } => {
+            raft.remove(with_number(status, *id).map(|member| member.id).collect()).await?;
+        }
+        Command::MoveLeader { to } => {
+            let voter = |number| with_number(status, number).find(|member| member.voter);
+            let to = to.and_then(voter).map(|member| member.id);
+            raft.transfer_leadership(to).await?;
+        }
+    }
+    // Without a sender Raft has stopped, and there is nothing to wait for.
+    let _ = raft.status().wait_for(|status| is_seen(command, status)).await;
+    Ok(())
+}
+
+fn is_seen(command: &Command, status: &RaftStatus) -> bool {
+    let members = |number: &u64| with_number(status, *number);
+    match command {
+        Command::List | Command::MoveLeader { .. } => true,
+        Command::Add { id, .. } => members(id).next().is_some(),
+        Command::Promote { id } => members(id).all(|member| member.voter),
+        Command::Remove { id } => members(id).next().is_none(),
+    }
+}
+
+/// The Raft ids of one machine.
+fn with_number(status: &RaftStatus, number: u64) -> impl Iterator<Item = &MemberStatus> {
+    status.members.iter().filter(move |member| node_number(member.id) == number)
+}
+
+/// The current one of several ids of a machine.
+fn newest(ids: Vec<&MemberStatus>) -> Option<&MemberStatus> {
+    ids.into_iter().max_by_key(|member| (member.answers, member.matched_index))
+}
+
+fn not_a_member(number: u64) -> String {
+    format!("node {number} is not a member")
+}
+
+/// Whether a leader should carry out a command. If not, it makes no sense, or the cluster could not write any more.
+fn allow(command: &Command, status: &RaftStatus) -> Result<(), String> {
+    let members = &status.members;
+    let member = |number: &u64| {
+        let (learners, voters): (Vec<_>, Vec<_>) =
+            with_number(status, *number).partition(|member| !member.voter);
+        newest(learners).or_else(|| newest(voters)).ok_or_else(|| not_a_member(*number))
+    };
+    match command {
+        Command::List | Command::MoveLeader { to: None } => {}
+        Command::Add { id, raft_addr, .. } => {
+            refuse_if(*id == 0, || "a node id is 1 or more".to_owned())?;
+            refuse_if(member(id).is_ok(), || format!("node {id} is a member already"))?;
+            if let Some(other) = members.iter().find(|m| m.member.raft_addr == *raft_addr) {
+                return Err(format!("{raft_addr} is node {}'s address", node_number(other.id)));
+            }
+        }
+        Command::Promote { id } => {
+            let member = member(id)?;
+            refuse_if(member.voter, || format!("node {id} votes already"))?;
+            // A new leader assumes that all members answer, so this one must have been heard.
+            let matched = member.matched_index.filter(|_| member.answers == Some(true));
+            let matched = matched.ok_or_else(|| format!("node {id} does not answer"))?;
+            let lag = status.last_log_index.unwrap_or(0).saturating_sub(matched);
+            refuse_if(lag > PROMOTED_LAG_ENTRY_COUNT_MAX, || {
+                format!("node {id} still lacks {lag} log entries: ask again when it has them")
+            })?;
+        }
+        Command::Remove { id } => {
+            member(id)?;
+            if with_number(status, *id).any(|member| member.voter) {
+                let is_left = |m: &&MemberStatus| m.voter && node_number(m.id) != *id;
+                let left: Vec<_> = members.iter().filter(is_left).collect();
+                let answering = left.iter().filter(|m| m.answers == Some(true)).count();
+                refuse_if(left.is_empty(), || format!("nobody but node {id} votes"))?;
+                refuse_if(2 * answering <= left.len(), || {
+                    let count = left.len();
+                    format!(
+                        "of the {count} voters left only {answering} would answer: the cluster could not write"
+                    )
+                })?;
+            }
+        }
+        Command::MoveLeader { to: Some(id) } => {
+            refuse_if(*id == node_number(status.id), || format!("node {id} leads already"))?;
+            let voter = with_number(status, *id).find(|member| member.voter);
+            let member = voter.map_or_else(|| member(id), Ok)?;
+            refuse_if(!member.voter, || format!("node {id} does not vote"))?;
+            refuse_if(member.answers != Some(true), || format!("node {id} does not answer"))?;
+        }
+    }
+    Ok(())
+}
+
+fn refuse_if(is_wrong: bool, reason: impl FnOnce() -> String) -> Result<(), String> {
+    if is_wrong { Err(reason()) } else { Ok(()) }
+}
+
+impl From<MembershipChangeError> for Reply {
+    fn from(error: MembershipChangeError) -> Self {
+        match error {
+            MembershipChangeError::NotLeader { .. } => Self::NotLeader,
+            other => Self::Refused(other.to_string()),
+        }
+    }
+}
+
+impl From<TransferError> for Reply {
+    fn from(error: TransferError) -> Self {
+        match error {
+            TransferError::NotLeader { .. } => Self::NotLeader,
+            other => Self::Refused(other.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_raft::{MemberStatus, Role};
+
+    /// Node 1 leads; 2 and 3 vote, but 3 does not answer; 4 does not vote yet and has half of the log.
+    fn cluster() -> RaftStatus {
+        let member = |id: NodeId, voter, matched_index, answers| MemberStatus {
+            id,
+            member: Member { raft_addr: format!("r{id}:1"), rpc_addr: format!("r{id}:2") },
+            voter,
+            matched_index: Some(matched_index),
+            answers: Some(answers),
+        };
+        RaftStatus {
+            id: 1,
+            role: Role::Leader,
+            leader: Some(1),
+            last_log_index: Some(10_000),
+            members: vec![
+                member(1, true, 10_000, true),
+                member(2, true, 9_999, true),
+                member(3, true, 20, false),
+                member(4, false, 5_000, true),
+            ],
+            ..RaftStatus::default()
+        }
+    }
+
+    fn add(id: NodeId, raft_addr: &str) -> Command {
+        Command::Add { id, raft_addr: raft_addr.to_owned(), rpc_addr: "new:2".to_owned() }
+    }
+
+    #[test]
+    fn what_the_cluster_can_bear_is_done() {
+        let mut caught_up = cluster();
+        caught_up.members[3].matched_index = Some(9_990);
+        for command in [
+            Command::List,
+            add(5, "new:1"),
+            Command::Promote { id: 4 },
+            Command::Remove { id: 3 },
+            Command::Remove { id: 4 },
+            Command::MoveLeader { to: None },
+            Command::MoveLeader { to: Some(2) },
+        ] {
+            assert_eq!(allow(&command, &caught_up), Ok(()), "{command:?}");
+        }
+    }
+
+    #[test]
+    fn what_it_cannot_bear_is_refused_with_a_reason() {
+        for (command, reason) in [
+            (add(0, "new:1"), "a node id is 1 or more"),
+            (add(4, "new:1"), "node 4 is a member already"),
+            (add(5, "r2:1"), "r2:1 is node 2's address"),
+            (Command::Promote { id: 5 }, "node 5 is not a member"),
+            (Command::Promote { id: 2 }, "node 2 votes already"),
+            (
+                Command::Promote { id: 4 },
+                "node 4 still lacks 5000 log entries: ask again when it has them",
+            ),
+            (Command::Remove { id: 5 }, "node 5 is not a member"),
+            (
+                Command::Remove { id: 2 },
+                "of the 2 voters left only 1 would answer: the cluster could not write",
+            ),
+            (Command::MoveLeader { to: Some(1) }, "node 1 leads already"),
+            (Command::MoveLeader { to: Some(3) }, "node 3 does not answer"),
+            (Command::MoveLeader { to: Some(4) }, "node 4 does not vote"),
+        ] {
+            assert_eq!(allow(&command, &cluster()), Err(reason.to_owned()));
+        }
+        let mut never_started = cluster();
+        never_started.members[3].matched_index = None;
+        let refused = allow(&Command::Promote { id: 4 }, &never_started);
+        assert_eq!(refused, Err("node 4 does not answer".to_owned()));
+        let mut alone = cluster();
+        alone.members.truncate(1);
+        let refused = allow(&Command::Remove { id: 1 }, &alone);
+        assert_eq!(refused, Err("nobody but node 1 votes".to_owned()));
+    }
+}

@@ -1,0 +1,10 @@
+//! This member's place in its cluster: bootstrap, membership, fitness, status and settings.
+
+pub(crate) mod bootstrap;
+pub(crate) mod fitness;
+pub(crate) mod introduction;
+pub mod membership;
+pub(crate) mod reconcile;
+pub mod settings;
+pub(crate) mod split_brain;
+pub(crate) mod status;

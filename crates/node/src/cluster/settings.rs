@@ -1,0 +1,315 @@
+//! Settings of a running cluster. An operator asks any member ([`settings`](crate::admin::operator::settings)); the leader puts
+//! what was set into the log. The first one that reaches all members writes down what its genesis file says.
+
+use crate::chain::{Chain, missing_contracts};
+use alloy_primitives::Address;
+use blockraft_primitives::{
+    ClusterOptions, LogEntry, NodeId, SettingsChange, SettingsContent, SettingsEntry, fork_keys,
+    limits::LEADER_WAIT_MS, node_number, runs_fork,
+};
+use blockraft_raft::{
+    ApplyResponse, HandlerError, Plane, ProposeError, RaftNode, Transport, TransportError,
+};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+/// A command of an operator about the settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// Tell the settings.
+    Show,
+    /// Change some.
+    Set(SettingsChange),
+}
+
+/// The settings of a cluster, as a member has them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterSettings {
+    /// The block that the values hold for.
+    pub next_block: u64,
+    /// Gas limit that blocks move to.
+    pub gas_limit: u64,
+    /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
+    pub block_time_ms: u64,
+    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between the two.
+    pub empty_block_time_ms: u64,
+    /// Wei a gas that a transaction must offer beyond the base fee.
+    pub min_priority_fee: u64,
+    /// Receives priority fees.
+    pub fee_recipient: Address,
+    /// Where forks begin, by their keys of a genesis file.
+    pub forks: BTreeMap<String, u64>,
+    /// Which of these values operators have set. The others are the genesis file's, and a member's own flags count more.
+    pub set: SettingsChange,
+    /// Changes that wait for their first block.
+    pub waiting: Vec<SettingsChange>,
+    /// What the members can do, by id.
+    pub members: Vec<MemberRelease>,
+    /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does not have.
+    pub missing_contracts: Vec<Address>,
+}
+
+/// The abilities of a member's program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberRelease {
+    /// The member.
+    pub id: NodeId,
+    /// Whether it has settings.
+    pub release: Release,
+    /// Forks that wait for their beginning and that it cannot run.
+    pub missing_forks: Vec<String>,
+}
+
+/// Whether a member has settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Release {
+    /// It has.
+    Current,
+    /// It is of an earlier release, and would stop at a change.
+    Older,
+    /// It does not answer.
+    Unknown,
+}
+
+/// The answer to a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// The settings after it.
+    Done(Box<ClusterSettings>),
+    /// Why not.
+    Refused(String),
+    /// This node does not lead, or not any more.
+    NotLeader,
+}
+
+/// A request between members about settings.
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Which forks can you run? Answered with their keys.
+    Forks,
+    /// Put this into the log, if you lead. Answered with a [`Reply`].
+    Set(SettingsChange),
+}
+
+/// The kind of these messages on the data plane.
+pub(crate) const SETTINGS_KIND: u8 = 16;
+
+/// How long a change may take to be committed.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member may take to say what it can do.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before a command is repeated while there is no leader.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Longest pause before a leader asks again whether all members are there.
+const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The services that hold and change the settings.
+#[derive(Clone, Debug)]
+pub(crate) struct SettingsService {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) raft: RaftNode,
+    pub(crate) transport: Transport,
+    /// The chain is for development, whatever the genesis in this node's directory says.
+    pub(crate) development: bool,
+}
+
+impl SettingsService {
+    /// Does what an operator wants.
+    pub(crate) async fn carry_out(&self, command: &Command) -> Reply {
+        let change = match command {
+            Command::Show => return Reply::Done(Box::new(self.show().await)),
+            Command::Set(change) => change,
+        };
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        loop {
+            let (id, leader) = {
+                let status = self.raft.status();
+                let status = status.borrow();
+                (status.id, status.leader)
+            };
+            let reply = match leader {
+                Some(leader) if leader == id => self.set(change).await,
+                Some(leader) => self.relay(leader, change).await,
+                None => Reply::NotLeader,
+            };
+            if reply != Reply::NotLeader || Instant::now() >= deadline {
+                return reply;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Answers another member.
+    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let request = serde_json::from_slice(request).map_err(|e| HandlerError(e.to_string()))?;
+        let answer = match request {
+            Request::Forks => json(&own_forks()),
+            Request::Set(change) => json(&self.set(&change).await),
+        };
+        Ok(answer.into())
+    }
+
+    /// While this node leads a chain that has no settings in its log, writes down what its genesis file says, once all
+    /// members can read that. Returns when there are some.
+    pub(crate) async fn keep_genesis(self) {
+        let store = &self.chain.store;
+        let mut status = self.raft.status();
+        let mut pause = RETRY_PAUSE;
+        let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
+        while store.settings().record().genesis.as_ref().is_none_or(lacks_development) {
+            if status.wait_for(|status| status.is_leader()).await.is_err() {
+                return;
+            }
+            let members = self.members().await;
+            if members.iter().all(|member| member.release == Release::Current) {
+                let agreed = store.settings().record().genesis.clone();
+                let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
+                options.development |= self.development;
+                // Refused or lost: the next turn tells.
+                let _ = self.propose(SettingsContent::Genesis(options)).await;
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(MEMBERS_PAUSE_MAX);
+        }
+    }
+
+    async fn relay(&self, leader: NodeId, change: &SettingsChange) -> Reply {
+        match self.ask(leader, &Request::Set(change.clone()), 2 * COMMIT_TIMEOUT).await {
+            Ok(reply) => reply,
+            Err(
+                TransportError::Unreachable { .. }
+                | TransportError::UnknownPeer(_)
+                | TransportError::Rejected { .. },
+            ) => Reply::NotLeader,
+            Err(TransportError::Refused { .. }) => {
+                Reply::Refused(old_release_reason(node_number(leader)))
+            }
+            Err(error) => Reply::Refused(error.to_string()),
+        }
+    }
+
+    /// Puts a change into the log, if this node leads.
+    async fn set(&self, change: &SettingsChange) -> Reply {
+        if !self.raft.status().borrow().is_leader() {
+            return Reply::NotLeader;
+        }
+        let store = &self.chain.store;
+        if let Err(reason) = store.settings().check(change, &store.head()) {
+            return Reply::Refused(reason.to_string());
+        }
+        let members = self.members().await;
+        if let Some(old) = members.iter().find(|member| member.release == Release::Older) {
+            return Reply::Refused(old_release_reason(old.id));
+        }
+        // The first settings are written once all members have said that they read them.
+        if store.settings().record().genesis.is_none()
+            && let Some(silent) = members.iter().find(|member| member.release == Release::Unknown)
+        {
+            return Reply::Refused(format!(
+                "node {} does not answer, and may run a release without settings: start or remove it first",
+                silent.id
+            ));
+        }
+        match timeout(COMMIT_TIMEOUT, self.propose(SettingsContent::Change(change.clone()))).await {
+            Ok(Ok(true)) => Reply::Done(Box::new(self.settings(members))),
+            Ok(Ok(false)) => Reply::Refused(
+                "the chain has moved on meanwhile: look at the settings, and ask again".to_owned(),
+            ),
+            Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
+            Ok(Err(_)) | Err(_) => Reply::Refused(
+                "not committed yet, and may still be: look at the settings before you ask again"
+                    .to_owned(),
+            ),
+        }
+    }
+
+    /// Whether the entry counts.
+    async fn propose(&self, content: SettingsContent) -> Result<bool, ProposeError> {
+        let after = self.chain.store.settings().record().index;
+        let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
+        let applied = self.raft.propose(entry.into()).await?;
+        Ok(applied == ApplyResponse::Block { accepted: true })
+    }
+
+    async fn show(&self) -> ClusterSettings {
+        self.settings(self.members().await)
+    }
+
+    fn settings(&self, members: Vec<MemberRelease>) -> ClusterSettings {
+        let (settings, next_block) =
+            (self.chain.store.settings(), self.chain.store.head().number + 1);
+        let options = settings.at(next_block);
+        let waits = |change: &&SettingsChange| change.from_block > Some(next_block);
+        ClusterSettings {
+            next_block,
+            gas_limit: options.gas_limit.unwrap_or_default(),
+            block_time_ms: options.block_time_ms,
+            empty_block_time_ms: options.empty_block_time_ms,
+            min_priority_fee: options.min_priority_fee,
+            fee_recipient: options.fee_recipient,
+            forks: settings.forks(),
+            set: settings.set_at(next_block),
+            waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
+            members,
+            missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
+                tracing::warn!(%error, "the contracts that blocks call could not be looked for");
+                Vec::new()
+            }),
+        }
+    }
+
+    /// The abilities of all members, including this one.
+    async fn members(&self) -> Vec<MemberRelease> {
+        let status = self.raft.status().borrow().clone();
+        let forks = self.chain.store.settings().forks_after(&self.chain.store.head());
+        let members =
+            status.members.iter().map(|member| self.release(member.id, status.id, &forks));
+        futures::future::join_all(members).await
+    }
+
+    /// Asks a member whether it can run the scheduled forks.
+    async fn release(&self, id: NodeId, own_id: NodeId, forks: &[String]) -> MemberRelease {
+        let (release, known) = match id == own_id {
+            true => (Release::Current, own_forks()),
+            false => match self.ask(id, &Request::Forks, RELEASE_TIMEOUT).await {
+                Ok(known) => (Release::Current, known),
+                Err(TransportError::Refused { .. }) => (Release::Older, Vec::new()),
+                // It may know them all.
+                Err(_) => (Release::Unknown, forks.to_vec()),
+            },
+        };
+        let missing_forks = forks.iter().filter(|key| !known.contains(key)).cloned().collect();
+        MemberRelease { id: node_number(id), release, missing_forks }
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        peer: NodeId,
+        request: &Request,
+        patience: Duration,
+    ) -> Result<T, TransportError> {
+        let (plane, request) = (Plane::Data, json(request).into());
+        let answer = self.transport.request(peer, plane, SETTINGS_KIND, request, patience).await?;
+        serde_json::from_slice(&answer)
+            .map_err(|error| TransportError::Refused { peer, message: error.to_string() })
+    }
+}
+
+/// Why nothing is set while a member is of an earlier release: it would stop at the entry.
+fn old_release_reason(number: u64) -> String {
+    format!("node {number} runs a release without settings: install a newer one there first")
+}
+
+/// Forks that this release can run, by their keys of a genesis file.
+fn own_forks() -> Vec<String> {
+    fork_keys().filter(|key| runs_fork(key)).map(str::to_owned).collect()
+}
+
+fn json(message: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(message).expect("messages are plain data")
+}

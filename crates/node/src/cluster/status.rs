@@ -1,0 +1,385 @@
+//! How this member and its cluster are: what `/readyz`, `eth_syncing`, `blockraft status` and the metrics say.
+//!
+//! Raft's own view does not do for that. After a start it names the leader of before, and a member that was away does not
+//! know what it lacks. So a leader has a majority confirm it, every half a second, and any other member asks its leader. An
+//! answer counts for three seconds; one that comes after a longer silence says what the member has to reach before it counts
+//! as being in sync again.
+
+use crate::{chain::Chain, peers::data_plane::Peers};
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_raft::{RaftNode, RaftStatus};
+use blockraft_rpc::{ClusterStatus, MemberStatus, Role, SyncRange};
+use futures::future::{BoxFuture, FutureExt, pending};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout},
+};
+
+/// How long an answer counts, and how long a member in sync may take to get what it says: longer than any election takes,
+/// and than a slow disk.
+const ANSWER_VALID: Duration = Duration::from_secs(3);
+/// Time from one question to the next.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while this member may lack blocks, or no member has answered.
+const ASK_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
+/// Blocks that may be on their way to a member that has all it needed.
+const NEAR_BLOCK_COUNT: u64 = 8;
+
+/// How far a member is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Position {
+    /// Last log entry that it has applied.
+    index: u64,
+    /// Its last block.
+    block: u64,
+}
+
+/// What a leader says of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Answer {
+    leader: NodeId,
+    asked_at: Instant,
+    position: Position,
+}
+
+/// What follows from the answers so far.
+#[derive(Debug, Default)]
+struct SyncState {
+    last: Option<Answer>,
+    /// The first answer that names something that this member does not have yet.
+    ahead: Option<Answer>,
+    /// Where this member was when it fell behind, and what it has to reach; `None` while it is in sync.
+    behind: Option<(Position, Position)>,
+}
+
+impl SyncState {
+    fn add_answer(&mut self, answer: Answer, own: Position) {
+        let is_late = |before: Answer| answer.asked_at - before.asked_at > ANSWER_VALID;
+        self.ahead = self.ahead.filter(|ahead| own.index < ahead.position.index);
+        if self.last.is_none_or(is_late)
+            || (self.behind.is_none() && self.ahead.is_some_and(is_late))
+        {
+            self.behind = Some((own, answer.position));
+        }
+        if own.index < answer.position.index {
+            self.ahead.get_or_insert(answer);
+        }
+        self.last = Some(answer);
+        if let Some((_, needed)) = self.behind
+            && own.index >= needed.index
+            && own.block + NEAR_BLOCK_COUNT >= answer.position.block
+        {
+            (self.behind, self.ahead) = (None, None);
+        }
+    }
+
+    /// The last answer, while it counts.
+    fn valid(&self, now: Instant) -> Option<Answer> {
+        self.last.filter(|answer| now - answer.asked_at <= ANSWER_VALID)
+    }
+
+    fn syncing(&self, now: Instant, own: Position) -> Option<SyncRange> {
+        let started = match (self.behind, self.valid(now)) {
+            (Some((started, _)), _) => started,
+            (None, None) => own,
+            (None, Some(_)) => return None,
+        };
+        let highest = self.last.map_or(0, |answer| answer.position.block);
+        Some(SyncRange { starting_block: started.block, highest_block: highest.max(own.block) })
+    }
+
+    fn status(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
+        let valid = self.valid(now);
+        let mut status = cluster_status(raft, None);
+        // A member that was removed may still be answered; it is turned away where it matters.
+        let answers = |id: &NodeId| valid.is_some_and(|answer| answer.leader == *id);
+        let leader = raft.leader.filter(|id| !raft.is_cut_off && answers(id));
+        status.leader = leader.map(node_number);
+        if status.leader.is_none() && status.role == Role::Leader {
+            // No majority has confirmed it.
+            status.role = Role::Candidate;
+        }
+        status.syncing = self.syncing(now, own);
+        status.valid_until = valid.map(|answer| answer.asked_at + ANSWER_VALID);
+        status
+    }
+}
+
+/// The task that asks, and publishes what follows.
+pub(crate) struct StatusTask {
+    pub(crate) raft: RaftNode,
+    pub(crate) peers: Peers,
+    pub(crate) chain: Arc<Chain>,
+    /// What is wrong with this member itself.
+    pub(crate) faults: watch::Receiver<Option<String>>,
+    pub(crate) published: watch::Sender<ClusterStatus>,
+}
+
+impl StatusTask {
+    /// The status before any member was asked: no leader is known, and blocks may be missing.
+    pub(crate) fn channel() -> (watch::Sender<ClusterStatus>, watch::Receiver<ClusterStatus>) {
+        let syncing = Some(SyncRange::default());
+        watch::channel(ClusterStatus { syncing, ..ClusterStatus::default() })
+    }
+
+    /// Runs until Raft has stopped.
+    pub(crate) async fn run(mut self) {
+        let mut raft = self.raft.status();
+        let mut standing = SyncState::default();
+        let (mut leader, mut is_asking) = (None, false);
+        let mut leader_change = None;
+        let mut followers = BTreeSet::new();
+        let mut answer: BoxFuture<'static, Option<Answer>> = pending().boxed();
+        let mut ask_at = Instant::now();
+        loop {
+            let status = raft.borrow_and_update().clone();
+            if leader_change != status.leader_change {
+                leader_change = status.leader_change;
+                status
+                    .leader_change
+                    .into_iter()
+                    .for_each(|new| self.chain.timelines.record_election(new));
+            }
+            // A new leader is asked at once: the member is not ready before its answer.
+            if leader != status.leader {
+                leader = status.leader;
+                (is_asking, answer, ask_at) = (false, pending().boxed(), Instant::now());
+            }
+            self.publish(&standing, &status);
+            tokio::select! {
+                changed = raft.changed() => if changed.is_err() { return },
+                // Without a sender nothing can be wrong any more.
+                Ok(()) = self.faults.changed() => {}
+                answered = &mut answer => {
+                    (is_asking, answer) = (false, pending().boxed());
+                    if let Some(answered) = answered {
+                        standing.add_answer(answered, self.position());
+                    }
+                    record_lag(&status, &standing, self.position(), &mut followers);
+                }
+                () = sleep_until(ask_at), if !is_asking => {
+                    let is_settled = self.published.borrow().unready_reasons().is_empty();
+                    let pause = if is_settled { ASK_INTERVAL } else { ASK_INTERVAL_SYNCING };
+                    ask_at = Instant::now() + pause;
+                    if let Some(leader) = status.leader {
+                        (is_asking, answer) = (true, self.ask(leader, status.id));
+                    }
+                }
+            }
+        }
+    }
+
+    fn position(&self) -> Position {
+        position(&self.chain)
+    }
+
+    /// What the leader has, where it is one: this member where a majority confirms it, or another one that says so.
+    fn ask(&self, leader: NodeId, own_id: NodeId) -> BoxFuture<'static, Option<Answer>> {
+        let asked_at = Instant::now();
+        if leader == own_id {
+            let (raft, chain) = (self.raft.clone(), self.chain.clone());
+            return async move {
+                timeout(ANSWER_VALID, raft.barrier()).await.ok()?.ok()?;
+                Some(Answer { leader, asked_at, position: position(&chain) })
+            }
+            .boxed();
+        }
+        let peers = self.peers.clone();
+        async move {
+            let status = peers.status(leader).await?;
+            let position = Position { index: status.applied_index, block: status.head_number };
+            (status.leader == Some(node_number(leader))).then_some(Answer {
+                leader,
+                asked_at,
+                position,
+            })
+        }
+        .boxed()
+    }
+
+    fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
+        let mut status = standing.status(raft, Instant::now(), self.position());
+        status.fault = self.faults.borrow().clone();
+        let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
+        let block = self.chain.store.head().number;
+        if before.is_empty() && !now.is_empty() {
+            tracing::info!(block, reasons = ?now, "not ready for clients");
+        } else if now.is_empty() && !before.is_empty() {
+            tracing::info!(block, "ready for clients");
+        }
+        let flag = |is_so: bool| f64::from(u8::from(is_so));
+        metrics::gauge!("blockraft_raft_has_leader").set(flag(status.leader.is_some()));
+        metrics::gauge!("blockraft_raft_is_leader")
+            .set(flag(status.leader == Some(status.node_id)));
+        self.published.send_replace(status);
+    }
+}
+
+fn position(chain: &Chain) -> Position {
+    let index = chain.store.applied().position.map_or(0, |position| position.index);
+    Position { index, block: chain.store.head().number }
+}
+
+/// Records how far this member is behind its leader, and, if it leads, the others behind it. A series cannot be removed, so that of
+/// a former follower in `peers` goes to zero.
+fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position, peers: &mut BTreeSet<u64>) {
+    let highest = standing.last.map_or(0, |answer| answer.position.block);
+    metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
+    let members = if raft.is_leader() { &raft.members[..] } else { &[] };
+    peers.extend(members.iter().map(|member| node_number(member.id)));
+    for peer in peers.iter() {
+        let of_peer = members.iter().filter(|member| node_number(member.id) == *peer);
+        let matched = of_peer.map(|member| member.matched_index.unwrap_or(0)).max();
+        let last = raft.last_log_index.unwrap_or(0);
+        let lag = matched.map_or(0, |matched| last.saturating_sub(matched));
+        metrics::gauge!("blockraft_raft_peer_lag_entries", "peer" => peer.to_string())
+            .set(lag as f64);
+    }
+}
+
+/// Raft's status, and what is wrong with this node, in the words of `blockraft_status`.
+pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> ClusterStatus {
+    let mut status = ClusterStatus {
+        node_id: node_number(raft.id),
+        role: role(raft.role),
+        term: raft.term,
+        leader: raft.leader.filter(|_| !raft.is_cut_off).map(node_number),
+        last_log_index: raft.last_log_index.unwrap_or(0),
+        committed_index: raft.committed_index.unwrap_or(0),
+        applied_index: raft.applied_index.unwrap_or(0),
+        members: raft
+            .members
+            .iter()
+            .map(|m| MemberStatus {
+                id: node_number(m.id),
+                raft_addr: m.member.raft_addr.clone(),
+                rpc_addr: m.member.rpc_addr.clone(),
+                voter: m.voter,
+                matched: m.matched_index,
+                answers: m.answers,
+            })
+            .collect(),
+        fault,
+        syncing: None,
+        valid_until: None,
+    };
+    status.members.sort_by_key(|member| member.id);
+    status
+}
+
+fn role(role: blockraft_raft::Role) -> Role {
+    match role {
+        blockraft_raft::Role::Leader => Role::Leader,
+        blockraft_raft::Role::Candidate => Role::Candidate,
+        blockraft_raft::Role::Learner => Role::Learner,
+        blockraft_raft::Role::Follower | blockraft_raft::Role::Stopped => Role::Follower,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn raft(leader: Option<NodeId>) -> RaftStatus {
+        RaftStatus { id: 1, role: blockraft_raft::Role::Follower, leader, ..RaftStatus::default() }
+    }
+
+    fn at(index: u64, block: u64) -> Position {
+        Position { index, block }
+    }
+
+    /// What is published of a member at `own`: the leader, and where it began and what it has heard of if it is syncing.
+    fn seen(
+        standing: &SyncState,
+        now: Instant,
+        own: Position,
+    ) -> (Option<NodeId>, Option<(u64, u64)>) {
+        let status = standing.status(&raft(Some(2)), now, own);
+        let syncing = status.syncing.map(|s| (s.starting_block, s.highest_block));
+        assert_eq!(
+            status.unready_reasons().is_empty(),
+            status.leader.is_some() && syncing.is_none()
+        );
+        (status.leader, syncing)
+    }
+
+    #[test]
+    fn a_member_is_in_sync_when_it_has_what_its_leader_had_at_the_first_answer() {
+        let mut standing = SyncState::default();
+        let start = Instant::now();
+        assert_eq!(seen(&standing, start, at(10, 5)), (None, Some((5, 5))));
+
+        let answer = |ms, index, block| Answer {
+            leader: 2,
+            asked_at: start + Duration::from_millis(ms),
+            position: at(index, block),
+        };
+        standing.add_answer(answer(0, 500, 249), at(10, 5));
+        assert_eq!(seen(&standing, start, at(10, 5)), (Some(2), Some((5, 249))));
+        // It has all of that, but the chain went on meanwhile.
+        standing.add_answer(answer(50, 530, 264), at(500, 249));
+        assert_eq!(seen(&standing, start, at(500, 249)), (Some(2), Some((5, 264))));
+        standing.add_answer(answer(100, 540, 269), at(530, 264));
+        assert_eq!(seen(&standing, start, at(530, 264)), (Some(2), None));
+    }
+
+    #[test]
+    fn a_member_in_sync_may_be_behind_by_seconds_but_not_by_more() {
+        let mut standing = SyncState::default();
+        let start = Instant::now();
+        // Always two seconds behind a chain with a block a second, then slower than that.
+        let answer = |second, block| Answer {
+            leader: 2,
+            asked_at: start + Duration::from_secs(second),
+            position: at(block, block),
+        };
+        standing.add_answer(answer(0, 10), at(10, 10));
+        for second in 1..20 {
+            let own = at(8 + second, 8 + second);
+            standing.add_answer(answer(second, 10 + second), own);
+            assert_eq!(seen(&standing, start, own), (Some(2), None));
+        }
+        for second in 20..23 {
+            standing.add_answer(answer(second, 10 + second), at(27, 27));
+        }
+        assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), None));
+        standing.add_answer(answer(23, 33), at(27, 27));
+        assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), Some((27, 33))));
+    }
+
+    #[test]
+    fn an_answer_counts_for_a_while_and_the_next_one_says_what_was_missed() {
+        let mut standing = SyncState::default();
+        let start = Instant::now();
+        let answer = |seconds, index, block| Answer {
+            leader: 2,
+            asked_at: start + Duration::from_secs(seconds),
+            position: at(index, block),
+        };
+        standing.add_answer(answer(0, 10, 5), at(10, 5));
+        assert_eq!(seen(&standing, start + ANSWER_VALID, at(10, 5)), (Some(2), None));
+        let woken = start + Duration::from_secs(60);
+        assert_eq!(seen(&standing, woken, at(10, 5)), (None, Some((5, 5))));
+        let published = standing.status(&raft(Some(2)), start, at(10, 5));
+        let stale = published.at(woken, 5);
+        assert_eq!((stale.leader, stale.syncing.is_some()), (None, true));
+
+        standing.add_answer(answer(60, 900, 244), at(10, 5));
+        assert_eq!(seen(&standing, woken, at(10, 5)), (Some(2), Some((5, 244))));
+        standing.add_answer(answer(61, 910, 245), at(910, 245));
+        assert_eq!(seen(&standing, woken, at(910, 245)), (Some(2), None));
+    }
+
+    #[test]
+    fn another_leader_than_the_one_that_answered_is_not_named() {
+        let mut standing = SyncState::default();
+        let asked_at = Instant::now();
+        standing.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
+        assert_eq!(seen(&standing, asked_at, at(10, 5)), (None, None));
+        // Nor is this member, before a majority has confirmed it.
+        let elected = RaftStatus { role: blockraft_raft::Role::Leader, ..raft(Some(1)) };
+        let status = standing.status(&elected, asked_at, at(10, 5));
+        assert_eq!((status.leader, status.role), (None, Role::Candidate));
+    }
+}

@@ -1,0 +1,217 @@
+//! A member from start to stop.
+
+mod raft;
+mod rpc;
+mod storage;
+mod tasks;
+
+use crate::{NodeConfig, chain::Chain, error::NodeError, observe::telemetry};
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_raft::{RaftNode, Spawner};
+use blockraft_rpc::{ClusterStatus, Drain, MemberCalls, RunningRpc};
+use blockraft_storage::Store;
+use futures::future::BoxFuture;
+use raft::Consensus;
+use std::{sync::Arc, time::Duration};
+use storage::Persister;
+use tasks::Tasks;
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
+
+/// How long a leader that stops waits for another to take over. Where all members stop at once, none will.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long the handover and open RPC connections may hold up a stop together.
+const RPC_STOP_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long tasks may take to end.
+const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a start may wait for a leader before clients are served: that of the only member of a cluster, and that of a member
+/// with a consensus client.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before the settings are looked at again.
+const AGREEMENT_PAUSE: Duration = Duration::from_millis(5);
+/// How long [`Node::ready`] waits for a leader, seconds.
+const READY_TIMEOUT_S: u64 = 30;
+
+/// A running member.
+#[derive(Debug)]
+pub struct Node {
+    raft: RaftNode,
+    rpc: RunningRpc,
+    spawner: Spawner,
+    chain: Arc<Chain>,
+    persister: Persister,
+    scrub_failed: oneshot::Receiver<NodeError>,
+    founded_apart: oneshot::Receiver<NodeError>,
+    cluster: watch::Receiver<ClusterStatus>,
+    node_id: NodeId,
+    read_only: bool,
+    drain: Drain,
+    is_for_development: bool,
+}
+
+impl Node {
+    /// Starts a member over its data directory. It serves reads as soon as this returns; writes wait
+    /// for a leader.
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // Boxed, so that it is compiled here and not again in each program that calls it.
+        Box::pin(Self::start_parts(config))
+    }
+
+    async fn start_parts(config: NodeConfig) -> Result<Self, NodeError> {
+        let metrics = telemetry::install()?;
+        let spawner = Spawner::default();
+        let (store, builder) = storage::open(&config, &spawner).await?;
+        let chain = builder.chain.clone();
+        let persister = Persister::start(&store)?;
+        let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
+        let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
+        if config.is_unknown && config.members.len() == 1 {
+            // It is its whole cluster: its first client finds a leader. If it takes longer, clients wait.
+            let mut status = tasks.raft.status();
+            let leads = status.wait_for(|now| now.is_leader() && now.applied_index.is_some());
+            let _ = tokio::time::timeout(ELECTION_TIMEOUT, leads).await;
+        }
+        if config.engine_api.is_some() && config.members.len() > 1 {
+            // A consensus client asks no other member while it reaches this one: first it has what they were told.
+            let mut cluster = tasks.cluster.clone();
+            let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
+            let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
+        }
+        let rpc = rpc::start(&config, &builder, &tasks, metrics, &spawner).await?;
+        let is_for_development = tasks.development.is_some();
+        tasks.producer.serve().await;
+        let Tasks { raft, scrub_failed, founded_apart, cluster, read_only, .. } = tasks;
+        let node_id = store.identity().node_id;
+        tracing::info!(node_id = node_number(node_id), raft = %config.raft_addr, rpc = %rpc.local_addr(), head = store.head().number, "node started");
+        let drain = config.drain;
+        Ok(Self {
+            raft,
+            rpc,
+            spawner,
+            chain,
+            persister,
+            scrub_failed,
+            founded_apart,
+            cluster,
+            node_id,
+            read_only,
+            drain,
+            is_for_development,
+        })
+    }
+
+    /// Whether the chain is served for reading alone, see [`crate::is_read_only`].
+    pub fn read_only(&self) -> bool {
+        self.read_only
+    }
+
+    /// The address for clients, with the chosen port if the configured one was 0.
+    pub fn rpc_addr(&self) -> std::net::SocketAddr {
+        self.rpc.local_addr()
+    }
+
+    /// Begins to serve clients, if the configuration holds them.
+    pub fn admit_clients(&self) {
+        self.rpc.admit_clients();
+    }
+
+    /// The methods that clients have.
+    pub fn calls(&self) -> MemberCalls {
+        self.rpc.member_calls()
+    }
+
+    /// The address of the Engine API, if it is served, with the chosen port if the configured one was 0.
+    pub fn engine_addr(&self) -> Option<std::net::SocketAddr> {
+        self.rpc.engine_addr()
+    }
+
+    /// Completes once this node may be sent clients: it follows a leader, or leads, and has what the cluster has.
+    pub async fn ready(&self) -> Result<(), NodeError> {
+        let mut cluster = self.cluster.clone();
+        let ready = async {
+            // The result locks the status, so it must be gone before the next wait.
+            let ready =
+                cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
+            // The rules for transactions follow from what the members agree on.
+            while self.is_for_development && !self.chain.store.settings().is_for_development() {
+                tokio::time::sleep(AGREEMENT_PAUSE).await;
+            }
+            ready
+        };
+        match tokio::time::timeout(Duration::from_secs(READY_TIMEOUT_S), ready).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(NodeError::TaskEnded("status task")),
+            Err(_) => Err(NodeError::NoLeader(READY_TIMEOUT_S)),
+        }
+    }
+
+    /// Completes when the node cannot go on: another member leads, this process should end.
+    pub async fn failed(&mut self) -> NodeError {
+        let mut divergence = self.chain.divergence.subscribe();
+        tokio::select! {
+            biased;
+            Ok(found) = divergence.wait_for(Option::is_some) => {
+                NodeError::Diverged(found.clone().unwrap_or_default())
+            }
+            error = self.raft.failed() => NodeError::RaftFailed(error),
+            error = self.persister.failed() => error,
+            Ok(error) = &mut self.scrub_failed => error,
+            Ok(error) = &mut self.founded_apart => error,
+            () = self.rpc.closed() => NodeError::TaskEnded("RPC server"),
+            name = self.spawner.ended() => NodeError::TaskEnded(name),
+        }
+    }
+
+    /// Stops in an order that clients do not notice. The consensus client's port closes first; `/readyz` sends other clients
+    /// elsewhere while all goes on; WebSockets end; leadership is handed over; the RPC port closes; what is applied is
+    /// written down.
+    pub async fn shutdown(self) {
+        self.rpc.stop_engine();
+        self.rpc.drain(self.drain).await;
+        let rpc_deadline = Instant::now() + RPC_STOP_TIMEOUT;
+        self.hand_over().await;
+        self.rpc.stop();
+        // Connections that stay open longer are cut.
+        let _ = tokio::time::timeout_at(rpc_deadline, self.rpc.stopped()).await;
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not stop cleanly");
+        }
+        self.spawner.stop.cancel();
+        self.spawner.tasks.close();
+        if tokio::time::timeout(TASKS_STOP_TIMEOUT, self.spawner.tasks.wait()).await.is_err() {
+            tracing::warn!("some tasks did not end in time");
+        }
+        self.persister.stop().await;
+        let chain = self.chain;
+        let left = tokio::task::spawn_blocking(move || chain.trie.leave_checkpoint()).await;
+        if let Ok(Err(error)) = left {
+            tracing::warn!(%error, "no checkpoint of the state trie");
+        }
+        tracing::info!(node_id = node_number(self.node_id), "node stopped");
+    }
+
+    async fn hand_over(&self) {
+        let status = self.raft.status().borrow().clone();
+        let others = status.members.iter().any(|m| m.voter && m.id != self.node_id);
+        if !status.is_leader() || !others {
+            return;
+        }
+        let transfer = self.raft.transfer_leadership(None);
+        match tokio::time::timeout(HANDOVER_TIMEOUT, transfer).await {
+            Ok(Ok(to)) => tracing::info!(to = node_number(to), "leadership handed over"),
+            // The others elect one of them. They may be stopping too.
+            Ok(Err(error)) => tracing::info!(%error, "leadership was not handed over"),
+            Err(_) => tracing::info!("leadership was not handed over in time"),
+        }
+    }
+}
+
+/// Whether the chain's blocks come from a consensus client.
+fn is_driven(config: &NodeConfig, store: &Store) -> bool {
+    store.genesis().options.engine || config.engine_api.is_some()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,81 @@
+//! What a member starts to agree with the others: the transport between members, and Raft over it.
+
+use crate::{
+    NodeConfig,
+    chain::{Chain, application::ChainApplication, persister::Persistence},
+    error::NodeError,
+};
+use blockraft_raft::{Handler, RaftConfig, RaftNode, Spawner, Transport, TransportConfig};
+use std::{net::SocketAddr, sync::Arc};
+use tokio::{net::TcpListener, sync::watch};
+
+/// Raft and the transport below it.
+pub(super) struct Consensus {
+    pub(super) raft: RaftNode,
+    pub(super) transport: Transport,
+    /// The index of the last entry that was applied here.
+    pub(super) progress: watch::Receiver<u64>,
+    listener: TcpListener,
+    address: SocketAddr,
+}
+
+impl Consensus {
+    /// Starts Raft over the chain. Other members reach it once [`Self::serve`] was called.
+    pub(super) async fn start(
+        config: &NodeConfig,
+        chain: &Arc<Chain>,
+        persistence: &Arc<Persistence>,
+        spawner: &Spawner,
+    ) -> Result<Self, NodeError> {
+        let identity = *chain.store.identity();
+        let (applied, progress) = watch::channel(0);
+        let application = Arc::new(ChainApplication {
+            chain: chain.clone(),
+            persistence: persistence.clone(),
+            incoming: config.datadir.join("incoming.snapshot"),
+            progress: applied,
+        });
+        let transport = Transport::new(identity, transport_config(config), spawner.clone());
+        for (number, member) in &config.members {
+            transport.hint_address(*number, &member.raft_addr);
+        }
+        let address = config.raft_addr;
+        let listener = Transport::bind(&address.to_string()).await;
+        let listener = listener.map_err(|source| NodeError::Listen { address, source })?;
+        let raft = RaftNode::start(
+            raft_config(config),
+            Arc::new(chain.store.raft_log()),
+            application,
+            transport.clone(),
+            spawner.clone(),
+        )
+        .await?;
+        Ok(Self { raft, transport, progress, listener, address })
+    }
+
+    /// Answers other members from now on; `data` answers what is not Raft's own.
+    pub(super) fn serve(
+        self,
+        data: Arc<dyn Handler>,
+    ) -> Result<(RaftNode, Transport, watch::Receiver<u64>), NodeError> {
+        let Self { raft, transport, progress, listener, address } = self;
+        let served = transport.serve(listener, raft.handler(data));
+        served.map_err(|source| NodeError::Listen { address, source })?;
+        Ok((raft, transport, progress))
+    }
+}
+
+fn transport_config(config: &NodeConfig) -> TransportConfig {
+    TransportConfig { security: config.security.clone(), ..TransportConfig::default() }
+}
+
+fn raft_config(config: &NodeConfig) -> RaftConfig {
+    RaftConfig {
+        heartbeat_ms: config.raft_heartbeat_ms,
+        election_min_ms: config.raft_election_ms,
+        election_max_ms: 2 * config.raft_election_ms,
+        snapshot_entry_interval: config.snapshot_entry_interval,
+        log_entries_kept: config.log_entries_kept,
+        ..RaftConfig::default()
+    }
+}

@@ -1,0 +1,157 @@
+//! What a member starts on its disk: store, chain, and the thread that writes applied blocks behind.
+
+use super::is_driven;
+use crate::{
+    NodeConfig,
+    chain::{
+        self, BlockBuilder, BlockOptions,
+        persister::Persistence,
+        trie_start::{self, TrieOptions},
+    },
+    cluster::bootstrap::{check_members, give_new_id},
+    error::NodeError,
+};
+use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
+use blockraft_protocol::Distribution;
+use blockraft_raft::{Spawner, needs_new_id};
+use blockraft_storage::{StorageError, Store, StoreOptions};
+use std::{path::Path, sync::Arc, time::Duration};
+use tokio::{sync::oneshot, time::Instant};
+
+/// How long a start waits for the process that used the directory before: one that was killed holds it until
+/// the kernel has taken it apart, and may be replaced before that.
+const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause between two attempts.
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+const OPENING_ENDED: NodeError = NodeError::TaskEnded("opening of the database");
+
+/// Opens store and chain on a worker thread: rebuilding the trie takes a while.
+pub(super) async fn open(
+    config: &NodeConfig,
+    spawner: &Spawner,
+) -> Result<(Store, Arc<BlockBuilder>), NodeError> {
+    let mut options = StoreOptions::default();
+    options.history_blocks = config.history_blocks.unwrap_or(options.history_blocks);
+    let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
+    let config = config.clone();
+    let opening = spawner.tasks.spawn_blocking(move || {
+        let got = node_number(store.identity().node_id);
+        if let Some(expected) = config.node_id.filter(|expected| *expected != got) {
+            return Err(NodeError::WrongNodeId { got, expected });
+        }
+        if needs_new_id(&store.raft_log(), store.identity().node_id)? {
+            give_new_id(&mut store)?;
+        }
+        check_members(&config.members.iter().cloned().collect(), &store)?;
+        if is_driven(&config, &store) && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
+            let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
+            return Err(NodeError::ShortHistory { got, expected });
+        }
+        let trie_options = TrieOptions {
+            memory_bytes_max: trie_memory_bytes(&config),
+            checkpoint: config.trie_checkpoint,
+        };
+        let block_options = BlockOptions {
+            block_time_ms: config.block_time_ms,
+            fee_recipient: config.fee_recipient,
+            threads: config.threads,
+        };
+        let (chain, builder) = chain::open(store.clone(), block_options, trie_options)?;
+        if is_driven(&config, &store) {
+            chain.restore_named()?;
+        }
+        Ok((store, builder))
+    });
+    opening.await.map_err(|_| OPENING_ENDED)?
+}
+
+/// The limit of the state trie. Members that share hashing out keep it whole unless they are told otherwise.
+fn trie_memory_bytes(config: &NodeConfig) -> Option<usize> {
+    let is_whole = config.root_sharing != Distribution::Off;
+    let default = || if is_whole { None } else { trie_start::default_memory_bytes() };
+    config.trie_memory_bytes.or_else(default)
+}
+
+/// Opens the store, once no other process uses the directory any more.
+async fn open_store(
+    datadir: &Path,
+    options: StoreOptions,
+    patience: Duration,
+    spawner: &Spawner,
+) -> Result<Store, NodeError> {
+    let deadline = Instant::now() + patience;
+    loop {
+        let datadir = datadir.to_owned();
+        let opening = spawner.tasks.spawn_blocking(move || Store::open_with(&datadir, options));
+        match opening.await.map_err(|_| OPENING_ENDED)? {
+            Err(StorageError::Locked { .. }) if Instant::now() < deadline => {
+                tokio::time::sleep(LOCK_RETRY_PAUSE).await;
+            }
+            opened => return Ok(opened?),
+        }
+    }
+}
+
+/// The thread that persists, and the ways to talk to it.
+#[derive(Debug)]
+pub(super) struct Persister {
+    pub(super) persistence: Arc<Persistence>,
+    thread: std::thread::JoinHandle<()>,
+    failed: oneshot::Receiver<NodeError>,
+}
+
+impl Persister {
+    pub(super) fn start(store: &Store) -> Result<Self, NodeError> {
+        let persistence = Arc::new(Persistence::default());
+        let (failure, failed) = oneshot::channel();
+        let (store, running) = (store.clone(), persistence.clone());
+        let thread = std::thread::Builder::new()
+            .name("persister".to_owned())
+            .spawn(move || {
+                if let Err(error) = running.run(&store) {
+                    tracing::error!(%error, "persisting failed");
+                    // A node that is stopping does not listen any more.
+                    let _ = failure.send(error);
+                }
+            })
+            .map_err(NodeError::Thread)?;
+        Ok(Self { persistence, thread, failed })
+    }
+
+    /// Completes when the thread has ended, with the reason.
+    pub(super) async fn failed(&mut self) -> NodeError {
+        (&mut self.failed).await.unwrap_or(NodeError::TaskEnded("persister thread"))
+    }
+
+    /// Writes the rest, and waits for the end of the thread.
+    pub(super) async fn stop(self) {
+        self.persistence.stop();
+        // A panic of that thread has been reported already.
+        let _ = tokio::task::spawn_blocking(move || self.thread.join()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chain::tests::World;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_start_waits_for_the_process_that_used_the_directory_before_but_not_for_ever() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        let before = World::new(&path, &[("shanghai", 0)], 0);
+        let spawner = Spawner::default();
+        let open = |patience| open_store(&path, StoreOptions::default(), patience, &spawner);
+
+        let refused = open(Duration::ZERO).await.unwrap_err().to_string();
+        assert!(refused.contains("in use by another process"), "{refused}");
+        let leave = async {
+            tokio::time::sleep(LOCK_RETRY_PAUSE).await;
+            drop(before);
+        };
+        let (opened, ()) = tokio::join!(open(Duration::from_secs(600)), leave);
+        assert_eq!(opened.unwrap().head().number, 0);
+    }
+}

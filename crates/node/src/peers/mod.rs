@@ -1,0 +1,4 @@
+//! Requests to other members, beside Raft.
+
+pub(crate) mod data_plane;
+pub(crate) mod member_calls;

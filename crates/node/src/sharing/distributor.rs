@@ -1,0 +1,241 @@
+//! Has other members execute parts of a block, while the threads that make the block run this node's own shares.
+
+use crate::{
+    clock::Stopwatch,
+    sharing::{
+        job_runner::{JobMetrics, JobRunner},
+        watcher::ClusterWatcher,
+    },
+};
+use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
+use blockraft_primitives::{NodeId, Transaction};
+use blockraft_protocol::{
+    BlockFeedback, BlockWork, Distribution, Evidence, EvidenceSubject, Execution, JobId,
+    JobTracker, WriteLocation, WriteSet,
+};
+use blockraft_raft::{Spawner, Transport};
+use blockraft_rpc::{Disagreement, DisagreementAnswer};
+use bytes::Bytes;
+use rayon::{
+    ThreadPool,
+    iter::{IntoParallelIterator, ParallelIterator},
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Approximate number of a block's outcomes whose writes the cost model gets.
+const WRITES_SAMPLE: usize = 64;
+/// Approximate number of a block's transactions whose gas the cost model gets.
+const GAS_SAMPLE: usize = 256;
+
+const METRICS: JobMetrics = JobMetrics {
+    units: "blockraft_execution_units_total",
+    refusals: "blockraft_execution_units_refused_total",
+    decisions: "blockraft_execution_decisions_total",
+    map_epoch: "blockraft_execution_partition_map_epoch",
+};
+
+/// The outcomes of a block's transactions from before the block is built.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteOutcomes {
+    /// Of other members: indices in the block, and the encoded outcomes.
+    remote: Vec<(Vec<usize>, Bytes)>,
+    /// Of this node.
+    own: Vec<(usize, Outcome)>,
+    samples: CostSamples,
+    /// The members that ran them, with the ascending indices; empty if the block was not shared out.
+    pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
+}
+
+/// A share that this node has run.
+#[derive(Debug)]
+struct OwnShare {
+    indices: Vec<usize>,
+    outcomes: Vec<(usize, Outcome)>,
+    took_ns: u64,
+}
+
+/// Measurements for the cost model.
+#[derive(Debug, Default)]
+pub(crate) struct CostSamples {
+    /// This node's shares, and how long each took one thread, nanoseconds.
+    own: Vec<(Vec<usize>, u64)>,
+    writes: BTreeMap<usize, WriteSet>,
+}
+
+impl RemoteOutcomes {
+    /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
+    pub(crate) fn decode(self) -> (Vec<(usize, Outcome)>, CostSamples) {
+        let Self { remote, own, mut samples, parts: _ } = self;
+        let mut outcomes = decode(remote);
+        outcomes.extend(own);
+        samples.writes = sample_writes(&outcomes);
+        (outcomes, samples)
+    }
+}
+
+/// Shares out the execution of blocks.
+#[derive(Clone, Debug)]
+pub(crate) struct Distributor(Arc<JobRunner<Execution>>);
+
+impl Distributor {
+    /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the runtime that its messages
+    /// travel in.
+    pub(crate) fn new(
+        transport: Transport,
+        spawner: Spawner,
+        threads: usize,
+        distribution: Distribution,
+    ) -> Self {
+        let identity = transport.identity();
+        let tracker = JobTracker::<Execution>::new(
+            identity.node_id,
+            identity.cluster_id,
+            threads,
+            distribution,
+        );
+        Self(JobRunner::new(transport, spawner, tracker))
+    }
+
+    /// Follows members, leadership and applied blocks, until the node stops.
+    pub(crate) async fn follow(self, watcher: ClusterWatcher) {
+        self.0.follow(watcher).await;
+    }
+
+    /// Runs a block's transactions on this node and other members, if sharing them out pays; else returns no outcomes.
+    /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members do not delay the return
+    /// beyond a limit.
+    pub(crate) fn run(
+        &self,
+        work: impl FnOnce() -> BlockWork,
+        workers: &ThreadPool,
+        run_own: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
+    ) -> RemoteOutcomes {
+        if self.0.with_tracker(|tracker| tracker.decline()).is_some() {
+            return RemoteOutcomes::default();
+        }
+        let planning = Stopwatch::start();
+        let work = work();
+        let job = self.0.begin(|tracker, now| tracker.begin(now, work));
+        planning.record_stage("plan");
+        let Some(job) = job else { return RemoteOutcomes::default() };
+
+        let mut outcomes = RemoteOutcomes::default();
+        while self.wait(job) {
+            let own = workers.broadcast(|_| self.run_shares(job, &run_own));
+            for share in own.into_iter().flatten() {
+                outcomes.own.extend(share.outcomes);
+                outcomes.samples.own.push((share.indices, share.took_ns));
+            }
+        }
+        outcomes.parts = self.0.executors(job);
+        outcomes.remote = self.0.take_results(job);
+        outcomes
+    }
+
+    /// Waits on the thread that makes the block, not on a worker.
+    fn wait(&self, job: JobId) -> bool {
+        let waiting = Stopwatch::start();
+        let has_own = self.0.wait(job);
+        waiting.record_stage("gather");
+        has_own
+    }
+
+    /// Runs this node's shares on one thread, until none is left.
+    fn run_shares(
+        &self,
+        job: JobId,
+        run: &impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError>,
+    ) -> Vec<OwnShare> {
+        let mut done = Vec::new();
+        while let Some((share, indices)) = self.0.next_own(job) {
+            let running = Stopwatch::start();
+            let outcomes = run(&indices);
+            let took_ns = running.elapsed_ns();
+            self.0.report_own_share(job, share, took_ns);
+            match outcomes {
+                Ok(outcomes) => done.push(OwnShare { indices, outcomes, took_ns }),
+                // Building the block will fail in the same way and report it.
+                Err(error) => tracing::warn!(%error, "the leader's own share could not be run"),
+            }
+        }
+        done
+    }
+
+    /// Updates the cost model with a block that was built. `gas_used` is by index in the block; a block that this node ran alone
+    /// took `alone_ns`.
+    pub(crate) fn learn(
+        &self,
+        transactions: &[Transaction],
+        gas_used: &[(usize, u64)],
+        samples: CostSamples,
+        alone_ns: u64,
+    ) {
+        let CostSamples { mut own, writes } = samples;
+        let shared = !own.is_empty();
+        if !shared {
+            own.push(((0..transactions.len()).collect(), alone_ns));
+        }
+        let step = (gas_used.len() / GAS_SAMPLE).max(1);
+        let sampled = gas_used
+            .iter()
+            .enumerate()
+            .filter(|(n, (index, _))| n.is_multiple_of(step) || writes.contains_key(index));
+        let gas_used = sampled.map(|(_, used)| *used).collect();
+        let feedback = BlockFeedback { gas_used, writes, own, shared };
+        self.0.with_tracker(|tracker| {
+            tracker.learn(transactions, &feedback);
+            METRICS.publish(tracker);
+        });
+    }
+
+    /// Contradictions between members, the latest last.
+    pub(crate) fn evidence(&self) -> Vec<Disagreement> {
+        self.0.with_tracker(|tracker| tracker.evidence().filter_map(disagreement).collect())
+    }
+}
+
+fn decode(shares: Vec<(Vec<usize>, Bytes)>) -> Vec<(usize, Outcome)> {
+    let decoded = shares.into_par_iter().flat_map_iter(|(indices, bytes)| {
+        let outcomes = decode_outcomes(&bytes).unwrap_or_else(|error| {
+            tracing::warn!(%error, "malformed outcomes of a member: the leader executes them");
+            Vec::new()
+        });
+        outcomes
+            .into_iter()
+            .filter_map(move |(place, outcome)| Some((*indices.get(place)?, outcome)))
+    });
+    decoded.collect()
+}
+
+fn sample_writes(outcomes: &[(usize, Outcome)]) -> BTreeMap<usize, WriteSet> {
+    let step = (outcomes.len() / WRITES_SAMPLE).max(1);
+    outcomes.iter().step_by(step).map(|(index, outcome)| (*index, write_set(outcome))).collect()
+}
+
+fn write_set(outcome: &Outcome) -> WriteSet {
+    let location = |(address, slot): (_, Option<_>)| match slot {
+        None => WriteLocation::Account(address),
+        Some(slot) => WriteLocation::Slot(address, slot),
+    };
+    WriteSet { locations: outcome.writes().map(location).collect() }
+}
+
+fn disagreement(evidence: &Evidence) -> Option<Disagreement> {
+    let Evidence { fence, subject: EvidenceSubject::Transactions(transactions), answers } =
+        evidence
+    else {
+        return None;
+    };
+    let answer = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| DisagreementAnswer {
+        node: *node,
+        outcomes: outcomes.clone(),
+    };
+    Some(Disagreement {
+        leader: fence.leader,
+        term: fence.term,
+        block_number: fence.height,
+        parent_hash: fence.parent,
+        transactions: transactions.clone(),
+        answers: answers.iter().map(answer).collect(),
+    })
+}

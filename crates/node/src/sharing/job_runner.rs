@@ -1,0 +1,320 @@
+//! The shell around a [`JobTracker`], the same for execution and for hashing: it sends units to members, hands their answers to
+//! the tracker, and holds results until the thread that makes the block takes them.
+
+use crate::{clock::Clock, sharing::watcher::ClusterWatcher};
+use blockraft_primitives::{NodeId, limits::UNIT_ANSWER_WAIT_MS, node_number};
+use blockraft_protocol::{
+    Evidence, EvidenceSubject, JobCommand, JobEvent, JobId, JobKind, JobTracker, Micros,
+    PartitionMap, Request, Response, Unit, UnitId,
+};
+use blockraft_raft::{Plane, Spawner, Transport};
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::runtime::Handle;
+
+/// Messages of `protocol::message`; the only kind on the execution plane.
+const KIND_MESSAGE: u8 = 0;
+
+/// Runs the jobs of one kind.
+pub(crate) struct JobRunner<K: JobKind> {
+    node_id: NodeId,
+    transport: Transport,
+    spawner: Spawner,
+    runtime: Handle,
+    clock: Clock,
+    state: Mutex<RunnerState<K>>,
+    /// Signals a change of the job.
+    changed: Condvar,
+}
+
+struct RunnerState<K: JobKind> {
+    tracker: JobTracker<K>,
+    job: Option<RunningJob<K::Part>>,
+    wake: Option<Micros>,
+}
+
+/// The job of the block that is being made.
+struct RunningJob<Part> {
+    id: JobId,
+    /// This node's shares that it has not begun with.
+    own: VecDeque<(u32, Part)>,
+    /// Results of other members, by share.
+    results: BTreeMap<u32, (Part, Bytes)>,
+    /// The members that have done shares, or are doing them here.
+    executors: BTreeMap<u32, (NodeId, Part)>,
+    closed: bool,
+}
+
+impl<K: JobKind> fmt::Debug for JobRunner<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JobRunner").field("node_id", &self.node_id).finish_non_exhaustive()
+    }
+}
+
+impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
+    /// Creates a runner. Call it within the runtime that its messages travel in.
+    pub(crate) fn new(transport: Transport, spawner: Spawner, tracker: JobTracker<K>) -> Arc<Self> {
+        Arc::new(Self {
+            node_id: transport.identity().node_id,
+            transport,
+            spawner,
+            runtime: Handle::current(),
+            clock: Clock::start(),
+            state: Mutex::new(RunnerState { tracker, job: None, wake: None }),
+            changed: Condvar::new(),
+        })
+    }
+
+    /// Tells the tracker about members, leadership and applied blocks, until the node stops.
+    pub(crate) async fn follow(self: Arc<Self>, watcher: ClusterWatcher) {
+        let stop = self.spawner.stop.clone();
+        let tell = |event| self.event(event);
+        // `None` only says that the node stops.
+        let _ = stop.run_until_cancelled(watcher.follow(self.node_id, tell)).await;
+    }
+
+    /// Reads or updates the tracker.
+    pub(crate) fn with_tracker<T>(&self, act: impl FnOnce(&mut JobTracker<K>) -> T) -> T {
+        act(&mut self.state.lock().tracker)
+    }
+
+    /// Begins with a block and returns its job; `None` if the block is not shared out.
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        plan: impl FnOnce(&mut JobTracker<K>, Micros) -> Vec<JobCommand<K::Part>>,
+    ) -> Option<JobId> {
+        let mut state = self.state.lock();
+        let commands = plan(&mut state.tracker, self.clock.micros());
+        self.carry_out(&mut state, self.node_id, commands);
+        // A thread that waits for an earlier job must not wait any longer.
+        self.changed.notify_all();
+        Some(state.job.as_ref()?.id)
+    }
+
+    /// The next share of a job for this node, if there is one now.
+    pub(crate) fn next_own(&self, job: JobId) -> Option<(u32, K::Part)> {
+        let mut state = self.state.lock();
+        let running = state.job(job)?;
+        let (share, part) = running.own.pop_front()?;
+        running.executors.insert(share, (self.node_id, part.clone()));
+        Some((share, part))
+    }
+
+    /// Waits for another share for this node. Returns `false` when the job is closed: by answers, by the clock, or because this
+    /// node no longer leads.
+    pub(crate) fn wait(self: &Arc<Self>, job: JobId) -> bool {
+        let mut state = self.state.lock();
+        loop {
+            let Some(running) = state.job(job) else { return false };
+            let has_own = !running.own.is_empty();
+            if has_own || running.closed {
+                return has_own;
+            }
+            let now = self.clock.micros();
+            if state.wake.take_if(|wake| *wake <= now).is_some() {
+                self.step(&mut state, now, JobEvent::Timer);
+                continue;
+            }
+            // The loop looks at what has changed.
+            match state.wake {
+                Some(wake) => {
+                    let _ = self.changed.wait_until(&mut state, self.clock.instant_at(wake));
+                }
+                None => self.changed.wait(&mut state),
+            }
+        }
+    }
+
+    /// Reports that this node has done a share in `own_ns`.
+    pub(crate) fn report_own_share(self: &Arc<Self>, job: JobId, share: u32, own_ns: u64) {
+        let took_us = own_ns / 1000;
+        tracing::debug!(job = job.0, share, took_us, "this node has done a share");
+        self.event(JobEvent::OwnDone { job, share, took_us });
+    }
+
+    /// The parts of a job with the members that did them.
+    pub(crate) fn executors(&self, job: JobId) -> Vec<(NodeId, K::Part)> {
+        let mut state = self.state.lock();
+        state
+            .job(job)
+            .map_or_else(Vec::new, |running| running.executors.values().cloned().collect())
+    }
+
+    /// Takes the other members' results of a closed job.
+    pub(crate) fn take_results(&self, job: JobId) -> Vec<(K::Part, Bytes)> {
+        let mut state = self.state.lock();
+        let closed = state.job.take_if(|running| running.id == job);
+        closed.map_or_else(Vec::new, |running| running.results.into_values().collect())
+    }
+
+    fn event(self: &Arc<Self>, event: JobEvent) {
+        let mut state = self.state.lock();
+        self.step(&mut state, self.clock.micros(), event);
+        drop(state);
+        self.changed.notify_all();
+    }
+
+    fn step(self: &Arc<Self>, state: &mut RunnerState<K>, now: Micros, event: JobEvent) {
+        let sender = match &event {
+            JobEvent::Answered(answer) => answer.executor,
+            _ => self.node_id,
+        };
+        let commands = state.tracker.step(now, event);
+        self.carry_out(state, sender, commands);
+    }
+
+    /// Results that are to be kept come from `sender`.
+    fn carry_out(
+        self: &Arc<Self>,
+        state: &mut RunnerState<K>,
+        sender: NodeId,
+        commands: Vec<JobCommand<K::Part>>,
+    ) {
+        for command in commands {
+            match command {
+                JobCommand::RunAlone { .. } => state.job = None,
+                JobCommand::Send { to, unit } => self.send(to, unit),
+                JobCommand::RunOwn { job: id, share, part } => match state.job(id) {
+                    Some(running) => running.own.push_back((share, part)),
+                    None => {
+                        state.job = Some(RunningJob {
+                            id,
+                            own: VecDeque::from([(share, part)]),
+                            results: BTreeMap::new(),
+                            executors: BTreeMap::new(),
+                            closed: false,
+                        });
+                    }
+                },
+                JobCommand::Keep { job, share, part, result } => {
+                    if let Some(running) = state.job(job) {
+                        running.executors.insert(share, (sender, part.clone()));
+                        running.results.insert(share, (part, result.into()));
+                    }
+                }
+                JobCommand::Discard { job, share } => {
+                    if let Some(running) = state.job(job) {
+                        running.results.remove(&share);
+                        running.executors.remove(&share);
+                    }
+                }
+                JobCommand::Wake { at } => state.wake = Some(at),
+                JobCommand::Close { job } => {
+                    tracing::debug!(job = job.0, "a job is closed");
+                    state.wake = None;
+                    if let Some(running) = state.job(job) {
+                        running.closed = true;
+                    }
+                }
+                JobCommand::Alarm(evidence) => report(&evidence),
+            }
+        }
+    }
+
+    fn send(self: &Arc<Self>, to: NodeId, unit: Unit) {
+        let id = unit.id;
+        let UnitId { fence, job, share, .. } = id;
+        tracing::debug!(to, height = fence.height, job = job.0, share, "a unit of work is sent");
+        let this = self.clone();
+        let ask = async move {
+            let event = this.ask(to, unit).await.unwrap_or(JobEvent::Lost { to, unit: id });
+            tracing::debug!(to, job = job.0, share, "a unit of work has come back");
+            this.event(event);
+        };
+        let stop = self.spawner.stop.clone();
+        let ask = async move {
+            // When the node stops, the answer is of no use.
+            let _ = stop.run_until_cancelled(ask).await;
+        };
+        self.spawner.tasks.spawn_on(ask, &self.runtime);
+    }
+
+    async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
+        let wait = Duration::from_millis(UNIT_ANSWER_WAIT_MS);
+        let message = Request::Work(unit).encode().into();
+        let answer = self.transport.request(to, Plane::Execution, KIND_MESSAGE, message, wait);
+        let bytes = match answer.await {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                tracing::debug!(%error, "no answer to a unit of work");
+                return None;
+            }
+        };
+        match Response::decode(&bytes) {
+            Ok(Response::Executed(answer) | Response::Hashed(answer)) => {
+                Some(JobEvent::Answered(answer))
+            }
+            Ok(Response::NotExecuted(refused)) => Some(JobEvent::Refused(refused)),
+            Ok(_) => {
+                tracing::warn!(
+                    peer = node_number(to),
+                    "a member answered a unit of work with another kind of message"
+                );
+                None
+            }
+            Err(error) => {
+                tracing::warn!(peer = node_number(to), %error, "malformed answer to a unit of work");
+                None
+            }
+        }
+    }
+}
+
+impl<K: JobKind> RunnerState<K> {
+    fn job(&mut self, id: JobId) -> Option<&mut RunningJob<K::Part>> {
+        self.job.as_mut().filter(|running| running.id == id)
+    }
+}
+
+/// Reports two members that disagree: the state or the program of one of them is damaged.
+fn report(evidence: &Evidence) {
+    let [(one, first), (other, second)] = &evidence.answers;
+    let [first, second] = [first, second].map(alloy_primitives::keccak256);
+    let (height, parent) = (evidence.fence.height, evidence.fence.parent);
+    match &evidence.subject {
+        EvidenceSubject::Transactions(transactions) => tracing::error!(
+            one, other, height, %parent, transactions = transactions.len(), %first, %second,
+            "two members gave different answers to one unit of work: one of them computes or stores wrongly"
+        ),
+        EvidenceSubject::Subtries(partitions) => tracing::error!(
+            one, other, height, %parent, ?partitions, %first, %second,
+            "two members hash the same subtries differently: the state of one of them is wrong"
+        ),
+    }
+}
+
+/// The metrics of one kind of job.
+pub(crate) struct JobMetrics {
+    /// Counter of units by event.
+    pub(crate) units: &'static str,
+    /// Counter of refused units by reason.
+    pub(crate) refusals: &'static str,
+    /// Counter of blocks by decision.
+    pub(crate) decisions: &'static str,
+    /// Gauge of the partition map's epoch.
+    pub(crate) map_epoch: &'static str,
+}
+
+impl JobMetrics {
+    /// Publishes a tracker's counters.
+    pub(crate) fn publish<K: JobKind>(&self, tracker: &JobTracker<K>) {
+        let counters = tracker.counters();
+        for (event, count) in &counters.units {
+            metrics::counter!(self.units, "event" => *event).absolute(*count);
+        }
+        for (reason, count) in &counters.refusals {
+            metrics::counter!(self.refusals, "reason" => *reason).absolute(*count);
+        }
+        for (decision, count) in &counters.decisions {
+            metrics::counter!(self.decisions, "decision" => *decision).absolute(*count);
+        }
+        let epoch = tracker.map().map_or(0, PartitionMap::epoch);
+        metrics::gauge!(self.map_epoch).set(epoch as f64);
+    }
+}

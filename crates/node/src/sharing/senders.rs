@@ -1,0 +1,194 @@
+//! Decoding what clients send, and recovering senders: on all cores of this node, or with another member's help.
+
+use crate::{
+    clock::{Clock, Stopwatch},
+    peers::data_plane::Peers,
+};
+use alloy_consensus::TxEnvelope;
+use alloy_primitives::{Address, B256, Bytes};
+use blockraft_primitives::{ChainSpec, NodeId, Transaction};
+use blockraft_protocol::{
+    AdmissionRules, PoolError, RecoveryBalancer, RecoveryPolicy, parse, signed_hash,
+    unsigned_sender, with_sender,
+};
+use blockraft_raft::RaftStatus;
+use blockraft_recovery::{Recoverer, SignedHash};
+use blockraft_validation::{ConsensusError, recover};
+use parking_lot::Mutex;
+use rayon::prelude::*;
+use std::sync::{Arc, LazyLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio_util::task::TaskTracker;
+
+/// The most signatures that one thread recovers before it looks for more: as many as gain from being recovered together.
+const CHUNK_LEN_MAX: usize = 64;
+
+/// The least that are worth another thread.
+const CHUNK_LEN_MIN: usize = 16;
+
+/// Recovers the senders of all that may join the chain.
+static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
+    // With a seed that others know, they could make signatures that take longer.
+    let recoverer = Recoverer::new(B256::random());
+    if recoverer.has_failed() {
+        tracing::warn!(
+            "this processor recovers wrong senders in vector lanes: they are recovered one by one"
+        );
+    }
+    recoverer
+});
+
+/// The results for raw transactions, in order.
+pub(crate) type Results = Vec<Result<Transaction, PoolError>>;
+
+/// A transaction that was decoded, and what its sender is recovered from.
+type DecodedTransaction = Result<(TxEnvelope, SignedHash), PoolError>;
+
+/// Decodes transactions and recovers their senders.
+#[derive(Debug)]
+pub(crate) struct Recovery {
+    node_id: NodeId,
+    raft: watch::Receiver<RaftStatus>,
+    peers: Peers,
+    tracker: TaskTracker,
+    clock: Clock,
+    recoverers: Mutex<RecoveryBalancer>,
+    /// One for each core.
+    turns: Arc<Semaphore>,
+}
+
+/// Leave to keep one core busy.
+pub(crate) type CorePermit = Option<OwnedSemaphorePermit>;
+
+impl Recovery {
+    pub(crate) fn new(
+        node_id: NodeId,
+        raft: watch::Receiver<RaftStatus>,
+        peers: Peers,
+        tracker: TaskTracker,
+        recover_at: RecoveryPolicy,
+    ) -> Self {
+        let recoverers = Mutex::new(RecoveryBalancer::new(recover_at));
+        let turns = Arc::new(Semaphore::new(rayon::current_num_threads()));
+        LazyLock::force(&RECOVERER);
+        Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, turns }
+    }
+
+    /// Waits until a core is free for another batch.
+    pub(crate) async fn turn(&self) -> CorePermit {
+        self.turns.clone().acquire_owned().await.ok()
+    }
+
+    /// Decodes, checks and recovers. What the process is too late for, because it is stopping, has no result.
+    pub(crate) async fn decode(
+        &self,
+        raw: Vec<Bytes>,
+        rules: AdmissionRules,
+        turn: CorePermit,
+    ) -> Results {
+        let Some(peer) = self.choose(raw.len()) else {
+            return self.work(move || decode_here(&raw, &rules)).await;
+        };
+        let parsed = self.work(move || parse_all(&raw, &rules)).await;
+        drop(turn);
+        let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
+        let senders = self.peers.recover(peer, wanted).await;
+        self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());
+        let place = if senders.is_some() { "peer" } else { "here_after_all" };
+        metrics::counter!("blockraft_gateway_recovered_total", "where" => place)
+            .increment(parsed.len() as u64);
+        let finish = move || {
+            let here = || recover_all(&signed_hashes(&parsed).collect::<Vec<_>>());
+            let senders = senders.unwrap_or_else(here);
+            attach_senders(parsed, senders, &rules)
+        };
+        self.work(finish).await
+    }
+
+    fn choose(&self, count: usize) -> Option<NodeId> {
+        let status = self.raft.borrow();
+        let others = status.members.iter().filter(|m| m.voter).map(|m| m.id);
+        let here = (self.node_id, status.leader);
+        let chosen = self.recoverers.lock().choose(self.clock.micros(), here, others, count);
+        if chosen.is_none() {
+            metrics::counter!("blockraft_gateway_recovered_total", "where" => "here")
+                .increment(count as u64);
+        }
+        chosen
+    }
+
+    /// Off the tasks' threads. Nothing where the process is stopping.
+    async fn work<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Vec<T> + Send + 'static,
+    ) -> Vec<T> {
+        self.tracker.spawn_blocking(work).await.unwrap_or_default()
+    }
+}
+
+fn decode_here(raw: &[Bytes], rules: &AdmissionRules) -> Results {
+    let stopwatch = Stopwatch::start();
+    let results = on_cores(raw, |raw| {
+        let parsed = parse_all(raw, rules);
+        let senders = RECOVERER.addresses(&signed_hashes(&parsed).collect::<Vec<_>>());
+        attach_senders(parsed, senders, rules)
+    });
+    stopwatch.record_stage("recover");
+    results
+}
+
+fn parse_all(raw: &[Bytes], rules: &AdmissionRules) -> Vec<DecodedTransaction> {
+    let parse = |raw: &Bytes| {
+        let tx = parse(raw, rules)?;
+        let signed = signed_hash(&tx, rules)?;
+        Ok((tx, signed))
+    };
+    raw.iter().map(parse).collect()
+}
+
+fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHash> {
+    parsed.iter().filter_map(|one| one.as_ref().ok()).map(|(_, signed)| *signed)
+}
+
+/// `senders` has one for each that was parsed.
+fn attach_senders(
+    parsed: Vec<DecodedTransaction>,
+    senders: Vec<Option<Address>>,
+    rules: &AdmissionRules,
+) -> Results {
+    let mut senders = senders.into_iter();
+    let join = |one: DecodedTransaction| {
+        let (tx, _) = one?;
+        let recovered = senders.next().flatten();
+        let sender = unsigned_sender(&tx, rules).or(recovered).ok_or(PoolError::Signature)?;
+        with_sender(tx, sender, rules)
+    };
+    parsed.into_iter().map(join).collect()
+}
+
+/// The senders of some transactions, `None` where there is none.
+pub(crate) fn recover_all(signed: &[SignedHash]) -> Vec<Option<Address>> {
+    let stopwatch = Stopwatch::start();
+    let senders = on_cores(signed, |signed| RECOVERER.addresses(signed));
+    stopwatch.record_stage("recover");
+    senders
+}
+
+/// The transactions of block `number` with their senders, or what is wrong with them.
+pub(crate) fn recover_block(
+    spec: &ChainSpec,
+    number: u64,
+    transactions: &[(usize, &TxEnvelope)],
+) -> Vec<Result<Transaction, ConsensusError>> {
+    on_cores(transactions, |transactions| recover(&RECOVERER, spec, number, transactions))
+}
+
+/// Applies `work` to chunks of the items, on all cores if that pays, and returns the results in order.
+fn on_cores<I: Sync, T: Send>(items: &[I], work: impl Fn(&[I]) -> Vec<T> + Send + Sync) -> Vec<T> {
+    let share = items.len().div_ceil(rayon::current_num_threads());
+    let len = share.clamp(CHUNK_LEN_MIN, CHUNK_LEN_MAX);
+    if items.len() <= len {
+        return work(items);
+    }
+    items.par_chunks(len).flat_map_iter(work).collect()
+}

@@ -1,0 +1,96 @@
+//! From the block that a client names to a block of the chain.
+//!
+//! One rule for every method: a committed block is final, so `latest`, `safe` and `finalized` are the
+//! last visible block. Only where a consensus client drives the chain, it says what is safe and final. `pending` is the pool on top of it: the same state, later nonces.
+
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_eips::{BlockId, BlockNumberOrTag};
+use alloy_primitives::B256;
+use blockraft_primitives::{Finality, SealedBlock, StateError};
+use blockraft_storage::StateView;
+use std::sync::Arc;
+
+/// Gas of blocks that are read and shown in microseconds: it bounds their transactions.
+const SHORT_BLOCK_GAS_MAX: u64 = 256 * 21_000;
+
+/// The state at a block, and the block's header.
+pub(crate) struct BlockState {
+    pub(crate) header: Sealed<Header>,
+    pub(crate) view: StateView,
+}
+
+impl Api {
+    /// The number that a tag stands for while the head has this number. The head moves, so
+    /// numbers that are compared come from one reading of it.
+    pub(crate) fn number(&self, tag: BlockNumberOrTag, head: u64) -> u64 {
+        match tag {
+            BlockNumberOrTag::Number(number) => number,
+            BlockNumberOrTag::Earliest => 0,
+            BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
+            BlockNumberOrTag::Safe => self.finality_number(head, |finality| finality.safe),
+            BlockNumberOrTag::Finalized => {
+                self.finality_number(head, |finality| finality.finalized)
+            }
+        }
+    }
+
+    /// The number of a block that a consensus client named; one that no block has before it named any.
+    fn finality_number(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
+        let Some(finality) = &self.finality else { return head };
+        let hash = hash(&finality.borrow());
+        self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
+    }
+
+    /// The block's number; `None` where there is no such block.
+    pub(crate) fn known_number(&self, id: BlockId) -> RpcResult<Option<u64>> {
+        match id {
+            // Every block there is is canonical, so `requireCanonical` changes nothing.
+            BlockId::Hash(hash) => Ok(self.store.number_of(&hash.block_hash)?),
+            BlockId::Number(tag) => {
+                let head = self.store.head_number();
+                Ok(Some(self.number(tag, head)).filter(|number| *number <= head))
+            }
+        }
+    }
+
+    /// The block; `None` where there is no such block.
+    pub(crate) fn block(&self, id: BlockId) -> RpcResult<Option<Arc<SealedBlock>>> {
+        match self.known_number(id)? {
+            Some(number) => Ok(self.store.block(number)?),
+            None => Ok(None),
+        }
+    }
+
+    /// The header; `None` where there is no such block.
+    pub(crate) fn header(&self, id: BlockId) -> RpcResult<Option<Sealed<Header>>> {
+        match self.known_number(id)? {
+            Some(number) => Ok(self.store.header(number)?),
+            None => Ok(None),
+        }
+    }
+
+    /// Whether reading the block takes next to no time. True also where there is none.
+    pub(crate) fn is_short(&self, id: BlockId) -> bool {
+        let gas_used = self.header(id).map(|header| header.map_or(0, |header| header.gas_used));
+        id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SHORT_BLOCK_GAS_MAX)
+    }
+
+    /// The state that a call names; geth's texts where there is none.
+    pub(crate) fn state(&self, id: BlockId) -> RpcResult<BlockState> {
+        let Some(header) = self.header(id)? else {
+            return Err(match id {
+                BlockId::Hash(_) => RpcError::server("header for hash not found"),
+                BlockId::Number(_) => RpcError::header_not_found(),
+            });
+        };
+        let view = self.store.view(header.number).map_err(|error| match error {
+            StateError::Pruned { .. } => RpcError::pruned_state(&header.state_root),
+            error => error.into(),
+        })?;
+        Ok(BlockState { header, view })
+    }
+}

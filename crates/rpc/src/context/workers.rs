@@ -1,0 +1,382 @@
+//! Blocking work, off the async threads: MDBX reads and EVM runs enter here and nowhere else.
+
+use crate::error::{INTERNAL, RpcError, RpcResult, UNAVAILABLE};
+use blockraft_primitives::limits::{
+    RPC_EVM_TIMEOUT_MS, RPC_READ_TIMEOUT_MS, RPC_STARTED_COUNT_MAX, RPC_TURN_WAIT_MS,
+};
+use parking_lot::Mutex;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinError,
+    time::{sleep, timeout},
+};
+
+/// How long a thread works on one thing while others wait.
+const TURN: Duration = Duration::from_millis(25);
+
+/// How often a short read lets others go first before it goes to a worker thread.
+const SHORT_READ_TRIES: usize = 4;
+
+/// Two bounded sets of threads, so that calls that run long cannot starve plain reads. Within a set, work takes turns.
+#[derive(Clone, Debug)]
+pub(crate) struct Workers {
+    runtime: Handle,
+    /// One permit less than the runtime has threads: should the disk keep reads waiting, one is left for blocks.
+    short_reads: Arc<Semaphore>,
+    reads: Arc<Threads>,
+    calls: Arc<Threads>,
+}
+
+/// A number of threads that may run at a time.
+#[derive(Debug)]
+struct Threads {
+    free: Arc<Semaphore>,
+    /// Work that waits for a thread.
+    waiting_count: AtomicUsize,
+    /// Work that may have begun and not ended: what waits for its next turn keeps its memory.
+    may_start: Semaphore,
+}
+
+/// Tells running work that it is to stop, or that it is the turn of others.
+#[derive(Clone, Debug)]
+pub(crate) struct CancelToken(Arc<JobControl>);
+
+#[derive(Debug)]
+struct JobControl {
+    signal: AtomicU8,
+    threads: Arc<Threads>,
+    runtime: Handle,
+    /// Taken while the work runs.
+    thread: Mutex<Option<OwnedSemaphorePermit>>,
+}
+
+/// The work may go on.
+const GO_ON: u8 = 0;
+/// Others wait for the thread.
+const GIVE_WAY: u8 = 1;
+/// The time is up, or the client is gone.
+const STOP: u8 = 2;
+
+impl CancelToken {
+    /// Whether the time is up or the client is gone. If others wait for this thread, it is theirs first.
+    pub(crate) fn is_set(&self) -> bool {
+        match self.0.signal.load(Relaxed) {
+            GO_ON => false,
+            GIVE_WAY => {
+                self.0.give_way();
+                self.0.signal.load(Relaxed) == STOP
+            }
+            _ => true,
+        }
+    }
+}
+
+impl JobControl {
+    /// Lets others run, and returns at the next turn.
+    fn give_way(&self) {
+        drop(self.thread.lock().take());
+        let thread = self.runtime.block_on(self.threads.wait());
+        // A semaphore that is closed has no turns: the node is stopping.
+        *self.thread.lock() = thread;
+        let _stopped = self.signal.compare_exchange(GIVE_WAY, GO_ON, Relaxed, Relaxed);
+    }
+
+    fn is_running(&self) -> bool {
+        self.thread.lock().is_some()
+    }
+}
+
+impl Threads {
+    fn new(count: usize) -> Arc<Self> {
+        Arc::new(Self {
+            free: Arc::new(Semaphore::new(count.max(1))),
+            waiting_count: AtomicUsize::new(0),
+            may_start: Semaphore::new(RPC_STARTED_COUNT_MAX.max(count)),
+        })
+    }
+
+    /// Waits for a thread, behind those that wait already.
+    async fn wait(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(thread) = self.free.clone().try_acquire_owned() {
+            return Some(thread);
+        }
+        let _waiting = WaiterGuard::new(&self.waiting_count);
+        self.free.clone().acquire_owned().await.ok()
+    }
+}
+
+/// Counts while it lives.
+struct WaiterGuard<'a>(&'a AtomicUsize);
+
+impl<'a> WaiterGuard<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for WaiterGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Stops the work when the waiting side is dropped.
+struct CancelGuard(CancelToken);
+
+impl Drop for CancelGuard {
+    fn drop(&mut self) {
+        self.0.0.signal.store(STOP, Relaxed);
+    }
+}
+
+/// Boxed, so that the runtime's code for a task is not compiled again for each method.
+type Work<T> = Box<dyn FnOnce(&CancelToken) -> RpcResult<T> + Send>;
+
+impl Workers {
+    pub(crate) fn new(runtime: Handle, read_count: usize, call_count: usize) -> Self {
+        let short_read_count = runtime.metrics().num_workers() - 1;
+        Self {
+            runtime,
+            short_reads: Arc::new(Semaphore::new(short_read_count)),
+            reads: Threads::new(read_count),
+            calls: Threads::new(call_count),
+        }
+    }
+
+    /// Runs a read of microseconds on the caller's thread: to hand it to another one takes longer.
+    /// Returns `None` if the read does, or if the threads stay busy with other short reads.
+    pub(crate) async fn short_read<T>(
+        &self,
+        work: impl FnOnce() -> RpcResult<Option<T>>,
+    ) -> RpcResult<Option<T>> {
+        for _ in 0..SHORT_READ_TRIES {
+            if let Ok(_permit) = self.short_reads.try_acquire() {
+                return catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(panic_error()));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(None)
+    }
+
+    /// Runs a read that is short for any arguments.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        self.long_read(|_| work()).await
+    }
+
+    /// Runs a read that may take long and looks at its [`CancelToken`]. It takes a database snapshot for each
+    /// block, so that none is kept long.
+    pub(crate) async fn long_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        self.run_with_timeout(RPC_READ_TIMEOUT_MS, &self.reads, Box::new(work), read_timeout_error)
+            .await
+    }
+
+    /// Runs something that may take long and looks at its [`CancelToken`]; answers geth's text when the time
+    /// that a call may run is over.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
+    ) -> RpcResult<T> {
+        self.run_with_timeout(RPC_EVM_TIMEOUT_MS, &self.calls, Box::new(work), timeout_error).await
+    }
+
+    /// Runs `work` for `running_ms` at most. The time in which it waits for a thread does not count, but has a limit of its
+    /// own.
+    async fn run_with_timeout<T: Send + 'static>(
+        &self,
+        running_ms: u64,
+        threads: &Arc<Threads>,
+        work: Work<T>,
+        timeout_error: fn() -> RpcError,
+    ) -> RpcResult<T> {
+        let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
+        let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
+        let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
+        let cancel = CancelToken(Arc::new(JobControl {
+            signal: AtomicU8::new(GO_ON),
+            threads: threads.clone(),
+            runtime: self.runtime.clone(),
+            thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
+        }));
+        let _guard = CancelGuard(cancel.clone());
+        let turn = cancel.0.clone();
+        // The thread is free when the work has ended, not when its caller stops waiting.
+        let mut task = self.runtime.spawn_blocking(move || {
+            let _free = ThreadGuard(&cancel.0);
+            work(&cancel)
+        });
+        let (mut ran, mut waited) = (Duration::ZERO, Duration::ZERO);
+        loop {
+            tokio::select! {
+                ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
+                () = sleep(TURN) => {}
+            }
+            if !turn.is_running() {
+                waited += TURN;
+                if waited >= wait {
+                    return Err(read_timeout_error());
+                }
+                continue;
+            }
+            ran += TURN;
+            if ran >= Duration::from_millis(running_ms) {
+                return Err(timeout_error());
+            }
+            if threads.waiting_count.load(Relaxed) > 0 {
+                turn.signal.store(GIVE_WAY, Relaxed);
+            }
+        }
+    }
+}
+
+/// Frees the thread, also where the work panics.
+struct ThreadGuard<'a>(&'a JobControl);
+
+impl Drop for ThreadGuard<'_> {
+    fn drop(&mut self) {
+        drop(self.0.thread.lock().take());
+    }
+}
+
+fn join_error(error: JoinError) -> RpcError {
+    if error.is_panic() {
+        tracing::error!(%error, "a method panicked");
+        return panic_error();
+    }
+    shutdown_error()
+}
+
+/// The panic itself is on standard error.
+fn panic_error() -> RpcError {
+    RpcError::new(INTERNAL, "method handler crashed")
+}
+
+fn shutdown_error() -> RpcError {
+    RpcError::new(INTERNAL, "the node is shutting down")
+}
+
+/// geth's code and text for a request that took too long.
+pub(crate) fn read_timeout_error() -> RpcError {
+    RpcError::new(UNAVAILABLE, "request timed out")
+}
+
+/// geth's text.
+pub(crate) fn timeout_error() -> RpcError {
+    let seconds = RPC_EVM_TIMEOUT_MS / 1000;
+    RpcError::server(format!("execution aborted (timeout = {seconds}s)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::Poll;
+    use tokio::sync::oneshot;
+
+    /// Works until it is to stop.
+    fn spin(cancel: &CancelToken) -> RpcResult<()> {
+        while !cancel.is_set() {
+            std::hint::spin_loop();
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_call_is_told_when_nobody_waits() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let (stopped, heard) = oneshot::channel();
+        let mut call = Box::pin(workers.call(move |cancel| {
+            spin(cancel)?;
+            let _nobody_listens = stopped.send(());
+            Ok(())
+        }));
+        assert!(futures::poll!(&mut call).is_pending());
+        drop(call);
+        heard.await.expect("the work ends");
+        // And its thread is free again.
+        assert!(workers.call(|_| Ok(7)).await.is_ok_and(|answer| answer == 7));
+    }
+
+    #[tokio::test]
+    async fn a_read_that_takes_too_long_is_answered_and_ends() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let (stopped, heard) = oneshot::channel();
+        let work = move |cancel: &CancelToken| {
+            spin(cancel)?;
+            let _nobody_listens = stopped.send(());
+            Ok(())
+        };
+        let read =
+            workers.run_with_timeout(5, &workers.reads, Box::new(work), read_timeout_error).await;
+        assert_eq!(read.expect_err("timed out").parts(), (-32002, "request timed out"));
+        heard.await.expect("the work ends");
+    }
+
+    #[tokio::test]
+    async fn long_calls_let_short_ones_run_and_do_not_lose_time() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let long = || workers.run_with_timeout(400, &workers.calls, Box::new(spin), timeout_error);
+        let short = async {
+            // The long ones have the thread, and each would keep it for its whole time.
+            for _ in 0..3 {
+                sleep(TURN).await;
+                workers.call(|_| Ok(())).await.expect("its turn comes");
+            }
+            "short ones first"
+        };
+        let all_long = async {
+            let ended = tokio::join!(long(), long(), long());
+            for ended in [ended.0, ended.1, ended.2] {
+                let error = ended.expect_err("it never ends by itself");
+                assert_eq!(error.parts(), (-32000, "execution aborted (timeout = 5s)"));
+            }
+            "long ones first"
+        };
+        let first = futures::future::select(Box::pin(short), Box::pin(all_long)).await;
+        let futures::future::Either::Left((first, long)) = first else { panic!("long ones first") };
+        assert_eq!((first, long.await), ("short ones first", "long ones first"));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn short_reads_stay_on_their_thread_and_leave_one_to_others() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let here = std::thread::current().id();
+        let thread = || Ok(Some(std::thread::current().id()));
+        // Run as a task, the future may move at an await, but there is none before the read.
+        let mut read = Box::pin(workers.short_read(thread));
+        assert!(
+            matches!(futures::poll!(&mut read), Poll::Ready(Ok(Some(thread))) if thread == here)
+        );
+        let _all = workers.short_reads.try_acquire().expect("one of two threads may read");
+        assert!(workers.short_read(thread).await.is_ok_and(|thread| thread.is_none()));
+        drop(_all);
+        let broken =
+            workers.short_read(|| -> RpcResult<Option<()>> { panic!("as asked for") }).await;
+        let error = broken.expect_err("panicked");
+        assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
+        assert_eq!(workers.short_reads.available_permits(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_panic_is_an_answer() {
+        let workers = Workers::new(Handle::current(), 1, 1);
+        let broken = workers.read(|| -> RpcResult<()> { panic!("as asked for by the test") }).await;
+        let error = broken.expect_err("panicked");
+        assert_eq!(error.parts(), (INTERNAL, "method handler crashed"));
+        assert!(workers.read(|| Ok(())).await.is_ok());
+    }
+}

@@ -1,0 +1,130 @@
+//! What a development node tells in its terminal: a line for each transaction and block, with what contracts log by
+//! `console.log` and why a transaction reverted.
+
+mod abi;
+mod console;
+
+pub(crate) use console::ConsoleLogs;
+
+use crate::{
+    HeadChange,
+    context::{api::Api, workers::CancelToken},
+    error::RpcResult,
+    methods::{eth::evm::halt_text, trace::watch_block},
+};
+use abi::{function_name, revert_reason};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::Selector;
+use blockraft_primitives::SealedBlock;
+use revm::context::result::ExecutionResult;
+use std::sync::Arc;
+use tokio::sync::broadcast::error::RecvError;
+
+/// Transactions of one block that are told of one by one.
+const TRANSACTION_LINES_MAX: usize = 100;
+/// Characters of a text that a contract or its caller chose.
+const TEXT_LEN_MAX: usize = 1_000;
+
+impl Api {
+    /// Tells of every block from now on, until the node stops.
+    pub(crate) async fn tell_activity(self: Arc<Self>) {
+        let mut heads = self.heads.subscribe();
+        loop {
+            let block = match heads.recv().await {
+                Ok(HeadChange::Added(block)) => block,
+                Ok(HeadChange::Removed(_) | HeadChange::Jumped { .. })
+                | Err(RecvError::Lagged(_)) => {
+                    continue;
+                }
+                Err(RecvError::Closed) => return,
+            };
+            let reader = self.clone();
+            let described =
+                self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
+            match described {
+                Ok(lines) => self.tell(lines),
+                Err(error) => tracing::debug!(?error, "a block was not told of"),
+            }
+        }
+    }
+
+    /// Hands lines to the terminal, as far as it keeps up.
+    pub(crate) fn tell(&self, lines: Vec<String>) {
+        if let Some(terminal) = &self.activity {
+            lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
+        }
+    }
+}
+
+/// The lines of a block.
+fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &CancelToken) -> RpcResult<Vec<String>> {
+    let (count, mut lines) = (block.transactions.len(), Vec::new());
+    let is_call = |index: usize| {
+        let tx = &block.transactions[index];
+        tx.is_create() || !tx.input().is_empty() || block.gas_used_by(index) > 21_000
+    };
+    if count > TRANSACTION_LINES_MAX {
+        lines.push(format!("{count} transactions"));
+    } else if (0..count).any(is_call) {
+        let mut index = 0;
+        watch_block(api, block, cancel, ConsoleLogs::default, |console, result| {
+            lines.extend(console.into_lines());
+            lines.push(transaction_line(block, index, Some(result)));
+            index += 1;
+        })?;
+    } else {
+        lines.extend((0..count).map(|index| transaction_line(block, index, None)));
+    }
+    let (number, hash, gas) = (block.number(), block.hash(), block.header.gas_used);
+    let noun = if count == 1 { "transaction" } else { "transactions" };
+    lines.push(format!("block {number} {hash} {count} {noun} gas {gas}"));
+    Ok(lines)
+}
+
+/// `transfer(address,uint256) 0x… gas 51234`, and what went wrong.
+fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionResult>) -> String {
+    let tx = &block.transactions[index];
+    let method = match (tx.is_create(), tx.input().first_chunk::<4>()) {
+        (true, _) => format!("creation of {}", tx.signer().create(tx.nonce())),
+        (false, None) => "transfer".to_owned(),
+        (false, Some(selector)) => {
+            let selector = Selector::from(*selector);
+            function_name(selector).map_or_else(|| selector.to_string(), str::to_owned)
+        }
+    };
+    let failure = match ran {
+        Some(ExecutionResult::Revert { output, .. }) => format!(" {}", revert_reason(output)),
+        Some(ExecutionResult::Halt { reason, .. }) => format!(" failed: {}", halt_text(reason)),
+        Some(ExecutionResult::Success { .. }) | None => String::new(),
+    };
+    format!("{method} {} gas {}{failure}", tx.tx_hash(), block.gas_used_by(index))
+}
+
+/// Text from a chain without what would change the terminal or the direction of reading.
+fn sanitize(text: &str) -> String {
+    let is_harmful = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+    };
+    let mut plain = String::new();
+    for (index, c) in text.chars().enumerate() {
+        match c {
+            _ if index == TEXT_LEN_MAX => return plain + "…",
+            c if is_harmful(c) => plain.extend(c.escape_default()),
+            c => plain.push(c),
+        }
+    }
+    plain
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_cannot_move_the_cursor_or_turn_the_line() {
+        assert_eq!(sanitize("héllo 漢"), "héllo 漢");
+        assert_eq!(sanitize("a\u{1b}[2Jb\r\nc\u{202e}d"), "a\\u{1b}[2Jb\\r\\nc\\u{202e}d");
+        assert_eq!(sanitize(&"x".repeat(2_000)).chars().count(), TEXT_LEN_MAX + 1);
+    }
+}

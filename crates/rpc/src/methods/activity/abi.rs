@@ -1,0 +1,195 @@
+//! Names of functions and errors that many contracts share, and values as people read them.
+
+use super::sanitize;
+use crate::error::revert_text;
+use alloy_dyn_abi::{DynSolType, DynSolValue};
+use alloy_primitives::{Selector, hex, keccak256};
+use std::{collections::BTreeMap, sync::LazyLock};
+
+/// Functions of common standards and libraries.
+const FUNCTIONS: [&str; 66] = [
+    "acceptOwnership()",
+    "addLiquidity(address,address,uint256,uint256,uint256,uint256,address,uint256)",
+    "addLiquidityETH(address,uint256,uint256,uint256,address,uint256)",
+    "aggregate((address,bytes)[])",
+    "aggregate3((address,bool,bytes)[])",
+    "approve(address,uint256)",
+    "burn(address,uint256)",
+    "burn(uint256)",
+    "castVote(uint256,uint8)",
+    "claim()",
+    "createPair(address,address)",
+    "decreaseAllowance(address,uint256)",
+    "delegate(address)",
+    "deposit()",
+    "deposit(uint256)",
+    "deposit(uint256,address)",
+    "execTransaction(address,uint256,bytes,uint8,uint256,uint256,uint256,address,address,bytes)",
+    "execute(address,uint256,bytes)",
+    "execute(bytes,bytes[])",
+    "execute(bytes,bytes[],uint256)",
+    "fulfillRandomWords(uint256,uint256[])",
+    "grantRole(bytes32,address)",
+    "handleOps((address,uint256,bytes,bytes,bytes32,uint256,bytes32,bytes,bytes)[],address)",
+    "increaseAllowance(address,uint256)",
+    "initialize()",
+    "initialize(address)",
+    "mint()",
+    "mint(address)",
+    "mint(address,uint256)",
+    "mint(uint256)",
+    "mint(uint256,address)",
+    "multicall(bytes[])",
+    "multicall(uint256,bytes[])",
+    "pause()",
+    "permit(address,address,uint256,uint256,uint8,bytes32,bytes32)",
+    "propose(address[],uint256[],bytes[],string)",
+    "redeem(uint256,address,address)",
+    "removeLiquidity(address,address,uint256,uint256,uint256,address,uint256)",
+    "renounceOwnership()",
+    "renounceRole(bytes32,address)",
+    "revokeRole(bytes32,address)",
+    "safeBatchTransferFrom(address,address,uint256[],uint256[],bytes)",
+    "safeMint(address)",
+    "safeMint(address,uint256)",
+    "safeTransferFrom(address,address,uint256)",
+    "safeTransferFrom(address,address,uint256,bytes)",
+    "safeTransferFrom(address,address,uint256,uint256,bytes)",
+    "set(uint256)",
+    "setApprovalForAll(address,bool)",
+    "stake(uint256)",
+    "swapExactETHForTokens(uint256,address[],address,uint256)",
+    "swapExactTokensForETH(uint256,uint256,address[],address,uint256)",
+    "swapExactTokensForTokens(uint256,uint256,address[],address,uint256)",
+    "transfer(address,uint256)",
+    "transferFrom(address,address,uint256)",
+    "transferOwnership(address)",
+    "unpause()",
+    "unstake(uint256)",
+    "upgradeTo(address)",
+    "upgradeToAndCall(address,bytes)",
+    "withdraw()",
+    "withdraw(address)",
+    "withdraw(uint256)",
+    "withdraw(uint256,address,address)",
+    "increment()",
+    "setNumber(uint256)",
+];
+
+/// Errors of OpenZeppelin's contracts, which most projects build on.
+const ERRORS: [&str; 34] = [
+    "AccessControlBadConfirmation()",
+    "AccessControlUnauthorizedAccount(address,bytes32)",
+    "AddressEmptyCode(address)",
+    "AddressInsufficientBalance(address)",
+    "ECDSAInvalidSignature()",
+    "ERC1155InsufficientBalance(address,uint256,uint256,uint256)",
+    "ERC1155InvalidArrayLength(uint256,uint256)",
+    "ERC1155InvalidReceiver(address)",
+    "ERC1155MissingApprovalForAll(address,address)",
+    "ERC20InsufficientAllowance(address,uint256,uint256)",
+    "ERC20InsufficientBalance(address,uint256,uint256)",
+    "ERC20InvalidApprover(address)",
+    "ERC20InvalidReceiver(address)",
+    "ERC20InvalidSender(address)",
+    "ERC20InvalidSpender(address)",
+    "ERC2612ExpiredSignature(uint256)",
+    "ERC2612InvalidSigner(address,address)",
+    "ERC721IncorrectOwner(address,uint256,address)",
+    "ERC721InsufficientApproval(address,uint256)",
+    "ERC721InvalidApprover(address)",
+    "ERC721InvalidOperator(address)",
+    "ERC721InvalidOwner(address)",
+    "ERC721InvalidReceiver(address)",
+    "ERC721InvalidSender(address)",
+    "ERC721NonexistentToken(uint256)",
+    "EnforcedPause()",
+    "ExpectedPause()",
+    "FailedCall()",
+    "InvalidInitialization()",
+    "NotInitializing()",
+    "OwnableInvalidOwner(address)",
+    "OwnableUnauthorizedAccount(address)",
+    "ReentrancyGuardReentrantCall()",
+    "SafeERC20FailedOperation(address)",
+];
+
+type Names = BTreeMap<Selector, &'static str>;
+
+fn by_selector(signatures: &[&'static str]) -> Names {
+    signatures.iter().map(|signature| (selector(signature), *signature)).collect()
+}
+
+/// The first four bytes of the signature's hash.
+pub(super) fn selector(signature: &str) -> Selector {
+    Selector::from_slice(&keccak256(signature)[..4])
+}
+
+/// The function with this selector, if it is a common one.
+pub(super) fn function_name(selector: Selector) -> Option<&'static str> {
+    static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&FUNCTIONS));
+    NAMES.get(&selector).copied()
+}
+
+/// Why a transaction reverted: a reason, a panic, or an error with its values.
+pub(super) fn revert_reason(output: &[u8]) -> String {
+    static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&ERRORS));
+    let text = revert_text(output);
+    if text.contains(':') || output.is_empty() {
+        return sanitize(&text);
+    }
+    let error = output.split_first_chunk::<4>();
+    let known = error.and_then(|(selector, values)| {
+        let (name, types) = NAMES.get(selector)?.split_once('(')?;
+        let types = DynSolType::parse(&format!("({types}")).ok()?;
+        Some(format!("{name}{}", value_text(&types.abi_decode_params(values).ok()?)))
+    });
+    let error = known.unwrap_or_else(|| hex::encode_prefixed(output));
+    sanitize(&format!("{text}: {error}"))
+}
+
+/// A value as Solidity's users write it.
+pub(super) fn value_text(value: &DynSolValue) -> String {
+    let list =
+        |values: &[DynSolValue]| values.iter().map(value_text).collect::<Vec<_>>().join(", ");
+    match value {
+        DynSolValue::Bool(value) => value.to_string(),
+        DynSolValue::Int(value, _) => value.to_string(),
+        DynSolValue::Uint(value, _) => value.to_string(),
+        DynSolValue::Address(address) => address.to_string(),
+        DynSolValue::String(text) => text.clone(),
+        DynSolValue::Bytes(bytes) => hex::encode_prefixed(bytes),
+        DynSolValue::FixedBytes(word, size) => hex::encode_prefixed(&word[..*size]),
+        DynSolValue::Function(function) => function.to_string(),
+        DynSolValue::Array(values) | DynSolValue::FixedArray(values) => {
+            format!("[{}]", list(values))
+        }
+        DynSolValue::Tuple(values) | DynSolValue::CustomStruct { tuple: values, .. } => {
+            format!("({})", list(values))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::{Address, U256};
+
+    #[test]
+    fn common_functions_and_errors_are_named() {
+        assert_eq!(
+            function_name(Selector::from([0xa9, 0x05, 0x9c, 0xbb])),
+            Some("transfer(address,uint256)")
+        );
+        assert_eq!(function_name(Selector::from([1, 2, 3, 4])), None);
+        let values = [DynSolValue::Address(Address::ZERO), DynSolValue::Uint(U256::from(7), 256)];
+        let values = DynSolValue::Tuple([&values[..], &values[1..]].concat()).abi_encode_params();
+        let name = "ERC20InsufficientBalance(address,uint256,uint256)";
+        let output = [selector(name).as_slice(), &values].concat();
+        let expected =
+            format!("execution reverted: ERC20InsufficientBalance({}, 7, 7)", Address::ZERO);
+        assert_eq!(revert_reason(&output), expected);
+        assert_eq!(revert_reason(&[1, 2, 3, 4]), "execution reverted: 0x01020304");
+        assert_eq!(revert_reason(&[]), "execution reverted");
+    }
+}

@@ -1,0 +1,49 @@
+//! `admin_…` as geth's users read it, and `debug_chainConfig`: this node, its peers and its chain's configuration.
+
+use crate::{MemberStatus, context::api::Api, methods::registry::Registry};
+use serde_json::{Value, json};
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.quick("admin_nodeInfo", 0, |api, _| Ok(node_info(api)));
+    registry.quick("admin_peers", 0, |api, _| Ok(peers(api)));
+    registry.quick("debug_chainConfig", 0, |api, _| Ok(api.spec().config().clone()));
+}
+
+/// There is no peer-to-peer network, hence no `enode` and no port of discovery.
+fn node_info(api: &Api) -> Value {
+    let cluster = api.cluster.borrow();
+    let own = cluster.members.iter().find(|member| member.id == cluster.node_id);
+    let listen = own.map_or("", |member| &member.raft_addr);
+    let (ip, port) = listen.rsplit_once(':').unwrap_or((listen, "0"));
+    let (head, genesis) = (api.store.head(), api.store.genesis());
+    json!({
+        "id": cluster.node_id.to_string(),
+        "name": api.client_version,
+        "enode": "",
+        "ip": ip,
+        "ports": { "discovery": 0, "listener": port.parse::<u16>().unwrap_or(0) },
+        "listenAddr": listen,
+        "protocols": { "eth": {
+            "network": genesis.spec.chain_id,
+            "genesis": genesis.hash(),
+            "config": api.spec().config(),
+            "head": head.hash(),
+        } },
+    })
+}
+
+/// The other members of the cluster.
+fn peers(api: &Api) -> Vec<Value> {
+    let cluster = api.cluster.borrow();
+    let peer = |member: &MemberStatus| {
+        json!({
+            "id": member.id.to_string(),
+            "name": format!("node {}", member.id),
+            "enode": "",
+            "caps": ["blockraft"],
+            "network": { "remoteAddress": member.raft_addr, "trusted": true, "static": true },
+            "protocols": {},
+        })
+    };
+    cluster.members.iter().filter(|member| member.id != cluster.node_id).map(peer).collect()
+}

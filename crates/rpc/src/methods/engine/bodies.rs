@@ -1,0 +1,63 @@
+//! Bodies of blocks, for consensus clients that keep only headers' roots.
+
+use super::EngineError;
+use crate::{context::api::Api, error::RpcResult};
+use alloy_eips::eip2718::Encodable2718;
+use alloy_primitives::B256;
+use alloy_rpc_types_engine::{ExecutionPayloadBodyV1, ExecutionPayloadBodyV2};
+use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
+
+/// `engine_getPayloadBodiesByHash`: in the order asked for, `null` where there is no such block.
+pub(super) fn by_hash<T>(
+    api: &Api,
+    hashes: &[B256],
+    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+) -> RpcResult<Vec<Option<T>>> {
+    check_count(hashes.len() as u64)?;
+    hashes
+        .iter()
+        .map(|hash| match api.store.number_of(hash)? {
+            Some(number) => api.store.block(number)?.map(|block| body(api, &block)).transpose(),
+            None => Ok(None),
+        })
+        .collect()
+}
+
+/// `engine_getPayloadBodiesByRange`: up to the head, without `null`s after it.
+pub(super) fn by_range<T>(
+    api: &Api,
+    start: u64,
+    count: u64,
+    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+) -> RpcResult<Vec<Option<T>>> {
+    if start == 0 || count == 0 {
+        let problem = format!("invalid start or count, start: {start} count: {count}");
+        return Err(EngineError::InvalidParams(problem).into());
+    }
+    check_count(count)?;
+    let last = (start.saturating_add(count - 1)).min(api.store.head_number());
+    let body = |number| api.store.block(number)?.map(|block| body(api, &block)).transpose();
+    (start..=last).map(body).collect()
+}
+
+fn check_count(count: u64) -> Result<(), EngineError> {
+    if count > ENGINE_BODIES_COUNT_MAX {
+        let problem = format!("{count} bodies, at most {ENGINE_BODIES_COUNT_MAX} at once");
+        return Err(EngineError::TooLarge(problem));
+    }
+    Ok(())
+}
+
+/// A body of the first version.
+pub(super) fn v1(_: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBodyV1> {
+    Ok(ExecutionPayloadBodyV1 {
+        transactions: block.transactions.iter().map(|tx| tx.encoded_2718().into()).collect(),
+        withdrawals: block.withdrawals.clone().map(|list| list.into_inner()),
+    })
+}
+
+/// With the block access list, as long as it is kept.
+pub(super) fn v2(api: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBodyV2> {
+    let block_access_list = api.store.access_list(block.number())?;
+    Ok(ExecutionPayloadBodyV2 { block_access_list, ..v1(api, block)?.into() })
+}

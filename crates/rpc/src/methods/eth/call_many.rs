@@ -1,0 +1,106 @@
+//! Calls that build on one another: `eth_callMany`, and what `debug_traceCallMany` shares with it.
+
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
+    methods::{
+        args::Args,
+        eth::evm::{RunError, Simulation, halt_text},
+        registry::Registry,
+        trace::state_inside_block,
+    },
+};
+use alloy_rpc_types_eth::{
+    BlockOverrides, Bundle, EthCallResponse, StateContext, TransactionIndex, TransactionRequest,
+    state::StateOverride,
+};
+use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
+use revm::{
+    DatabaseCommit,
+    context::{TxEnv, result::ExecutionResult},
+};
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.call("eth_callMany", 4, call_many);
+}
+
+/// Bundles of calls, and the state that they begin with.
+pub(crate) struct Bundles<'a> {
+    simulation: Simulation<'a>,
+    bundles: Vec<Bundle>,
+}
+
+impl<'a> Bundles<'a> {
+    /// Arguments 0 (the bundles) and 1 (block, and the place in it; behind all its transactions where none is named).
+    pub(crate) fn prepare(
+        api: &Api,
+        args: &Args,
+        overrides: (Option<StateOverride>, Option<BlockOverrides>),
+        cancel: &'a CancelToken,
+    ) -> RpcResult<Self> {
+        let bundles: Vec<Bundle> = args.required(0)?;
+        let count: usize = bundles.iter().map(|bundle| bundle.transactions.len()).sum();
+        if count == 0 {
+            return Err(RpcError::invalid_params("bundles are empty."));
+        }
+        if count > RPC_SIMULATED_CALL_COUNT_MAX {
+            let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
+            return Err(RpcError::new(REQUEST_TOO_LARGE, text));
+        }
+        let context: StateContext = args.optional(1)?.unwrap_or_default();
+        let block = context.block_number.unwrap_or_default();
+        let simulation = match context.transaction_index {
+            Some(TransactionIndex::Index(index)) => {
+                state_inside_block(api, block, index, overrides, cancel)?
+            }
+            Some(TransactionIndex::All) | None => Simulation::at(api, block, overrides, cancel)?,
+        };
+        Ok(Self { simulation, bundles })
+    }
+
+    /// One list of results for each bundle. `run` keeps what a call changes for those after it.
+    pub(crate) fn run<T>(
+        self,
+        mut run: impl FnMut(&mut Simulation<'a>, TxEnv) -> RpcResult<T>,
+    ) -> RpcResult<Vec<Vec<T>>> {
+        let Self { mut simulation, bundles } = self;
+        let env = simulation.env.clone();
+        let mut results = Vec::with_capacity(bundles.len());
+        for Bundle { transactions, block_override } in bundles {
+            simulation.env = env.clone();
+            simulation.override_block(block_override);
+            let env = simulation.env.clone();
+            let mut run_one = |request: TransactionRequest| {
+                // A call that pays nothing has changed the base fee for itself.
+                simulation.env = env.clone();
+                let tx = simulation.transaction(request)?;
+                run(&mut simulation, tx)
+            };
+            results.push(transactions.into_iter().map(&mut run_one).collect::<RpcResult<_>>()?);
+        }
+        Ok(results)
+    }
+}
+
+fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<EthCallResponse>>> {
+    let overrides = (args.optional(2)?, None);
+    Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
+        let mut stopper = simulation.stopper();
+        let failed = |text| EthCallResponse { value: None, error: Some(text) };
+        let ran = match simulation.run_with(tx.clone(), &mut stopper) {
+            Ok(ran) => ran,
+            Err(RunError::Invalid(invalid)) => {
+                return Ok(failed(simulation.invalid_text(&invalid, &tx)));
+            }
+            Err(RunError::Other(error)) => return Err(error),
+        };
+        simulation.state.commit(ran.state);
+        Ok(match ran.result {
+            ExecutionResult::Success { output, .. } => {
+                EthCallResponse { value: Some(output.into_data()), error: None }
+            }
+            ExecutionResult::Revert { output, .. } => failed(revert_text(&output)),
+            ExecutionResult::Halt { reason, .. } => failed(halt_text(&reason)),
+        })
+    })
+}

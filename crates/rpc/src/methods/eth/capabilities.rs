@@ -1,0 +1,64 @@
+//! `eth_capabilities`: what a router may ask this node for.
+
+use crate::{context::api::Api, methods::registry::Registry};
+use alloy_primitives::{B256, U64};
+use serde::Serialize;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.quick("eth_capabilities", 0, |api, _| Ok(capabilities(api)));
+}
+
+#[derive(Debug, Serialize)]
+struct Capabilities {
+    head: Head,
+    state: Resource,
+    tx: Resource,
+    logs: Resource,
+    receipts: Resource,
+    blocks: Resource,
+    stateproofs: Resource,
+}
+
+#[derive(Debug, Serialize)]
+struct Head {
+    number: U64,
+    hash: B256,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Resource {
+    disabled: bool,
+    oldest_block: U64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delete_strategy: Option<DeleteStrategy>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum DeleteStrategy {
+    /// Data are deleted after this many blocks.
+    Window { retention_blocks: U64 },
+}
+
+/// Blocks and receipts stay for good; states for as long as the operator wants.
+fn capabilities(api: &Api) -> Capabilities {
+    let head = api.store.head();
+    let kept = Resource { disabled: false, oldest_block: U64::ZERO, delete_strategy: None };
+    let history = api.store.history_blocks();
+    let window = DeleteStrategy::Window { retention_blocks: U64::from(history) };
+    let state = Resource {
+        oldest_block: U64::from(api.store.oldest_state()),
+        delete_strategy: (history != u64::MAX).then_some(window),
+        ..kept
+    };
+    Capabilities {
+        head: Head { number: U64::from(head.number), hash: head.hash() },
+        state,
+        tx: kept,
+        logs: kept,
+        receipts: kept,
+        blocks: kept,
+        stateproofs: state,
+    }
+}

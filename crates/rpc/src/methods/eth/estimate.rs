@@ -1,0 +1,195 @@
+//! `eth_estimateGas`: geth's binary search for the lowest gas limit that a call succeeds with.
+
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{RpcError, RpcResult},
+    methods::{
+        args::Args,
+        eth::evm::{RunError, Simulation, fee_cap, halt_text},
+        registry::Registry,
+    },
+};
+use alloy_eips::{BlockId, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
+use alloy_primitives::{TxKind, U64, U256};
+use alloy_rpc_types_eth::TransactionRequest;
+use revm::{
+    Database,
+    context::{
+        TxEnv,
+        result::{ExecutionResult, HaltReason, InvalidTransaction},
+    },
+    primitives::hardfork::SpecId,
+};
+
+/// Gas of a plain transfer to an account that exists.
+const TRANSFER_GAS: u64 = 21_000;
+/// The least gas of a transaction from Amsterdam on (EIP-2780).
+const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
+/// Gas that a call with value hands on for free (EIP-150).
+const CALL_STIPEND: u64 = 2_300;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.call("eth_estimateGas", 4, estimate_gas);
+}
+
+pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<U64> {
+    let request: TransactionRequest = args.required(0)?;
+    let block = match args.block(1)? {
+        // The transaction will be in the next block, whose time clients may have set.
+        block if block == BlockId::latest() && api.development.is_some() => BlockId::pending(),
+        block => block,
+    };
+    let overrides = (args.optional(2)?, args.optional(3)?);
+    let mut simulation = Simulation::at(api, block, overrides, cancel)?;
+    if block == BlockId::latest()
+        && let Some(next) =
+            api.next_base_fee().filter(|next| fee_cap(&request) >= U256::from(*next))
+    {
+        // The transaction will be in a later block: a fee that the next one takes is enough.
+        let base_fee = &mut simulation.env.block_env.basefee;
+        *base_fee = next.min(*base_fee);
+    }
+    let amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
+    let gas_min = if amsterdam { TX_GAS_MIN_AMSTERDAM } else { TRANSFER_GAS };
+    let mut high = match request.gas {
+        Some(gas) if gas >= gas_min => gas,
+        _ => simulation.env.block_env.gas_limit,
+    };
+    if amsterdam {
+        // What a transaction asks for beyond the cap is for state gas alone (EIP-8037), as in a block.
+        simulation.env.cfg_env.tx_gas_limit_cap = None;
+    } else if simulation.env.cfg_env.spec >= SpecId::OSAKA && !api.spec().exemptions().any_gas_limit
+    {
+        high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
+    }
+    high = high.min(gas_allowance(&mut simulation, &request)?).min(simulation.gas_cap());
+    let tx = simulation.transaction(request)?;
+    let mut search = Search { simulation, tx };
+
+    if search.is_plain_transfer()?
+        && let Some(gas) = search.transfer_gas(high)?
+    {
+        return Ok(U64::from(gas));
+    }
+    search.bisect(high).map(U64::from)
+}
+
+/// The most gas that the sender can pay for.
+fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) -> RpcResult<u64> {
+    let fee_cap = fee_cap(request);
+    if fee_cap.is_zero() {
+        return Ok(u64::MAX);
+    }
+    let sender = request.from.unwrap_or_default();
+    let account = simulation.state.basic(sender).map_err(|e| RpcError::server(e.to_string()))?;
+    let balance = account.unwrap_or_default().balance;
+    // A sender that transfers its whole balance has nothing left for gas.
+    if request.value.is_some_and(|value| value >= balance) {
+        return Err(RpcError::server("insufficient funds for transfer"));
+    }
+    let available = balance - request.value.unwrap_or_default();
+    Ok((available / fee_cap).saturating_to())
+}
+
+/// The result of a run with one gas limit.
+enum Attempt {
+    /// It is enough; gas used after refunds, and at the highest.
+    Ok { used: u64, peak: u64 },
+    /// It is too little.
+    OutOfGas,
+    /// No gas limit helps.
+    Failed(RpcError),
+}
+
+struct Search<'a> {
+    simulation: Simulation<'a>,
+    tx: TxEnv,
+}
+
+impl Search<'_> {
+    fn attempt(&mut self, gas_limit: u64) -> RpcResult<Attempt> {
+        let tx = TxEnv { gas_limit, ..self.tx.clone() };
+        match self.simulation.run(tx.clone()) {
+            Ok(result) => Ok(attempt(&result)),
+            Err(RunError::Invalid(
+                InvalidTransaction::CallGasCostMoreThanGasLimit { .. }
+                | InvalidTransaction::GasFloorMoreThanGasLimit { .. },
+            )) => Ok(Attempt::OutOfGas),
+            Err(RunError::Invalid(invalid)) => {
+                let text = self.simulation.invalid_text(&invalid, &tx);
+                let text = format!("failed with {gas_limit} gas: {text}");
+                Ok(Attempt::Failed(RpcError::server(text)))
+            }
+            Err(RunError::Other(error)) => Err(error),
+        }
+    }
+
+    /// Nothing to run at the other end.
+    fn is_plain_transfer(&mut self) -> RpcResult<bool> {
+        let TxKind::Call(to) = self.tx.kind else { return Ok(false) };
+        if !self.tx.data.is_empty() || !self.tx.authorization_list.is_empty() {
+            return Ok(false);
+        }
+        let account =
+            self.simulation.state.basic(to).map_err(|e| RpcError::server(e.to_string()))?;
+        Ok(account.is_none_or(|account| account.is_empty_code_hash()))
+    }
+
+    /// What a plain transfer takes, whatever it is given; `None` where it fails with all that there is.
+    fn transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
+        for gas in [TRANSFER_GAS.min(high), high] {
+            if let Attempt::Ok { peak, .. } = self.attempt(gas)? {
+                return Ok(Some(peak));
+            }
+        }
+        Ok(None)
+    }
+
+    fn bisect(&mut self, mut high: u64) -> RpcResult<u64> {
+        let (used, peak) = match self.attempt(high)? {
+            Attempt::Ok { used, peak } => (used, peak),
+            Attempt::Failed(error) => return Err(error),
+            Attempt::OutOfGas => {
+                let text = format!("gas required exceeds allowance ({high})");
+                return Err(RpcError::server(text));
+            }
+        };
+        let mut low = used.saturating_sub(1);
+        // What most calls come to: the peak, and the 1/64 that each call holds back (EIP-150).
+        let likely = (peak + CALL_STIPEND) * 64 / 63;
+        if likely < high {
+            self.narrow(likely, &mut low, &mut high)?;
+        }
+        while low + 1 < high {
+            // geth's error ratio of 1.5 %: the exact figure is not worth its runs.
+            if u128::from(high - low) * 1_000 < u128::from(high) * 15 {
+                break;
+            }
+            let middle = low.midpoint(high).min(low.saturating_mul(2));
+            self.narrow(middle, &mut low, &mut high)?;
+        }
+        Ok(high)
+    }
+
+    fn narrow(&mut self, gas: u64, low: &mut u64, high: &mut u64) -> RpcResult<()> {
+        match self.attempt(gas)? {
+            Attempt::Ok { .. } => *high = gas,
+            Attempt::OutOfGas | Attempt::Failed(_) => *low = gas,
+        }
+        Ok(())
+    }
+}
+
+fn attempt(result: &ExecutionResult) -> Attempt {
+    match result {
+        ExecutionResult::Success { gas, .. } => {
+            let peak = gas.total_gas_spent().max(gas.floor_gas());
+            Attempt::Ok { used: gas.tx_gas_used(), peak }
+        }
+        ExecutionResult::Revert { output, .. } => Attempt::Failed(RpcError::revert(output)),
+        ExecutionResult::Halt { reason: HaltReason::OutOfGas(_), .. } => Attempt::OutOfGas,
+        ExecutionResult::Halt { reason, .. } => {
+            Attempt::Failed(RpcError::server(halt_text(reason)))
+        }
+    }
+}

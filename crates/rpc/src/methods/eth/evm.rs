@@ -1,0 +1,313 @@
+//! Running a call on a state, without changing it.
+
+use crate::{
+    context::{
+        api::Api,
+        workers::{CancelToken, timeout_error},
+    },
+    error::{INTERNAL, RpcError, RpcResult},
+    methods::args::Args,
+};
+use alloy_eips::BlockId;
+use alloy_evm::{
+    Evm, EvmEnv, EvmFactory,
+    eth::EthEvmFactory,
+    overrides::{apply_block_overrides, apply_state_overrides},
+    precompiles::{MovePrecompileError, PrecompilesMap},
+    rpc::TryIntoTxEnv,
+};
+use alloy_primitives::{Address, U256};
+use alloy_rpc_types_eth::{
+    BlockOverrides, TransactionRequest,
+    state::{AccountOverride, StateOverride},
+};
+use blockraft_execution::{DatabaseError, StateDatabase, evm_env};
+use blockraft_primitives::limits::RPC_GAS_CAP;
+use blockraft_storage::StateView;
+use revm::{
+    Inspector,
+    context::{
+        TxEnv,
+        result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
+    },
+    database::CacheDB,
+    interpreter::{InstructionResult, Interpreter},
+    primitives::hardfork::SpecId,
+};
+
+/// The state that calls run on, with what they read cached.
+pub(crate) type CallState = CacheDB<StateDatabase<StateView>>;
+
+/// A state, a block environment and the overrides of one request.
+pub(crate) struct Simulation<'a> {
+    pub(crate) state: CallState,
+    pub(crate) env: EvmEnv,
+    /// Accounts that are not as they were; with where to a precompile goes that was there.
+    pub(crate) overridden: Vec<(Address, Option<Address>)>,
+    cancel: &'a CancelToken,
+}
+
+/// Errors that end a run before there is a result.
+pub(crate) enum RunError {
+    /// It cannot be included in any block.
+    Invalid(InvalidTransaction),
+    /// Anything else.
+    Other(RpcError),
+}
+
+impl<'a> Simulation<'a> {
+    /// The state at the block named by argument 1, with the overrides of arguments 2 and 3.
+    pub(crate) fn prepare(api: &Api, args: &Args, cancel: &'a CancelToken) -> RpcResult<Self> {
+        Self::at(api, args.block(1)?, (args.optional(2)?, args.optional(3)?), cancel)
+    }
+
+    /// The state at a block, with overrides of it and of the block.
+    pub(crate) fn at(
+        api: &Api,
+        id: BlockId,
+        (state_overrides, block_overrides): (Option<StateOverride>, Option<BlockOverrides>),
+        cancel: &'a CancelToken,
+    ) -> RpcResult<Self> {
+        let at = api.state(id)?;
+        let env = match id == BlockId::pending() {
+            true => evm_env(&api.spec(), &api.next_header()),
+            false => evm_env(&api.spec(), &at.header),
+        };
+        let mut simulation = Self::new(at.view, env, cancel);
+        simulation.relax_checks();
+        simulation.override_block(block_overrides);
+        simulation.override_state(state_overrides.unwrap_or_default())?;
+        Ok(simulation)
+    }
+
+    /// A state as it is, in an environment.
+    pub(crate) fn new(view: StateView, env: EvmEnv, cancel: &'a CancelToken) -> Self {
+        let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
+        Self { state, env, overridden: Vec::new(), cancel }
+    }
+
+    /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
+    pub(crate) fn relax_checks(&mut self) {
+        let rules = &mut self.env.cfg_env;
+        rules.disable_nonce_check = true;
+        rules.disable_eip3607 = true;
+        rules.disable_block_gas_limit = true;
+        // From Amsterdam on this bounds execution gas, and the rest is for state gas alone (EIP-8037).
+        let amsterdam = rules.spec >= SpecId::AMSTERDAM;
+        rules.tx_gas_limit_cap = Some(if amsterdam { RPC_GAS_CAP } else { u64::MAX });
+    }
+
+    /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
+    pub(crate) fn gas_cap(&self) -> u64 {
+        match self.env.cfg_env.spec >= SpecId::AMSTERDAM {
+            true => self.env.block_env.gas_limit.max(RPC_GAS_CAP),
+            false => RPC_GAS_CAP,
+        }
+    }
+
+    /// Changes what calls see of their block.
+    pub(crate) fn override_block(&mut self, overrides: Option<BlockOverrides>) {
+        if let Some(overrides) = overrides {
+            apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
+        }
+    }
+
+    /// Changes accounts. Precompiles that were moved before are back in their places.
+    pub(crate) fn override_state(&mut self, overrides: StateOverride) -> RpcResult<()> {
+        let moved = |(address, account): (&Address, &AccountOverride)| {
+            (*address, account.move_precompile_to)
+        };
+        self.overridden = overrides.iter().map(moved).collect();
+        if !self.overridden.is_empty() {
+            // Only to see whether it can be done: each run has precompiles of its own.
+            let env = self.env.clone();
+            let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
+            replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
+        }
+        apply_state_overrides(overrides, &mut self.state)
+            .map_err(|error| RpcError::server(error.to_string()))
+    }
+
+    /// Returns an error if the client is gone.
+    pub(crate) fn check_time(&self) -> RpcResult<()> {
+        if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
+    }
+
+    /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
+    /// nothing and sees a base fee of zero, as in geth.
+    pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
+        let gas = request.gas.unwrap_or(u64::MAX).min(self.gas_cap());
+        let mut request = TransactionRequest { gas: Some(gas), ..request };
+        // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
+        let base_fee = u128::from(self.env.block_env.basefee);
+        let short = request.max_fee_per_gas.filter(|fee| (1..base_fee).contains(fee));
+        request.max_fee_per_gas = short.map(|_| base_fee).or(request.max_fee_per_gas);
+        let mut tx: TxEnv = request
+            .try_into_tx_env(&self.env)
+            .map_err(|error| RpcError::server(error.to_string()))?;
+        tx.gas_price = short.unwrap_or(tx.gas_price);
+        if tx.gas_price == 0 {
+            self.env.block_env.basefee = 0;
+        }
+        Ok(tx)
+    }
+
+    /// Runs a transaction; nothing is kept.
+    pub(crate) fn run(&mut self, tx: TxEnv) -> Result<ExecutionResult, RunError> {
+        let mut stopper = self.stopper();
+        self.run_with(tx, &mut stopper).map(|ran| ran.result)
+    }
+
+    /// Runs a transaction under an inspector, which must stop at a cancel. What it changes is not written.
+    pub(crate) fn run_with<I>(
+        &mut self,
+        tx: TxEnv,
+        inspector: &mut I,
+    ) -> Result<ResultAndState, RunError>
+    where
+        I: for<'s> Inspector<<EthEvmFactory as EvmFactory>::Context<&'s mut CallState>>,
+    {
+        let env = self.env.clone();
+        let factory = EthEvmFactory::default();
+        let mut evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
+        replace_precompiles(evm.precompiles_mut(), &self.overridden).map_err(RunError::Other)?;
+        let outcome = evm.transact_raw(tx);
+        self.check_time().map_err(RunError::Other)?;
+        match outcome {
+            Ok(ran) => Ok(ran),
+            Err(EVMError::Transaction(invalid)) => Err(RunError::Invalid(invalid)),
+            Err(error) => Err(RunError::Other(evm_error(error))),
+        }
+    }
+
+    /// geth's words for a transaction that no block could include.
+    pub(crate) fn invalid_text(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> String {
+        let from = tx.caller;
+        match invalid {
+            InvalidTransaction::LackOfFundForMaxFee { fee, balance } => format!(
+                "insufficient funds for gas * price + value: address {from} have {balance} want {fee}"
+            ),
+            InvalidTransaction::CallGasCostMoreThanGasLimit { initial_gas, gas_limit } => {
+                format!("intrinsic gas too low: have {gas_limit}, want {initial_gas}")
+            }
+            InvalidTransaction::GasFloorMoreThanGasLimit { gas_floor, gas_limit } => {
+                format!(
+                    "insufficient gas for floor data gas cost: have {gas_limit}, want {gas_floor}"
+                )
+            }
+            InvalidTransaction::GasPriceLessThanBasefee => {
+                let (price, base_fee) = (tx.gas_price, self.env.block_env.basefee);
+                format!(
+                    "max fee per gas less than block base fee: address {from}, maxFeePerGas: {price}, baseFee: {base_fee}"
+                )
+            }
+            InvalidTransaction::PriorityFeeGreaterThanMaxFee => {
+                "max priority fee per gas higher than max fee per gas".to_owned()
+            }
+            InvalidTransaction::CreateInitCodeSizeLimit => "max initcode size exceeded".to_owned(),
+            InvalidTransaction::NonceOverflowInTransaction => {
+                format!("nonce has max value: address {from}, nonce: {}", tx.nonce)
+            }
+            InvalidTransaction::NonceTooLow { tx, state } => {
+                format!("nonce too low: address {from}, tx: {tx} state: {state}")
+            }
+            InvalidTransaction::NonceTooHigh { tx, state } => {
+                format!("nonce too high: address {from}, tx: {tx} state: {state}")
+            }
+            other => other.to_string(),
+        }
+    }
+
+    /// An inspector that ends a run when its client is gone.
+    pub(crate) fn stopper(&self) -> CancelInspector {
+        CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
+    }
+}
+
+/// Where an account is overridden, no precompile answers any more.
+pub(crate) fn replace_precompiles(
+    precompiles: &mut PrecompilesMap,
+    overridden: &[(Address, Option<Address>)],
+) -> RpcResult<()> {
+    let no_precompile =
+        |address: &Address| RpcError::server(format!("account {address} is not a precompile"));
+    let moves: Vec<_> = overridden.iter().filter_map(|(from, to)| Some((*from, (*to)?))).collect();
+    for (from, to) in &moves {
+        if precompiles.get(from).is_none() {
+            return Err(no_precompile(from));
+        }
+        if overridden.iter().any(|(address, _)| address == to) {
+            return Err(RpcError::server(format!("account {to} is already overridden")));
+        }
+    }
+    precompiles
+        .move_precompiles(moves)
+        .map_err(|MovePrecompileError::NotAPrecompile(address)| no_precompile(&address))?;
+    for (address, target) in overridden {
+        if target.is_none() && precompiles.get(address).is_some() {
+            precompiles.apply_precompile(address, |_| None);
+        }
+    }
+    Ok(())
+}
+
+fn evm_error(error: EVMError<DatabaseError>) -> RpcError {
+    match error {
+        // A tracer that has no room left.
+        EVMError::Custom(text) => RpcError::server(text),
+        error => RpcError::new(INTERNAL, error.to_string()),
+    }
+}
+
+/// Ends a run whose client is gone or whose time is up.
+#[derive(Clone, Debug)]
+pub(crate) struct CancelInspector {
+    cancel: CancelToken,
+    step_count: u8,
+}
+
+impl<CTX> Inspector<CTX> for CancelInspector {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        // Every 256th instruction: a look costs more than most instructions do.
+        self.step_count = self.step_count.wrapping_add(1);
+        if self.step_count == 0 && self.cancel.is_set() {
+            // Each frame up to the first ends in the same way; `run_with` names the real reason.
+            interpreter.halt(InstructionResult::OutOfGas);
+            // So that the caller's next step looks again.
+            self.step_count = u8::MAX;
+        }
+    }
+}
+
+/// geth's words for a run that used up its gas without reverting (`core/vm/errors.go`).
+pub(crate) fn halt_text(reason: &HaltReason) -> String {
+    match reason {
+        HaltReason::OutOfGas(_) => "out of gas",
+        HaltReason::OpcodeNotFound | HaltReason::InvalidFEOpcode | HaltReason::NotActivated => {
+            "invalid opcode: INVALID"
+        }
+        HaltReason::InvalidJump => "invalid jump destination",
+        HaltReason::StackUnderflow => "stack underflow",
+        HaltReason::StackOverflow => "stack limit reached 1024 (1023)",
+        HaltReason::OutOfOffset => "return data out of bounds",
+        HaltReason::CreateCollision => "contract address collision",
+        HaltReason::NonceOverflow => "nonce uint64 overflow",
+        HaltReason::CreateContractSizeLimit => "max code size exceeded",
+        HaltReason::CreateContractStartingWithEF => "invalid code: must not begin with 0xef",
+        HaltReason::CreateInitCodeSizeLimit => "max initcode size exceeded",
+        HaltReason::StateChangeDuringStaticCall | HaltReason::CallNotAllowedInsideStatic => {
+            "write protection"
+        }
+        HaltReason::OutOfFunds => "insufficient balance for transfer",
+        HaltReason::CallTooDeep => "max call depth exceeded",
+        HaltReason::OverflowPayment
+        | HaltReason::PrecompileError
+        | HaltReason::PrecompileErrorWithContext(_) => return reason.to_string(),
+    }
+    .to_owned()
+}
+
+/// The price per gas that the sender must be able to pay; zero for none.
+pub(crate) fn fee_cap(request: &TransactionRequest) -> U256 {
+    U256::from(request.max_fee_per_gas.or(request.gas_price).unwrap_or(0))
+}

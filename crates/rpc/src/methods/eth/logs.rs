@@ -1,0 +1,226 @@
+//! `eth_getLogs`: which logs match, within limits that never make a single block unreadable.
+
+use crate::{
+    context::{
+        api::Api,
+        convert,
+        workers::{CancelToken, read_timeout_error},
+    },
+    error::{RpcError, RpcResult},
+    methods::{args::Args, registry::Registry},
+};
+use alloy_primitives::{Address, B256};
+use alloy_rpc_types_eth::{Filter, FilterBlockOption, Log};
+use blockraft_primitives::{
+    SealedBlock,
+    limits::{
+        RPC_FILTER_ITEM_COUNT_MAX, RPC_LOGS_BLOCK_RANGE_MAX, RPC_LOGS_COUNT_MAX,
+        RPC_RESPONSE_BYTES_MAX,
+    },
+};
+use blockraft_storage::LogQuery;
+use serde::{Deserialize, Deserializer, de::Error as _};
+use serde_json::Value;
+use std::ops::RangeInclusive;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.long_read("eth_getLogs", 1, |api, args, cancel| {
+        api.logs(&LogFilter::required(args, 0)?, cancel)
+    });
+}
+
+/// The logs that a client wants. An empty topic position still requires a topic there, which alloy's filter does not
+/// keep.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogFilter {
+    filter: Filter,
+    topic_count: usize,
+}
+
+impl<'de> Deserialize<'de> for LogFilter {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(deserializer)?;
+        let topic_count = value.get("topics").and_then(Value::as_array).map_or(0, Vec::len);
+        let filter = Filter::deserialize(value).map_err(D::Error::custom)?;
+        Ok(Self { filter, topic_count })
+    }
+}
+
+impl LogFilter {
+    /// The argument at `index`, checked for size and sense; `None` where it is absent.
+    pub(crate) fn argument(args: &Args, index: usize) -> RpcResult<Option<Self>> {
+        let wanted: Option<Self> = args.optional(index)?;
+        let Some(Self { filter, .. }) = &wanted else { return Ok(None) };
+        let longest = filter.topics.iter().map(|topic| topic.len()).max().unwrap_or(0);
+        if longest.max(filter.address.len()) > RPC_FILTER_ITEM_COUNT_MAX {
+            let text = format!(
+                "exceed max addresses or topics per search position ({RPC_FILTER_ITEM_COUNT_MAX})"
+            );
+            return Err(RpcError::invalid_params(text));
+        }
+        let range = filter.get_from_block().zip(filter.get_to_block());
+        if range.is_some_and(|(from, to)| from > to) {
+            return Err(reversed_range());
+        }
+        Ok(wanted)
+    }
+
+    /// Likewise, where it must be there.
+    pub(crate) fn required(args: &Args, index: usize) -> RpcResult<Self> {
+        Self::argument(args, index)?.ok_or_else(|| RpcError::missing_argument(index))
+    }
+
+    /// The blocks that it names.
+    pub(crate) fn blocks(&self) -> FilterBlockOption {
+        self.filter.block_option
+    }
+
+    /// The matching logs of one block. The filter's own block range is ignored.
+    pub(crate) fn matching_logs<'a>(
+        &'a self,
+        block: &'a SealedBlock,
+    ) -> impl Iterator<Item = Log> + 'a {
+        let Self { filter, topic_count } = self;
+        let possible = filter.matches_bloom(block.header.logs_bloom);
+        let logs = possible.then(|| convert::logs(block)).into_iter().flatten();
+        logs.filter(|log| {
+            let topics = log.inner.topics();
+            topics.len() >= *topic_count
+                && filter.matches_address(log.inner.address)
+                && filter.matches_topics(topics)
+        })
+    }
+
+    /// The query for the log index, sorted so that equal filters give equal queries.
+    fn query(&self, from: u64, to: u64) -> LogQuery {
+        let mut addresses: Vec<Address> = self.filter.address.iter().copied().collect();
+        addresses.sort_unstable();
+        let topics = self.filter.topics.each_ref().map(|topic| {
+            let mut topics: Vec<B256> = topic.iter().copied().collect();
+            topics.sort_unstable();
+            topics
+        });
+        LogQuery { from, to, addresses, topics }
+    }
+}
+
+impl Api {
+    /// The logs that match, in the order of the chain.
+    pub(crate) fn logs(&self, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
+        match filter.blocks() {
+            FilterBlockOption::AtBlockHash(hash) => {
+                let block = self.block(hash.into())?;
+                let block = block.ok_or_else(|| RpcError::server("unknown block"))?;
+                Ok(filter.matching_logs(&block).collect())
+            }
+            FilterBlockOption::Range { from_block, to_block } => {
+                let head = self.store.head_number();
+                let from = from_block.map_or(head, |tag| self.number(tag, head));
+                let to = to_block.map_or(head, |tag| self.number(tag, head));
+                check_range(from, to, head)?;
+                self.logs_between(filter, from, to, cancel)
+            }
+        }
+    }
+
+    /// The logs that match in blocks `from` to `to`, which exist.
+    pub(crate) fn logs_between(
+        &self,
+        filter: &LogFilter,
+        from: u64,
+        to: u64,
+        cancel: &CancelToken,
+    ) -> RpcResult<Vec<Log>> {
+        check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
+        let (mut logs, mut data_bytes) = (Vec::new(), 0);
+        for number in self.store.blocks_with_logs(&filter.query(from, to))? {
+            if cancel.is_set() {
+                return Err(read_timeout_error());
+            }
+            let Some(block) = self.store.block(number)? else { continue };
+            let before = logs.len();
+            logs.extend(filter.matching_logs(&block));
+            // In an answer, a byte has two digits.
+            data_bytes +=
+                logs[before..].iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
+            let is_too_much =
+                logs.len() > RPC_LOGS_COUNT_MAX || data_bytes > RPC_RESPONSE_BYTES_MAX as usize;
+            // One block is always answered whole.
+            if is_too_much && number > from {
+                let fits = number - 1;
+                let text = format!(
+                    "query exceeds max results {RPC_LOGS_COUNT_MAX}, retry with the range {from:#x}-{fits:#x}"
+                );
+                return Err(RpcError::invalid_params(text));
+            }
+            if is_too_much && to > from {
+                let text = format!(
+                    "query exceeds max results {RPC_LOGS_COUNT_MAX}, retry with the range {from:#x}-{from:#x}"
+                );
+                return Err(RpcError::invalid_params(text));
+            }
+        }
+        Ok(logs)
+    }
+}
+
+/// Bytes that a log takes in an answer beside its data, at most.
+const LOG_BYTES: usize = 900;
+
+impl Api {
+    /// The matching logs of some blocks, which exist, as far as they fit into one answer, and the last block that they are
+    /// of. One block is always answered whole.
+    pub(crate) fn logs_that_fit(
+        &self,
+        filter: &LogFilter,
+        blocks: RangeInclusive<u64>,
+        cancel: &CancelToken,
+    ) -> RpcResult<(Vec<Log>, u64)> {
+        let (from, to) = blocks.into_inner();
+        let to = to.min(from.saturating_add(RPC_LOGS_BLOCK_RANGE_MAX - 1));
+        let (mut logs, mut room) = (Vec::new(), RPC_RESPONSE_BYTES_MAX as usize);
+        for number in self.store.blocks_with_logs(&filter.query(from, to))? {
+            if cancel.is_set() {
+                return Err(read_timeout_error());
+            }
+            let Some(block) = self.store.block(number)? else { continue };
+            let of_block: Vec<Log> = filter.matching_logs(&block).collect();
+            let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
+            let left = room.checked_sub(size);
+            let fits = left.is_some() && logs.len() + of_block.len() <= RPC_LOGS_COUNT_MAX;
+            if !fits && !logs.is_empty() {
+                return Ok((logs, number - 1));
+            }
+            room = left.unwrap_or(0);
+            logs.extend(of_block);
+        }
+        Ok((logs, to))
+    }
+}
+
+/// Whether a query may ask for blocks `from` to `to`.
+pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
+    if from > to {
+        return Err(reversed_range());
+    }
+    // Cut short, the answer would look complete to a client that knows the head from another node.
+    if to > head {
+        return Err(RpcError::invalid_params("block range extends beyond current head block"));
+    }
+    Ok(())
+}
+
+/// Whether they are few enough to be looked through at once.
+pub(crate) fn check_range_len(from: u64, to: u64, most: u64) -> RpcResult<()> {
+    if to - from < most {
+        return Ok(());
+    }
+    let fits = from + most - 1;
+    let text =
+        format!("query exceeds max block range {most}, retry with the range {from:#x}-{fits:#x}");
+    Err(RpcError::invalid_params(text))
+}
+
+fn reversed_range() -> RpcError {
+    RpcError::invalid_params("invalid block range params")
+}

@@ -1,0 +1,45 @@
+//! The state of a simulated block, which notes what is loaded and changed (EIP-7928).
+
+use crate::methods::eth::evm::CallState;
+use alloy_primitives::{Address, B256, U256, map::AddressMap};
+use blockraft_execution::{AccessListBuilder, DatabaseError};
+use revm::{
+    Database, DatabaseCommit,
+    state::{Account, AccountInfo, Bytecode},
+};
+
+/// A state that records what is loaded and changed. Notes nothing before Amsterdam.
+#[derive(Debug)]
+pub(super) struct AccessRecorder<'a> {
+    pub(super) state: &'a mut CallState,
+    pub(super) accesses: Option<&'a mut AccessListBuilder>,
+}
+
+impl Database for AccessRecorder<'_> {
+    type Error = DatabaseError;
+
+    fn basic(&mut self, address: Address) -> Result<Option<AccountInfo>, Self::Error> {
+        self.state.basic(address)
+    }
+
+    fn code_by_hash(&mut self, code_hash: B256) -> Result<Bytecode, Self::Error> {
+        self.state.code_by_hash(code_hash)
+    }
+
+    fn storage(&mut self, address: Address, slot: U256) -> Result<U256, Self::Error> {
+        self.state.storage(address, slot)
+    }
+
+    fn block_hash(&mut self, number: u64) -> Result<B256, Self::Error> {
+        self.state.block_hash(number)
+    }
+}
+
+impl DatabaseCommit for AccessRecorder<'_> {
+    fn commit(&mut self, changes: AddressMap<Account>) {
+        if let Some(accesses) = &mut self.accesses {
+            changes.iter().for_each(|(address, account)| accesses.add(*address, account));
+        }
+        self.state.commit(changes);
+    }
+}

@@ -1,0 +1,42 @@
+//! What simulated blocks changed, for the state root.
+
+use crate::methods::eth::evm::CallState;
+use alloy_primitives::Address;
+use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
+use revm::database::{AccountState, DbAccount};
+
+/// All that differs from the state below, and some that does not, sorted. Without codes: a root needs none.
+/// Before EIP-161 empty accounts stay.
+pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
+    let changed =
+        |(address, account): (&Address, &DbAccount)| change(*address, account, keeps_empty);
+    let mut accounts: Vec<AccountDiff> = state.cache.accounts.iter().filter_map(changed).collect();
+    accounts.sort_unstable_by_key(|account| account.address);
+    StateDiff { accounts, codes: Vec::new() }
+}
+
+fn change(address: Address, account: &DbAccount, keeps_empty: bool) -> Option<AccountDiff> {
+    let is_gone = match account.account_state {
+        // Only read.
+        AccountState::None => return None,
+        AccountState::NotExisting => true,
+        AccountState::Touched | AccountState::StorageCleared => {
+            account.info.is_empty() && !keeps_empty
+        }
+    };
+    if is_gone {
+        let change = AccountChange::Deleted;
+        return Some(AccountDiff { address, change, storage_wiped: true, storage: Vec::new() });
+    }
+    let info = &account.info;
+    let now = Account { nonce: info.nonce, balance: info.balance, code_hash: info.code_hash };
+    let slot = |(slot, value): (&_, &_)| SlotChange { slot: *slot, value: *value };
+    let mut storage: Vec<SlotChange> = account.storage.iter().map(slot).collect();
+    storage.sort_unstable_by_key(|change| change.slot);
+    Some(AccountDiff {
+        address,
+        change: AccountChange::Set(now),
+        storage_wiped: account.account_state == AccountState::StorageCleared,
+        storage,
+    })
+}

@@ -1,0 +1,96 @@
+//! Which blocks a simulation has: their numbers, times and headers before they run.
+
+use super::{BlockCalls, HeaderOverrides};
+use crate::error::{BLOCK_NUMBER_ORDER, BLOCK_TIME_ORDER, REQUEST_TOO_LARGE, RpcError, RpcResult};
+use alloy_consensus::{Header, Sealed};
+use alloy_eips::eip4895::Withdrawals;
+use alloy_primitives::{U256, aliases::U64};
+use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
+use blockraft_execution::{BlockAttributes, next_header};
+use blockraft_primitives::{ChainSpec, limits::RPC_SIMULATED_BLOCK_COUNT_MAX};
+
+/// Seconds between two blocks of which the later names no time.
+const BLOCK_SECONDS: u64 = 12;
+
+/// A block to run, with the time that it has. Its number is the one after its parent's.
+#[derive(Debug, Default)]
+pub(super) struct PlannedBlock {
+    time: u64,
+    pub(super) overrides: BlockOverrides,
+    pub(super) withdrawals: Withdrawals,
+    pub(super) state_overrides: Option<StateOverride>,
+    pub(super) calls: Vec<TransactionRequest>,
+}
+
+/// Gives every block its place after `base`. Numbers that are left out become empty blocks.
+pub(super) fn plan(base: &Header, blocks: Vec<BlockCalls>) -> RpcResult<Vec<PlannedBlock>> {
+    let mut planned: Vec<PlannedBlock> = Vec::with_capacity(blocks.len());
+    let mut last_time = base.timestamp;
+    for BlockCalls { block_overrides, state_overrides, calls } in blocks {
+        let HeaderOverrides { fields, withdrawals } = block_overrides.unwrap_or_default();
+        let last_number = base.number + planned.len() as u64;
+        let number = number_after(last_number, fields.number)?;
+        if number - base.number > RPC_SIMULATED_BLOCK_COUNT_MAX {
+            return Err(RpcError::new(REQUEST_TOO_LARGE, "too many blocks"));
+        }
+        for _ in last_number + 1..number {
+            last_time = last_time.saturating_add(BLOCK_SECONDS);
+            planned.push(PlannedBlock { time: last_time, ..PlannedBlock::default() });
+        }
+        let time = fields.time.unwrap_or_else(|| last_time.saturating_add(BLOCK_SECONDS));
+        if time <= last_time {
+            let text = format!("block timestamps must be in order: {time} <= {last_time}");
+            return Err(RpcError::new(BLOCK_TIME_ORDER, text));
+        }
+        last_time = time;
+        planned.push(PlannedBlock {
+            time,
+            overrides: fields,
+            withdrawals: withdrawals.unwrap_or_default(),
+            state_overrides,
+            calls,
+        });
+    }
+    Ok(planned)
+}
+
+fn number_after(last: u64, wanted: Option<U256>) -> RpcResult<u64> {
+    let number = wanted.map_or(last + 1, |number| number.saturating_to());
+    if number <= last {
+        let text = format!("block numbers must be in order: {number} <= {last}");
+        return Err(RpcError::new(BLOCK_NUMBER_ORDER, text));
+    }
+    Ok(number)
+}
+
+impl PlannedBlock {
+    /// The header as far as it is known before the block runs. What is not overridden stays as it is in the
+    /// parent; only where the rules of real blocks are asked for, the base fee follows from it.
+    pub(super) fn header(
+        &self,
+        spec: &ChainSpec,
+        parent: &Sealed<Header>,
+        base_fee_moves: bool,
+    ) -> Header {
+        let overrides = &self.overrides;
+        let attributes = BlockAttributes {
+            timestamp: self.time,
+            fee_recipient: overrides.coinbase.unwrap_or(parent.beneficiary),
+            gas_limit: parent.gas_limit,
+            prev_randao: overrides.random.unwrap_or_default(),
+            parent_beacon_block_root: overrides.beacon_root,
+            withdrawals: self.withdrawals.to_vec(),
+            gasless: !base_fee_moves,
+            ..BlockAttributes::default()
+        };
+        let mut header = next_header(spec, parent, &attributes);
+        header.gas_limit = overrides.gas_limit.unwrap_or(parent.gas_limit);
+        if !header.difficulty.is_zero() {
+            header.difficulty = overrides.difficulty.unwrap_or(parent.difficulty);
+        }
+        if let (Some(base_fee), Some(wanted)) = (&mut header.base_fee_per_gas, overrides.base_fee) {
+            *base_fee = wanted.saturating_to::<U64>().to();
+        }
+        header
+    }
+}

@@ -1,0 +1,364 @@
+//! Runs simulated blocks, each on the state that the one before left.
+
+use super::{
+    Options, accesses::AccessRecorder, changes::changes, logs::CallLogs, plan::PlannedBlock,
+};
+use crate::{
+    context::{api::Api, block_id::BlockState, convert, workers::CancelToken},
+    error::{
+        BASE_FEE_TOO_LOW, BLOCK_GAS_LIMIT, INIT_CODE_SIZE, INSUFFICIENT_FUNDS, INTERNAL,
+        INTRINSIC_GAS, INVALID_PARAMS, NONCE_TOO_HIGH, NONCE_TOO_LOW, REVERT, RpcError, RpcResult,
+        VM_ERROR, revert_text,
+    },
+    methods::eth::evm::{CallState, RunError, Simulation, halt_text},
+};
+use alloy_consensus::{
+    Eip658Value, Header, Sealable, Sealed, Transaction as _, proofs::calculate_transaction_root,
+    transaction::Recovered,
+};
+use alloy_eips::{
+    eip4895::{Withdrawal, Withdrawals},
+    eip7685::Requests,
+    eip7928::compute_block_access_list_hash,
+};
+use alloy_evm::{EvmFactory, ToTxEnv, block::BlockExecutionError, eth::EthEvmFactory};
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{B256, Log, Signature, TxKind, U256};
+use alloy_rpc_types_eth::{
+    TransactionRequest,
+    simulate::{SimCallResult, SimulateError, SimulatedBlock},
+};
+use blockraft_execution::{
+    AccessListBuilder, GasUsed, after_transactions, before_transactions, evm_env,
+};
+use blockraft_primitives::{Receipt, SealedBlock, Transaction, limits::RPC_GAS_CAP};
+use blockraft_validation::receipts_root_and_bloom;
+use revm::{
+    Database, DatabaseCommit,
+    context::{
+        Cfg, TxEnv,
+        result::{ExecutionResult, InvalidTransaction},
+    },
+    context_interface::block::BlobExcessGasAndPrice,
+    primitives::hardfork::SpecId,
+};
+use std::sync::Arc;
+
+/// A simulation between two of its blocks.
+pub(super) struct Simulator<'a> {
+    api: &'a Api,
+    options: Options,
+    simulation: Simulation<'a>,
+    /// Number of the block that everything stands on.
+    base: u64,
+    parent: Sealed<Header>,
+    /// Gas that the request may still use.
+    gas_left: u64,
+}
+
+/// The calls of a block that ran so far.
+#[derive(Default)]
+struct BlockResults {
+    transactions: Vec<Transaction>,
+    receipts: Vec<Receipt>,
+    gas_used: GasUsed,
+    /// From Amsterdam on.
+    accesses: Option<AccessListBuilder>,
+    steps: u64,
+    /// One a call: what it answered, and what it logged with the ether that it moved.
+    results: Vec<(SimCallResult, Vec<Log>)>,
+}
+
+impl BlockResults {
+    /// The state for the block's next step: what comes before the calls, each of them, and what comes after.
+    fn recorder<'s>(&'s mut self, state: &'s mut CallState) -> AccessRecorder<'s> {
+        if let Some(accesses) = &mut self.accesses {
+            accesses.begin_step(self.steps);
+            self.steps += 1;
+        }
+        AccessRecorder { state, accesses: self.accesses.as_mut() }
+    }
+
+    fn take_access_list_hash(&mut self) -> Option<B256> {
+        let list = self.accesses.take()?.into_list();
+        Some(compute_block_access_list_hash(&list))
+    }
+}
+
+impl<'a> Simulator<'a> {
+    pub(super) fn new(
+        api: &'a Api,
+        base: BlockState,
+        options: Options,
+        cancel: &'a CancelToken,
+    ) -> Self {
+        let env = evm_env(&api.spec(), &base.header);
+        Self {
+            api,
+            options,
+            simulation: Simulation::new(base.view, env, cancel),
+            base: base.header.number,
+            parent: base.header,
+            gas_left: RPC_GAS_CAP,
+        }
+    }
+
+    pub(super) fn run(&mut self, block: PlannedBlock) -> RpcResult<SimulatedBlock> {
+        self.simulation.check_time()?;
+        let spec = self.api.spec();
+        let base_fee_moves = self.options.validation && !self.api.is_gasless();
+        let mut header = block.header(&spec, &self.parent, base_fee_moves);
+        self.prepare(&header, &block);
+        let PlannedBlock { calls, withdrawals, state_overrides, .. } = block;
+        self.simulation.override_state(state_overrides.unwrap_or_default())?;
+        let accesses = header.block_access_list_hash.map(|_| AccessListBuilder::default());
+        let mut ran = BlockResults { accesses, ..BlockResults::default() };
+        self.begin_block(&header, &mut ran)?;
+        for call in calls {
+            self.call(&header, call, &mut ran)?;
+        }
+        let requests = self.end_block(&mut ran, &withdrawals)?;
+
+        let (receipts_root, logs_bloom) = receipts_root_and_bloom(&ran.transactions, &ran.receipts);
+        header.receipts_root = receipts_root;
+        header.logs_bloom = logs_bloom;
+        header.gas_used = ran.gas_used.in_header();
+        header.block_access_list_hash = ran.take_access_list_hash();
+        header.requests_hash = header.requests_hash.map(|_| requests.requests_hash());
+        let blob_gas = ran.transactions.iter().filter_map(|tx| tx.blob_gas_used()).sum();
+        header.blob_gas_used = header.blob_gas_used.map(|_| blob_gas);
+        let envelopes: Vec<_> = ran.transactions.iter().map(|tx| tx.inner()).collect();
+        header.transactions_root = calculate_transaction_root(&envelopes);
+        header.state_root = self.state_root(header.number)?;
+        let withdrawals = header.withdrawals_root.map(|_| withdrawals);
+        self.parent = header.seal_slow();
+        Ok(answer(ran, self.parent.clone(), withdrawals, self.options))
+    }
+
+    /// The environment of a block's calls.
+    fn prepare(&mut self, header: &Header, block: &PlannedBlock) {
+        let simulation = &mut self.simulation;
+        simulation.env = evm_env(&self.api.spec(), header);
+        simulation.relax_checks();
+        simulation.env.cfg_env.disable_nonce_check = !self.options.validation;
+        if header.block_access_list_hash.is_some() {
+            // What a call asks for beyond the cap is for state gas alone, as in a real block (EIP-8037).
+            simulation.env.cfg_env.tx_gas_limit_cap = None;
+        }
+        if let (Some(blobs), Some(price)) =
+            (&mut simulation.env.block_env.blob_excess_gas_and_price, block.overrides.blob_base_fee)
+        {
+            let blob_gasprice = price.saturating_to();
+            *blobs = BlobExcessGasAndPrice { blob_gasprice, ..*blobs };
+        }
+        let parent = (U256::from(self.parent.number), self.parent.hash());
+        simulation.state.cache.block_hashes.extend([parent]);
+    }
+
+    fn begin_block(&mut self, header: &Header, ran: &mut BlockResults) -> RpcResult<()> {
+        let env = self.simulation.env.clone();
+        let state = ran.recorder(&mut self.simulation.state);
+        let mut evm = EthEvmFactory::default().create_evm(state, env);
+        before_transactions(&self.api.spec(), &mut evm, header).map_err(broken_block)
+    }
+
+    fn end_block(
+        &mut self,
+        ran: &mut BlockResults,
+        withdrawals: &[Withdrawal],
+    ) -> RpcResult<Requests> {
+        let env = self.simulation.env.clone();
+        let receipts = std::mem::take(&mut ran.receipts);
+        let state = ran.recorder(&mut self.simulation.state);
+        let mut evm = EthEvmFactory::default().create_evm(state, env);
+        let requests = after_transactions(&self.api.spec(), &mut evm, &receipts, &[], withdrawals);
+        drop(evm);
+        ran.receipts = receipts;
+        requests.map_err(broken_block)
+    }
+
+    fn state_root(&self, number: u64) -> RpcResult<B256> {
+        let keeps_empty = !self.api.spec().is_spurious_dragon_active_at_block(number);
+        let changes = changes(&self.simulation.state, keeps_empty);
+        Ok((self.api.roots)(self.base, &changes)?)
+    }
+
+    fn call(
+        &mut self,
+        header: &Header,
+        call: TransactionRequest,
+        ran: &mut BlockResults,
+    ) -> RpcResult<()> {
+        let tx = self.transaction(header, call, &ran.gas_used)?;
+        let (result, logs) = self.transact(&tx, ran)?;
+        let gas_used = GasUsed::of(result.gas(), self.simulation.env.cfg_env.spec);
+        ran.gas_used += gas_used;
+        self.gas_left = self.gas_left.saturating_sub(gas_used.paid);
+        ran.results.push((call_result(&result), logs));
+        ran.receipts.push(Receipt {
+            status: self.status(header.number, result.is_success())?,
+            cumulative_gas_used: ran.gas_used.paid,
+            logs: result.into_logs(),
+        });
+        ran.transactions.push(tx);
+        Ok(())
+    }
+
+    /// Runs a transaction and keeps what it changes.
+    fn transact(
+        &mut self,
+        tx: &Transaction,
+        block: &mut BlockResults,
+    ) -> RpcResult<(ExecutionResult, Vec<Log>)> {
+        let Options { validation, trace_transfers, .. } = self.options;
+        let mut env: TxEnv = tx.as_ref().to_tx_env();
+        let last_nonce = env.nonce == u64::MAX;
+        if last_nonce && validation {
+            return Err(self.refusal(&InvalidTransaction::NonceOverflowInTransaction, &env));
+        }
+        if last_nonce {
+            // The EVM never takes it; without validation, as in geth, nonces begin again after it.
+            env.nonce = 0;
+        }
+        // A call without a price pays nothing, unless the rules of real blocks are asked for.
+        let is_free = tx.max_fee_per_gas() == 0 && tx.max_priority_fee_per_gas().unwrap_or(0) == 0;
+        self.simulation.env.cfg_env.disable_base_fee = is_free && !validation;
+        // From Amsterdam on the EVM itself logs them (EIP-7708).
+        let trace_transfers = trace_transfers && block.accesses.is_none();
+        let mut inspector = (CallLogs::new(trace_transfers), self.simulation.stopper());
+        let mut ran = match self.simulation.run_with(env.clone(), &mut inspector) {
+            Ok(ran) => ran,
+            Err(RunError::Invalid(invalid)) => return Err(self.refusal(&invalid, &env)),
+            Err(RunError::Other(error)) => return Err(error),
+        };
+        if last_nonce && let Some(sender) = ran.state.get_mut(&env.caller) {
+            sender.info.nonce = 0;
+        }
+        block.recorder(&mut self.simulation.state).commit(ran.state);
+        let logs = match block.accesses.is_some() {
+            true => ran.result.logs().to_vec(),
+            false => inspector.0.into_logs(),
+        };
+        Ok((ran.result, logs))
+    }
+
+    fn refusal(&self, invalid: &InvalidTransaction, tx: &TxEnv) -> RpcError {
+        let text = self.simulation.invalid_text(invalid, tx);
+        RpcError::new(code(invalid), format!("err: {text} (supplied gas {})", tx.gas_limit))
+    }
+
+    /// Before EIP-658 a receipt has a state root there.
+    fn status(&self, number: u64, is_success: bool) -> RpcResult<Eip658Value> {
+        match self.api.spec().is_byzantium_active_at_block(number) {
+            true => Ok(Eip658Value::Eip658(is_success)),
+            false => self.state_root(number).map(Eip658Value::PostState),
+        }
+    }
+
+    /// The transaction that a call stands for, with what it leaves out, and with no signature.
+    fn transaction(
+        &mut self,
+        header: &Header,
+        mut call: TransactionRequest,
+        gas_used: &GasUsed,
+    ) -> RpcResult<Transaction> {
+        let sender = call.from.unwrap_or_default();
+        let chain_id = self.api.spec().chain_id;
+        let (have, want) = (call.chain_id.unwrap_or(chain_id), chain_id);
+        if have != want {
+            let text = format!("chainId does not match node's (have={have}, want={want})");
+            return Err(RpcError::server(text));
+        }
+        let required = call.gas.unwrap_or_else(|| header.gas_limit - gas_used.in_header());
+        let cfg = &self.simulation.env.cfg_env;
+        let cap = (cfg.spec >= SpecId::AMSTERDAM).then(|| cfg.tx_gas_limit_cap());
+        gas_used.check_room(header.gas_limit, required, cap).map_err(|remaining| {
+            let text =
+                format!("block gas limit reached: remaining: {remaining}, required: {required}");
+            RpcError::new(BLOCK_GAS_LIMIT, text)
+        })?;
+        if call.nonce.is_none() {
+            let account = self.simulation.state.basic(sender);
+            let account = account.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+            call.nonce = Some(account.unwrap_or_default().nonce);
+        }
+        call.gas = Some(required.min(self.gas_left));
+        call.chain_id = Some(chain_id);
+        call.to.get_or_insert(TxKind::Create);
+        if header.base_fee_per_gas.is_none() {
+            call.gas_price.get_or_insert(0);
+        } else if call.gas_price.is_none() {
+            call.max_fee_per_gas.get_or_insert(0);
+            call.max_priority_fee_per_gas.get_or_insert(0);
+        }
+        call.max_fee_per_blob_gas.get_or_insert(0);
+        let tx =
+            call.build_consensus_tx().map_err(|problem| RpcError::invalid_params(problem.error))?;
+        let unsigned = Signature::new(U256::ZERO, U256::ZERO, false);
+        Ok(Arc::new(Recovered::new_unchecked(tx.into_envelope(unsigned), sender)))
+    }
+}
+
+fn broken_block(error: BlockExecutionError) -> RpcError {
+    RpcError::server(error.to_string())
+}
+
+/// The result of a call without its logs, which name the block that it is in.
+fn call_result(ran: &ExecutionResult) -> SimCallResult {
+    let error = match ran {
+        ExecutionResult::Success { .. } => None,
+        ExecutionResult::Revert { output, .. } => Some(SimulateError {
+            code: REVERT,
+            message: revert_text(output),
+            data: Some(output.clone()),
+        }),
+        ExecutionResult::Halt { reason, .. } => {
+            Some(SimulateError { code: VM_ERROR, message: halt_text(reason), data: None })
+        }
+    };
+    let output = if ran.is_success() { ran.output().cloned() } else { None };
+    let gas = ran.gas();
+    SimCallResult {
+        return_data: output.unwrap_or_default(),
+        logs: Vec::new(),
+        gas_used: gas.tx_gas_used(),
+        max_used_gas: Some(gas.total_gas_spent().max(gas.floor_gas())),
+        status: ran.is_success(),
+        error,
+    }
+}
+
+fn answer(
+    ran: BlockResults,
+    header: Sealed<Header>,
+    withdrawals: Option<Withdrawals>,
+    options: Options,
+) -> SimulatedBlock {
+    let BlockResults { transactions, receipts, results, .. } = ran;
+    let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
+    let mut log_index = 0;
+    let mut place = |index: usize, log: Log| {
+        log_index += 1;
+        convert::place(&block, index, log_index - 1, log)
+    };
+    let located = |(index, (result, logs)): (usize, (SimCallResult, Vec<Log>))| SimCallResult {
+        logs: logs.into_iter().map(|log| place(index, log)).collect(),
+        ..result
+    };
+    let calls = results.into_iter().enumerate().map(located).collect();
+    SimulatedBlock { inner: convert::block(&block, options.return_full_transactions), calls }
+}
+
+/// geth's code for a call that no block could include.
+fn code(invalid: &InvalidTransaction) -> i32 {
+    match invalid {
+        InvalidTransaction::NonceTooLow { .. } => NONCE_TOO_LOW,
+        InvalidTransaction::NonceTooHigh { .. } => NONCE_TOO_HIGH,
+        InvalidTransaction::GasPriceLessThanBasefee => BASE_FEE_TOO_LOW,
+        InvalidTransaction::PriorityFeeGreaterThanMaxFee => INVALID_PARAMS,
+        InvalidTransaction::CallGasCostMoreThanGasLimit { .. } => INTRINSIC_GAS,
+        InvalidTransaction::LackOfFundForMaxFee { .. } => INSUFFICIENT_FUNDS,
+        InvalidTransaction::CreateInitCodeSizeLimit => INIT_CODE_SIZE,
+        _ => INTERNAL,
+    }
+}

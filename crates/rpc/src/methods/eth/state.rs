@@ -1,0 +1,149 @@
+//! Balances, nonces, code and storage at a block.
+
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+    methods::{args::Args, registry::Registry},
+};
+use alloy_eips::BlockId;
+use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
+use alloy_rpc_types_eth::AccountInfo;
+use blockraft_primitives::{Account, AccountProof, StateReader};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Slots of one `eth_getStorageValues` (geth: 1024).
+const STORAGE_VALUE_COUNT_MAX: usize = 1024;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.short_read("eth_getBalance", 2, get_balance);
+    registry.short_read("eth_getTransactionCount", 2, get_transaction_count);
+    registry.short_read("eth_getCode", 2, get_code);
+    registry.short_read("eth_getStorageAt", 3, get_storage_at);
+    registry.read("eth_getStorageValues", 2, get_storage_values);
+    registry.read("eth_getAccount", 2, get_account);
+    registry.read("eth_getAccountInfo", 2, get_account_info);
+}
+
+fn get_balance(api: &Api, args: &Args) -> RpcResult<U256> {
+    let address: Address = args.required(0)?;
+    let state = api.state(args.block(1)?)?;
+    Ok(state.view.account(address)?.unwrap_or_default().balance)
+}
+
+fn get_transaction_count(api: &Api, args: &Args) -> RpcResult<U64> {
+    let address: Address = args.required(0)?;
+    let block = args.block(1)?;
+    if block == BlockId::pending() {
+        return api.pending_nonce(address).map(U64::from);
+    }
+    let state = api.state(block)?;
+    Ok(U64::from(state.view.account(address)?.unwrap_or_default().nonce))
+}
+
+impl Api {
+    /// The nonce after those in the replicated pool, which every node has.
+    pub(crate) fn pending_nonce(&self, address: Address) -> RpcResult<u64> {
+        // The pool is read first: a transaction leaves it only after its block is visible, so the larger of
+        // the two nonces never goes back.
+        let pooled = self.pool.read().next_nonce(address).unwrap_or(0);
+        let state = self.state(BlockId::pending())?;
+        Ok(state.view.account(address)?.unwrap_or_default().nonce.max(pooled))
+    }
+}
+
+fn get_code(api: &Api, args: &Args) -> RpcResult<Bytes> {
+    let address: Address = args.required(0)?;
+    let state = api.state(args.block(1)?)?;
+    match state.view.account(address)? {
+        Some(account) if account.has_code() => Ok(state.view.code(account.code_hash)?),
+        _ => Ok(Bytes::new()),
+    }
+}
+
+/// The account as the state trie holds it; `None` where there is none.
+fn get_account(api: &Api, args: &Args) -> RpcResult<Option<TrieAccount>> {
+    let address: Address = args.required(0)?;
+    let state = api.state(args.block(1)?)?;
+    if state.view.account(address)?.is_none() {
+        return Ok(None);
+    }
+    let AccountProof { account, storage_root, .. } =
+        (api.proofs)(state.header.number, address, Vec::new())?;
+    let Account { nonce, balance, code_hash } = account.unwrap_or_default();
+    Ok(Some(TrieAccount { nonce: U64::from(nonce), balance, code_hash, storage_root }))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TrieAccount {
+    nonce: U64,
+    balance: U256,
+    storage_root: B256,
+    code_hash: B256,
+}
+
+fn get_account_info(api: &Api, args: &Args) -> RpcResult<AccountInfo> {
+    let address: Address = args.required(0)?;
+    let state = api.state(args.block(1)?)?;
+    let account = state.view.account(address)?.unwrap_or_default();
+    let code = if account.has_code() { state.view.code(account.code_hash)? } else { Bytes::new() };
+    Ok(AccountInfo { balance: account.balance, nonce: account.nonce, code })
+}
+
+fn get_storage_at(api: &Api, args: &Args) -> RpcResult<B256> {
+    let address: Address = args.required(0)?;
+    let slot = parse_slot(&args.free_text::<String>(1)?)?;
+    let state = api.state(args.block(2)?)?;
+    Ok(state.view.storage(address, slot)?.into())
+}
+
+fn get_storage_values(api: &Api, args: &Args) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
+    let request: BTreeMap<Address, Vec<String>> = args.free_text(0)?;
+    let slot_count: usize = request.values().map(Vec::len).sum();
+    if slot_count == 0 {
+        return Err(RpcError::invalid_params("empty request"));
+    }
+    if slot_count > STORAGE_VALUE_COUNT_MAX {
+        let text = format!("too many slots (max {STORAGE_VALUE_COUNT_MAX})");
+        return Err(RpcError::invalid_params(text));
+    }
+    let state = api.state(args.block(1)?)?;
+    let mut values = BTreeMap::new();
+    for (address, slots) in request {
+        let read = |slot: &String| Ok(state.view.storage(address, parse_slot(slot)?)?.into());
+        values.insert(address, slots.iter().map(read).collect::<RpcResult<Vec<B256>>>()?);
+    }
+    Ok(values)
+}
+
+/// A storage slot as geth reads it: hex of up to 32 bytes, with or without `0x`.
+pub(crate) fn parse_slot(text: &str) -> RpcResult<U256> {
+    let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
+    if digits.len() > 64 {
+        let message = format!("storage key too long (want at most 32 bytes): {text:?}");
+        return Err(RpcError::invalid_params(message));
+    }
+    let even = if digits.len() % 2 == 1 { format!("0{digits}") } else { digits.to_owned() };
+    let bytes = hex::decode(even)
+        .map_err(|_| RpcError::invalid_params(format!("invalid hex in storage key: {text:?}")))?;
+    Ok(U256::from_be_slice(&bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slots_are_read_as_geth_reads_them() {
+        let rows = [("0x0", 0), ("0x00", 0), ("1f", 31), ("0x", 0), ("0x123", 0x123)];
+        for (text, slot) in rows {
+            assert_eq!(parse_slot(text).expect(text), U256::from(slot));
+        }
+        let long = format!("0x{}", "0".repeat(65));
+        let error = parse_slot(&long).expect_err("33 bytes");
+        let message = format!("storage key too long (want at most 32 bytes): {long:?}");
+        assert_eq!(error.parts(), (-32602, message.as_str()));
+        assert!(parse_slot("0xzz").is_err());
+    }
+}

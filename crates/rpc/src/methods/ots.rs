@@ -1,0 +1,352 @@
+//! `ots_…`: what the explorer Otterscan asks for (API level 8), and the one `erigon_` method that it needs.
+
+use crate::{
+    context::{
+        api::Api,
+        convert,
+        workers::{CancelToken, timeout_error},
+    },
+    error::{INTERNAL, RpcError, RpcResult},
+    methods::{
+        args::Args,
+        eth::evm::RunError,
+        registry::Registry,
+        trace::{calls_of_block, calls_of_transaction, rewards, run_again},
+    },
+};
+use alloy_eips::{BlockId, BlockNumberOrTag};
+use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_rpc_types_eth::{BlockTransactions, Header};
+use alloy_rpc_types_trace::{
+    otterscan::{
+        BlockDetails, ContractCreator, InternalIssuance, InternalOperation, OperationType,
+        OtsBlock, TraceEntry,
+    },
+    parity::{Action, CallType, CreationMethod, RewardType, TransactionTrace},
+};
+use blockraft_primitives::{
+    SealedBlock, StateReader,
+    limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
+};
+use blockraft_storage::StateView;
+use revm::context::result::ExecutionResult;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The version of the interface that the explorer asks for first.
+const API_LEVEL: u64 = 8;
+/// The time after which a search returns a short page; the rest of a call's time is for the block that is running.
+const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.quick("ots_getApiLevel", 0, |_, _| Ok(API_LEVEL));
+    registry.read("erigon_getHeaderByNumber", 1, header_by_number);
+    registry.read("ots_hasCode", 2, has_code);
+    registry.call("ots_getInternalOperations", 1, internal_operations);
+    registry.call("ots_getTransactionError", 1, transaction_error);
+    registry.call("ots_traceTransaction", 1, trace_transaction);
+    registry.read("ots_getBlockDetails", 1, |api, args| details(api, number_or_tag(args, 0)?));
+    registry.read("ots_getBlockDetailsByHash", 1, |api, args| {
+        details(api, args.required::<B256>(0)?.into())
+    });
+    registry.read("ots_getBlockTransactions", 3, block_transactions);
+    registry.call("ots_searchTransactionsBefore", 3, search_before);
+    registry.call("ots_searchTransactionsAfter", 3, search_after);
+    registry.read("ots_getTransactionBySenderAndNonce", 2, |api, args| {
+        let located = api.locate_by_nonce(args.required(0)?, args.quantity(1)?)?;
+        Ok(located.map(|(block, index)| *block.transactions[index].tx_hash()))
+    });
+    registry.call("ots_getContractCreator", 1, contract_creator);
+}
+
+/// A block as the explorer names it: a plain number, or a tag.
+fn number_or_tag(args: &Args, index: usize) -> RpcResult<BlockId> {
+    match args.required::<BlockNumberOrTag>(index) {
+        Ok(tag) => Ok(tag.into()),
+        Err(error) => args.quantity(index).map(BlockId::from).map_err(|_| error),
+    }
+}
+
+fn header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Header>> {
+    Ok(api.header(number_or_tag(args, 0)?)?.map(|header| convert::header(&header)))
+}
+
+fn has_code(api: &Api, args: &Args) -> RpcResult<bool> {
+    let address: Address = args.required(0)?;
+    let state = api.state(args.block(1)?)?;
+    Ok(state.view.account(address)?.is_some_and(|account| account.has_code()))
+}
+
+/// Ether that moved below the top call, and contracts created and destroyed there.
+fn internal_operations(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<InternalOperation>>> {
+    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
+    Ok(calls.map(|calls| calls.iter().filter_map(|call| operation(&call.trace)).collect()))
+}
+
+fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
+    if call.trace_address.is_empty() || call.error.is_some() {
+        return None;
+    }
+    let (r#type, from, to, value) = match &call.action {
+        Action::Call(action) if action.call_type == CallType::Call && !action.value.is_zero() => {
+            (OperationType::OpTransfer, action.from, action.to, action.value)
+        }
+        Action::Create(action) => {
+            let created = call.result.as_ref()?.created_contract()?;
+            let kind = match action.creation_method {
+                CreationMethod::Create2 => OperationType::OpCreate2,
+                _ => OperationType::OpCreate,
+            };
+            (kind, action.from, created, action.value)
+        }
+        Action::Selfdestruct(action) => {
+            (OperationType::OpSelfDestruct, action.address, action.refund_address, action.balance)
+        }
+        Action::Call(_) | Action::Reward(_) => return None,
+    };
+    Some(InternalOperation { r#type, from, to, value })
+}
+
+/// What a reverted transaction returned; nothing of one that succeeded.
+fn transaction_error(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Option<Bytes>> {
+    let Some((block, index)) = api.locate(&args.required(0)?)? else { return Ok(None) };
+    if block.receipts[index].status.coerce_status() {
+        return Ok(Some(Bytes::new()));
+    }
+    let result = run_again(api, &block, index, cancel).map_err(|error| match error {
+        RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
+        RunError::Other(error) => error,
+    })?;
+    Ok(Some(match result {
+        ExecutionResult::Revert { output, .. } => output,
+        _ => Bytes::new(),
+    }))
+}
+
+fn trace_transaction(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<TraceEntry>>> {
+    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
+    Ok(calls.map(|calls| calls.into_iter().filter_map(|call| entry(call.trace)).collect()))
+}
+
+fn entry(call: TransactionTrace) -> Option<TraceEntry> {
+    let depth = call.trace_address.len() as u32;
+    let created = call.result.as_ref().and_then(|result| result.created_contract());
+    let output = call.result.map(|result| result.into_output()).unwrap_or_default();
+    let (kind, from, to, value, input) = match call.action {
+        Action::Call(action) => {
+            let kind = match action.call_type {
+                CallType::CallCode => "CALLCODE",
+                CallType::DelegateCall => "DELEGATECALL",
+                CallType::StaticCall => "STATICCALL",
+                _ => "CALL",
+            };
+            let has_value = matches!(action.call_type, CallType::Call | CallType::CallCode);
+            (kind, action.from, action.to, has_value.then_some(action.value), action.input)
+        }
+        Action::Create(action) => {
+            let kind = match action.creation_method {
+                CreationMethod::Create2 => "CREATE2",
+                _ => "CREATE",
+            };
+            (kind, action.from, created.unwrap_or_default(), Some(action.value), action.init)
+        }
+        Action::Selfdestruct(action) => {
+            let (from, to) = (action.address, action.refund_address);
+            ("SELFDESTRUCT", from, to, Some(action.balance), Bytes::new())
+        }
+        Action::Reward(_) => return None,
+    };
+    Some(TraceEntry { r#type: kind.to_owned(), depth, from, to, value, input, output })
+}
+
+fn details(api: &Api, id: BlockId) -> RpcResult<Option<BlockDetails>> {
+    let Some(block) = api.block(id)? else { return Ok(None) };
+    let mut issuance = InternalIssuance::default();
+    for (reward_type, value) in rewards(&api.spec(), &block) {
+        match reward_type {
+            RewardType::Block => issuance.block_reward += value,
+            RewardType::Uncle => issuance.uncle_reward += value,
+        }
+    }
+    issuance.issuance = issuance.block_reward + issuance.uncle_reward;
+    let paid =
+        |index| U256::from(block.gas_used_by(index)) * U256::from(block.effective_gas_price(index));
+    let fees = (0..block.transactions.len()).map(paid).sum();
+    Ok(Some(BlockDetails::new(convert::block(&block, false), issuance, fees)))
+}
+
+#[derive(Serialize)]
+struct BlockTransactionsPage {
+    fullblock: OtsBlock,
+    receipts: Vec<Value>,
+}
+
+/// A page of a block's transactions; page 0 has the last ones.
+fn block_transactions(api: &Api, args: &Args) -> RpcResult<Option<BlockTransactionsPage>> {
+    let (page, size) = (args.quantity(1)?, args.quantity(2)?);
+    let Some(block) = api.block(number_or_tag(args, 0)?)? else { return Ok(None) };
+    let count = block.transactions.len();
+    let end =
+        count.saturating_sub(usize::try_from(page.saturating_mul(size)).unwrap_or(usize::MAX));
+    let start = end.saturating_sub(usize::try_from(size).unwrap_or(usize::MAX));
+    let mut full = convert::block(&block, false);
+    full.transactions =
+        BlockTransactions::Full((start..end).map(|i| convert::transaction(&block, i)).collect());
+    let fullblock = OtsBlock { block: full, transaction_count: count };
+    let receipts =
+        (start..end).map(|index| receipt(api, &block, index)).collect::<RpcResult<_>>()?;
+    Ok(Some(BlockTransactionsPage { fullblock, receipts }))
+}
+
+/// A receipt without its logs, which the explorer reads elsewhere.
+fn receipt(api: &Api, block: &SealedBlock, index: usize) -> RpcResult<Value> {
+    let receipt = convert::receipt(&api.spec(), block, index, 0);
+    let mut value = serde_json::to_value(receipt)
+        .map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+    value["logs"] = Value::Null;
+    value["logsBloom"] = Value::Null;
+    value["timestamp"] = json!(block.header.timestamp);
+    Ok(value)
+}
+
+/// Transactions that involve an account, the latest first.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct FoundTransactions {
+    txs: Vec<alloy_rpc_types_eth::Transaction>,
+    receipts: Vec<Value>,
+    /// Nothing later is left out.
+    first_page: bool,
+    /// Nothing earlier is left out.
+    last_page: bool,
+}
+
+/// Those below a block; below none that is there, where it is 0.
+fn search_before(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
+    let (address, size) = (args.required(0)?, page_size(args)?);
+    let (below, next) = (args.quantity(1)?, api.store.head_number() + 1);
+    let first_page = below == 0 || below >= next;
+    let end = if first_page { next } else { below };
+    let (found, all) = search(api, address, (1..end).rev(), size, cancel)?;
+    page(api, found, (first_page, all))
+}
+
+/// Those above a block; all, where it is 0.
+fn search_after(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
+    let (address, size) = (args.required(0)?, page_size(args)?);
+    let above = args.quantity(1)?;
+    let (mut found, all) = search(api, address, above + 1..=api.store.head_number(), size, cancel)?;
+    found.reverse();
+    page(api, found, (all, above == 0))
+}
+
+fn page_size(args: &Args) -> RpcResult<usize> {
+    let size = usize::try_from(args.quantity(2)?).unwrap_or(usize::MAX);
+    Ok(size.min(RPC_TRACE_FILTER_COUNT_MAX))
+}
+
+type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
+
+/// Looks through blocks until the page is complete; whole blocks, so it may have a few transactions more. Also returns
+/// whether all blocks were looked through.
+fn search(
+    api: &Api,
+    address: Address,
+    blocks: impl Iterator<Item = u64>,
+    enough: usize,
+    cancel: &CancelToken,
+) -> RpcResult<(Vec<BlockMatches>, bool)> {
+    let (mut found, mut count) = (Vec::new(), 0);
+    let started = Instant::now();
+    for number in blocks {
+        if is_page_complete(count, enough, started.elapsed()) {
+            return Ok((found, false));
+        }
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        let Some(block) = api.store.block(number)? else { continue };
+        if block.transactions.is_empty() {
+            continue;
+        }
+        let calls = calls_of_block(api, &block, cancel)?.into_iter();
+        let involved = calls.filter(|call| call.contains_address(address));
+        let indices: BTreeSet<usize> =
+            involved.filter_map(|call| call.transaction_position).map(|i| i as usize).collect();
+        count += indices.len();
+        if !indices.is_empty() {
+            found.push((block, indices));
+        }
+    }
+    Ok((found, true))
+}
+
+/// Whether a search ends with `count` transactions. The explorer continues from the last one of a page, so it takes a short
+/// page, but not an empty one.
+fn is_page_complete(count: usize, enough: usize, elapsed: Duration) -> bool {
+    count >= enough || (count > 0 && elapsed >= SEARCH_TIME)
+}
+
+fn page(
+    api: &Api,
+    found: Vec<BlockMatches>,
+    (first_page, last_page): (bool, bool),
+) -> RpcResult<FoundTransactions> {
+    let (mut txs, mut receipts) = (Vec::new(), Vec::new());
+    for (block, indices) in &found {
+        for index in indices.iter().rev() {
+            txs.push(convert::transaction(block, *index));
+            receipts.push(receipt(api, block, *index)?);
+        }
+    }
+    Ok(FoundTransactions { txs, receipts, first_page, last_page })
+}
+
+/// The transaction that gave an account its code; `None` without code, and of a contract of the genesis file.
+fn contract_creator(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<ContractCreator>> {
+    let address: Address = args.required(0)?;
+    let has_code =
+        |view: &StateView| Ok(view.account(address)?.is_some_and(|account| account.has_code()));
+    let Some(number) = api.first_block(has_code)? else { return Ok(None) };
+    let Some(block) = api.store.block(number)?.filter(|block| block.number() > 0) else {
+        return Ok(None);
+    };
+    let created = |call: &TransactionTrace| {
+        call.result.as_ref().and_then(|result| result.created_contract()) == Some(address)
+    };
+    let calls = calls_of_block(api, &block, cancel)?;
+    let creation = calls.into_iter().find(|call| created(&call.trace));
+    Ok(creation.and_then(|call| {
+        let Action::Create(action) = call.trace.action else { return None };
+        Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_search_ends_with_a_short_page_but_not_an_empty_one() {
+        let (early, late) = (Duration::ZERO, SEARCH_TIME);
+        for (count, elapsed, expected) in
+            [(25, early, true), (1, early, false), (1, late, true), (0, late, false)]
+        {
+            assert_eq!(is_page_complete(count, 25, elapsed), expected, "{count} {elapsed:?}");
+        }
+    }
+}

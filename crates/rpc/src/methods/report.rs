@@ -1,0 +1,222 @@
+//! The whole cluster at work, as one node sees it and as its members tell (`blockraft_clusterReport`, `blockraft_txTimelines`):
+//! what the live page and `blockraft top` show.
+
+use crate::{NodeStatus, TxTimeline, context::api::Api, methods::registry::Registry};
+use alloy_primitives::B256;
+use blockraft_primitives::NodeId;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The answer of `blockraft_clusterReport`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ClusterReport {
+    /// The node that says this.
+    pub node_id: NodeId,
+    /// Its clock, milliseconds since 1970.
+    pub unix_ms: u64,
+    /// The chain.
+    pub chain_id: u64,
+    /// Milliseconds between blocks; 0 makes one as soon as there is a transaction.
+    pub block_time_ms: u64,
+    /// The leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// The leader's term.
+    pub term: u64,
+    /// All members, by id.
+    pub members: Vec<MemberReport>,
+    /// The last blocks, oldest first.
+    pub blocks: Vec<BlockReport>,
+    /// The last changes of the leader that this node saw, oldest first.
+    pub elections: Vec<ElectionReport>,
+}
+
+/// A member.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MemberReport {
+    /// Its id.
+    pub id: NodeId,
+    /// Where it takes Raft traffic.
+    pub raft_addr: String,
+    /// Where it serves JSON-RPC.
+    pub rpc_addr: String,
+    /// Whether it votes.
+    pub voter: bool,
+    /// Log entries that it lacks; only a leader knows.
+    pub lag: Option<u64>,
+    /// Milliseconds since the leader heard it, or since it heard the leader.
+    pub heard_ms: Option<u64>,
+    /// How long it took to answer this node, microseconds.
+    pub round_trip_us: Option<u64>,
+    /// What it says of itself; `None` where it does not answer.
+    pub node: Option<NodeReport>,
+}
+
+/// What a node says of itself.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeReport {
+    /// As `blockraft_status` has it; the members only where the node leads.
+    #[serde(flatten)]
+    pub status: NodeStatus,
+    /// Milliseconds since it heard others: a leader hears all members, any other node its leader.
+    pub heard_ms: BTreeMap<NodeId, u64>,
+    /// What waits in it.
+    pub queues: QueueReport,
+    /// How long each stage took of late.
+    pub stages: Vec<StageReport>,
+    /// Work done for other members since the start.
+    pub helped: HelpReport,
+    /// Processor time since the start, milliseconds.
+    pub cpu_ms: u64,
+    /// Resident memory, bytes.
+    pub memory_bytes: u64,
+}
+
+/// Lengths of the queues on a transaction's way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct QueueReport {
+    /// Requests with transactions that the gateway has not taken up.
+    pub gateway: u64,
+    /// Batches that wait for admission, where the node leads.
+    pub admission: u64,
+    /// Own blocks that are proposed and not applied.
+    pub proposed_blocks: u64,
+    /// Units of work of other members.
+    pub units: u64,
+    /// Applied blocks that are not on disk yet.
+    pub unwritten_blocks: u64,
+}
+
+/// The time that a stage took, over the last blocks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StageReport {
+    /// `gateway` and `pool` for transactions; `cut`, `execute`, `root`, `propose`, `replicate` and `apply` for blocks.
+    pub stage: String,
+    /// Transactions or blocks that passed it.
+    pub count: u64,
+    /// Median, microseconds.
+    pub p50_us: u64,
+    /// 99th percentile, microseconds.
+    pub p99_us: u64,
+}
+
+/// Work that a node has done for others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HelpReport {
+    /// Transactions that it ran for blocks of others.
+    pub transactions: u64,
+    /// Senders that it recovered for the gateway of another member.
+    pub senders: u64,
+    /// Parts of the state that it hashed for blocks of others.
+    pub subtries: u64,
+}
+
+/// A block.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BlockReport {
+    /// Counts the blocks that became visible on the node that says this, since its start.
+    pub sequence: u64,
+    /// Its number. One that comes again replaces the earlier block and those above it.
+    pub number: u64,
+    /// Its hash.
+    pub hash: B256,
+    /// Seconds since 1970, as in its header.
+    pub timestamp: u64,
+    /// When it became visible, milliseconds since 1970.
+    pub applied_unix_ms: u64,
+    /// Number of its transactions.
+    pub transaction_count: u64,
+    /// Its gas.
+    pub gas_used: u64,
+    /// The gas that it could have.
+    pub gas_limit: u64,
+    /// The member that built it; `None` for a block of a consensus client.
+    pub builder_id: Option<NodeId>,
+    /// How it was built; `None` where its builder does not say.
+    pub build: Option<BuildReport>,
+}
+
+/// How a block was built.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BuildReport {
+    /// Microseconds to take transactions from the pool.
+    pub cut_us: u64,
+    /// Microseconds to run them.
+    pub execute_us: u64,
+    /// Microseconds to compute the state root.
+    pub root_us: u64,
+    /// Microseconds to write the log entry and give it to Raft.
+    pub propose_us: u64,
+    /// Microseconds until it was committed.
+    pub replicate_us: u64,
+    /// The parts that members ran before the block was put together. Without parts the builder ran all.
+    pub parts: Vec<PartReport>,
+}
+
+/// The part of a block that one member ran.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PartReport {
+    /// The member.
+    pub node_id: NodeId,
+    /// Number of transactions.
+    pub transaction_count: u64,
+}
+
+/// A change of the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ElectionReport {
+    /// The new leader's term.
+    pub term: u64,
+    /// The leader before; `None` for the first one since this node started.
+    pub from: Option<NodeId>,
+    /// The new leader.
+    pub to: NodeId,
+    /// When this node knew the new leader, milliseconds since 1970.
+    pub unix_ms: u64,
+    /// How long no leader was heard before, milliseconds.
+    pub silence_ms: u64,
+    /// The last block before the change.
+    pub last_block: Option<u64>,
+    /// From that block to the first one after the change, milliseconds; `None` until there is one.
+    pub block_gap_ms: Option<u64>,
+}
+
+impl ClusterReport {
+    /// Leaves the blocks after a [sequence number](BlockReport::sequence).
+    pub fn with_blocks_after(&self, sequence: u64) -> Self {
+        let newer = self.blocks.partition_point(|block| block.sequence <= sequence);
+        let Self { members, elections, .. } = self;
+        Self {
+            blocks: self.blocks[newer..].to_vec(),
+            members: members.clone(),
+            elections: elections.clone(),
+            ..*self
+        }
+    }
+}
+
+/// The cluster now.
+pub type ReportSource = dyn Fn() -> BoxFuture<'static, Arc<ClusterReport>> + Send + Sync;
+
+/// A transaction's hash to what each member saw of it.
+pub type AllTimelinesSource = dyn Fn(B256) -> BoxFuture<'static, Vec<TxTimeline>> + Send + Sync;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.wait("blockraft_clusterReport", 1, |api: Arc<Api>, args| async move {
+        let sequence = args.optional_quantity(0)?.unwrap_or_default();
+        Ok((api.reports)().await.with_blocks_after(sequence))
+    });
+    registry.wait("blockraft_txTimelines", 1, |api: Arc<Api>, args| async move {
+        Ok((api.all_timelines)(args.required(0)?).await)
+    });
+}

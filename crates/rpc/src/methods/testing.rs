@@ -1,0 +1,76 @@
+//! `testing_buildBlockV1`: a block as its caller wants it, for makers of test cases. It goes into no chain.
+
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{INTERNAL, RpcError, RpcResult},
+    methods::{
+        args::{Args, decode_transaction},
+        engine::newest_answer,
+        registry::Registry,
+    },
+};
+use alloy_consensus::{Block, BlockBody, Typed2718};
+use alloy_primitives::{B256, Bytes};
+use alloy_rpc_types_engine::PayloadAttributes;
+use blockraft_execution::{BlockAttributes, build_block, execute_block, next_header};
+use blockraft_primitives::Transaction;
+use serde_json::value::RawValue;
+
+/// Only on development nodes: every client that may call it can have blocks built.
+pub(crate) fn register(registry: &mut Registry) {
+    registry.call("testing_buildBlockV1", 4, build);
+}
+
+fn build(api: &Api, args: &Args, _: &CancelToken) -> RpcResult<Box<RawValue>> {
+    let parent = api.state(args.required::<B256>(0)?.into())?;
+    let wanted: PayloadAttributes = args.required(1)?;
+    let given: Option<Vec<Bytes>> = args.optional(2)?;
+    let attributes = BlockAttributes {
+        timestamp: wanted.timestamp,
+        fee_recipient: wanted.suggested_fee_recipient,
+        gas_limit: wanted.target_gas_limit.unwrap_or_else(|| api.block_gas_limit()),
+        prev_randao: wanted.prev_randao,
+        extra_data: args.optional(3)?.unwrap_or_default(),
+        parent_beacon_block_root: wanted.parent_beacon_block_root,
+        withdrawals: wanted.withdrawals.unwrap_or_default(),
+        slot_number: wanted.slot_number,
+        gasless: api.is_gasless(),
+        base_fee: None,
+        exact_gas_limit: false,
+    };
+    let (spec, withdrawals) = (api.spec(), &attributes.withdrawals);
+    let candidates = match &given {
+        Some(raw) => raw.iter().map(decode_transaction).collect::<RpcResult<_>>()?,
+        None => pool_candidates(api),
+    };
+    let failed = |error: &dyn std::fmt::Display| RpcError::server(error.to_string());
+    let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
+        .map_err(|error| failed(&error))?;
+    if given.is_some() && built.included.len() < candidates.len() {
+        // As a given block it says which transaction breaks what rule.
+        let header = next_header(&spec, &parent.header, &attributes);
+        execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
+            .map_err(|error| failed(&error))?;
+        return Err(RpcError::server("not all transactions fit into one block"));
+    }
+    built.header.state_root = (api.roots)(parent.header.number, &built.diff)?;
+    let transactions = built.transactions.iter().map(|tx| tx.inner().clone()).collect();
+    let body =
+        BlockBody { transactions, ommers: Vec::new(), withdrawals: built.withdrawals.clone() };
+    let payload = crate::BuiltPayload {
+        hash: built.header.hash_slow(),
+        value: built.tips(),
+        access_list: built.access_list,
+        requests: built.requests,
+        block: Block { header: built.header, body },
+        blobs: Vec::new(),
+    };
+    newest_answer(&payload, &spec).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+}
+
+/// The pool's transactions for the next block, without blob transactions.
+fn pool_candidates(api: &Api) -> Vec<Transaction> {
+    let content = api.pool.read().content();
+    let executable = content.into_values().flat_map(|sender| sender.executable);
+    executable.filter(|tx| !tx.is_eip4844()).collect()
+}

@@ -1,0 +1,122 @@
+//! `debug_…` methods that run a whole block again: one that a client brings, the roots on its way, what it changed.
+
+use super::{
+    env_of,
+    geth::{NamedTrace, trace_transactions},
+    replay_error, state_before_block,
+};
+use crate::{
+    context::{
+        api::Api,
+        senders,
+        workers::{CancelToken, timeout_error},
+    },
+    error::{RpcError, RpcResult},
+    methods::{args::Args, eth::simulate::changes, registry::Registry},
+};
+use alloy_consensus::{Block, Sealable, TxEnvelope};
+use alloy_eips::BlockId;
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{Address, B256, Bytes};
+use alloy_rlp::Decodable;
+use blockraft_execution::execute_block;
+use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
+use revm::DatabaseCommit;
+use serde::de::IgnoredAny;
+use std::{collections::BTreeSet, sync::Arc};
+
+pub(super) fn register(registry: &mut Registry) {
+    registry.call("debug_traceBlock", 2, trace_given_block);
+    registry.call("debug_intermediateRoots", 2, intermediate_roots);
+    registry.call("debug_getModifiedAccountsByNumber", 2, modified_accounts);
+    registry.call("debug_getModifiedAccountsByHash", 2, modified_accounts);
+}
+
+/// A block's RLP; its parent must be in the chain.
+fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
+    let raw: Bytes = args.required(0)?;
+    let invalid = |error: &dyn std::fmt::Display| {
+        RpcError::server(format!("could not decode block: {error}"))
+    };
+    let block = Block::<TxEnvelope>::decode(&mut raw.as_ref()).map_err(|error| invalid(&error))?;
+    let signers: Option<Vec<_>> = senders::recover(&block.body.transactions).into_iter().collect();
+    let signers = signers.ok_or_else(|| invalid(&"invalid transaction v, r, s values"))?;
+    let transactions = senders::attach(&block.body.transactions, signers);
+    let parent = block.header.parent_hash;
+    if api.store.number_of(&parent)?.is_none_or(|number| number + 1 != block.header.number) {
+        return Err(RpcError::server(format!("parent {parent} not found")));
+    }
+    let block = SealedBlock {
+        header: block.header.seal_slow(),
+        transactions,
+        receipts: Vec::new(),
+        ommers: block.body.ommers,
+        withdrawals: block.body.withdrawals,
+    };
+    trace_transactions(api, &Arc::new(block), args.optional(1)?.unwrap_or_default(), cancel)
+}
+
+/// The state root after each transaction.
+fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<B256>> {
+    let hash: B256 = args.required(0)?;
+    let block = api.block(hash.into())?;
+    let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
+    if block.number() == 0 {
+        return Err(RpcError::server("genesis is not traceable"));
+    }
+    let keeps_empty = !api.spec().is_spurious_dragon_active_at_block(block.number());
+    let mut roots = Vec::with_capacity(block.transactions.len());
+    let mut simulation = state_before_block(api, &block, cancel)?;
+    for tx in &block.transactions {
+        let mut stopper = simulation.stopper();
+        let ran = simulation.run_with(env_of(tx), &mut stopper).map_err(replay_error)?;
+        simulation.state.commit(ran.state);
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        roots.push((api.roots)(block.number() - 1, &changes(&simulation.state, keeps_empty))?);
+    }
+    Ok(roots)
+}
+
+/// Accounts that changed after the first block up to the second; those of the first block alone where there is no
+/// second.
+fn modified_accounts(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<BTreeSet<Address>> {
+    let number = |index: usize| {
+        // geth takes plain numbers here.
+        let id =
+            args.required::<u64>(index).map(BlockId::from).or_else(|_| args.required(index))?;
+        let number = api.known_number(id)?;
+        number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
+    };
+    let first = number(0)?;
+    let (from, to) = match args.optional::<IgnoredAny>(1)? {
+        Some(_) => (first + 1, number(1)?),
+        None => (first, first),
+    };
+    if from > to {
+        let text =
+            format!("start block height ({first}) must be less than end block height ({to})");
+        return Err(RpcError::server(text));
+    }
+    let mut modified = BTreeSet::new();
+    for number in from.max(1)..=to {
+        let Some(block) = api.store.block(number)? else { continue };
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        let SealedBlock { header, transactions, ommers, withdrawals, .. } = &*block;
+        let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+        let parent = api.state((number - 1).into())?.view;
+        let executed =
+            execute_block(&api.spec(), &parent, header, transactions, ommers, withdrawals)
+                .map_err(|error| RpcError::server(error.to_string()))?;
+        modified.extend(executed.diff.accounts.iter().map(|account| account.address));
+        if modified.len() > RPC_TRACE_FILTER_COUNT_MAX {
+            let text =
+                format!("more than {RPC_TRACE_FILTER_COUNT_MAX} accounts: ask for fewer blocks");
+            return Err(RpcError::invalid_params(text));
+        }
+    }
+    Ok(modified)
+}

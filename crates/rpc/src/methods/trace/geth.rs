@@ -1,0 +1,309 @@
+//! `debug_trace…`: one of geth's tracers watches.
+
+use super::{
+    TraceBudget, env_of,
+    frames::{self, Erc7562Record},
+    prestate, state_before_block, state_before_transaction, state_inside_block,
+    struct_logs::StructLogs,
+    watch,
+};
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{INTERNAL, RpcError, RpcResult},
+    methods::{
+        args::Args,
+        eth::{call_many::Bundles, evm::Simulation},
+        registry::{Registry, raw_json},
+    },
+};
+use alloy_eips::BlockId;
+use alloy_primitives::B256;
+use alloy_rpc_types_eth::TransactionRequest;
+use alloy_rpc_types_trace::geth::{
+    FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
+    GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
+};
+use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_BYTES_MAX};
+use revm::{
+    DatabaseCommit, Inspector,
+    context::{TxEnv, result::ResultAndState},
+    inspector::NoOpInspector,
+    interpreter::{InstructionResult, Interpreter},
+};
+use revm_inspectors::tracing::{
+    DebugInspector, TracingInspector, TransactionContext, types::CallTraceStep,
+};
+use serde::Serialize;
+use serde_json::value::RawValue;
+use std::{collections::BTreeMap, sync::Arc};
+
+pub(super) fn register(registry: &mut Registry) {
+    registry.call("debug_traceTransaction", 2, trace_transaction);
+    registry.call("debug_traceBlockByNumber", 2, trace_block);
+    registry.call("debug_traceBlockByHash", 2, trace_block);
+    registry.call("debug_traceCall", 3, trace_call);
+    registry.call("debug_traceCallMany", 3, trace_call_many);
+}
+
+/// A trace as its client gets it.
+type Trace = Box<RawValue>;
+
+/// The trace of one of a block's transactions.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NamedTrace {
+    tx_hash: B256,
+    result: Trace,
+}
+
+fn trace_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
+    let located = api.locate(&args.required(0)?)?;
+    let (block, index) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
+    let options = args.optional(1)?.unwrap_or_default();
+    let mut simulation = state_before_transaction(api, &block, index, cancel)?;
+    let position = TxPosition::new(&block, index, block.first_log_index(index));
+    let tx = env_of(&block.transactions[index]);
+    Ok(trace(&mut simulation, tx, position, options, &mut TraceBudget::with_scripts(api))?.0)
+}
+
+fn trace_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
+    let id: BlockId = args.required(0)?;
+    let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
+    trace_transactions(api, &block, args.optional(1)?.unwrap_or_default(), cancel)
+}
+
+/// A trace for each transaction of a block, which need not be in the chain: its parent is.
+pub(super) fn trace_transactions(
+    api: &Api,
+    block: &Arc<SealedBlock>,
+    options: GethDebugTracingOptions,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<NamedTrace>> {
+    let mut simulation = state_before_block(api, block, cancel)?;
+    let (mut traces, mut room) =
+        (Vec::with_capacity(block.transactions.len()), TraceBudget::with_scripts(api));
+    let mut log_count = 0;
+    for (index, tx) in block.transactions.iter().enumerate() {
+        let position = TxPosition::new(block, index, log_count);
+        let (result, ran) =
+            trace(&mut simulation, env_of(tx), position, options.clone(), &mut room)?;
+        log_count += ran.result.logs().len();
+        simulation.state.commit(ran.state);
+        traces.push(NamedTrace { result, tx_hash: *tx.tx_hash() });
+    }
+    Ok(traces)
+}
+
+fn trace_call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
+    let request: TransactionRequest = args.required(0)?;
+    let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
+    let overrides = (options.state_overrides, options.block_overrides);
+    let block = args.block(1)?;
+    let mut simulation = match options.tx_index {
+        Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
+        None => Simulation::at(api, block, overrides, cancel)?,
+    };
+    let tx = simulation.transaction(request)?;
+    let options = options.tracing_options;
+    Ok(trace(
+        &mut simulation,
+        tx,
+        TxPosition::default(),
+        options,
+        &mut TraceBudget::with_scripts(api),
+    )?
+    .0)
+}
+
+/// Each call finds what those before it left; one list of traces for each bundle.
+fn trace_call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<Trace>>> {
+    let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
+    let overrides = (options.state_overrides, options.block_overrides);
+    let mut room = TraceBudget::with_scripts(api);
+    Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
+        let options = options.tracing_options.clone();
+        let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut room)?;
+        simulation.state.commit(ran.state);
+        Ok(trace)
+    })
+}
+
+/// The position of a transaction.
+#[derive(Clone, Copy, Debug, Default)]
+struct TxPosition {
+    context: TransactionContext,
+    /// Logs of the block before it.
+    first_log: u64,
+}
+
+impl TxPosition {
+    fn new(block: &SealedBlock, index: usize, first_log: usize) -> Self {
+        let context = TransactionContext {
+            block_hash: Some(block.hash()),
+            tx_index: Some(index),
+            tx_hash: Some(*block.transactions[index].tx_hash()),
+        };
+        Self { context, first_log: first_log as u64 }
+    }
+}
+
+/// Runs a transaction under the tracer that is asked for; also returns what became of it.
+fn trace(
+    simulation: &mut Simulation<'_>,
+    tx: TxEnv,
+    position: TxPosition,
+    options: GethDebugTracingOptions,
+    room: &mut TraceBudget,
+) -> RpcResult<(Trace, ResultAndState)> {
+    match &options.tracer {
+        Some(GethDebugTracerType::BuiltInTracer(BuiltIn::MuxTracer)) => {
+            trace_with_each(simulation, tx, position, options, room)
+        }
+        Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
+            // JavaScript is an object, a name is none.
+            if !code.contains('{') {
+                return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
+            }
+            let (_, ran) = watch(simulation, &tx, NoOpInspector, None)?;
+            let script = (&**code, &options.tracer_config.0);
+            let result = room.scripts.trace(simulation, &tx, position.context, script)?;
+            Ok((raw_json(&result)?, ran))
+        }
+        Some(tracer) if !tracer.as_str().is_empty() => {
+            let (trace, ran) = trace_built_in(simulation, &tx, position, options, room)?;
+            Ok((raw_json(&trace)?, ran))
+        }
+        _ => {
+            let tracer = StructLogs::new(options.config, room.text);
+            let (tracer, ran) = watch(simulation, &tx, tracer, None)?;
+            if tracer.is_overfull() {
+                let text = "the trace is longer than an answer: ask for fewer steps with `limit`, or choose a tracer that does not keep them all";
+                return Err(RpcError::server(text));
+            }
+            let (trace, length) = tracer
+                .finish(&ran.result, simulation.env.cfg_env.spec)
+                .map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
+            room.text -= length;
+            Ok((trace, ran))
+        }
+    }
+}
+
+/// The same with the tracers of a `muxTracer`. Each has a run of its own, so that it answers as it does alone.
+fn trace_with_each(
+    simulation: &mut Simulation<'_>,
+    tx: TxEnv,
+    position: TxPosition,
+    options: GethDebugTracingOptions,
+    room: &mut TraceBudget,
+) -> RpcResult<(Trace, ResultAndState)> {
+    let tracers = options.tracer_config.into_mux_config().map_err(invalid_config)?;
+    let (mut traces, mut last_run) = (BTreeMap::new(), None);
+    for (tracer, config) in tracers.0 {
+        let name = tracer.as_str().to_owned();
+        let (tracer, tracer_config) = (Some(tracer), config.unwrap_or_default());
+        let options = GethDebugTracingOptions { tracer, tracer_config, ..Default::default() };
+        let (trace, ran) = trace(simulation, tx.clone(), position, options, room)?;
+        traces.insert(name, trace);
+        last_run = Some(ran);
+    }
+    let ran = match last_run {
+        Some(ran) => ran,
+        None => watch(simulation, &tx, NoOpInspector, None)?.1,
+    };
+    Ok((raw_json(&traces)?, ran))
+}
+
+/// The same with one of the library's tracers.
+fn trace_built_in(
+    simulation: &mut Simulation<'_>,
+    tx: &TxEnv,
+    position: TxPosition,
+    options: GethDebugTracingOptions,
+    room: &mut TraceBudget,
+) -> RpcResult<(GethTrace, ResultAndState)> {
+    let config = options.tracer_config.clone();
+    let mut tracer = DebugInspector::new(options).map_err(invalid_config)?;
+    if let Some(recorder) = recorder(&mut tracer) {
+        *recorder = std::mem::take(recorder).with_limits(room.limits());
+        // The library would hide other calls than geth does.
+        recorder.config_mut().exclude_precompile_calls = false;
+    }
+    let keeps_stacks = matches!(tracer, DebugInspector::Erc7562Tracer(..));
+    let limit = StackLimit { bytes_left: keeps_stacks.then_some(RPC_TRACE_BYTES_MAX) };
+    let ((mut tracer, limit), ran) = watch(simulation, tx, (tracer, limit), None)?;
+    if limit.bytes_left == Some(0) {
+        let text = "the run has too many steps: choose a tracer that does not keep them all";
+        return Err(RpcError::server(text));
+    }
+    if let Some(recorder) = recorder(&mut tracer) {
+        room.note(recorder);
+    }
+    let mut flat = FlatCallConfig::default();
+    if let DebugInspector::FlatCallTracer(recorder) = &mut tracer {
+        flat = config.clone().into_flat_call_config().map_err(invalid_config)?;
+        recorder.set_transaction_gas_used(ran.result.tx_gas_used());
+        if flat.include_precompiles != Some(true) {
+            let nodes = recorder.traces_mut().nodes_mut();
+            frames::hide_precompiles(nodes, simulation.env.cfg_env.spec);
+        }
+    }
+    let Simulation { state, env, .. } = simulation;
+    let trace = tracer
+        .get_result(Some(position.context), tx, &env.block_env, &ran, state)
+        .map_err(|error| RpcError::server(error.to_string()))?;
+    let nodes = recorder(&mut tracer).map_or(&[][..], |recorder| recorder.traces().nodes());
+    let first_log = position.first_log;
+    let trace = match trace {
+        GethTrace::PreStateTracer(frame) => {
+            prestate::Options::new(&config)?.complete(frame, &ran.state, state)?
+        }
+        GethTrace::CallTracer(mut frame) => {
+            frames::count_logs_from(&mut frame, first_log);
+            GethTrace::CallTracer(frame)
+        }
+        GethTrace::FlatCallTracer(mut calls) if flat.convert_parity_errors != Some(true) => {
+            frames::use_geth_errors(&mut calls, nodes);
+            GethTrace::FlatCallTracer(calls)
+        }
+        GethTrace::Erc7562Tracer(mut frame) => {
+            let record = Erc7562Record { nodes, state, changed: &ran.state, first_log };
+            record.complete(&mut frame, 0, &mut Vec::new())?;
+            GethTrace::Erc7562Tracer(frame)
+        }
+        trace => trace,
+    };
+    Ok((trace, ran))
+}
+
+/// Ends a run whose steps, each with a copy of the stack, take too much memory. The library's limit does not count them.
+struct StackLimit {
+    /// `None` for a tracer that keeps no steps.
+    bytes_left: Option<usize>,
+}
+
+impl<CTX> Inspector<CTX> for StackLimit {
+    fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
+        let Some(left) = &mut self.bytes_left else { return };
+        let stack = interpreter.stack.data().as_slice();
+        *left = left.saturating_sub(size_of::<CallTraceStep>() + size_of_val(stack));
+        if *left == 0 {
+            interpreter.halt(InstructionResult::OutOfGas);
+        }
+    }
+}
+
+fn invalid_config(error: impl std::fmt::Display) -> RpcError {
+    RpcError::invalid_params(error.to_string())
+}
+
+/// What copies memory and input, in tracers that do.
+fn recorder(tracer: &mut DebugInspector) -> Option<&mut TracingInspector> {
+    match tracer {
+        DebugInspector::CallTracer(recorder, _)
+        | DebugInspector::PreStateTracer(recorder, _)
+        | DebugInspector::FlatCallTracer(recorder)
+        | DebugInspector::Erc7562Tracer(recorder, _) => Some(recorder),
+        _ => None,
+    }
+}

@@ -1,0 +1,343 @@
+//! `trace_…`: calls one by one, as OpenEthereum had them, and as indexers and explorers read them.
+
+use super::{TraceBudget, env_of, state_before_block, state_before_transaction, watch};
+use crate::{
+    context::{
+        api::Api,
+        workers::{CancelToken, timeout_error},
+    },
+    error::{RpcError, RpcResult},
+    methods::{
+        args::{Args, decode_transaction},
+        eth::{evm::Simulation, logs::check_range},
+        registry::Registry,
+    },
+};
+use alloy_eips::{BlockNumHash, BlockNumberOrTag};
+use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
+use alloy_primitives::{Address, B256, U256, map::HashSet};
+use alloy_rpc_types_eth::{Index, TransactionRequest};
+use alloy_rpc_types_trace::{
+    filter::TraceFilter,
+    parity::{
+        LocalizedTransactionTrace, RewardAction, RewardType, TraceResults,
+        TraceResultsWithTransactionHash, TraceType, TransactionTrace,
+    },
+};
+use blockraft_primitives::{ChainSpec, SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
+use revm::{DatabaseCommit, context::TxEnv, state::EvmState};
+use revm_inspectors::tracing::{TracingInspector, TracingInspectorConfig};
+use serde::Deserialize;
+
+type Types = HashSet<TraceType>;
+
+pub(super) fn register(registry: &mut Registry) {
+    registry.call("trace_transaction", 1, |api, args, cancel| {
+        calls_of_transaction(api, &args.required(0)?, cancel)
+    });
+    registry.call("trace_get", 2, get);
+    registry.call("trace_block", 1, |api, args, cancel| {
+        let block = api.block(args.required(0)?)?;
+        block.map(|block| calls_of_block(api, &block, cancel)).transpose()
+    });
+    registry.call("trace_filter", 1, filter);
+    registry.call("trace_replayTransaction", 2, replay_transaction);
+    registry.call("trace_replayBlockTransactions", 2, replay_block);
+    registry.call("trace_call", 5, call);
+    registry.call("trace_callMany", 2, call_many);
+    registry.call("trace_rawTransaction", 3, raw_transaction);
+}
+
+/// The calls of a transaction; `None` if no block includes it.
+pub(crate) fn calls_of_transaction(
+    api: &Api,
+    hash: &B256,
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<LocalizedTransactionTrace>>> {
+    let Some((block, index)) = api.locate(hash)? else { return Ok(None) };
+    let results = replay_one(api, &block, index, &calls(), cancel)?;
+    Ok(Some(locate(results.trace, &block, index).collect()))
+}
+
+/// One call of a transaction, by its place among the calls of each that is above it.
+fn get(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<LocalizedTransactionTrace>> {
+    let place: Vec<Index> = args.required(1)?;
+    let place: Vec<usize> = place.into_iter().map(usize::from).collect();
+    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?.unwrap_or_default();
+    Ok(calls.into_iter().find(|call| call.trace.trace_address == place))
+}
+
+/// A filter whose blocks may be tags.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Filter {
+    from_block: Option<NumberOrTag>,
+    to_block: Option<NumberOrTag>,
+    #[serde(flatten)]
+    rest: TraceFilter,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(untagged)]
+enum NumberOrTag {
+    Number(u64),
+    Tag(BlockNumberOrTag),
+}
+
+/// The latest block where none is named.
+fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
+    match block {
+        Some(NumberOrTag::Number(number)) => number,
+        Some(NumberOrTag::Tag(tag)) => api.number(tag, head),
+        None => head,
+    }
+}
+
+/// Looks through the blocks until there are enough calls or the time of a call is over.
+fn filter(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<LocalizedTransactionTrace>> {
+    let Filter { from_block, to_block, rest: filter } = args.required(0)?;
+    let head = api.store.head_number();
+    let (from, to) = (number(api, from_block, head), number(api, to_block, head));
+    check_range(from, to, head)?;
+    let matcher = filter.matcher();
+    let mut left_out = filter.after.unwrap_or(0) as usize;
+    let count = filter.count.map_or(usize::MAX, |count| count as usize);
+    let mut found = Vec::new();
+    for number in from..=to {
+        if found.len() == count {
+            break;
+        }
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        let Some(block) = api.store.block(number)? else { continue };
+        let calls = calls_of_block(api, &block, cancel)?.into_iter();
+        let mut matching = calls.filter(|call| matcher.matches(&call.trace));
+        left_out -= matching.by_ref().take(left_out).count();
+        found.extend(matching.take(count - found.len()));
+        if found.len() > RPC_TRACE_FILTER_COUNT_MAX && to > from {
+            let text = format!(
+                "query exceeds max results {RPC_TRACE_FILTER_COUNT_MAX}, ask for fewer with count"
+            );
+            return Err(RpcError::invalid_params(text));
+        }
+    }
+    Ok(found)
+}
+
+fn replay_transaction(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<TraceResultsWithTransactionHash>> {
+    let (transaction_hash, types) = (args.required(0)?, args.required(1)?);
+    let Some((block, index)) = api.locate(&transaction_hash)? else { return Ok(None) };
+    let full_trace = replay_one(api, &block, index, &types, cancel)?;
+    Ok(Some(TraceResultsWithTransactionHash { full_trace, transaction_hash }))
+}
+
+fn replay_block(
+    api: &Api,
+    args: &Args,
+    cancel: &CancelToken,
+) -> RpcResult<Option<Vec<TraceResultsWithTransactionHash>>> {
+    let types = args.required(1)?;
+    let Some(block) = api.block(args.required(0)?)? else { return Ok(None) };
+    let results = replay(api, &block, &types, cancel)?;
+    let hashes = block.transactions.iter().map(|tx| *tx.tx_hash());
+    let named = results.into_iter().zip(hashes).map(|(full_trace, transaction_hash)| {
+        TraceResultsWithTransactionHash { full_trace, transaction_hash }
+    });
+    Ok(Some(named.collect()))
+}
+
+fn call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
+    let (request, types): (TransactionRequest, Types) = (args.required(0)?, args.required(1)?);
+    let overrides = (args.optional(3)?, args.optional(4)?);
+    let mut simulation = Simulation::at(api, args.block(2)?, overrides, cancel)?;
+    let tx = simulation.transaction(request)?;
+    Ok(trace(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
+}
+
+/// Each call finds what those before it left.
+fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<TraceResults>> {
+    let calls: Vec<(TransactionRequest, Types)> = args.required(0)?;
+    let mut simulation = Simulation::at(api, args.block(1)?, (None, None), cancel)?;
+    let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
+    let env = simulation.env.clone();
+    for (request, types) in calls {
+        // A call that pays nothing has changed the base fee for itself.
+        simulation.env = env.clone();
+        let tx = simulation.transaction(request)?;
+        let (results, changed) = trace(&mut simulation, &tx, &types, &mut room)?;
+        simulation.state.commit(changed);
+        traces.push(results);
+    }
+    Ok(traces)
+}
+
+/// A signed transaction that is not sent.
+fn raw_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
+    let tx = decode_transaction(&args.required(0)?)?;
+    let mut simulation = Simulation::at(api, args.block(2)?, (None, None), cancel)?;
+    Ok(trace(&mut simulation, &env_of(&tx), &args.required(1)?, &mut TraceBudget::default())?.0)
+}
+
+/// All calls of a block, and the rewards for it.
+pub(crate) fn calls_of_block(
+    api: &Api,
+    block: &SealedBlock,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<LocalizedTransactionTrace>> {
+    let results = replay(api, block, &calls(), cancel)?;
+    let calls = results.into_iter().enumerate();
+    let calls = calls.flat_map(|(index, results)| locate(results.trace, block, index));
+    let place = BlockNumHash { number: block.number(), hash: block.hash() };
+    let rewards = reward_actions(&api.spec(), block);
+    Ok(calls.chain(rewards.map(|reward| reward.into_localized_trace(place))).collect())
+}
+
+/// The traces of one of a block's transactions.
+fn replay_one(
+    api: &Api,
+    block: &SealedBlock,
+    index: usize,
+    types: &Types,
+    cancel: &CancelToken,
+) -> RpcResult<TraceResults> {
+    let mut simulation = state_before_transaction(api, block, index, cancel)?;
+    let tx = env_of(&block.transactions[index]);
+    Ok(trace(&mut simulation, &tx, types, &mut TraceBudget::default())?.0)
+}
+
+/// The traces of all transactions of a block.
+fn replay(
+    api: &Api,
+    block: &SealedBlock,
+    types: &Types,
+    cancel: &CancelToken,
+) -> RpcResult<Vec<TraceResults>> {
+    let mut traces = Vec::with_capacity(block.transactions.len());
+    if block.transactions.is_empty() {
+        return Ok(traces);
+    }
+    let (mut simulation, mut room) =
+        (state_before_block(api, block, cancel)?, TraceBudget::default());
+    for tx in &block.transactions {
+        let (results, changed) = trace(&mut simulation, &env_of(tx), types, &mut room)?;
+        simulation.state.commit(changed);
+        traces.push(results);
+    }
+    Ok(traces)
+}
+
+/// Calls alone.
+fn calls() -> Types {
+    Types::from_iter([TraceType::Trace])
+}
+
+/// Runs a transaction and notes what is asked for; also returns what it changed.
+fn trace(
+    simulation: &mut Simulation<'_>,
+    tx: &TxEnv,
+    types: &Types,
+    room: &mut TraceBudget,
+) -> RpcResult<(TraceResults, EvmState)> {
+    let config = TracingInspectorConfig::from_parity_config(types);
+    let tracer = TracingInspector::new(config).with_limits(room.limits());
+    let steps = config.record_steps.then_some(&mut room.steps);
+    let (tracer, ran) = watch(simulation, tx, tracer, steps)?;
+    room.note(&tracer);
+    let results = tracer
+        .into_parity_builder()
+        .into_trace_results_with_state(&ran, types, &simulation.state)
+        .map_err(|error| RpcError::server(error.to_string()))?;
+    Ok((results, ran.state))
+}
+
+fn locate(
+    calls: Vec<TransactionTrace>,
+    block: &SealedBlock,
+    index: usize,
+) -> impl Iterator<Item = LocalizedTransactionTrace> {
+    let place = LocalizedTransactionTrace {
+        trace: TransactionTrace::default(),
+        transaction_position: Some(index as u64),
+        transaction_hash: Some(*block.transactions[index].tx_hash()),
+        block_number: Some(block.number()),
+        block_hash: Some(block.hash()),
+    };
+    calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..place.clone() })
+}
+
+/// The rewards of proof of work: the block's beneficiary first, then those of its ommers.
+fn reward_actions<'a>(
+    spec: &ChainSpec,
+    block: &'a SealedBlock,
+) -> impl Iterator<Item = RewardAction> + use<'a> {
+    let number = block.number();
+    let base = if number == 0 { None } else { base_block_reward(spec, number) };
+    let reward = move |author: Address, reward_type, wei: u128| RewardAction {
+        author,
+        reward_type,
+        value: U256::from(wei),
+    };
+    base.into_iter().flat_map(move |base| {
+        let own = block_reward(base, block.ommers.len());
+        let own = reward(block.header.beneficiary, RewardType::Block, own);
+        let ommers = block.ommers.iter().map(move |ommer| {
+            let earned = ommer_reward(base, number, ommer.number);
+            reward(ommer.beneficiary, RewardType::Uncle, earned)
+        });
+        std::iter::once(own).chain(ommers)
+    })
+}
+
+/// The same, by kind.
+pub(crate) fn rewards<'a>(
+    spec: &ChainSpec,
+    block: &'a SealedBlock,
+) -> impl Iterator<Item = (RewardType, U256)> + use<'a> {
+    reward_actions(spec, block).map(|reward| (reward.reward_type, reward.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::{Header, Sealable};
+    use blockraft_primitives::network;
+
+    #[test]
+    fn proof_of_work_is_rewarded() {
+        let spec = ChainSpec::new(&network("Frontier", 1).unwrap()).unwrap();
+        let header = |number, beneficiary| Header { number, beneficiary, ..Header::default() };
+        let (miner, other) = (Address::repeat_byte(1), Address::repeat_byte(2));
+        let block = SealedBlock {
+            header: header(126, miner).seal_slow(),
+            transactions: Vec::new(),
+            receipts: Vec::new(),
+            ommers: vec![header(125, other)],
+            withdrawals: None,
+        };
+        let rewards: Vec<RewardAction> = reward_actions(&spec, &block).collect();
+        let reward = |author, reward_type, wei: u64| RewardAction {
+            author,
+            reward_type,
+            value: U256::from(wei),
+        };
+        // Five ether and a 32nd of them, and seven eighths.
+        let expected = [
+            reward(miner, RewardType::Block, 5_156_250_000_000_000_000),
+            reward(other, RewardType::Uncle, 4_375_000_000_000_000_000),
+        ];
+        assert_eq!(rewards, expected);
+    }
+}

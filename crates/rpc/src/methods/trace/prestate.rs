@@ -1,0 +1,182 @@
+//! geth's `prestateTracer`: accounts as they were before a transaction, or what it changed of them.
+
+use crate::{
+    error::{RpcError, RpcResult},
+    methods::eth::evm::CallState,
+};
+use alloy_primitives::{Address, B256, Bytes, U256, hex};
+use alloy_rpc_types_trace::geth::{AccountState, GethDebugTracerConfig, GethTrace, PreStateFrame};
+use revm::{
+    DatabaseRef,
+    state::{Account, AccountInfo, EvmState},
+};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+/// What of the settings the library does not know or answers otherwise.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Options {
+    diff_mode: bool,
+    disable_code: bool,
+    disable_storage: bool,
+    /// Accounts that were not there before are shown as well.
+    include_empty: bool,
+}
+
+impl Options {
+    pub(super) fn new(config: &GethDebugTracerConfig) -> RpcResult<Self> {
+        if config.is_null() {
+            return Ok(Self::default());
+        }
+        config.clone().from_value().map_err(|error| RpcError::invalid_params(error.to_string()))
+    }
+
+    /// The answer as geth gives it: `frame` is the library's, `changed` what the transaction left on `state`.
+    pub(super) fn complete(
+        self,
+        frame: PreStateFrame,
+        changed: &EvmState,
+        state: &CallState,
+    ) -> RpcResult<GethTrace> {
+        let value = match frame {
+            PreStateFrame::Default(accounts) => {
+                let mut shown = Map::new();
+                let absent = changed.keys().filter(|_| self.include_empty);
+                for address in absent {
+                    if info(state, *address)?.is_empty() {
+                        shown.insert(name(*address), json!({ "balance": U256::ZERO }));
+                    }
+                }
+                for (address, account) in &accounts.0 {
+                    let before = info(state, *address)?;
+                    if self.include_empty || !before.is_empty() {
+                        shown.insert(name(*address), self.prestate_json(account, &before));
+                    }
+                }
+                Value::Object(shown)
+            }
+            PreStateFrame::Diff(_) => self.difference(changed, state)?,
+        };
+        Ok(GethTrace::JS(value))
+    }
+
+    /// An account with the slots that the transaction looked at.
+    fn prestate_json(self, account: &AccountState, before: &AccountInfo) -> Value {
+        let mut fields = self.fields(before, account.code.as_ref());
+        if !account.storage.is_empty() {
+            fields.insert("storage".to_owned(), json!(account.storage));
+        }
+        Value::Object(fields)
+    }
+
+    fn fields(self, before: &AccountInfo, code: Option<&Bytes>) -> Map<String, Value> {
+        let mut fields = Map::new();
+        fields.insert("balance".to_owned(), json!(before.balance));
+        if before.nonce > 0 {
+            fields.insert("nonce".to_owned(), json!(before.nonce));
+        }
+        if !before.is_empty_code_hash() {
+            fields.insert("codeHash".to_owned(), json!(before.code_hash));
+            if let Some(code) = code.filter(|_| !self.disable_code) {
+                fields.insert("code".to_owned(), json!(code));
+            }
+        }
+        fields
+    }
+
+    /// `pre` and `post` of all accounts that changed.
+    fn difference(self, changed: &EvmState, state: &CallState) -> RpcResult<Value> {
+        let (mut pre, mut post) = (Map::new(), Map::new());
+        for (address, account) in changed {
+            let before = info(state, *address)?;
+            let slots = if self.disable_storage { Vec::new() } else { changed_slots(account) };
+            let after = self.poststate_json(&before, account, &slots);
+            if after.is_empty() && !account.is_selfdestructed() {
+                continue;
+            }
+            if self.include_empty || !before.is_empty() {
+                let code = code_of(state, &before)?;
+                let mut fields = self.fields(&before, Some(&code));
+                add_storage(&mut fields, slots.iter().map(|(slot, was, _)| (*slot, *was)));
+                pre.insert(name(*address), Value::Object(fields));
+            }
+            if !account.is_selfdestructed() {
+                post.insert(name(*address), Value::Object(after));
+            }
+        }
+        Ok(json!({ "pre": pre, "post": post }))
+    }
+
+    /// The fields that changed.
+    fn poststate_json(
+        self,
+        before: &AccountInfo,
+        account: &Account,
+        slots: &[(U256, U256, U256)],
+    ) -> Map<String, Value> {
+        let (info, mut fields) = (&account.info, Map::new());
+        if info.balance != before.balance {
+            fields.insert("balance".to_owned(), json!(info.balance));
+        }
+        if info.nonce != before.nonce {
+            fields.insert("nonce".to_owned(), json!(info.nonce));
+        }
+        if info.code_hash != before.code_hash
+            && !(info.is_empty_code_hash() && before.is_empty_code_hash())
+        {
+            let hash = if info.is_empty_code_hash() { B256::ZERO } else { info.code_hash };
+            fields.insert("codeHash".to_owned(), json!(hash));
+            if !self.disable_code {
+                let code = info.code.as_ref().map(|code| code.original_bytes()).unwrap_or_default();
+                fields.insert("code".to_owned(), json!(code));
+            }
+        }
+        if !slots.is_empty() {
+            add_storage(&mut fields, slots.iter().map(|(slot, _, is)| (*slot, *is)));
+            // A slot that was cleared is a change, though nothing of it is left to show.
+            if fields.is_empty() {
+                fields.insert("storage".to_owned(), json!({}));
+            }
+        }
+        fields
+    }
+}
+
+/// Slot, value before, value after.
+fn changed_slots(account: &Account) -> Vec<(U256, U256, U256)> {
+    let changed = account.storage.iter().filter(|(_, slot)| slot.is_changed());
+    let mut slots: Vec<_> =
+        changed.map(|(key, slot)| (*key, slot.original_value, slot.present_value)).collect();
+    slots.sort_unstable();
+    slots
+}
+
+/// Slots without a value are left out.
+fn add_storage(fields: &mut Map<String, Value>, slots: impl Iterator<Item = (U256, U256)>) {
+    let word = |value: U256| hex::encode_prefixed(value.to_be_bytes::<32>());
+    let shown: Map<String, Value> = slots
+        .filter(|(_, value)| !value.is_zero())
+        .map(|(slot, value)| (word(slot), json!(word(value))))
+        .collect();
+    if !shown.is_empty() {
+        fields.insert("storage".to_owned(), Value::Object(shown));
+    }
+}
+
+fn name(address: Address) -> String {
+    hex::encode_prefixed(address)
+}
+
+pub(super) fn info(state: &CallState, address: Address) -> RpcResult<AccountInfo> {
+    let info = state.basic_ref(address).map_err(|error| RpcError::server(error.to_string()))?;
+    Ok(info.unwrap_or_default())
+}
+
+pub(super) fn code_of(state: &CallState, info: &AccountInfo) -> RpcResult<Bytes> {
+    if let Some(code) = &info.code {
+        return Ok(code.original_bytes());
+    }
+    let code = state.code_by_hash_ref(info.code_hash);
+    Ok(code.map_err(|error| RpcError::server(error.to_string()))?.original_bytes())
+}

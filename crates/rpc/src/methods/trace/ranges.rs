@@ -1,0 +1,149 @@
+//! `debug_storageRangeAt`, `debug_accountRange` and `debug_codeByHash`: the state page by page, in the order of its trie.
+
+use super::state_inside_block;
+use crate::{
+    context::{
+        api::Api,
+        workers::{CancelToken, timeout_error},
+    },
+    error::{RpcError, RpcResult},
+    methods::{args::Args, registry::Registry},
+};
+use alloy_eips::BlockId;
+use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use blockraft_primitives::{StateReader, limits::RPC_STATE_RANGE_COUNT_MAX};
+use blockraft_storage::NamedSlot;
+use revm::database::AccountState;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Accounts of one `debug_accountRange` (geth: 256).
+const ACCOUNT_COUNT_MAX: usize = 256;
+
+pub(super) fn register(registry: &mut Registry) {
+    registry.call("debug_storageRangeAt", 5, storage_range_at);
+    registry.call("debug_accountRange", 6, account_range);
+    registry
+        .read("debug_codeByHash", 2, |api, args| Ok(api.store.code(&args.required::<B256>(0)?)?));
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StorageRange {
+    /// By the slots' hashes.
+    storage: BTreeMap<B256, Slot>,
+    /// The first one that did not fit.
+    next_key: Option<B256>,
+}
+
+#[derive(Debug, Serialize)]
+struct Slot {
+    key: B256,
+    value: B256,
+}
+
+/// A contract's slots before one of a block's transactions.
+fn storage_range_at(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<StorageRange> {
+    let (hash, address): (B256, Address) = (args.required(0)?, args.required(2)?);
+    let index = usize::try_from(args.quantity(1)?).unwrap_or(usize::MAX);
+    let from = first_key(&args.required(3)?);
+    let most = (args.quantity(4)? as usize).min(RPC_STATE_RANGE_COUNT_MAX);
+    let block = api.header(hash.into())?;
+    let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
+    let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
+    let changed = simulation.state.cache.accounts.get(&address);
+    let is_new = changed.is_some_and(|account| {
+        matches!(account.account_state, AccountState::StorageCleared | AccountState::NotExisting)
+    });
+    let changes = changed.map(|account| &account.storage);
+    let mut slots = BTreeMap::new();
+    if !is_new {
+        let parent = persist_through(api, block.number - 1)?;
+        let wanted = most + 1 + changes.map_or(0, |changes| changes.len());
+        let found = api.store.slots_at(&address, &from, parent, wanted)?;
+        slots
+            .extend(found.into_iter().map(|NamedSlot { hash, slot, value }| (hash, (slot, value))));
+    }
+    for (slot, value) in changes.into_iter().flatten() {
+        let hash = keccak256(B256::from(*slot));
+        match hash < from || value.is_zero() {
+            true => slots.remove(&hash),
+            false => slots.insert(hash, (*slot, *value)),
+        };
+    }
+    let next_key = slots.keys().nth(most).copied();
+    let word = |value: U256| B256::from(value);
+    let slot = |(hash, (slot, value))| (hash, Slot { key: word(slot), value: word(value) });
+    Ok(StorageRange { storage: slots.into_iter().take(most).map(slot).collect(), next_key })
+}
+
+/// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values without `0x`.
+fn account_range(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
+    let id: BlockId = args.required(0)?;
+    let header = api.header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
+    let from = first_key(&args.optional(1)?.unwrap_or_default());
+    let most = match args.optional_quantity(2)? {
+        None | Some(0) => ACCOUNT_COUNT_MAX,
+        Some(most) => (most as usize).min(ACCOUNT_COUNT_MAX),
+    };
+    let without = |index| args.optional::<bool>(index).map(Option::unwrap_or_default);
+    let (no_code, no_storage) = (without(3)?, without(4)?);
+    let number = persist_through(api, header.number)?;
+    let view = api.state(id)?.view;
+    let found = api.store.accounts_at(&from, number, most + 1)?;
+    let next = found.get(most).map(|account| STANDARD.encode(account.hash));
+    let (mut accounts, mut room) = (BTreeMap::new(), RPC_STATE_RANGE_COUNT_MAX);
+    for found in found.into_iter().take(most) {
+        if cancel.is_set() {
+            return Err(timeout_error());
+        }
+        let (address, account) = (found.address, found.account);
+        let root = (api.proofs)(number, address, Vec::new())?.storage_root;
+        let mut shown = json!({
+            "balance": account.balance.to_string(),
+            "nonce": account.nonce,
+            "root": root,
+            "codeHash": account.code_hash,
+            "address": address,
+            "key": found.hash,
+        });
+        if !no_code && account.has_code() {
+            shown["code"] = json!(view.code(account.code_hash)?);
+        }
+        if !no_storage {
+            let slots = api.store.slots_at(&address, &B256::ZERO, number, room + 1)?;
+            room = room.checked_sub(slots.len()).ok_or_else(|| {
+                let text = format!("more than {RPC_STATE_RANGE_COUNT_MAX} slots: ask for fewer accounts, or for none");
+                RpcError::invalid_params(text)
+            })?;
+            let slot = |slot: NamedSlot| {
+                (B256::from(slot.slot), hex::encode(slot.value.to_be_bytes_trimmed_vec()))
+            };
+            let slots: BTreeMap<B256, String> = slots.into_iter().map(slot).collect();
+            if !slots.is_empty() {
+                shown["storage"] = json!(slots);
+            }
+        }
+        accounts.insert(address.to_checksum(None), shown);
+    }
+    let mut range = json!({ "root": hex::encode(header.state_root), "accounts": accounts });
+    if let Some(next) = next {
+        range["next"] = json!(next);
+    }
+    Ok(range)
+}
+
+/// The first key that begins with these bytes.
+fn first_key(bytes: &Bytes) -> B256 {
+    B256::right_padding_from(&bytes[..bytes.len().min(32)])
+}
+
+/// Writes blocks to disk until this one is there.
+fn persist_through(api: &Api, number: u64) -> RpcResult<u64> {
+    while api.store.persisted_head() < number {
+        api.store.persist()?;
+    }
+    Ok(number)
+}

@@ -1,0 +1,240 @@
+//! Tracers in JavaScript. They run in a process of their own, the *script host*: within one of its functions a script can
+//! ask for any amount of time and memory, and nothing inside the process could stop it. The host asks for the state that
+//! it needs.
+
+mod host;
+
+pub use host::host_scripts;
+
+use crate::{
+    error::{RpcError, RpcResult},
+    methods::eth::evm::Simulation,
+};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::limits::{
+    RPC_RESPONSE_BYTES_MAX, SCRIPT_MEMORY_BYTES_MAX, SCRIPT_SECONDS_MAX,
+};
+use revm::{
+    DatabaseRef,
+    context::{BlockEnv, CfgEnv, TxEnv},
+};
+use revm_inspectors::tracing::TransactionContext;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use std::{
+    io::{BufRead, BufReader, BufWriter, ErrorKind, Read, Write},
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::ExitStatusExt},
+    },
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, Command, Stdio},
+    time::Duration,
+};
+
+/// The command of the program that hosts scripts.
+const COMMAND: &str = "host-scripts";
+/// Signals that end a process whose time is over: `SIGKILL` and `SIGXCPU`.
+const TIME_SIGNALS: [i32; 2] = [9, 24];
+/// How often the wait for a script checks whether its request was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A transaction to run under a script.
+#[derive(Debug, Serialize, Deserialize)]
+struct Job {
+    code: String,
+    /// `tracerConfig` of the request.
+    settings: Value,
+    rules: CfgEnv,
+    block: BlockEnv,
+    tx: TxEnv,
+    /// See [`Simulation::overridden`].
+    overridden: Vec<(Address, Option<Address>)>,
+    block_hash: Option<B256>,
+    tx_hash: Option<B256>,
+    tx_index: Option<usize>,
+}
+
+/// A line from the host.
+#[derive(Debug, Serialize, Deserialize)]
+enum Message {
+    /// Asks for an [`AccountAnswer`].
+    Account(Address),
+    /// Asks for the value of a slot.
+    Storage(Address, U256),
+    /// Asks for a code.
+    Code(B256),
+    /// Asks for a block's hash.
+    BlockHash(u64),
+    /// The script's result.
+    Result(Value),
+    /// Why there is none.
+    Failure(String),
+}
+
+/// Balance, nonce and code hash; `None` where there is no account.
+type AccountAnswer = Option<(U256, u64, B256)>;
+
+/// Runs the scripts of one answer, in a host that starts with the first of them.
+#[derive(Debug, Default)]
+pub(super) struct Scripts {
+    /// The program that hosts scripts; without it there are none.
+    program: Option<PathBuf>,
+    host: Option<ScriptHost>,
+}
+
+impl Scripts {
+    pub(super) fn new(program: Option<PathBuf>) -> Self {
+        Self { program, host: None }
+    }
+
+    /// Runs a transaction under a script and returns the script's result. Nothing is written.
+    pub(super) fn trace(
+        &mut self,
+        simulation: &Simulation<'_>,
+        tx: &TxEnv,
+        place: TransactionContext,
+        script: (&str, &Value),
+    ) -> RpcResult<Value> {
+        let host = match &mut self.host {
+            Some(host) => host,
+            none => {
+                let program = self.program.as_ref();
+                let program = program.ok_or_else(|| {
+                    RpcError::invalid_params("this node runs no tracers in JavaScript")
+                })?;
+                none.insert(ScriptHost::start(program)?)
+            }
+        };
+        host.trace(simulation, tx, place, script)
+    }
+}
+
+/// The node's end of a script host, which ends with it.
+#[derive(Debug)]
+struct ScriptHost {
+    process: Child,
+    input: BufWriter<ChildStdin>,
+    /// A socket, because reads of a pipe have no timeout.
+    output: BufReader<UnixStream>,
+}
+
+impl ScriptHost {
+    fn start(program: &Path) -> RpcResult<Self> {
+        let start_error =
+            |error: std::io::Error| RpcError::server(format!("cannot run a tracer: {error}"));
+        let (output, host_output) = UnixStream::pair().map_err(start_error)?;
+        output.set_read_timeout(Some(CANCEL_CHECK_INTERVAL)).map_err(start_error)?;
+        let mut process = Command::new(program)
+            .arg(COMMAND)
+            // The allocator would take a gigabyte of addresses to begin with.
+            .env("MIMALLOC_ARENA_RESERVE", "0")
+            .stdin(Stdio::piped())
+            .stdout(OwnedFd::from(host_output))
+            .stderr(Stdio::null())
+            .spawn()
+            .map_err(start_error)?;
+        let input = process.stdin.take().expect("the input is a pipe");
+        Ok(Self { process, input: BufWriter::new(input), output: BufReader::new(output) })
+    }
+
+    fn trace(
+        &mut self,
+        simulation: &Simulation<'_>,
+        tx: &TxEnv,
+        place: TransactionContext,
+        (code, settings): (&str, &Value),
+    ) -> RpcResult<Value> {
+        self.send(&Job {
+            code: code.to_owned(),
+            settings: settings.clone(),
+            rules: simulation.env.cfg_env.clone(),
+            block: simulation.env.block_env.clone(),
+            tx: tx.clone(),
+            overridden: simulation.overridden.clone(),
+            block_hash: place.block_hash,
+            tx_hash: place.tx_hash,
+            tx_index: place.tx_index,
+        })?;
+        let state = &simulation.state;
+        loop {
+            match self.receive(simulation)? {
+                Message::Account(address) => {
+                    let info = state.basic_ref(address).map_err(decode_error)?;
+                    let answer: AccountAnswer =
+                        info.map(|info| (info.balance, info.nonce, info.code_hash));
+                    self.send(&answer)?;
+                }
+                Message::Storage(address, slot) => {
+                    self.send(&state.storage_ref(address, slot).map_err(decode_error)?)?;
+                }
+                Message::Code(hash) => {
+                    let code = state.code_by_hash_ref(hash).map_err(decode_error)?;
+                    self.send(&code.original_bytes())?;
+                }
+                Message::BlockHash(number) => {
+                    self.send(&state.block_hash_ref(number).map_err(decode_error)?)?;
+                }
+                Message::Result(result) => return Ok(result),
+                Message::Failure(text) => return Err(RpcError::server(text)),
+            }
+        }
+    }
+
+    fn send(&mut self, message: &impl Serialize) -> RpcResult<()> {
+        write_line(&mut self.input, message).map_err(|_| self.exit_error())
+    }
+
+    fn receive(&mut self, simulation: &Simulation<'_>) -> RpcResult<Message> {
+        let mut output = self.output.by_ref().take(RPC_RESPONSE_BYTES_MAX.into());
+        let mut line = Vec::new();
+        loop {
+            simulation.check_time()?;
+            match output.read_until(b'\n', &mut line) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                _ => return serde_json::from_slice(&line).map_err(|_| self.exit_error()),
+            }
+        }
+    }
+
+    /// Why the host does not answer.
+    fn exit_error(&mut self) -> RpcError {
+        // One that still runs has said what no host says.
+        let _ = self.process.kill();
+        let signal = self.process.wait().ok().and_then(|status| status.signal());
+        RpcError::server(match signal {
+            Some(signal) if TIME_SIGNALS.contains(&signal) => {
+                format!("execution timeout: a tracer has {SCRIPT_SECONDS_MAX}s")
+            }
+            _ => format!(
+                "the tracer needed more than {} MiB, or too deep a stack",
+                SCRIPT_MEMORY_BYTES_MAX >> 20
+            ),
+        })
+    }
+}
+
+impl Drop for ScriptHost {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+fn decode_error(error: impl std::fmt::Display) -> RpcError {
+    RpcError::server(error.to_string())
+}
+
+fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Result<()> {
+    serde_json::to_writer(&mut *output, message)?;
+    output.write_all(b"\n")?;
+    output.flush()
+}
+
+/// The next line as a message; `None` at the end, and for a line that is none or too long for an answer.
+fn read_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
+    let mut line = Vec::new();
+    input.take(RPC_RESPONSE_BYTES_MAX.into()).read_until(b'\n', &mut line).ok()?;
+    serde_json::from_slice(&line).ok()
+}

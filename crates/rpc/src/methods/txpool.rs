@@ -1,0 +1,110 @@
+//! The `txpool` namespace: the replicated pool, the same on every node.
+
+use crate::{context::convert, methods::registry::Registry};
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, U64};
+use blockraft_primitives::Transaction;
+use blockraft_protocol::SenderContent;
+use serde::{Serialize, Serializer};
+use std::collections::BTreeMap;
+
+pub(crate) fn register(registry: &mut Registry) {
+    registry.quick("txpool_status", 0, |api, _| {
+        let (pending, queued) = api.pool.read().status();
+        Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
+    });
+    registry.read("txpool_content", 0, |api, _| {
+        let content = api.pool.read().content();
+        Ok(WholePool { content, show: convert::pending_transaction })
+    });
+    registry.read("txpool_inspect", 0, |api, _| {
+        let content = api.pool.read().content();
+        Ok(WholePool { content, show: summary })
+    });
+    registry.read("txpool_contentFrom", 1, |api, args| {
+        Ok(SenderTransactions(api.pool.read().content_from(args.required(0)?)))
+    });
+}
+
+/// The transactions that could go into the next block, and those that wait for an earlier nonce.
+#[derive(Debug, Serialize)]
+struct TxPoolContent<T> {
+    pending: T,
+    queued: T,
+}
+
+/// One half of the pool.
+type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
+
+/// Transactions of a half by checksummed address and nonce, as geth writes them. Each is shown when its turn to be
+/// written comes: a whole pool takes several times the memory of an answer.
+struct SenderMap<'a, T> {
+    content: &'a BTreeMap<Address, SenderContent>,
+    subpool: SubpoolSelector,
+    show: fn(&Transaction) -> T,
+}
+
+/// Transactions of one sender by nonce.
+struct NonceMap<'a, T> {
+    transactions: &'a [Transaction],
+    show: fn(&Transaction) -> T,
+}
+
+impl<T: Serialize> Serialize for SenderMap<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let senders =
+            self.content.iter().filter(|(_, content)| !(self.subpool)(content).is_empty());
+        serializer.collect_map(senders.map(|(sender, content)| {
+            let transactions = (self.subpool)(content);
+            (sender.to_checksum(None), NonceMap { transactions, show: self.show })
+        }))
+    }
+}
+
+impl<T: Serialize> Serialize for NonceMap<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.transactions.iter().map(|tx| (tx.nonce(), (self.show)(tx))))
+    }
+}
+
+/// The whole pool, shown in one form.
+struct WholePool<T> {
+    content: BTreeMap<Address, SenderContent>,
+    show: fn(&Transaction) -> T,
+}
+
+impl<T: Serialize> Serialize for WholePool<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let subpool = |subpool| SenderMap { content: &self.content, subpool, show: self.show };
+        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+            .serialize(serializer)
+    }
+}
+
+/// The transactions of one sender.
+struct SenderTransactions(SenderContent);
+
+impl Serialize for SenderTransactions {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let subpool = |subpool: SubpoolSelector| NonceMap {
+            transactions: subpool(&self.0),
+            show: convert::pending_transaction,
+        };
+        TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
+            .serialize(serializer)
+    }
+}
+
+fn executable(content: &SenderContent) -> &[Transaction] {
+    &content.executable
+}
+
+fn queued(content: &SenderContent) -> &[Transaction] {
+    &content.queued
+}
+
+/// geth's one-line form.
+fn summary(tx: &Transaction) -> String {
+    let to = tx.to().map_or_else(|| "contract creation".to_owned(), |to| to.to_checksum(None));
+    format!("{to}: {} wei + {} gas × {} wei", tx.value(), tx.gas_limit(), tx.max_fee_per_gas())
+}

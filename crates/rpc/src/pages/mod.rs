@@ -1,0 +1,5 @@
+//! Endpoints beside JSON-RPC: probes and the live page.
+
+pub(crate) mod drain;
+pub(crate) mod health;
+pub(crate) mod ui;

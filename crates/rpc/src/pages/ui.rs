@@ -1,0 +1,234 @@
+//! The live page of the cluster: its files, which are part of the program, and the events that it follows.
+//!
+//! The page is read-only. All that it looks up goes through the methods that any client has.
+
+use crate::{
+    context::api::Api,
+    transport::{AnswerBody, HttpResponse, page},
+};
+use alloy_primitives::{hex, keccak256};
+use blockraft_primitives::limits::UI_WATCHER_COUNT_MAX;
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use futures::stream;
+use http::{
+    HeaderName, HeaderValue, Method, StatusCode,
+    header::{
+        ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, ETAG,
+        IF_NONE_MATCH, REFERRER_POLICY, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
+    },
+};
+use std::{
+    io::Write,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+/// Time between two events.
+const EVENT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What the page may do: run its own files, and ask nodes.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+    connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// A file of the page.
+struct File {
+    path: &'static str,
+    content_type: &'static str,
+    content: &'static [u8],
+    packed: OnceLock<CompressedFile>,
+}
+
+/// What is made of a file when it is first asked for.
+struct CompressedFile {
+    gzip: Bytes,
+    etag: HeaderValue,
+}
+
+macro_rules! files {
+    ($($path:literal $name:literal $content_type:literal),* $(,)?) => {
+        [$(File {
+            path: $path,
+            content_type: $content_type,
+            content: include_bytes!(concat!("../../ui", $name)),
+            packed: OnceLock::new(),
+        }),*]
+    };
+}
+
+static FILES: [File; 10] = files! {
+    "/" "index.html" "text/html; charset=utf-8",
+    "/ui/style.css" "style.css" "text/css; charset=utf-8",
+    "/ui/main.js" "main.js" "text/javascript; charset=utf-8",
+    "/ui/abi.js" "abi.js" "text/javascript; charset=utf-8",
+    "/ui/cluster.js" "cluster.js" "text/javascript; charset=utf-8",
+    "/ui/dom.js" "dom.js" "text/javascript; charset=utf-8",
+    "/ui/feed.js" "feed.js" "text/javascript; charset=utf-8",
+    "/ui/lookup.js" "lookup.js" "text/javascript; charset=utf-8",
+    "/ui/names.js" "names.js" "text/javascript; charset=utf-8",
+    "/ui/timeline.js" "timeline.js" "text/javascript; charset=utf-8",
+};
+
+impl File {
+    fn compressed_file(&self) -> &CompressedFile {
+        self.packed.get_or_init(|| {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+            let written = encoder.write_all(self.content).and_then(|()| encoder.finish());
+            let gzip = written.expect("writing to memory does not fail").into();
+            let etag = format!("\"{}\"", hex::encode(&keccak256(self.content)[..8]));
+            CompressedFile { gzip, etag: etag.parse().expect("hex digits in quotes") }
+        })
+    }
+
+    fn answer<B>(&self, request: &http::Request<B>) -> HttpResponse {
+        let CompressedFile { gzip, etag } = self.compressed_file();
+        let header = |name: HeaderName| request.headers().get(name).and_then(|v| v.to_str().ok());
+        let takes_gzip = header(ACCEPT_ENCODING).is_some_and(|taken| taken.contains("gzip"));
+        let is_known =
+            header(IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == etag.as_bytes());
+        let (status, body) = match (is_known, takes_gzip) {
+            (true, _) => (StatusCode::NOT_MODIFIED, Bytes::new()),
+            (false, true) => (StatusCode::OK, gzip.clone()),
+            (false, false) => (StatusCode::OK, Bytes::from_static(self.content)),
+        };
+        let mut response = page(status, self.content_type, body);
+        let headers = response.headers_mut();
+        if takes_gzip && !is_known {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        headers.insert(ETAG, etag.clone());
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        response
+    }
+}
+
+/// The page's side of the server.
+pub(crate) struct Ui {
+    api: Arc<Api>,
+    /// One permit for each stream of events.
+    seats: Arc<Semaphore>,
+}
+
+impl Ui {
+    pub(crate) fn new(api: Arc<Api>) -> Self {
+        Self { api, seats: Arc::new(Semaphore::new(UI_WATCHER_COUNT_MAX)) }
+    }
+
+    /// Answers for the page's paths. Events end when `closing` is cancelled.
+    pub(crate) fn answer<B>(
+        &self,
+        request: &http::Request<B>,
+        closing: &CancellationToken,
+    ) -> Option<HttpResponse> {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
+        }
+        match request.uri().path() {
+            "/ui/events" => Some(self.events(closing.clone())),
+            path => FILES.iter().find(|file| file.path == path).map(|file| file.answer(request)),
+        }
+    }
+
+    /// Reports on the cluster as server-sent events. The first has all blocks that are remembered, the others the new ones.
+    fn events(&self, closing: CancellationToken) -> HttpResponse {
+        let Ok(seat) = self.seats.clone().try_acquire_owned() else {
+            let text = "too many watch this node\n";
+            let mut full = page(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
+            full.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("5"));
+            return full;
+        };
+        let watcher = Watcher { api: self.api.clone(), closing, last_block: None, _seat: seat };
+        let events = stream::unfold(watcher, Watcher::next);
+        let mut response = page(StatusCode::OK, "text/event-stream", "");
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        // nginx would collect them otherwise.
+        response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+        response.map(|_| AnswerBody::events(events))
+    }
+}
+
+/// A browser that follows the events.
+struct Watcher {
+    api: Arc<Api>,
+    closing: CancellationToken,
+    /// Sequence number of the last block that it was told of; `None` before the first event.
+    last_block: Option<u64>,
+    _seat: OwnedSemaphorePermit,
+}
+
+impl Watcher {
+    /// The next event, and the watcher for the one after it.
+    async fn next(mut self) -> Option<(Bytes, Self)> {
+        let pause = self.last_block.map_or(Duration::ZERO, |_| EVENT_INTERVAL);
+        let next = async {
+            tokio::time::sleep(pause).await;
+            (self.api.reports)().await
+        };
+        let report = self.closing.run_until_cancelled(next).await?;
+        let known = self.last_block.unwrap_or_default();
+        let news = serde_json::to_string(&report.with_blocks_after(known));
+        let event = format!("data: {}\n\n", news.expect("reports have string keys"));
+        self.last_block = Some(report.blocks.last().map_or(known, |block| block.sequence));
+        Some((event.into(), self))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_is_small_and_whole() {
+        let bytes: usize = FILES.iter().map(|file| file.compressed_file().gzip.len()).sum();
+        assert!(bytes < 120_000, "{bytes} bytes compressed");
+        for file in &FILES {
+            let text = std::str::from_utf8(file.content).expect("files are text");
+            for part in text.split("from \"./").skip(1) {
+                let name = part.split('"').next().unwrap_or_default();
+                assert!(FILES.iter().any(|f| f.path == format!("/ui/{name}")), "{name}");
+            }
+            // Text of users must never become markup.
+            for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
+                assert!(!text.contains(way), "{}: {way}", file.path);
+            }
+        }
+    }
+
+    /// A signature without the names of its parameters.
+    fn types_of(signature: &str) -> String {
+        let (mut types, mut is_name, mut is_start) = (String::new(), false, true);
+        for c in signature.chars() {
+            match c {
+                '(' | ')' | ',' => {
+                    (is_name, is_start) = (false, c != ')');
+                    types.push(c);
+                }
+                ' ' => is_name = !is_start,
+                _ if is_name => {}
+                _ => {
+                    is_start = false;
+                    types.push(c);
+                }
+            }
+        }
+        types
+    }
+
+    #[test]
+    fn known_names_have_their_hashes() {
+        let text = include_str!("../../ui/names.js");
+        let lines = text.lines().filter_map(|line| line.split_once(' '));
+        let known: Vec<_> =
+            lines.filter(|(hash, _)| hash.len() == 8 && hex::decode(hash).is_ok()).collect();
+        assert!(known.len() > 150);
+        for (hash, signature) in known {
+            let types = types_of(signature);
+            assert_eq!(hex::encode(&keccak256(&types)[..4]), hash, "{types}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! HTTP below JSON-RPC: access checks, probes, and the headers that say which state an answer comes from.
+
+use crate::{
+    config::MetricsSource,
+    context::api::Api,
+    pages::{health, ui::Ui},
+    transport::{HttpResponse, page},
+};
+use http::{
+    HeaderName, HeaderValue, Method, StatusCode, Uri,
+    header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, VARY},
+};
+use soketto::handshake::http::is_upgrade_request;
+use std::{net::IpAddr, sync::Arc};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Headers of every answer: the last block here, the term, and this node's part in it.
+pub(crate) const BLOCK: HeaderName = HeaderName::from_static("x-blockraft-block");
+pub(crate) const TERM: HeaderName = HeaderName::from_static("x-blockraft-term");
+pub(crate) const ROLE: HeaderName = HeaderName::from_static("x-blockraft-role");
+
+/// The rules of the gate.
+pub(crate) struct Gate {
+    pub(crate) api: Arc<Api>,
+    pub(crate) hosts: Vec<String>,
+    pub(crate) origins: Vec<String>,
+    pub(crate) metrics: Option<Arc<MetricsSource>>,
+    /// The live page.
+    pub(crate) ui: Option<Ui>,
+}
+
+impl Gate {
+    /// Whether the node has begun to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.api.probes.is_stopping()
+    }
+
+    /// The live page and its events, which end when `closing` is cancelled. A page of another member may follow them, as it
+    /// may call.
+    pub(crate) fn ui<B>(
+        &self,
+        request: &http::Request<B>,
+        closing: &CancellationToken,
+    ) -> Option<HttpResponse> {
+        let ui = self.ui.as_ref().filter(|_| !is_upgrade_request(request))?;
+        if self.refuse(request).is_some() {
+            return None;
+        }
+        let mut answer = ui.answer(request, closing)?;
+        let origin = request.headers().get(ORIGIN);
+        if let Some(origin) = origin
+            && origin.to_str().is_ok_and(|origin| admits(&self.origins, origin))
+        {
+            answer.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+            answer.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
+        }
+        Some(answer)
+    }
+
+    /// Probes and metrics. They skip the host check: orchestrators ask by address or any name.
+    pub(crate) fn page<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+        if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            return None;
+        }
+        match request.uri().path() {
+            // What balancers ask that know nothing better.
+            "/" if !is_upgrade_request(request) => Some(page(StatusCode::OK, "text/plain", "")),
+            "/livez" => Some(page(StatusCode::OK, "application/json", r#"{"live":true}"#)),
+            "/readyz" => {
+                self.api.probes.record_probe(Instant::now());
+                let health = health::check(&self.api);
+                let status = match health.ready {
+                    true => StatusCode::OK,
+                    false => StatusCode::SERVICE_UNAVAILABLE,
+                };
+                let body = serde_json::to_string(&health).expect("plain fields serialise");
+                Some(page(status, "application/json", body))
+            }
+            "/metrics" => {
+                let render = self.metrics.as_ref()?;
+                metrics::gauge!("blockraft_ready").set(u8::from(health::check(&self.api).ready));
+                Some(page(StatusCode::OK, "text/plain; version=0.0.4", render()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Names are checked so that a web page cannot reach the node through a name of its own that points
+    /// here (DNS rebinding); an address cannot be rebound, and a name without a dot belongs to the local network, as those of
+    /// containers. Browsers do not apply CORS to WebSockets, so an upgrade's origin is checked here.
+    pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+        let host = request
+            .headers()
+            .get(HOST)
+            .and_then(|value| value.to_str().ok())
+            .or_else(|| request.uri().host());
+        if host.is_some_and(|host| !self.knows(host)) {
+            return Some(page(StatusCode::FORBIDDEN, "text/plain", "invalid host specified\n"));
+        }
+        let origin = request.headers().get(ORIGIN)?.to_str().ok()?;
+        if is_upgrade_request(request) && !admits(&self.origins, origin) {
+            return Some(page(StatusCode::FORBIDDEN, "text/plain", "origin not allowed\n"));
+        }
+        None
+    }
+
+    fn knows(&self, host: &str) -> bool {
+        let name = without_port(host);
+        is_local(name)
+            || name.parse::<IpAddr>().is_ok()
+            || !name.is_empty() && !name.contains('.')
+            || self.hosts.iter().any(|known| known == "*" || known.eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn name_state(&self, response: &mut HttpResponse) {
+        let head_number = self.api.store.settled_head_number();
+        let (term, role) = {
+            let cluster = self.api.cluster.borrow();
+            (cluster.term, cluster.role)
+        };
+        let headers = response.headers_mut();
+        headers.insert(BLOCK, HeaderValue::from(head_number));
+        headers.insert(TERM, HeaderValue::from(term));
+        headers.insert(ROLE, HeaderValue::from_static(role.name()));
+    }
+}
+
+/// Whether pages of this origin may call: those of the machine that the browser runs on, and those that are listed.
+pub(crate) fn admits(origins: &[String], origin: &str) -> bool {
+    let listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
+    let local = || {
+        let uri = origin.parse::<Uri>().ok();
+        uri.as_ref().and_then(Uri::host).is_some_and(|name| is_local(without_port(name)))
+    };
+    origins.iter().any(listed) || local()
+}
+
+/// The host without its port; an IPv6 address without its brackets.
+fn without_port(host: &str) -> &str {
+    if let Some(rest) = host.strip_prefix('[') {
+        return rest.split(']').next().unwrap_or(rest);
+    }
+    host.split(':').next().unwrap_or(host)
+}
+
+fn is_local(name: &str) -> bool {
+    name.eq_ignore_ascii_case("localhost")
+        || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}

@@ -1,0 +1,328 @@
+//! The server: one port for HTTP and WebSocket, and one for the Engine API.
+
+mod body;
+pub(crate) mod connections;
+pub(crate) mod filter;
+mod frames;
+mod port;
+mod stream;
+mod tls;
+mod websocket;
+
+pub(crate) use body::{AnswerBody, HttpResponse, page};
+pub use tls::{Certificate, CertificateError, CertificateSource};
+pub(crate) use websocket::{Message, Subscriber};
+
+use crate::{
+    config::RpcConfig,
+    context::{
+        api::Api,
+        members::{CONSISTENCY, MIN_BLOCK, MemberCalls},
+        node::RpcContext,
+    },
+    dispatch::calls::Calls,
+    methods::{
+        self,
+        engine::{self, TokenCheck},
+        filters,
+        registry::Methods,
+    },
+    pages::{drain::Drain, ui::Ui},
+    transport::filter::{BLOCK, Gate, ROLE, TERM, admits},
+};
+use blockraft_primitives::limits;
+use connections::Connections;
+use futures::future::OptionFuture;
+use http::{HeaderValue, Method, header::CONTENT_TYPE};
+use port::{Port, ShutdownTokens};
+use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc};
+use tls::Tls;
+use tokio::{net::TcpListener, sync::Notify, time::Instant};
+use tokio_util::task::TaskTracker;
+use tower_http::cors::{AllowOrigin, CorsLayer};
+
+/// Why the server did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum RpcServerError {
+    /// The port is in use.
+    #[error("RPC address {addr} is already in use by another process")]
+    AddressInUse {
+        /// The address asked for.
+        addr: SocketAddr,
+    },
+    /// The address cannot be listened at.
+    #[error("cannot listen for RPC at {addr}: {source}")]
+    Listen {
+        /// The address asked for.
+        addr: SocketAddr,
+        /// What the system said.
+        source: io::Error,
+    },
+    /// An origin that is no header value.
+    #[error("invalid CORS origin {origin:?}")]
+    CorsOrigin {
+        /// The origin.
+        origin: String,
+    },
+    /// TLS was asked for with files that cannot be used.
+    #[error("TLS at the RPC port: {0}")]
+    Certificate(#[from] CertificateError),
+}
+
+/// The door: see [`RpcServer::start`].
+#[derive(Debug)]
+pub struct RpcServer;
+
+impl RpcServer {
+    /// Listens and serves until the returned handle is stopped or dropped. Each connection is a task on the caller's
+    /// runtime; blocking work is done on the context's blocking threads.
+    pub async fn start(
+        config: RpcConfig,
+        context: RpcContext,
+    ) -> Result<RunningRpc, RpcServerError> {
+        let cors = cors(&config.cors_origins)?;
+        let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
+        let api = Arc::new(Api::new(&config, context));
+        let methods = methods::register(api.clone(), config.testing);
+        let public = PortServer::start(PortConfig {
+            listen: config.listen,
+            gate: Gate {
+                api: api.clone(),
+                hosts: config.hosts,
+                origins: config.cors_origins,
+                metrics: config.metrics,
+                ui: config.ui.then(|| Ui::new(api.clone())),
+            },
+            cors: Some(cors),
+            auth: None,
+            tls,
+            methods: served_methods(&methods, &api),
+            request_bytes_max: limits::RPC_REQUEST_BYTES_MAX,
+            answer_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
+            connection_count_max: config.connection_count_max,
+            holds_clients: config.holds_clients,
+        });
+        let public = public.await?;
+        public.tasks.spawn(public.stop.close_after(filters::keep_swept(api.clone())));
+        let Some(config) = config.engine else {
+            return Ok(RunningRpc { api, public, engine: None });
+        };
+        let engine_methods = engine::register(api.clone(), &config);
+        // A consensus client is one and trusted, and its blocks are large.
+        let engine = PortServer::start(PortConfig {
+            listen: config.listen,
+            gate: Gate {
+                api: api.clone(),
+                hosts: config.hosts,
+                origins: Vec::new(),
+                metrics: None,
+                ui: None,
+            },
+            cors: None,
+            auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
+            tls: None,
+            methods: methods.into_iter().chain(engine_methods).collect(),
+            request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
+            answer_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
+            connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
+            holds_clients: false,
+        });
+        Ok(RunningRpc { api, public, engine: Some(engine.await?) })
+    }
+}
+
+/// The methods of the namespaces that this node serves.
+fn served_methods(methods: &Methods, api: &Api) -> Methods {
+    let there: BTreeSet<&str> = methods.keys().map(|name| namespace(name)).collect();
+    for unknown in api.namespaces.iter().filter(|name| !there.contains(name.as_str())) {
+        tracing::warn!(%unknown, ?there, "no methods in this namespace");
+    }
+    let served = methods.iter().filter(|(name, _)| api.serves(namespace(name)));
+    served.map(|(name, method)| (*name, method.clone())).collect()
+}
+
+fn namespace(method: &str) -> &str {
+    method.split(['_', '.']).next().unwrap_or_default()
+}
+
+/// A port as it is asked for.
+struct PortConfig {
+    listen: SocketAddr,
+    gate: Gate,
+    cors: Option<CorsLayer>,
+    auth: Option<TokenCheck>,
+    tls: Option<Arc<Tls>>,
+    methods: Methods,
+    request_bytes_max: u32,
+    answer_bytes_max: u32,
+    connection_count_max: usize,
+    holds_clients: bool,
+}
+
+/// One port with its methods. Dropping it ends its connections.
+#[derive(Debug)]
+struct PortServer {
+    local_addr: SocketAddr,
+    calls: MemberCalls,
+    method_names: BTreeSet<&'static str>,
+    /// Ends the wait of a port that holds its clients.
+    admit: Arc<Notify>,
+    tasks: TaskTracker,
+    stop: ShutdownTokens,
+}
+
+impl PortServer {
+    async fn start(config: PortConfig) -> Result<Self, RpcServerError> {
+        let addr = config.listen;
+        let listen = |source: io::Error| match source.kind() {
+            io::ErrorKind::AddrInUse => RpcServerError::AddressInUse { addr },
+            _ => RpcServerError::Listen { addr, source },
+        };
+        let listener = TcpListener::bind(addr).await.map_err(listen)?;
+        let local_addr = listener.local_addr().map_err(listen)?;
+        let method_names = config.methods.keys().copied().collect();
+        let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
+        let calls = Arc::new(Calls::new(
+            config.gate.api.clone(),
+            config.methods,
+            config.answer_bytes_max as usize,
+        ));
+        let for_members = MemberCalls(Arc::downgrade(&calls));
+        let request_bytes_max = config.request_bytes_max as usize;
+        let port = Arc::new(Port {
+            gate: config.gate,
+            auth: config.auth,
+            tls: config.tls,
+            calls,
+            request_bytes_max,
+            cors: config.cors,
+            connections: Connections::new(config.connection_count_max, stop.connections.clone()),
+            tasks: tasks.clone(),
+            stop: stop.clone(),
+        });
+        if let Some(tls) = port.tls.clone() {
+            tasks.spawn(stop.close_after(tls.keep_renewed()));
+        }
+        let admit = Arc::new(Notify::new());
+        let admitted = config.holds_clients.then(|| admit.clone().notified_owned());
+        tasks.spawn(stop.close_after(async move {
+            OptionFuture::from(admitted).await;
+            port.listen(listener).await;
+        }));
+        tasks.close();
+        Ok(Self { local_addr, calls: for_members, method_names, admit, tasks, stop })
+    }
+}
+
+impl Drop for PortServer {
+    fn drop(&mut self) {
+        self.stop.connections.cancel();
+    }
+}
+
+/// A server that runs. Dropping it stops it.
+pub struct RunningRpc {
+    api: Arc<Api>,
+    public: PortServer,
+    engine: Option<PortServer>,
+}
+
+impl fmt::Debug for RunningRpc {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RunningRpc").field("public", &self.public).finish_non_exhaustive()
+    }
+}
+
+impl RunningRpc {
+    /// The listening address, with the chosen port if the configured one was 0.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.public.local_addr
+    }
+
+    /// Begins to serve clients, if the configuration holds them.
+    pub fn admit_clients(&self) {
+        self.public.admit.notify_one();
+    }
+
+    /// Tells the configured terminal of every block from now on, for as long as it is polled.
+    pub fn tell_activity(&self) -> impl Future<Output = ()> + Send + 'static {
+        self.api.clone().tell_activity()
+    }
+
+    /// Answers calls that other members got from their clients.
+    pub fn member_calls(&self) -> MemberCalls {
+        self.public.calls.clone()
+    }
+
+    /// Every method that is served there.
+    pub fn method_names(&self) -> &BTreeSet<&'static str> {
+        &self.public.method_names
+    }
+
+    /// The address of the Engine API, if it is served.
+    pub fn engine_addr(&self) -> Option<SocketAddr> {
+        self.engine.as_ref().map(|engine| engine.local_addr)
+    }
+
+    /// Every method that is served there: the public ones, and the `engine` namespace.
+    pub fn engine_method_names(&self) -> Option<&BTreeSet<&'static str>> {
+        self.engine.as_ref().map(|engine| &engine.method_names)
+    }
+
+    /// Says on `/readyz` that the node is stopping, and returns when balancers have had the time to notice. All else
+    /// goes on until then; then WebSockets end with code 1012, on which clients connect again, elsewhere.
+    pub async fn drain(&self, drain: Drain) {
+        tokio::time::sleep(self.api.probes.begin_drain(drain, Instant::now())).await;
+        self.public.stop.sockets.cancel();
+    }
+
+    /// Closes the Engine API's port and breaks its connections: a consensus client turns to another node when its connection
+    /// breaks, not when it gets an error, so calls under way are not answered.
+    pub fn stop_engine(&self) {
+        if let Some(engine) = &self.engine {
+            engine.stop.connections.cancel();
+        }
+    }
+
+    /// Completes when a port takes no more requests. Before a stop, that means that one of its tasks has failed.
+    pub async fn closed(&self) {
+        let engine = self.engine.as_ref().unwrap_or(&self.public);
+        tokio::select! {
+            () = self.public.stop.requests.cancelled() => {}
+            () = engine.stop.requests.cancelled() => {}
+        }
+    }
+
+    /// Takes no more requests; those under way are answered. Stopping twice changes nothing.
+    pub fn stop(&self) {
+        self.stop_engine();
+        self.public.stop.requests.cancel();
+    }
+
+    /// Resolves when the last connection is closed. A caller in a hurry puts a time limit around it.
+    pub async fn stopped(self) {
+        self.public.tasks.wait().await;
+        if let Some(engine) = &self.engine {
+            engine.tasks.wait().await;
+        }
+    }
+}
+
+fn cors(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
+    if let Some(origin) = origins.iter().find(|origin| HeaderValue::from_str(origin).is_err()) {
+        return Err(RpcServerError::CorsOrigin { origin: origin.clone() });
+    }
+    let origins = origins.to_vec();
+    let allowed = if origins.iter().any(|origin| origin == "*") {
+        AllowOrigin::any()
+    } else {
+        AllowOrigin::predicate(move |origin, _| {
+            origin.to_str().is_ok_and(|origin| admits(&origins, origin))
+        })
+    };
+    Ok(CorsLayer::new()
+        .allow_origin(allowed)
+        .allow_methods([Method::GET, Method::POST])
+        .allow_headers([CONTENT_TYPE, MIN_BLOCK, CONSISTENCY])
+        .expose_headers([BLOCK, TERM, ROLE]))
+}

@@ -1,0 +1,291 @@
+//! One port: from a new connection to the answer of its last request.
+
+use super::{
+    body::{
+        AnswerBody, BodyError, HttpRequest, HttpResponse, JSON, LONG_BYTES, RequestText, page,
+        with_close,
+    },
+    connections::{Connection, ConnectionPermit, Connections},
+    stream::{Socket, Stream},
+    tls::Tls,
+    websocket,
+};
+use crate::{
+    context::members::{Freshness, stale_state_error},
+    dispatch::calls::{Calls, refusal},
+    error::{PARSE_ERROR, REQUEST_TOO_BIG, RpcError, UNAVAILABLE},
+    methods::engine::TokenCheck,
+    transport::filter::Gate,
+};
+use blockraft_primitives::limits::RPC_IDLE_MS;
+use futures::{FutureExt, future::BoxFuture};
+use http::{
+    Method, StatusCode,
+    header::{CONTENT_TYPE, ORIGIN},
+};
+use hyper::{body::Body, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use soketto::handshake::http::is_upgrade_request;
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tower::{Layer, ServiceExt};
+use tower_http::cors::CorsLayer;
+
+/// Pause after a connection that could not be accepted: the process may have too many files open.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+/// What a client gets while every connection is busy.
+const ALL_BUSY: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+
+/// A port and all that answers there.
+pub(crate) struct Port {
+    pub(super) gate: Gate,
+    pub(super) auth: Option<TokenCheck>,
+    pub(super) tls: Option<Arc<Tls>>,
+    pub(crate) calls: Arc<Calls>,
+    pub(super) request_bytes_max: usize,
+    /// The rules for browsers.
+    pub(super) cors: Option<CorsLayer>,
+    pub(super) connections: Arc<Connections>,
+    /// A task for each connection and each subscription.
+    pub(super) tasks: TaskTracker,
+    pub(super) stop: ShutdownTokens,
+}
+
+/// The steps of a stop. Each includes those before it.
+#[derive(Clone, Debug)]
+pub(crate) struct ShutdownTokens {
+    /// WebSockets end, and there are no new ones.
+    pub(crate) sockets: CancellationToken,
+    /// No more requests are taken.
+    pub(crate) requests: CancellationToken,
+    /// All connections end.
+    pub(crate) connections: CancellationToken,
+}
+
+impl ShutdownTokens {
+    pub(super) fn new() -> Self {
+        let connections = CancellationToken::new();
+        let requests = connections.child_token();
+        Self { sockets: requests.child_token(), requests, connections }
+    }
+
+    /// Runs a task that the port needs until the port closes. If the task ends or panics first, the port closes.
+    pub(super) fn close_after<F: Future<Output = ()> + Send>(
+        &self,
+        task: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
+        let requests = self.requests.clone();
+        async move {
+            let _closes = requests.drop_guard_ref();
+            requests.run_until_cancelled(task).await;
+        }
+    }
+}
+
+impl Port {
+    /// Takes connections, without end.
+    pub(super) async fn listen(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((socket, _)) => self.take(socket),
+                Err(error) => {
+                    tracing::debug!(%error, "a connection was not accepted");
+                    self.connections.make_room();
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn take(self: &Arc<Self>, socket: TcpStream) {
+        if let Err(error) = socket.set_nodelay(true) {
+            tracing::debug!(%error, "a client has left already");
+            return;
+        }
+        if let Some(place) = self.connections.open() {
+            self.tasks.spawn(self.clone().serve(socket, place));
+        } else if self.tls.is_none() {
+            let _gone = socket.try_write(ALL_BUSY);
+        }
+    }
+
+    /// The task of a connection.
+    async fn serve(self: Arc<Self>, socket: TcpStream, place: ConnectionPermit) {
+        let connection = place.0.clone();
+        tokio::select! {
+            () = connection.cut.cancelled() => {}
+            () = self.serve_requests(socket, &connection) => {}
+        }
+    }
+
+    async fn serve_requests(self: Arc<Self>, socket: TcpStream, connection: &Arc<Connection>) {
+        let socket = match &self.tls {
+            None => Socket::Plain(socket),
+            Some(tls) => match tls.accept(socket).await {
+                Ok(socket) => Socket::Tls(Box::new(socket)),
+                Err(error) => return tracing::debug!(%error, "a client did not agree on keys"),
+            },
+        };
+        let port = &*self;
+        let service = service_fn(move |request| async move {
+            Ok::<_, Infallible>(port.answer(request, connection).await)
+        });
+        // Each poll of a token takes its lock, so connections do not share one.
+        let no_requests = self.stop.requests.child_token();
+        let http = http1::Builder::new()
+            .timer(TokioTimer::new())
+            // From the end of one request to the end of the next one's head.
+            .header_read_timeout(Duration::from_millis(RPC_IDLE_MS))
+            .serve_connection(TokioIo::new(Stream::new(socket, connection.clone())), service)
+            .with_upgrades();
+        let mut http = pin!(http);
+        let ended = tokio::select! {
+            ended = http.as_mut() => ended,
+            () = no_requests.cancelled() => {
+                if !connection.has_asked() {
+                    return;
+                }
+                http.as_mut().graceful_shutdown();
+                http.await
+            }
+        };
+        if let Err(error) = ended {
+            return tracing::debug!(%error, "a connection ended early");
+        }
+        let upgrade = connection.upgrade.lock().take();
+        if let Some(upgrade) = upgrade
+            && let Ok(socket) = upgrade.await
+        {
+            websocket::serve(self.clone(), socket, connection.clone()).await;
+        }
+    }
+
+    async fn answer(&self, request: HttpRequest, connection: &Arc<Connection>) -> HttpResponse {
+        connection.record_request();
+        connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
+        let refused = self.auth.as_ref().and_then(|auth| auth.refuse(&request));
+        let other = refused
+            .or_else(|| self.gate.ui(&request, &self.stop.sockets))
+            .or_else(|| self.gate.page(&request))
+            .or_else(|| self.gate.refuse(&request));
+        let response = if let Some(other) = other {
+            other
+        } else {
+            let is_of_browser =
+                request.headers().contains_key(ORIGIN) || request.method() == Method::OPTIONS;
+            let mut response = match self.cors.as_ref().filter(|_| is_of_browser) {
+                Some(cors) => answer_browser(self, cors, request, connection).await,
+                None => answer_calls(self, request, connection).await,
+            };
+            self.gate.name_state(&mut response);
+            response
+        };
+        let is_last = connection.has_unread_body.load(Relaxed) || self.gate.is_stopping();
+        let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        if is_last && !is_upgrade { with_close(response) } else { response }
+    }
+}
+
+/// Answers JSON-RPC with the headers of CORS, which other clients than browsers do not need.
+fn answer_browser<'a>(
+    port: &'a Port,
+    cors: &CorsLayer,
+    request: HttpRequest,
+    connection: &'a Arc<Connection>,
+) -> BoxFuture<'a, HttpResponse> {
+    let calls = move |request| answer_calls(port, request, connection).map(Ok::<_, Infallible>);
+    cors.layer(tower::service_fn(calls)).oneshot(request).map(|Ok(response)| response).boxed()
+}
+
+/// Answers JSON-RPC, by HTTP or by a WebSocket that begins here.
+async fn answer_calls(
+    port: &Port,
+    request: HttpRequest,
+    connection: &Arc<Connection>,
+) -> HttpResponse {
+    let Port { ref calls, request_bytes_max, .. } = *port;
+    let freshness = match Freshness::from_headers(request.headers()) {
+        Ok(freshness) => freshness,
+        Err(text) => return page(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
+    };
+    if freshness != Freshness::default() {
+        let _busy = connection.begin_call();
+        if let Err(reason) = Box::pin(freshness.reach(&calls.api)).await {
+            return failure(StatusCode::SERVICE_UNAVAILABLE, &stale_state_error(&reason));
+        }
+    }
+    if is_upgrade_request(&request) {
+        if port.stop.sockets.is_cancelled() {
+            let text = "this node is stopping\n";
+            return page(StatusCode::SERVICE_UNAVAILABLE, "text/plain", text);
+        }
+        return websocket::upgrade(connection, request);
+    }
+    if request.method() != Method::POST {
+        let text = "JSON-RPC is asked by POST\n";
+        return page(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
+    }
+    if !is_json(&request) {
+        let text = "the content type of JSON-RPC is application/json\n";
+        return page(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
+    }
+    let text = match RequestText::read(request, request_bytes_max, connection).await {
+        Ok(text) => text,
+        Err(reason) => return body_error_response(&reason, request_bytes_max),
+    };
+    connection.has_unread_body.store(false, Relaxed);
+    if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
+        return failure(StatusCode::BAD_REQUEST, &RpcError::new(PARSE_ERROR, "parse error"));
+    }
+    let _busy = connection.begin_call();
+    let answer = calls.answer(&text.bytes, Some(connection), None).await.unwrap_or_default();
+    drop(text);
+    if answer.len() < LONG_BYTES {
+        return page(StatusCode::OK, JSON, answer);
+    }
+    match Box::pin(connection.hold_answer(answer.len())).await {
+        Some(held) => page(StatusCode::OK, JSON, "").map(|_| AnswerBody::long(answer, held)),
+        None => no_room(),
+    }
+}
+
+/// The content types that geth takes, with any parameters.
+fn is_json(request: &HttpRequest) -> bool {
+    let value = request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let name = value.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
+    ["application/json", "application/json-rpc", "application/jsonrequest"]
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// The answer to a request that was not read to its end.
+fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
+    match reason {
+        BodyError::TooLong => {
+            let text = format!("request is too big: more than {bytes_max} bytes");
+            failure(StatusCode::PAYLOAD_TOO_LARGE, &RpcError::new(REQUEST_TOO_BIG, text))
+        }
+        BodyError::TooSlow => {
+            let error = RpcError::new(UNAVAILABLE, "the request did not arrive in time");
+            failure(StatusCode::REQUEST_TIMEOUT, &error)
+        }
+        BodyError::NoRoom => no_room(),
+        BodyError::Gone => page(StatusCode::BAD_REQUEST, "text/plain", ""),
+    }
+}
+
+fn no_room() -> HttpResponse {
+    let text = "too much waits for slow clients: try again";
+    failure(StatusCode::SERVICE_UNAVAILABLE, &RpcError::new(UNAVAILABLE, text))
+}
+
+fn failure(status: StatusCode, error: &RpcError) -> HttpResponse {
+    page(status, JSON, refusal("null", error))
+}

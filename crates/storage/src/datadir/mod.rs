@@ -1,0 +1,345 @@
+//! The files of a data directory: its lock, its identity, and its layout.
+//!
+//! ```text
+//! LOCK            held by the process that has the directory open (a kernel lock: it dies with it)
+//! genesis.json    the chain; written last by `init`, so a directory that has it is whole
+//! identity        cluster and node, JSON
+//! CURRENT         number of the generation in use; absent for 0
+//! log/            Raft log
+//! chain/ state-NN/                 generation 0: chain and state shards
+//! generation-G/chain/ ../state-NN/ generation G, made by installing a snapshot
+//! snapshots/      finished snapshots
+//! trie.checkpoint what a node that stopped left of its state trie; checked before it is used
+//! init.tmp/       an `init` that has not finished
+//! operator.sock   where a running node takes commands; not a file of this crate
+//! ```
+
+pub(crate) mod disk;
+pub(crate) mod machine;
+
+use crate::{Identity, StorageError};
+use alloy_primitives::B256;
+use blockraft_primitives::{ClusterGenesis, GenesisError};
+use std::{
+    fs::{self, File, TryLockError},
+    io::{self, BufWriter, Write},
+    path::{Path, PathBuf},
+};
+
+/// The file that a process holds a lock of.
+pub(crate) const LOCK: &str = "LOCK";
+const GENESIS: &str = "genesis.json";
+const IDENTITY: &str = "identity";
+const CURRENT: &str = "CURRENT";
+const INIT: &str = "init.tmp";
+/// Suffix of unfinished files.
+pub(crate) const TEMPORARY: &str = ".tmp";
+
+/// The lock of a data directory, held until dropped or until the process ends.
+#[derive(Debug)]
+pub(crate) struct DirLock {
+    file: File,
+}
+
+/// The paths of a data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct DataDir {
+    root: PathBuf,
+}
+
+/// The paths of one generation of chain and state.
+#[derive(Clone, Debug)]
+pub(crate) struct Generation {
+    /// Counted from 0 by installed snapshots.
+    pub(crate) number: u64,
+    /// The directory that holds `chain` and the shards.
+    pub(crate) root: PathBuf,
+}
+
+impl DirLock {
+    /// Takes the lock, making the directory if need be.
+    pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
+        fs::create_dir_all(datadir).map_err(|error| StorageError::io(datadir, error))?;
+        let path = datadir.join(LOCK);
+        let file = File::options().create(true).truncate(false).write(true).open(&path);
+        let file = file.map_err(|error| StorageError::io(&path, error))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { file }),
+            Err(TryLockError::WouldBlock) => {
+                Err(StorageError::Locked { datadir: datadir.to_owned() })
+            }
+            Err(TryLockError::Error(error)) => Err(StorageError::io(&path, error)),
+        }
+    }
+}
+
+impl Drop for DirLock {
+    /// Closing the file would not do: a child that another thread is just starting holds a copy of it
+    /// until it runs its own program, and the kernel's lock lasts as long as any copy.
+    fn drop(&mut self) {
+        if let Err(error) = self.file.unlock() {
+            tracing::warn!(%error, "could not unlock the data directory; closing it will");
+        }
+    }
+}
+
+impl DataDir {
+    pub(crate) fn new(root: &Path) -> Self {
+        Self { root: root.to_owned() }
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        self.root.join("log")
+    }
+
+    pub(crate) fn snapshots(&self) -> PathBuf {
+        self.root.join("snapshots")
+    }
+
+    pub(crate) fn trie_checkpoint(&self) -> PathBuf {
+        self.root.join("trie.checkpoint")
+    }
+
+    pub(crate) fn evidence(&self) -> PathBuf {
+        self.root.join("evidence")
+    }
+
+    /// The directory in which `init` works.
+    pub(crate) fn init(&self) -> Self {
+        Self { root: self.root.join(INIT) }
+    }
+
+    pub(crate) fn generation(&self, number: u64) -> Generation {
+        let root = match number {
+            0 => self.root.clone(),
+            _ => self.root.join(format!("generation-{number}")),
+        };
+        Generation { number, root }
+    }
+
+    /// The generation in use.
+    pub(crate) fn current(&self) -> Result<Generation, StorageError> {
+        let path = self.root.join(CURRENT);
+        let number = match read_if_there(&path)? {
+            None => 0,
+            Some(text) => text.trim().parse().map_err(|_| {
+                StorageError::corrupt(path.display().to_string(), "not a generation number")
+            })?,
+        };
+        Ok(self.generation(number))
+    }
+
+    /// Switches to another generation: from here on a restart opens that one.
+    pub(crate) fn set_current(&self, generation: u64) -> Result<(), StorageError> {
+        write_file(&self.root.join(CURRENT), format!("{generation}\n").as_bytes())
+    }
+
+    /// Removes what interrupted work left behind: generations not in use, half-written files.
+    pub(crate) fn remove_leftovers(&self, current: u64) -> Result<(), StorageError> {
+        remove_dir(&self.root.join(INIT))?;
+        for entry in list(&self.root)? {
+            let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let generation = match name.strip_prefix("generation-") {
+                Some(number) => number.parse().ok(),
+                None if name == "chain" || name.starts_with("state-") => Some(0),
+                None => None,
+            };
+            if generation.is_some_and(|generation: u64| generation != current) {
+                remove_dir(&entry)?;
+            }
+        }
+        if self.snapshots().exists() {
+            for path in list(&self.snapshots())? {
+                if path.extension().is_some_and(|extension| extension == &TEMPORARY[1..]) {
+                    fs::remove_file(&path).map_err(|error| StorageError::io(&path, error))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the directory was initialised.
+    pub(crate) fn has_genesis(&self) -> bool {
+        self.root.join(GENESIS).exists()
+    }
+
+    /// The genesis, or `None` in a directory that was never initialised.
+    pub(crate) fn read_genesis(&self) -> Result<Option<ClusterGenesis>, StorageError> {
+        self.read_genesis_with(ClusterGenesis::from_stored_json)
+    }
+
+    /// The same without its accounts, for callers that have them in the state: the root is block 0's.
+    pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
+        self.read_genesis_with(|file| ClusterGenesis::without_accounts(file, state_root))?
+            .ok_or_else(|| self.not_initialised())
+    }
+
+    fn read_genesis_with(
+        &self,
+        read: impl FnOnce(File) -> Result<ClusterGenesis, GenesisError>,
+    ) -> Result<Option<ClusterGenesis>, StorageError> {
+        let path = self.root.join(GENESIS);
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(|error| StorageError::io(&path, error))?,
+        };
+        read(file).map(Some).map_err(|source| StorageError::Genesis { path, source })
+    }
+
+    pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {
+        write_file_with(&self.root.join(GENESIS), |file| {
+            let mut out = BufWriter::new(file);
+            genesis.write_json(&mut out)?;
+            out.flush()
+        })
+    }
+
+    pub(crate) fn read_identity(&self) -> Result<Identity, StorageError> {
+        let path = self.root.join(IDENTITY);
+        let missing =
+            || StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY };
+        let text = read_if_there(&path)?.ok_or_else(missing)?;
+        serde_json::from_str(&text)
+            .map_err(|error| StorageError::corrupt(path.display().to_string(), error.to_string()))
+    }
+
+    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), StorageError> {
+        let path = self.root.join(IDENTITY);
+        let text = serde_json::to_string_pretty(identity)
+            .map_err(|error| StorageError::io(&path, error.into()))?;
+        write_file(&path, text.as_bytes())
+    }
+
+    /// Creates an empty folder for `init` to build in. It removes what a killed `init` has left, which it may have
+    /// moved in part. Chain data without such a folder belong to another program and are not touched.
+    pub(crate) fn begin_init(&self) -> Result<Self, StorageError> {
+        let built = self.init();
+        if built.root.exists() {
+            list(&built.root)?.iter().try_for_each(|path| remove_dir(path))?;
+        } else if self.generation(0).chain().exists() || self.root.join(CURRENT).exists() {
+            let problem = "the directory holds a chain but no genesis.json";
+            return Err(StorageError::corrupt(self.root.display().to_string(), problem));
+        } else {
+            fs::create_dir(&built.root).map_err(|error| StorageError::io(&built.root, error))?;
+            sync_dir(&self.root)?;
+        }
+        Ok(built)
+    }
+
+    /// Makes it a directory that was never initialised, until [`Self::adopt_init`] has replaced all that it holds.
+    pub(crate) fn forget_genesis(&self) -> Result<(), StorageError> {
+        remove_dir(&self.root.join(GENESIS))?;
+        sync_dir(&self.root)
+    }
+
+    /// Moves what `init` built into its place, the genesis last.
+    pub(crate) fn adopt_init(&self) -> Result<(), StorageError> {
+        let built = self.init();
+        let genesis = built.root.join(GENESIS);
+        for path in
+            list(&built.root)?.into_iter().filter(|path| *path != genesis).chain([genesis.clone()])
+        {
+            let Some(name) = path.file_name() else { continue };
+            let target = self.root.join(name);
+            // A run of `init` that was killed may have moved some of it already.
+            remove_dir(&target)?;
+            fs::rename(&path, &target).map_err(|error| StorageError::io(&path, error))?;
+            fail::fail_point!("init-moved", |_| Err(StorageError::Injected {
+                point: "init-moved"
+            }));
+        }
+        sync_dir(&self.root)?;
+        remove_dir(&built.root)
+    }
+
+    /// The error for a directory without a genesis.
+    pub(crate) fn not_initialised(&self) -> StorageError {
+        StorageError::NotInitialised { datadir: self.root.clone(), missing: GENESIS }
+    }
+
+    /// The error for a directory of another chain.
+    pub(crate) fn another_genesis(&self, got: B256, expected: B256) -> StorageError {
+        StorageError::AnotherGenesis { datadir: self.root.clone(), got, expected }
+    }
+}
+
+impl Generation {
+    pub(crate) fn chain(&self) -> PathBuf {
+        self.root.join("chain")
+    }
+
+    pub(crate) fn shard(&self, shard: usize) -> PathBuf {
+        self.root.join(format!("state-{shard:02}"))
+    }
+
+    /// Deletes chain and shards. Open readers keep their files.
+    pub(crate) fn remove(&self, shard_count: usize) -> Result<(), StorageError> {
+        if self.number != 0 {
+            return remove_dir(&self.root);
+        }
+        remove_dir(&self.chain())?;
+        (0..shard_count).try_for_each(|shard| remove_dir(&self.shard(shard)))
+    }
+}
+
+/// Writes a file so that, whenever the process or machine dies, there is the old one or the new one.
+pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+    write_file_with(path, |file| file.write_all(bytes))
+}
+
+fn write_file_with(
+    path: &Path,
+    content: impl FnOnce(&mut File) -> io::Result<()>,
+) -> Result<(), StorageError> {
+    let mut name = path.as_os_str().to_owned();
+    name.push(TEMPORARY);
+    let temporary = PathBuf::from(name);
+    let write = || {
+        let mut file = File::create(&temporary)?;
+        content(&mut file)?;
+        file.sync_all()
+    };
+    write().map_err(|error| StorageError::io(&temporary, error))?;
+    rename(&temporary, path)
+}
+
+/// Renames a synced file and syncs the directory.
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
+    fs::rename(from, to).map_err(|error| StorageError::io(to, error))?;
+    sync_dir(to.parent().unwrap_or(to))
+}
+
+/// Makes creations, renames and deletions in a directory durable.
+pub(crate) fn sync_dir(path: &Path) -> Result<(), StorageError> {
+    let sync = || File::open(path)?.sync_all();
+    sync().map_err(|error| StorageError::io(path, error))
+}
+
+/// Removes a file or a directory with all in it; nothing there is fine.
+pub(crate) fn remove_dir(path: &Path) -> Result<(), StorageError> {
+    let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match result {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StorageError::io(path, error)),
+        _ => Ok(()),
+    }
+}
+
+/// The paths in a directory, sorted.
+pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
+    let read = || fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>();
+    let mut paths: Vec<PathBuf> = read().map_err(|error| StorageError::io(path, error))?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn read_if_there(path: &Path) -> Result<Option<String>, StorageError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::io(path, error)),
+    }
+}

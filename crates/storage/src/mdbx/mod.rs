@@ -1,0 +1,5 @@
+//! MDBX environments, and the encoding of their records.
+
+pub(crate) mod codec;
+pub(crate) mod env;
+pub(crate) mod plain;

@@ -1,0 +1,6 @@
+//! The flat state in shards, with its history.
+
+pub(crate) mod history_index;
+pub(crate) mod overlay;
+pub(crate) mod reverse;
+pub(crate) mod shard;
