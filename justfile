@@ -29,11 +29,11 @@ package *args:
 
 # The seeded whole-cluster simulators; a failure prints the line that replays it.
 sim seeds="50" first="0":
-    BLOCKRAFT_SIM_SEEDS={{ seeds }} BLOCKRAFT_SIM_FIRST={{ first }} cargo test --release --workspace --lib --test seeds every_invariant_holds -- --nocapture
+    BLOCKRAFT_SIM_SEEDS={{ seeds }} BLOCKRAFT_SIM_FIRST={{ first }} cargo test --release --workspace --lib --test sim every_invariant_holds -- --nocapture
 
 # The bugs that are planted in both simulators, and the seeds that find them.
 mutants:
-    cargo test --release --workspace --test mutants -- --nocapture
+    cargo test --release --workspace --test sim mutants -- --nocapture
     cargo test --release --workspace --lib sim::mutants -- --nocapture
 
 # The load generator: `just bench send --help`.

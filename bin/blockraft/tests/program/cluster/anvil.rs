@@ -1,0 +1,345 @@
+//! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive it.
+
+use crate::cluster::harness::{
+    blockraft, call, client, free_ports, quantity, read_json, run, signal, wait,
+};
+use alloy_primitives::hex;
+use jsonrpsee::{core::ClientError, http_client::HttpClient};
+use serde_json::{Value, json};
+use std::{
+    process::{Child, Stdio},
+    time::Duration,
+};
+
+/// A development node and its client.
+struct Anvil {
+    process: Child,
+    client: HttpClient,
+    config: Value,
+}
+
+impl Anvil {
+    fn start(flags: &[&str]) -> Self {
+        Self::start_command("anvil", flags)
+    }
+
+    fn start_command(command: &str, flags: &[&str]) -> Self {
+        let port = free_ports(1).to_string();
+        let mut process = blockraft(&[command, "-o", "json", "--port", &port])
+            .args(flags)
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the binary starts");
+        let config = read_json(&mut process);
+        Self { process, client: client(&format!("http://127.0.0.1:{port}")), config }
+    }
+
+    async fn ask(&self, method: &str, params: Value) -> Value {
+        self.try_ask(method, params).await.unwrap_or_else(|error| panic!("{method}: {error}"))
+    }
+
+    async fn try_ask(&self, method: &str, params: Value) -> Result<Value, ClientError> {
+        let Value::Array(list) = params else { unreachable!("a list of arguments") };
+        call(&self.client, method, list).await
+    }
+
+    /// Number and time of the last block.
+    async fn head(&self) -> (u64, u64) {
+        let block = self.ask("eth_getBlockByNumber", json!(["latest", false])).await;
+        (quantity(&block["number"]), quantity(&block["timestamp"]))
+    }
+
+    /// Ctrl-C.
+    fn stop(mut self) {
+        signal(self.process.id(), "INT");
+        assert!(wait(&mut self.process, Duration::from_secs(20)).success());
+    }
+}
+
+impl Drop for Anvil {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// A time in the past and one in the future, seconds since 1970.
+const PAST: u64 = 1_000_000_000;
+const FUTURE: u64 = 9_000_000_000;
+/// More seconds than a test takes.
+const SLACK: u64 = 600;
+/// An account without a key.
+const STRANGER: &str = "0x00000000000000000000000000000000000a11ce";
+
+/// Stores 7 in slot 1, then reads it.
+const CODE: &str = "0x6007600155600154";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tracers_in_javascript_run_within_limits() {
+    let node = Anvil::start(&[]);
+    let [from, to] = [0, 1].map(|index| node.config["available_accounts"][index].clone());
+    let contract = "0x00000000000000000000000000000000000c0de5";
+    node.ask("anvil_setCode", json!([contract, CODE])).await;
+    let sent = json!([{ "from": from, "to": contract, "value": "0x5" }]);
+    let hash = node.ask("eth_sendTransaction", sent).await;
+    let trace = async |tracer: &str| {
+        node.try_ask("debug_traceTransaction", json!([hash, { "tracer": tracer }])).await
+    };
+    let steps = "{names: [], \
+        step: function(log, db) { this.names.push(log.op.toString()) }, \
+        fault: function(log, db) {}, \
+        result: function(ctx, db) { \
+            return {names: this.names, type: ctx.type, value: ctx.value.toString(10), \
+                balance: db.getBalance(ctx.to).toString(10)} } }";
+    let expected = json!({
+        "names": ["PUSH1", "PUSH1", "SSTORE", "PUSH1", "SLOAD", "STOP"],
+        "type": "CALL",
+        "value": "5",
+        "balance": "5",
+    });
+    assert_eq!(trace(steps).await.unwrap(), expected);
+    let empty = "step: function() {}, fault: function() {}, result: function() ";
+    let endless = trace(&format!("{{{empty} {{ while (true) {{}} }} }}")).await.unwrap_err();
+    assert!(endless.to_string().contains("time"), "{endless}");
+    let greedy = "{ var all = []; while (true) { all.push(new Array(1e6).fill(1)) } }";
+    trace(&format!("{{{empty} {greedy} }}")).await.unwrap_err();
+    // The node has lost nothing by it.
+    assert_eq!(trace(steps).await.unwrap(), expected);
+    let transfer = json!([{ "from": from, "to": to, "value": "0x1" }]);
+    node.ask("eth_sendTransaction", transfer).await;
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_state_is_where_the_next_one_begins() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let flags = ["--state", file.to_str().unwrap(), "--chain-id", "77", "--accounts", "2"];
+    let address = "0x00000000000000000000000000000000000c0de5";
+    let node = Anvil::start(&flags);
+    assert_eq!(node.ask("eth_chainId", json!([])).await, "0x4d");
+    node.ask("anvil_setBalance", json!([address, "0x1234"])).await;
+    node.ask("anvil_setCode", json!([address, CODE])).await;
+    node.ask("anvil_mine", json!([40])).await;
+    node.ask("evm_mine", json!([FUTURE])).await;
+    node.stop();
+
+    let node = Anvil::start(&[&flags[..], &["--block-time", "3600"]].concat());
+    assert_eq!(node.head().await, (41, FUTURE));
+    assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, 3600);
+    // The files of older releases of anvil have hexadecimal heights, or no block.
+    let block = json!({ "number": "0x2b", "timestamp": FUTURE + SLACK });
+    let fork = json!({ "number": 20_000_000, "timestamp": "0x1" });
+    for state in [
+        json!({ "accounts": {}, "block": block, "best_block_number": "0x2b" }),
+        json!({ "accounts": {}, "block": fork }),
+        json!({ "accounts": {} }),
+    ] {
+        node.ask("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
+        assert_eq!(node.head().await, (43, FUTURE + SLACK), "{state}");
+    }
+    assert_eq!(node.ask("eth_getBalance", json!([address, "latest"])).await, "0x1234");
+    assert_eq!(node.ask("eth_getCode", json!([address, "latest"])).await, CODE);
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_has_the_headers_for_blockhash_and_none_is_made_over_edited_accounts() {
+    let node = Anvil::start(&[]);
+    let contract = "0x00000000000000000000000000000000000c0de5";
+    // Stores the hash of block 2.
+    let code = "0x6002405f55";
+    node.ask("anvil_setCode", json!([contract, code])).await;
+    node.ask("anvil_mine", json!([4])).await;
+    node.ask("eth_sendTransaction", json!([{ "to": contract }])).await;
+    let witness = node.ask("debug_executionWitness", json!(["latest"])).await;
+    let mut headers = Vec::new();
+    for number in ["0x2", "0x3", "0x4"] {
+        headers.push(node.ask("debug_getRawHeader", json!([number])).await);
+    }
+    assert_eq!(witness["headers"], json!(headers));
+    assert!(witness["codes"].as_array().unwrap().contains(&json!(code)));
+    let error = node.try_ask("debug_executionWitness", json!(["0x1"])).await.unwrap_err();
+    assert!(error.to_string().contains("test methods changed accounts"), "{error}");
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn send_transaction_sync_answers_with_the_receipt_or_times_out() {
+    let node = Anvil::start(&["--block-time", "0.1"]);
+    let transfer = json!({ "to": node.config["available_accounts"][1], "value": "0x1" });
+    let receipt = node.ask("eth_sendTransactionSync", json!([transfer, 10_000])).await;
+    let stored = node.ask("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await;
+    assert_eq!((&receipt["status"], &receipt), (&json!("0x1"), &stored));
+    node.ask("evm_setIntervalMining", json!([0])).await;
+    assert_eq!(node.ask("anvil_getAutomine", json!([])).await, false);
+    let error = node.try_ask("eth_sendTransactionSync", json!([transfer, 20])).await.unwrap_err();
+    assert!(error.to_string().contains("not included within 20 ms"), "{error}");
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exactly_the_blocks_that_are_asked_for_are_mined() {
+    let node = Anvil::start(&[]);
+    let mut height = 0;
+    for count in (1..=4).cycle().take(200).chain([300, 1]) {
+        node.ask("hardhat_mine", json!([count])).await;
+        height += count;
+        assert_eq!(node.ask("eth_blockNumber", json!([])).await, format!("{height:#x}"));
+    }
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_account_that_is_only_called_is_not_modified() {
+    let node = Anvil::start(&["--hardfork", "shanghai"]);
+    let accounts = node.ask("eth_accounts", json!([])).await;
+    for to in [&accounts[1], &json!("0x00000000000000000000000000000000000c0de5")] {
+        node.ask("eth_sendTransaction", json!([{ "to": to, "maxPriorityFeePerGas": "0x1" }])).await;
+    }
+    let expected = json!([node.ask("eth_coinbase", json!([])).await, accounts[0]]);
+    for blocks in [json!([1]), json!([0, 2]), json!(["0x2", null])] {
+        assert_eq!(node.ask("debug_getModifiedAccountsByNumber", blocks).await, expected);
+    }
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_refuses_to_go_below_its_history() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = ["--datadir", dir.path().to_str().unwrap()];
+    let refuses = async |node: &Anvil, method: &str, params: Value| {
+        let error = node.try_ask(method, params).await.unwrap_err().to_string();
+        assert!(error.contains("the history begins at block 90"), "{method}: {error}");
+    };
+    let node = Anvil::start_command("dev", &[&datadir[..], &["--history", "10"]].concat());
+    let snapshot = node.ask("evm_snapshot", json!([])).await;
+    node.ask("anvil_mine", json!([100])).await;
+    // A dump writes all blocks to the disk, which prunes the state.
+    node.ask("anvil_dumpState", json!([])).await;
+    refuses(&node, "evm_revert", json!([snapshot])).await;
+    refuses(&node, "anvil_reorg", json!([11, []])).await;
+    node.ask("anvil_rollback", json!([10])).await;
+    refuses(&node, "anvil_rollback", json!([1])).await;
+    node.stop();
+
+    let node = Anvil::start_command("dev", &datadir);
+    refuses(&node, "anvil_reset", json!([])).await;
+    node.ask("evm_mine", json!([])).await;
+    assert_eq!(node.head().await.0, 91);
+    node.stop();
+    let error = run(dir.path(), &["devnet", "--port", &free_ports(3).to_string()]).unwrap_err();
+    assert!(error.contains("was made by `blockraft dev`"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_may_have_the_gas_of_a_block_at_any_price() {
+    for (flags, gas) in [(&[][..], 30_000_000_u64), (&["--disable-block-gas-limit"], 5_000_000_000)]
+    {
+        let node = Anvil::start(flags);
+        let (gas, price) = (format!("{gas:#x}"), format!("{:#x}", 100_000_000_000_u64));
+        let transfer = json!([{ "to": STRANGER, "gas": gas, "gasPrice": price }]);
+        assert_eq!(node.ask("eth_sendTransactionSync", transfer).await["status"], "0x1");
+        node.stop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_keeps_the_flags_and_the_clock_of_the_start() {
+    let node =
+        Anvil::start(&["--no-mining", "--auto-impersonate", "--timestamp", &PAST.to_string()]);
+    for reset in ["anvil_reset", "hardhat_reset", "anvil_reset"] {
+        assert_eq!(node.ask("eth_getBalance", json!([STRANGER, "latest"])).await, "0x0");
+        node.ask("anvil_setBalance", json!([STRANGER, "0xde0b6b3a7640000"])).await;
+        node.ask("eth_sendTransaction", json!([{ "from": STRANGER, "to": STRANGER }])).await;
+        assert_eq!(node.head().await, (0, PAST));
+        node.ask("evm_increaseTime", json!([SLACK])).await;
+        node.ask("evm_mine", json!([])).await;
+        let (_, time) = node.head().await;
+        assert!((PAST + SLACK..PAST + 2 * SLACK).contains(&time), "{time}");
+        node.ask(reset, json!([])).await;
+    }
+    node.ask("evm_setIntervalMining", json!([900])).await;
+    for (reset, interval) in [("anvil_reset", json!(900)), ("hardhat_reset", json!(null))] {
+        node.ask(reset, json!([])).await;
+        assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, interval, "{reset}");
+    }
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_by_the_clock_go_on_from_the_timestamp() {
+    let node = Anvil::start(&["--block-time", "0.01", "--timestamp", &PAST.to_string()]);
+    node.ask("evm_mine", json!([])).await;
+    let (_, time) = node.head().await;
+    assert!((PAST..PAST + SLACK).contains(&time), "{time}");
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
+    let node = Anvil::start(&[]);
+    let block = async |tag: &str| node.ask("eth_getBlockByNumber", json!([tag, false])).await;
+    node.ask("anvil_mine", json!([3])).await;
+    let (first, second) = (block("0x1").await, block("0x2").await);
+    assert_eq!(node.ask("evm_setBlockGasLimit", json!(["0x100000"])).await, true);
+    let transfer = json!({ "from": node.config["available_accounts"][0], "to": STRANGER });
+    node.ask("anvil_reorg", json!([{ "depth": 2, "txBlockPairs": [[transfer, 1]] }])).await;
+    assert_eq!(block("0x1").await, first);
+    assert_ne!(block("0x2").await["hash"], second["hash"]);
+    let head = block("latest").await;
+    let fields = json!([head["number"], head["gasUsed"], head["gasLimit"]]);
+    assert_eq!(fields, json!(["0x3", "0x5208", "0x100000"]));
+    assert_eq!(node.ask("anvil_getAutomine", json!([])).await, true);
+
+    let info = node.ask("anvil_nodeInfo", json!([])).await;
+    let fields = json!([
+        info["currentBlockHash"],
+        info["environment"]["gasLimit"],
+        info["transactionOrder"]
+    ]);
+    assert_eq!(fields, json!([head["hash"], "0x100000", "fifo"]));
+    node.ask("evm_snapshot", json!([])).await;
+    let metadata = node.ask("hardhat_metadata", json!([])).await;
+    let fields = json!([metadata["chainId"], metadata["latestBlockHash"], metadata["snapshots"]]);
+    assert_eq!(fields, json!([31337, head["hash"], { "0x0": [3, head["hash"]] }]));
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_highest_tip_goes_first_unless_the_order_is_fifo() {
+    // Sender and tip. The second one of the first sender cannot pass its first.
+    let sent = [(0, 1), (0, 9), (1, 5), (2, 7), (3, 5)];
+    for (flags, order) in [(&[][..], [3, 2, 4, 0, 1]), (&["--order", "fifo"], [0, 1, 2, 3, 4])] {
+        let node = Anvil::start(&[&["--no-mining"], flags].concat());
+        let accounts = node.ask("eth_accounts", json!([])).await;
+        let mut hashes = Vec::new();
+        for (sender, tip) in sent {
+            let tip = format!("{tip:#x}");
+            let tx =
+                json!({ "from": accounts[sender], "to": STRANGER, "maxPriorityFeePerGas": tip });
+            hashes.push(node.ask("eth_sendTransaction", json!([tx])).await);
+        }
+        node.ask("evm_mine", json!([])).await;
+        let block = node.ask("eth_getBlockByNumber", json!(["latest", false])).await;
+        assert_eq!(block["transactions"], json!(order.map(|at: usize| &hashes[at])), "{flags:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_answer_comes_after_the_flags_are_applied() {
+    let port = free_ports(1).to_string();
+    let flags = ["anvil", "--silent", "--no-mining", "--port", &port];
+    let process = blockraft(&flags).spawn().expect("the binary starts");
+    let client = client(&format!("http://127.0.0.1:{port}"));
+    let node = Anvil { process, client, config: Value::Null };
+    let first = async {
+        loop {
+            match node.try_ask("anvil_getAutomine", json!([])).await {
+                Err(ClientError::Transport(_)) => tokio::task::yield_now().await,
+                answer => return answer.unwrap(),
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), first).await, Ok(json!(false)));
+}

@@ -1,0 +1,90 @@
+//! Members whose disks fill up: one hands over, and where none has room, writing waits for it.
+
+use crate::cluster::harness::{Devnet, call, eventually, receipt, transfer};
+use alloy_primitives::Address;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+/// File systems in memory, unmounted when dropped.
+struct Disks(Vec<PathBuf>);
+
+impl Disks {
+    /// `None` where this process may not mount.
+    fn mount(paths: Vec<PathBuf>) -> Option<Self> {
+        let mut disks = Self(Vec::new());
+        for path in paths {
+            fs::create_dir_all(&path).unwrap();
+            let mut mount = Command::new("mount");
+            mount.args(["-t", "tmpfs", "-o", "size=160m", "blockraft-test"]).arg(&path);
+            if !mount.output().is_ok_and(|output| output.status.success()) {
+                return None;
+            }
+            disks.0.push(path);
+        }
+        Some(disks)
+    }
+}
+
+impl Drop for Disks {
+    fn drop(&mut self) {
+        for path in &self.0 {
+            // What is left is in memory, and goes with the machine at last.
+            let _ = Command::new("umount").arg("-l").arg(path).status();
+        }
+    }
+}
+
+/// Takes the room of a disk but for a few MiB.
+fn fill(datadir: &Path) {
+    let free = blockraft_storage::disk_space(datadir).unwrap().free;
+    fs::write(datadir.join("filler"), vec![7; (free - (4 << 20)) as usize]).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_room_hands_over_and_a_cluster_without_room_waits_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = (1..=3).map(|id| dir.path().join(format!("node-{id}"))).collect();
+    let Some(_disks) = Disks::mount(paths) else {
+        eprintln!("SKIPPED: members on full disks need the right to mount a tmpfs");
+        return;
+    };
+    let mut net = Devnet::start(dir.path(), &[]);
+    let first = net.leader;
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let datadirs: Vec<_> = net.nodes.iter().map(|node| node.datadir.clone()).collect();
+
+    fill(&net.node(first).datadir.clone());
+    eventually("another one leads", Duration::from_secs(30), async || {
+        let status = call(&clients[0], "blockraft_status", vec![]).await.ok()?;
+        status["leader"].as_u64().filter(|leader| *leader != first)
+    })
+    .await;
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(7));
+    call(&clients[0], "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&clients[first as usize - 1], hash).await;
+
+    datadirs.iter().filter(|datadir| !datadir.join("filler").exists()).for_each(|d| fill(d));
+    let send = async |nonce| {
+        let (hash, raw) = transfer(&net.keys[1], nonce, Address::repeat_byte(7));
+        let sent = call(&clients[1], "eth_sendRawTransaction", vec![raw.into()]).await;
+        sent.map(|_| hash).map_err(|error| error.to_string())
+    };
+    let mut nonce = 0;
+    let error = eventually("writes are refused", Duration::from_secs(60), async || {
+        let answer = send(nonce).await;
+        nonce += u64::from(answer.is_ok());
+        answer.err()
+    })
+    .await;
+    // A write that has reached the log of a leader waits there for room on its disk.
+    assert!(error.contains("no leader") || error.contains("outcome unknown"), "{error}");
+
+    datadirs.iter().for_each(|datadir| fs::remove_file(datadir.join("filler")).unwrap());
+    let last = eventually("writes go on", Duration::from_secs(60), async || send(nonce).await.ok());
+    receipt(&clients[1], last.await).await;
+    net.stop();
+}

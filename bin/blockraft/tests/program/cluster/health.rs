@@ -1,0 +1,125 @@
+//! What members say of themselves while others are away, paused or dead.
+
+use crate::cluster::harness::{
+    Devnet, Node, block_number, blockraft, call, eventually, signal, transfer,
+};
+use alloy_primitives::Address;
+use jsonrpsee::core::ClientError;
+use serde_json::Value;
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    time::Duration,
+};
+
+/// Whether a node says that it is ready for clients, and at which block it is; `None` where it does not answer.
+async fn standing(node: &Node) -> Option<(bool, u64)> {
+    let client = node.client();
+    let status = call(&client, "blockraft_status", vec![]).await.ok()?;
+    let syncing = call(&client, "eth_syncing", vec![]).await.ok()?;
+    let is_ready = !status["leader"].is_null() && status["syncing"].is_null();
+    // Both come from one source; the block may be a newer one.
+    assert!(!is_ready || syncing == Value::Bool(false), "{status} but {syncing}");
+    Some((is_ready, status["blockNumber"].as_u64()?))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_away_is_ready_when_it_has_what_it_missed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.05"]);
+    let away = net.nodes.iter().map(|n| n.id).find(|id| *id != net.leader).unwrap();
+    let leader = net.node(net.leader).client();
+    net.node(away).kill();
+    let before = block_number(&leader).await.unwrap();
+    eventually("the others go on", Duration::from_secs(30), async || {
+        block_number(&leader).await.filter(|n| *n > before + 150)
+    })
+    .await;
+    let missed = block_number(&leader).await.unwrap();
+    net.node(away).restart();
+    let node = &*net.node(away);
+    let ready_at = eventually("it is ready again", Duration::from_secs(30), async || {
+        standing(node).await.filter(|(is_ready, _)| *is_ready).map(|(_, block)| block)
+    })
+    .await;
+    assert!(ready_at >= missed, "ready at block {ready_at}, it had missed those to {missed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_majority_is_paused_says_that_the_outcome_is_unknown() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    let others: Vec<u32> =
+        net.nodes.iter().filter(|n| n.id != net.leader).map(|node| node.pid).collect();
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(5));
+    others.iter().for_each(|pid| signal(*pid, "STOP"));
+    let leader = &*net.node(net.leader);
+    let answer = call(&leader.client(), "eth_sendRawTransaction", vec![raw.clone().into()]).await;
+    let (is_ready, _) = standing(leader).await.unwrap();
+    others.iter().for_each(|pid| signal(*pid, "CONT"));
+    let Err(ClientError::Call(error)) = answer else { panic!("answered with {answer:?}") };
+    assert!(error.message().starts_with("outcome unknown"), "{error}");
+    assert_eq!((error.code(), is_ready), (-32002, false));
+    // The same bytes again: the same hash, whatever became of them.
+    let client = net.nodes[0].client();
+    let again = call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    assert_eq!(again, hash.to_string());
+}
+
+/// Exit code and output of `blockraft status --ready`.
+fn ready(node: &Node) -> (Option<i32>, String) {
+    let output = blockraft(&["status", "--ready", "--rpc", &node.url]).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_ready_follows_readyz() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
+    let node = net.node(1);
+    let patience = Duration::from_secs(30);
+    for (namespaces, when_ready, when_stopping) in [
+        ("eth,blockraft", "Node 1 (leader)", "Node 1 (leader)"),
+        ("eth", "ready\n", "not ready: this node is stopping\n"),
+    ] {
+        node.kill();
+        eventually("no answer", patience, async || (ready(node).0 == Some(2)).then_some(())).await;
+        node.set("BLOCKRAFT_HTTP_API", namespaces.to_owned());
+        node.set("BLOCKRAFT_DRAIN", "600".to_owned());
+        node.restart();
+        let says = |code, text| {
+            let said = ready(node);
+            (said.0 == Some(code) && said.1.starts_with(text)).then_some(())
+        };
+        eventually("it is ready", patience, async || says(0, when_ready)).await;
+        signal(node.pid, "TERM");
+        eventually("it drains", patience, async || says(5, when_stopping)).await;
+    }
+}
+
+/// A gauge of `GET /metrics`.
+fn gauge(node: &Node, name: &str) -> f64 {
+    let mut stream = TcpStream::connect(node.url.trim_start_matches("http://")).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).unwrap();
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap().parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_tells_of_optional_tls_and_of_a_renewal_without_new_connections() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &[]);
+    let node = &net.nodes[0];
+    let log = std::fs::read_to_string(node.datadir.join("node.log")).unwrap();
+    assert!(log.contains("with --raft-tls-optional any machine can connect"), "{log}");
+    assert_eq!(gauge(node, "blockraft_network_tls"), 0.0);
+
+    let expiry = || gauge(node, "blockraft_network_certificate_expiry_timestamp_seconds");
+    let before = expiry();
+    let mut renew = blockraft(&["cluster", "cert", "--node-id", "1", "--days", "1", "--dir"]);
+    assert!(renew.arg(dir.path().join("certificates")).output().unwrap().status.success());
+    let is_renewed = async || (expiry() < before).then_some(());
+    eventually("the metric has the new date", Duration::from_secs(30), is_renewed).await;
+}

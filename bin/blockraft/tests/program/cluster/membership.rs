@@ -1,0 +1,246 @@
+//! Membership of a cluster: nodes come and go while blocks are made (`blockraft member`), and one goes on alone when
+//! the others are lost (`blockraft recover`).
+
+use crate::cluster::{
+    distributed::leader,
+    harness::{
+        Devnet, Node, assert_same_chain, block_number, blockraft, call, eventually, receipt, run,
+        transfer,
+    },
+};
+use alloy_primitives::{Address, B256};
+use serde_json::{Value, json};
+use std::{
+    io::{BufRead, BufReader, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+    time::Duration,
+};
+
+/// One command to a running node: the cluster after it, or why not.
+fn member(datadir: &Path, args: &[&str]) -> Result<Value, String> {
+    run(datadir, &[&["member"], args].concat())
+}
+
+/// Ids of voters and of learners.
+fn ids(cluster: &Value) -> [Vec<u64>; 2] {
+    [true, false].map(|voter| {
+        let members = cluster["members"].as_array().expect("members").iter();
+        members.filter(|m| m["voter"] == voter).map(|m| m["id"].as_u64().expect("an id")).collect()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_joins_gets_the_chain_votes_and_replaces_the_leader() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&net.nodes[0].client(), hash).await;
+
+    // Any member takes commands, and several at a time.
+    let [first, second] = [0, 1].map(|index| net.nodes[index].datadir.clone());
+    let mut slow = UnixStream::connect(first.join("operator.sock")).unwrap();
+    slow.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    assert_eq!(ids(&member(&first, &["list"]).unwrap()), [vec![1, 2, 3], vec![]]);
+    slow.write_all(b"{\"Members\":\"list\"}\n").unwrap();
+    let mut answer = String::new();
+    BufReader::new(slow).read_line(&mut answer).unwrap();
+    assert!(answer.starts_with("{\"Done\":"), "{answer}");
+    let new = net.start_stranger(4, dir.path().join("node-4"));
+    let (client, address) =
+        (new.client(), format!("4={}/{}", new.raft, new.url.trim_start_matches("http://")));
+    assert_eq!(member(&second, &["promote", "4"]), Err("node 4 is not a member".to_owned()));
+    let added = member(&second, &["add", &address]).unwrap();
+    assert_eq!(ids(&added), [vec![1, 2, 3], vec![4]]);
+    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    let promoted = eventually("it has caught up", Duration::from_secs(20), async || {
+        member(&first, &["promote", "4"]).ok()
+    });
+    assert_eq!(ids(&promoted.await), [vec![1, 2, 3, 4], vec![]]);
+
+    let old = leader(&net).await;
+    let left = member(&first, &["remove", &old.to_string()]).unwrap();
+    assert!(!ids(&left)[0].contains(&old) && ids(&left)[0].len() == 3, "{left}");
+    let gone = net.node(old).client();
+    eventually("who is left out is not ready", Duration::from_secs(20), async || {
+        call(&gone, "blockraft_status", vec![]).await.ok()?["leader"].is_null().then_some(())
+    })
+    .await;
+    net.node(old).kill();
+    net.nodes.retain(|node| node.id != old);
+    let datadir = net.node(4).datadir.clone();
+    if leader(&net).await != 4 {
+        assert_eq!(member(&datadir, &["move-leader", "4"]).unwrap()["leader"], 4);
+    }
+
+    // Of the three that are left, two are a majority: the new one is needed.
+    let mut others = net.nodes.iter().map(|node| node.id).filter(|id| *id != 4);
+    let (lost, kept) = (others.next().unwrap(), others.next().unwrap());
+    net.node(lost).kill();
+    eventually("the leader notices", Duration::from_secs(20), async || {
+        let cluster = member(&datadir, &["list"]).ok()?;
+        let mut members = cluster["members"].as_array()?.iter();
+        members.find(|member| member["id"] == lost && member["answers"] == false).cloned()
+    })
+    .await;
+    let reason = "of the 2 voters left only 1 would answer: the cluster could not write";
+    assert_eq!(member(&datadir, &["remove", &kept.to_string()]), Err(reason.to_owned()));
+    let (hash, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    let clients: Vec<_> =
+        net.nodes.iter().filter(|node| node.id != lost).map(|node| node.client()).collect();
+    assert_same_chain(&clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_member_goes_on_alone_when_it_is_told_to() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&net.nodes[1].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&net.nodes[0].client(), hash).await;
+    let (left, lost) = (net.nodes[0].datadir.clone(), net.nodes[1].datadir.clone());
+    assert!(run(&left, &["recover"]).unwrap_err().contains("in use by another process"));
+    assert!(net.interrupt().success());
+
+    let seen = run(&left, &["recover"]).unwrap();
+    assert_eq!((&seen["members"], &seen["isAlone"]), (&json!([1, 2, 3]), &json!(false)));
+    let found = ["recover", "--force-new-cluster", "--cluster-name"];
+    let refused = run(&left, &[&found[..], &["blockraft"]].concat()).unwrap_err();
+    assert!(refused.contains("has the name blockraft already"), "{refused}");
+    run(&left, &[&found[..], &["phoenix"]].concat()).unwrap();
+
+    // One that was believed lost comes back, and cannot reach it.
+    net.nodes[0].restart();
+    net.nodes[1].restart();
+    let client = net.nodes[0].client();
+    let (next, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    eventually("it leads alone", Duration::from_secs(20), async || {
+        call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
+    })
+    .await;
+    for hash in [hash, next] {
+        assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    }
+    assert_eq!(ids(&member(&left, &["list"]).unwrap()), [vec![1], vec![]]);
+    let other = net.nodes[1].client();
+    eventually("it answers", Duration::from_secs(20), async || block_number(&other).await).await;
+    assert_eq!(member(&lost, &["list"]), Err("no leader is known".to_owned()));
+}
+
+/// The machine of a node with another disk: prepared again as before.
+fn lose_disk(node: &Node, genesis: &Path) {
+    let config = std::fs::read(node.datadir.join("node.toml")).unwrap();
+    std::fs::remove_dir_all(&node.datadir).unwrap();
+    let (id, genesis) = (node.id.to_string(), genesis.to_str().unwrap());
+    run(&node.datadir, &["init", "--genesis", genesis, "--node-id", &id]).unwrap();
+    std::fs::write(node.datadir.join("node.toml"), config).unwrap();
+    std::fs::write(node.datadir.join("node.log"), []).unwrap();
+}
+
+/// A devnet that was stopped after one transfer, and whose first machine has lost its disk since.
+async fn stopped_without_a_disk(dir: &Path) -> (Devnet, B256) {
+    let mut net = Devnet::start(dir, &["--block-time", "0.1"]);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&net.nodes[0].client(), hash).await;
+    assert!(net.interrupt().success());
+    lose_disk(&net.nodes[0], &net.nodes[1].datadir.join("genesis.json"));
+    (net, hash)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_without_its_disk_that_starts_first_joins_the_others_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
+
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    net.nodes[0].restart();
+    eventually("it answers", Duration::from_secs(20), async || block_number(&clients[0]).await)
+        .await;
+    net.nodes[1].restart();
+    net.nodes[2].restart();
+    assert_eq!(receipt(&clients[0], hash).await["status"], "0x1");
+    let datadir = net.nodes[0].datadir.clone();
+    eventually("it votes again, once", Duration::from_secs(30), async || {
+        (ids(&member(&datadir, &["list"]).ok()?) == [vec![1, 2, 3], vec![]]).then_some(())
+    })
+    .await;
+    // Its vote is needed now.
+    net.nodes[1].kill();
+    let (next, raw) = transfer(&net.keys[0], 1, Address::repeat_byte(1));
+    eventually("the two go on", Duration::from_secs(20), async || {
+        call(&clients[0], "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok()
+    })
+    .await;
+    assert_eq!(receipt(&clients[2], next).await["status"], "0x1");
+    assert_same_chain(&[clients[0].clone(), clients[2].clone()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_founder_without_its_disk_that_starts_alone_joins_when_the_others_are_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut net, hash) = stopped_without_a_disk(dir.path()).await;
+
+    // As after the others were added to a cluster of one.
+    let founder = &mut net.nodes[0];
+    let members = format!("1={}/{}", founder.raft, founder.url.trim_start_matches("http://"));
+    founder.settings.push(("BLOCKRAFT_MEMBERS".to_owned(), members));
+    founder.restart();
+    let client = founder.client();
+    eventually("it has a chain of its own", Duration::from_secs(20), async || {
+        block_number(&client).await.filter(|number| *number > 0)
+    })
+    .await;
+    net.nodes[1].restart();
+    net.nodes[2].restart();
+    let datadir = net.nodes[0].datadir.clone();
+    eventually("it votes again", Duration::from_secs(40), async || {
+        (ids(&member(&datadir, &["list"]).ok()?) == [vec![1, 2, 3], vec![]]).then_some(())
+    })
+    .await;
+    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    assert_same_chain(&[client, net.nodes[1].client()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_the_log_never_had_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_many(1, dir.path(), &[], &[]);
+    assert!(net.interrupt().success());
+    let node = &net.nodes[0];
+    let members = format!("1={}/127.0.0.1:2,2=127.0.0.1:3/127.0.0.1:4", node.raft);
+    let mut command = blockraft(&["node", "--raft-addr", &node.raft, "--members", &members]);
+    let refused = command.arg("--datadir").arg(&node.datadir).output().unwrap();
+    let text = String::from_utf8(refused.stderr).unwrap();
+    let expected = format!(
+        "--members names node 1 ({0}), node 2 (127.0.0.1:3), and the log in the data directory is of a cluster of node 1 ({0})",
+        node.raft
+    );
+    assert!(!refused.status.success() && text.contains(&expected), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_members_without_a_disk_begin_no_other_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    let client = net.nodes[0].client();
+    eventually("there are blocks", Duration::from_secs(20), async || {
+        block_number(&client).await.filter(|number| *number > 0)
+    })
+    .await;
+    assert!(net.interrupt().success());
+    let genesis = net.nodes[0].datadir.join("genesis.json");
+    net.nodes[1..].iter().for_each(|node| lose_disk(node, &genesis));
+
+    net.nodes[0].restart();
+    eventually("it answers", Duration::from_secs(20), async || block_number(&client).await).await;
+    net.nodes[1].restart();
+    net.nodes[2].restart();
+    let new = net.nodes[1].client();
+    eventually("it answers", Duration::from_secs(20), async || block_number(&new).await).await;
+    let asked = member(&net.nodes[1].datadir, &["list"]);
+    assert_eq!(asked, Err("no leader is known".to_owned()), "a majority without a log elected one");
+}

@@ -1,0 +1,196 @@
+//! What the members of a running cluster go by (`blockraft settings`): set once, the same on all of them, for good.
+
+use crate::cluster::harness::{
+    CHAIN_ID, Devnet, assert_same_chain, block_number, call, eventually, quantity, receipt, run,
+    signed, transfer,
+};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, bytes};
+use jsonrpsee::http_client::HttpClient;
+use serde_json::{Value, json};
+use std::{
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+fn settings(datadir: &Path, args: &[&str]) -> Result<Value, String> {
+    run(datadir, &[&["settings"], args].concat())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_set_on_one_member_holds_on_all_and_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.1"]);
+    let datadirs: Vec<_> = net.nodes.iter().map(|node| node.datadir.clone()).collect();
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let shown = settings(&datadirs[0], &["show"]).unwrap();
+    assert_eq!((&shown["blockTimeMs"], &shown["set"]), (&json!(100), &json!({})));
+
+    // An idle chain stands still from here on, whatever the members' own flags say.
+    let recipient = Address::repeat_byte(0xfe).to_string().to_lowercase();
+    let change = ["set", "--empty-block-time", "3600", "--gas-limit", "200000000"];
+    let fees = ["--min-priority-fee", "1000", "--fee-recipient", &recipient];
+    let set = settings(&datadirs[1], &[&change[..], &fees].concat()).unwrap();
+    let expected = json!({
+        "fromBlock": set["set"]["fromBlock"], "gasLimit": 200_000_000, "emptyBlockTimeMs": 3_600_000,
+        "minPriorityFee": 1000, "feeRecipient": recipient,
+    });
+    for datadir in &datadirs {
+        eventually("every member has it", PATIENCE, async || {
+            (settings(datadir, &["show"]).unwrap()["set"] == expected).then_some(())
+        })
+        .await;
+    }
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&clients[2], "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let number = quantity(&receipt(&clients[2], hash).await["blockNumber"]);
+    let block = call(
+        &clients[2],
+        "eth_getBlockByNumber",
+        vec![json!(format!("{number:#x}")), json!(false)],
+    );
+    let block = block.await.unwrap();
+    assert_eq!(block["miner"], recipient);
+    assert!(quantity(&block["gasLimit"]) > 100_000_000, "{block}");
+    let tip = call(&clients[0], "eth_maxPriorityFeePerGas", vec![]).await.unwrap();
+    assert!(quantity(&tip) >= 1000, "{tip}");
+
+    // Ten block times without a block.
+    let before = block_number(&clients[0]).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(block_number(&clients[0]).await, before);
+
+    let late = settings(&datadirs[0], &["set", "--gas-limit", "30000000", "--from-block", "1"]);
+    let next = before.unwrap() + 1;
+    assert_eq!(late, Err(format!("block 1 is built already: the next one is {next}")));
+    let amsterdam = settings(&datadirs[0], &["set", "--fork", "osaka=9999999999"]);
+    assert!(amsterdam.unwrap_err().starts_with("`osakaTime` cannot be changed: 0 is not after"));
+
+    let id = net.nodes[0].id;
+    net.node(id).kill();
+    net.node(id).restart();
+    eventually("it is back with the settings", PATIENCE, async || {
+        (settings(&datadirs[0], &["show"]).ok()?["set"] == expected).then_some(())
+    })
+    .await;
+    assert_same_chain(&clients).await;
+}
+
+/// Deploys a contract that adds one to its first slot.
+const DEPLOY_COUNTER: Bytes = bytes!("675f546001015f55005f5260086018f3");
+
+fn tx(nonce: u64, to: TxKind, gas_limit: u64, input: Bytes) -> TxEip1559 {
+    TxEip1559 {
+        chain_id: CHAIN_ID,
+        nonce,
+        gas_limit,
+        max_fee_per_gas: 100_000_000_000,
+        max_priority_fee_per_gas: 1_000_000_000,
+        to,
+        value: U256::from(if input.is_empty() { 1 } else { 0 }),
+        input,
+        ..Default::default()
+    }
+}
+
+async fn send(client: &HttpClient, (hash, raw): (B256, String)) -> B256 {
+    call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    hash
+}
+
+async fn latest(client: &HttpClient) -> Value {
+    call(client, "eth_getBlockByNumber", vec![json!("latest"), json!(false)]).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0.2"]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let [owner, late, payer] = [0, 1, 2].map(|at| net.keys[at].clone());
+    let counter = owner.address().create(0);
+    let deployment = tx(0, TxKind::Create, 200_000, DEPLOY_COUNTER);
+    assert_eq!(
+        receipt(&clients[0], send(&clients[0], signed(&owner, deployment)).await).await["status"],
+        "0x1"
+    );
+    let count = |nonce, gas_limit| {
+        signed(&owner, tx(nonce, TxKind::Call(counter), gas_limit, bytes!("00")))
+    };
+    receipt(&clients[1], send(&clients[1], count(1, 60_000)).await).await;
+    // Gas enough for Osaka's price of data. It waits for the nonce before it.
+    let data = tx(1, TxKind::Call(payer.address()), 61_000, vec![1; 1_000].into());
+    let outdated = send(&clients[2], signed(&late, data)).await;
+
+    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3;
+    let fork = format!("amsterdam={begins}");
+    settings(&net.nodes[0].datadir, &["set", "--fork", &fork]).unwrap();
+    let first = eventually("blocks of the fork", PATIENCE, async || {
+        let block = latest(&clients[0]).await;
+        (quantity(&block["timestamp"]) >= begins).then_some(block)
+    })
+    .await;
+    assert!(first["blockAccessListHash"].is_string() && first["slotNumber"].is_string(), "{first}");
+
+    // A slot that exists costs about as much as before, an account that does not exist far more.
+    let counted = receipt(&clients[2], send(&clients[2], count(2, 60_000)).await).await;
+    assert_eq!(counted["status"], "0x1", "{counted}");
+    let fresh = Address::repeat_byte(0x77);
+    let request = json!({ "from": payer.address(), "to": fresh, "value": "0x1" });
+    let gas = quantity(&call(&clients[1], "eth_estimateGas", vec![request]).await.unwrap());
+    assert_eq!(gas, 204_600);
+    let paid = signed(&payer, tx(0, TxKind::Call(fresh), gas, Bytes::new()));
+    let paid = receipt(&clients[1], send(&clients[1], paid).await).await;
+    assert_eq!((&paid["status"], paid["logs"].as_array().unwrap().len()), (&json!("0x1"), 1));
+
+    // The transaction that the fork made invalid has left the pool, although it still waited, and its sender can go on.
+    for client in &clients {
+        eventually("it leaves the pool", PATIENCE, async || {
+            let known = call(client, "eth_getTransactionByHash", vec![json!(outdated)]).await;
+            known.unwrap().is_null().then_some(())
+        })
+        .await;
+    }
+    receipt(&clients[0], send(&clients[0], transfer(&late, 0, payer.address())).await).await;
+    let next = send(&clients[0], transfer(&late, 1, payer.address())).await;
+    let number = receipt(&clients[0], next).await["blockNumber"].clone();
+    let list = call(&clients[2], "eth_getBlockAccessList", vec![number]).await.unwrap();
+    let is_listed = |account: &Value| account["address"] == json!(late.address());
+    assert!(list.as_array().unwrap().iter().any(is_listed), "{list}");
+
+    let id = net.nodes[1].id;
+    net.node(id).kill();
+    net.node(id).restart();
+    eventually("it is back", PATIENCE, async || block_number(&clients[1]).await).await;
+    assert_same_chain(&clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_chain_gets_one_block_when_a_fork_begins_and_lacking_contracts_are_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut genesis: Value =
+        serde_json::from_str(include_str!("../../../../../genesis/dev.json")).unwrap();
+    let is_builders = |address: &String| address.to_lowercase().ends_with("8282");
+    genesis["alloc"].as_object_mut().unwrap().retain(|address, _| !is_builders(address));
+    let file = dir.path().join("genesis.json");
+    std::fs::write(&file, genesis.to_string()).unwrap();
+    let flags = ["--block-time", "0", "--genesis", file.to_str().unwrap()];
+    let net = Devnet::start(&dir.path().join("chain"), &flags);
+    let client = net.nodes[1].client();
+
+    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 2;
+    let fork = format!("amsterdam={begins}");
+    let set = settings(&net.nodes[0].datadir, &["set", "--fork", &fork]).unwrap();
+    assert_eq!(set["missingContracts"].as_array().unwrap().len(), 2, "{set}");
+    let first = eventually("a block of the fork", PATIENCE, async || {
+        Some(latest(&client).await).filter(|block| block["slotNumber"].is_string())
+    })
+    .await;
+    assert_eq!(first["number"], "0x1");
+    let request =
+        json!({ "from": net.keys[0].address(), "to": Address::repeat_byte(0x77), "value": "0x1" });
+    assert_eq!(quantity(&call(&client, "eth_estimateGas", vec![request]).await.unwrap()), 204_600);
+    assert_eq!(latest(&client).await, first);
+}

@@ -1,0 +1,305 @@
+//! Slot after slot under a consensus client, while members are killed and stopped at random moments.
+//!
+//! The client behaves as real ones do: a payload is named once, another member is asked only when a connection breaks, each call
+//! has the time-out of the specification. `BLOCKRAFT_SLOTS=1000` kills a member every tenth slot, `BLOCKRAFT_STOPS=50` stops all
+//! of them so often; the figures are checked then. `BLOCKRAFT_SLOTS_SEED=N` repeats the moments.
+
+use crate::cluster::{
+    engine_api::authorized,
+    harness::{Devnet, assert_same_chain, call, eventually, free_ports, signal, transfer},
+};
+use alloy_primitives::{Address, B256};
+use blockraft_node::JwtSecret;
+use jsonrpsee::{core::ClientError, http_client::HttpClient};
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+const SLOT: Duration = Duration::from_secs(1);
+/// How long the cluster may take to be ready again when all members have started.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// splitmix64.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, end: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (z ^ (z >> 31)) % end
+    }
+
+    fn moment(&mut self, within: Duration) -> Duration {
+        Duration::from_millis(self.below(within.as_millis() as u64))
+    }
+}
+
+/// A validator's consensus client with all members' addresses.
+struct ConsensusClient {
+    urls: Vec<String>,
+    secret: JwtSecret,
+    /// Hashes of the blocks that it took on, the head last.
+    chain: Vec<B256>,
+    /// The build for the next slot, which began in the last one.
+    prepared: Option<Value>,
+}
+
+impl ConsensusClient {
+    async fn ask(&self, method: &str, params: Vec<Value>, seconds: u64) -> Result<Value, String> {
+        let mut broken = String::new();
+        for url in &self.urls {
+            let engine = authorized(url, &self.secret);
+            let answer = call(&engine, method, params.clone());
+            match tokio::time::timeout(Duration::from_secs(seconds), answer).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(ClientError::Transport(error))) => broken = error.to_string(),
+                Ok(Err(error)) => return Err(format!("{method}: {error}")),
+                Err(_) => return Err(format!("{method}: no answer in {seconds} s")),
+            }
+        }
+        Err(format!("{method}: no member is reached: {broken}"))
+    }
+
+    async fn forkchoice(&self, attributes: Option<Value>) -> Result<Value, String> {
+        let back = |count: usize| self.chain[self.chain.len().saturating_sub(count + 1)];
+        let state = json!({
+            "headBlockHash": back(0), "safeBlockHash": back(2), "finalizedBlockHash": back(4),
+        });
+        let params = [Some(state), attributes].into_iter().flatten().collect();
+        let answer = self.ask("engine_forkchoiceUpdatedV3", params, 8).await?;
+        match answer["payloadStatus"]["status"].as_str() {
+            Some("VALID") => Ok(answer["payloadId"].clone()),
+            _ => Err(format!("forkchoice: {answer}")),
+        }
+    }
+
+    /// Two thirds into a slot, the next proposer's block begins.
+    async fn prepare(&self, timestamp: u64) -> Result<Value, String> {
+        let attributes = json!({
+            "timestamp": format!("0x{timestamp:x}"), "prevRandao": B256::ZERO, "withdrawals": [],
+            "suggestedFeeRecipient": Address::ZERO, "parentBeaconBlockRoot": B256::ZERO,
+        });
+        self.forkchoice(Some(attributes)).await
+    }
+
+    /// One slot: a block is got, named, and made the head.
+    async fn propose(&mut self, timestamp: u64) -> Result<(), String> {
+        let id = match self.prepared.take() {
+            Some(id) => id,
+            None => self.prepare(timestamp).await?,
+        };
+        let built = self.ask("engine_getPayloadV5", vec![id], 1).await?;
+        let payload = &built["executionPayload"];
+        let requests = built["executionRequests"].clone();
+        let params = vec![payload.clone(), json!([]), json!(B256::ZERO), requests];
+        let status = self.ask("engine_newPayloadV4", params, 8).await?;
+        if status["status"] != "VALID" {
+            return Err(format!("newPayload: {status}"));
+        }
+        // From here on its fork choice has the block, whatever becomes of the next call.
+        self.chain.push(hash_of(&payload["blockHash"]));
+        self.forkchoice(None).await.map(drop)
+    }
+}
+
+/// Transfers of one account, each sent until it is accepted.
+struct Sender {
+    nonce: u64,
+    accepted: Vec<B256>,
+}
+
+impl Sender {
+    async fn send(&mut self, key: &alloy_signer_local::PrivateKeySigner, clients: &[HttpClient]) {
+        for client in clients {
+            let (hash, raw) = transfer(key, self.nonce, Address::repeat_byte(9));
+            if call(client, "eth_sendRawTransaction", vec![raw.into()]).await.is_ok() {
+                self.accepted.push(hash);
+                self.nonce += 1;
+            }
+        }
+    }
+}
+
+struct World {
+    net: Devnet,
+    client: ConsensusClient,
+    sender: Sender,
+    random: Random,
+    /// Seconds since 1970 of the next block; one a slot.
+    timestamp: u64,
+}
+
+impl World {
+    async fn start(dir: &std::path::Path, seed: u64) -> Self {
+        let port = free_ports(3);
+        let mut net = Devnet::start(dir, &["--authrpc.port", &port.to_string()]);
+        let secret = std::fs::read_to_string(dir.join("jwtsecret")).expect("a secret");
+        let secret = JwtSecret::from_hex(&secret).expect("a secret");
+        let urls = (port..port + 3).map(|port| format!("http://127.0.0.1:{port}")).collect();
+        // From here on the nodes are this test's own children.
+        net.stop();
+        net.nodes.iter_mut().for_each(|node| node.restart());
+        let mut world = Self {
+            net,
+            client: ConsensusClient { urls, secret, chain: Vec::new(), prepared: None },
+            sender: Sender { nonce: 0, accepted: Vec::new() },
+            random: Random(seed),
+            timestamp: u64::from(u32::MAX),
+        };
+        world.ready().await;
+        let latest = vec!["latest".into(), false.into()];
+        let head = call(&world.net.nodes[0].client(), "eth_getBlockByNumber", latest).await;
+        let head = head.expect("a head");
+        world.client.chain.push(hash_of(&head["hash"]));
+        world
+    }
+
+    /// Waits until every member follows a leader.
+    async fn ready(&self) {
+        for node in &self.net.nodes {
+            let client = node.client();
+            eventually("a member is ready", READY_TIMEOUT, async || {
+                let status = call(&client, "blockraft_status", vec![]).await.ok()?;
+                status["leader"].as_u64()
+            })
+            .await;
+        }
+    }
+
+    fn clients(&self) -> Vec<HttpClient> {
+        self.net.nodes.iter().map(|node| node.client()).collect()
+    }
+
+    /// A slot, in which a member is killed and started again if `kills`. Returns why there is no block.
+    async fn slot(&mut self, kills: bool) -> Option<String> {
+        let (began, clients) = (Instant::now(), self.clients());
+        self.timestamp += 1;
+        let victim = self.random.below(3) as usize;
+        let moments = [self.random.moment(SLOT), self.random.moment(SLOT)];
+        let Self { net, client, sender, timestamp, .. } = self;
+        let key = net.keys[0].clone();
+        let node = &mut net.nodes[victim];
+        let fault = async {
+            if kills {
+                tokio::time::sleep(moments[0]).await;
+                node.kill();
+                tokio::time::sleep(moments[1]).await;
+                node.restart();
+            }
+        };
+        let duties = async {
+            let proposed = client.propose(*timestamp).await;
+            tokio::time::sleep((SLOT * 2 / 3).saturating_sub(began.elapsed())).await;
+            client.prepared = client.prepare(*timestamp + 1).await.ok();
+            proposed.err()
+        };
+        let (missed, (), ()) = tokio::join!(duties, fault, sender.send(&key, &clients));
+        tokio::time::sleep(SLOT.saturating_sub(began.elapsed())).await;
+        // A slot that took longer costs the ones that it ran into.
+        self.timestamp += began.elapsed().as_secs().saturating_sub(1);
+        missed
+    }
+
+    /// Stops all members at a random moment of a slot, and starts them. Returns how long the last one took to end.
+    async fn stop_all(&mut self) -> Duration {
+        let is_kill = self.random.below(2) == 0;
+        let moment = self.random.moment(SLOT);
+        let pids: Vec<u32> = self.net.nodes.iter().map(|node| node.pid).collect();
+        self.timestamp += 1;
+        let (key, clients) = (self.net.keys[0].clone(), self.clients());
+        let Self { client, sender, timestamp, .. } = self;
+        // A transaction is on its way when the signal comes.
+        let send = async {
+            tokio::time::sleep(moment).await;
+            sender.send(&key, &clients).await;
+        };
+        let stop = async {
+            tokio::time::sleep(moment).await;
+            pids.iter().for_each(|pid| signal(*pid, if is_kill { "KILL" } else { "TERM" }));
+            Instant::now()
+        };
+        let (_, (), stopped) = tokio::join!(client.propose(*timestamp), send, stop);
+        client.prepared = None;
+        for node in &mut self.net.nodes {
+            node.ended();
+        }
+        let took = stopped.elapsed();
+        self.net.nodes.iter_mut().for_each(|node| node.restart());
+        self.ready().await;
+        took
+    }
+
+    /// Every transaction that was accepted before the last slots is in a block, and all members have the same chain.
+    async fn check(&mut self) {
+        let accepted = self.sender.accepted.clone();
+        for _ in 0..3 {
+            self.slot(false).await;
+        }
+        let clients = self.clients();
+        assert!(assert_same_chain(&clients).await > 0);
+        for hash in &accepted {
+            let params = vec![hash.to_string().into()];
+            let receipt = call(&clients[0], "eth_getTransactionReceipt", params).await;
+            assert!(receipt.is_ok_and(|receipt| !receipt.is_null()), "{hash} is lost");
+        }
+    }
+}
+
+fn hash_of(value: &Value) -> B256 {
+    value.as_str().expect("a hash").parse::<B256>().expect("a hash")
+}
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consensus_client_goes_on_whatever_becomes_of_members() {
+    let (slots, stops) = (number("BLOCKRAFT_SLOTS"), number("BLOCKRAFT_STOPS"));
+    let is_quick = slots.or(stops).is_none();
+    let seed = number("BLOCKRAFT_SLOTS_SEED").unwrap_or(1);
+    println!("BLOCKRAFT_SLOTS_SEED={seed}");
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::start(dir.path(), seed).await;
+
+    let (mut kills, mut missed, mut missed_in_turn, mut longest) = (0_u64, 0_u64, 0_u64, 0_u64);
+    for slot in 1..=slots.unwrap_or(if is_quick { 5 } else { 0 }) {
+        let is_kill = if is_quick { slot == 2 } else { slot % 10 == 0 };
+        kills += u64::from(is_kill);
+        match world.slot(is_kill).await {
+            Some(reason) => {
+                println!("slot {slot}: {reason}");
+                missed += 1;
+                missed_in_turn += 1;
+                longest = longest.max(missed_in_turn);
+            }
+            None => missed_in_turn = 0,
+        }
+    }
+    println!("{kills} members killed: {missed} slots missed, at most {longest} in turn");
+
+    let (mut slowest, mut most) = (Duration::ZERO, 0_u64);
+    for stop in 1..=stops.unwrap_or_else(|| u64::from(is_quick)) {
+        slowest = slowest.max(world.stop_all().await);
+        let mut needed = 1;
+        while let Some(reason) = world.slot(false).await {
+            println!("stop {stop}, slot {needed} after it: {reason}");
+            needed += 1;
+            assert!(needed <= 10, "the chain stands still");
+        }
+        most = most.max(needed);
+    }
+    println!(
+        "all members ended in {slowest:?} at most; the chain went on in slot {most} at the latest"
+    );
+    world.check().await;
+    println!("{} transactions accepted, none lost", world.sender.accepted.len());
+    if !is_quick {
+        assert!(missed <= kills && longest <= 1, "more than one slot missed a kill");
+        assert!(most <= 2 && slowest < Duration::from_secs(1), "{most} slots, {slowest:?}");
+    }
+    for node in &mut world.net.nodes {
+        node.terminate();
+    }
+}

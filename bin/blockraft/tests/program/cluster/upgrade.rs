@@ -1,0 +1,159 @@
+//! A running cluster gets this release, and then certificates, member by member under load.
+
+use crate::cluster::harness::{
+    Devnet, assert_same_chain, call, eventually, receipt, run, signal, transfer,
+};
+use alloy_primitives::{Address, B256};
+use alloy_signer_local::PrivateKeySigner;
+use jsonrpsee::{core::ClientError, http_client::HttpClient};
+use std::{
+    fs::{self, File},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+/// The program of the first release, from the folder beside the public fixtures.
+fn first_release(dir: &Path) -> Option<PathBuf> {
+    let beside = |fixtures: PathBuf| fixtures.join("../released/850412d/blockraft.zst");
+    let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
+    let packed = beside(std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from));
+    let Ok(packed) = File::open(packed) else {
+        eprintln!("\n**** SKIPPED: the first release's program is not there ****\n");
+        return None;
+    };
+    let program = dir.join("first-release");
+    zstd::stream::copy_decode(packed, File::create(&program).unwrap()).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    Some(program)
+}
+
+/// Transfers that are sent while the cluster changes.
+#[derive(Default)]
+struct Load {
+    acknowledged: AtomicUsize,
+    is_stopped: AtomicBool,
+}
+
+impl Load {
+    /// Waits until ten more transfers are acknowledged.
+    async fn goes_on(&self) {
+        let count = || self.acknowledged.load(Ordering::Relaxed);
+        let wanted = count() + 10;
+        let is_reached = async || (count() >= wanted).then_some(());
+        eventually("the load goes on", Duration::from_secs(30), is_reached).await;
+    }
+}
+
+/// Sends transfers to one member after the other until told to stop. One that is down is passed over, as a balancer does;
+/// any other failure ends the test.
+async fn send(key: PrivateKeySigner, clients: Vec<HttpClient>, load: Arc<Load>) -> Vec<B256> {
+    let mut sent = Vec::new();
+    let mut members = clients.iter().cycle();
+    while !load.is_stopped.load(Ordering::Relaxed) {
+        let (hash, raw) = transfer(&key, sent.len() as u64, Address::repeat_byte(1));
+        loop {
+            let member = members.next().expect("an endless round");
+            match call(member, "eth_sendRawTransaction", vec![raw.clone().into()]).await {
+                Ok(_) => break,
+                Err(ClientError::Transport(_) | ClientError::RequestTimeout) => {}
+                Err(error) => panic!("transaction {}: {error}", sent.len()),
+            }
+        }
+        sent.push(hash);
+        load.acknowledged.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    sent
+}
+
+async fn every_member_leads_once(net: &mut Devnet) {
+    for id in 1..=3 {
+        let node = net.node(id);
+        let (datadir, client) = (node.datadir.clone(), node.client());
+        eventually("it leads", Duration::from_secs(20), async || {
+            let status = call(&client, "blockraft_status", vec![]).await.ok()?;
+            if status["leader"] == id {
+                return Some(());
+            }
+            // Refused while the members get to know a leader.
+            let _ = run(&datadir, &["member", "move-leader", &id.to_string()]);
+            None
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = first_release(dir.path()) else { return };
+    let chain = dir.path().join("chain");
+    let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0.1"], &[]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    let load = Arc::new(Load::default());
+    let sending = tokio::spawn(send(net.keys[0].clone(), clients.clone(), load.clone()));
+    load.goes_on().await;
+
+    for id in 1..=3 {
+        net.node(id).replace().await;
+        every_member_leads_once(&mut net).await;
+        load.goes_on().await;
+    }
+    let certificates = dir.path().join("certificates");
+    let made =
+        crate::cluster::harness::blockraft(&["cluster", "cert", "--missing", "--node-id", "1,2,3"])
+            .arg("--dir")
+            .arg(&certificates)
+            .output()
+            .unwrap();
+    assert!(made.status.success(), "{made:?}");
+    for optional in ["true", "false"] {
+        for id in 1..=3 {
+            let file = |name: String| certificates.join(name).display().to_string();
+            let node = net.node(id);
+            node.set("BLOCKRAFT_RAFT_TLS_CA", file("ca.pem".to_owned()));
+            node.set("BLOCKRAFT_RAFT_TLS_CERT", file(format!("node-{id}.pem")));
+            node.set("BLOCKRAFT_RAFT_TLS_KEY", file(format!("node-{id}.key")));
+            node.set("BLOCKRAFT_RAFT_TLS_OPTIONAL", optional.to_owned());
+            node.replace().await;
+            load.goes_on().await;
+        }
+    }
+    every_member_leads_once(&mut net).await;
+    load.goes_on().await;
+
+    load.is_stopped.store(true, Ordering::Relaxed);
+    let sent = sending.await.unwrap();
+    assert!(sent.len() > 100, "the load went on: {}", sent.len());
+    for hash in sent {
+        assert_eq!(receipt(&clients[0], hash).await["status"], "0x1");
+    }
+    assert_same_chain(&clients).await;
+    net.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_new_is_written_while_a_member_of_the_first_release_is_silent() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = first_release(dir.path()) else { return };
+    let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);
+    net.node(1).replace().await;
+    net.node(2).replace().await;
+    let (datadir, old) = (net.node(1).datadir.clone(), net.node(3).pid);
+    let set = || run(&datadir, &["settings", "set", "--gas-limit", "200000000"]);
+    signal(old, "STOP");
+    let refused = eventually("a new member leads", Duration::from_secs(30), async || {
+        Some(set()).filter(|set| set.as_ref().err().is_none_or(|text| text.contains("may run")))
+    })
+    .await;
+    signal(old, "CONT");
+    assert!(refused.unwrap_err().starts_with("node 3 does not answer"));
+    net.node(3).replace().await;
+    eventually("all read settings", Duration::from_secs(30), async || set().ok()).await;
+    net.stop();
+}

@@ -1,0 +1,39 @@
+//! Execution witnesses of the public chain that passes through every fork.
+
+#[path = "../../../../../tests/stateless.rs"]
+mod stateless;
+
+use crate::import::{
+    files::{errors, every_fork},
+    server::Server,
+};
+use blockraft_storage::Store;
+use serde_json::json;
+
+#[test]
+fn blocks_of_every_fork_are_executed_on_their_witnesses_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(chain) = every_fork(dir.path()) else { return };
+    let datadir = dir.path().join("data");
+    let output = chain.import(&chain.file(), &datadir, &[]);
+    assert!(output.status.success(), "{}", errors(&output));
+    let store = Store::open(&datadir).unwrap();
+    let settings = store.settings();
+    let blocks: Vec<_> = (1..=chain.blocks).map(|n| store.block(n).unwrap().unwrap()).collect();
+    drop(store);
+
+    let server = Server::dev(&datadir, &[]);
+    for block in blocks {
+        let number = format!("{:#x}", block.number());
+        let witness = server.result("debug_executionWitness", json!([number]));
+        let by_hash = server.result("debug_executionWitnessByBlockHash", json!([block.hash()]));
+        assert_eq!(by_hash, witness);
+        let witness = serde_json::from_value(witness).unwrap();
+        let root = stateless::state_root(settings.spec(), &block, &witness);
+        assert_eq!(root, block.header.state_root, "block {number}");
+    }
+    for (number, text) in [("0x0", "genesis has no witness"), ("0x1000", "block not found")] {
+        let answer = server.call("debug_executionWitness", json!([number]));
+        assert_eq!(answer["error"]["message"], text);
+    }
+}

@@ -1,0 +1,13 @@
+//! The program as its users run it, and the house rules of the tree.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod clients;
+mod cluster;
+mod conformance;
+mod db;
+mod import;
+#[path = "../../../../tests/packs.rs"]
+mod packs;
+mod replay;
+mod tidy;

@@ -1,0 +1,231 @@
+//! Genesis files as people have them: what geth reads is read alike, what is unclear is refused by name.
+
+use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::{ClusterGenesis, GenesisError};
+use serde_json::{Value, json};
+
+fn read(text: &str) -> Result<ClusterGenesis, GenesisError> {
+    ClusterGenesis::from_file(text.as_bytes())
+}
+
+fn stored_text(genesis: &ClusterGenesis) -> String {
+    let mut text = Vec::new();
+    genesis.write_json(&mut text).unwrap();
+    String::from_utf8(text).unwrap()
+}
+
+fn refusal(value: &Value) -> String {
+    read(&value.to_string()).unwrap_err().to_string()
+}
+
+fn forks(spelled: impl Fn(&str) -> String) -> Value {
+    let blocks = [
+        "homestead",
+        "eip150",
+        "eip155",
+        "eip158",
+        "byzantium",
+        "constantinople",
+        "petersburg",
+        "istanbul",
+        "berlin",
+        "london",
+    ];
+    let blocks = blocks.iter().map(|fork| (spelled(&format!("{fork}Block")), json!(0)));
+    Value::Object(blocks.collect())
+}
+
+fn with(mut config: Value, more: Value) -> Value {
+    config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    json!({ "config": config, "gasLimit": "0x1c9c380", "difficulty": "0x1", "alloc": {} })
+}
+
+#[test]
+fn keys_may_have_any_letter_case() {
+    let plain = with(forks(str::to_owned), json!({ "chainId": 4711 }));
+    let mut other = with(forks(str::to_lowercase), json!({ "chainID": 4711 }));
+    let gas = other.as_object_mut().unwrap().remove("gasLimit").unwrap();
+    other["GASLIMIT"] = gas;
+    let (plain, other) = (read(&plain.to_string()).unwrap(), read(&other.to_string()).unwrap());
+    assert_eq!(other.spec.chain_id, 4711);
+    assert_eq!(other.to_genesis(), plain.to_genesis());
+    let twice = with(forks(str::to_owned), json!({ "chainId": 4711, "chainid": 4711 }));
+    assert_eq!(read(&twice.to_string()).unwrap().to_genesis(), plain.to_genesis());
+    let both = with(forks(str::to_owned), json!({ "chainId": 1, "chainid": 2 }));
+    let same = "`config.chainId` and `config.chainid` are the same key: keep one of them";
+    assert_eq!(refusal(&both), format!("invalid genesis file: {same}"));
+}
+
+#[test]
+fn the_blob_schedule_is_read_like_other_keys() {
+    let genesis = |schedule: Value| {
+        let more = json!({ "chainId": 4711, "blobSchedule": schedule });
+        read(&with(forks(str::to_owned), more).to_string()).unwrap().to_genesis()
+    };
+    assert_eq!(
+        genesis(json!({ "Prague": { "TARGET": "0x7", "Max": "12", "basefeeupdatefraction": 5 } })),
+        genesis(json!({ "prague": { "target": 7, "max": 12, "baseFeeUpdateFraction": 5 } })),
+    );
+}
+
+#[test]
+fn a_genesis_of_this_program_reads_the_same_either_way() {
+    for text in [
+        include_str!("../../../../genesis/dev.json"),
+        include_str!("../../../../genesis/devnet-3.json"),
+        include_str!("../../../../genesis/stress-10k.json"),
+    ] {
+        let (file, stored) = (read(text).unwrap(), ClusterGenesis::from_json(text).unwrap());
+        assert_eq!((file.to_genesis(), file.options), (stored.to_genesis(), stored.options));
+    }
+}
+
+#[test]
+fn numbers_may_be_numbers_or_text() {
+    let account = "f39Fd6e51aad88F6F4ce6aB8827279cffFb92266";
+    let text = |number: fn(u128) -> String| {
+        format!(
+            r#"{{ "config": {{ "chainId": {}, "homesteadBlock": {}, "blockraft": {{ "gasLimit": {} }} }},
+                 "gasLimit": {}, "timestamp": {}, "alloc": {{ "{account}": {{ "balance": {} }} }} }}"#,
+            number(4711),
+            number(7),
+            number(50_000_000),
+            number(30_000_000),
+            number(1_700_000_000),
+            number(1_000_000_000_000_000_000_000),
+        )
+    };
+    let plain = read(&text(|number| number.to_string())).unwrap();
+    assert_eq!(
+        plain.to_genesis().alloc[&account.parse::<Address>().unwrap()].balance,
+        U256::from(10).pow(U256::from(21))
+    );
+    assert_eq!((plain.spec.chain_id, plain.block_gas_limit()), (4711, 50_000_000));
+    assert_eq!((plain.genesis.gas_limit, plain.genesis.timestamp), (30_000_000, 1_700_000_000));
+    for spelled in [
+        |number: u128| format!("\"{number}\""),
+        |number: u128| format!("\"{number:#x}\""),
+        |number: u128| format!("\"0X{number:X}\""),
+    ] {
+        let other = read(&text(spelled)).unwrap();
+        assert_eq!(
+            (other.to_genesis(), other.options),
+            (plain.to_genesis(), plain.options.clone())
+        );
+    }
+    for wrong in ["1e21", "-1", "1.5", "\"30,000\"", "\"0x\"", "\"abc\"", "true", "[]"] {
+        let text = format!(r#"{{ "config": {{ "chainId": 1 }}, "gasLimit": {wrong} }}"#);
+        let expected = format!("invalid genesis file: `gasLimit` cannot be {wrong}");
+        assert_eq!(read(&text).unwrap_err().to_string(), expected);
+    }
+}
+
+#[test]
+fn a_terminal_total_difficulty_has_any_size() {
+    for (number, is_text) in [
+        ("17000000000000000", false),
+        ("58750000000000000000000", false),
+        ("100000000000000000000000", true),
+    ] {
+        // serde_json has no numbers of this size.
+        let config = format!(r#""chainId":1,"terminalTotalDifficulty":{number}"#);
+        let text = with(forks(str::to_owned), json!({ "chainId": 1 })).to_string();
+        let genesis = read(&text.replace(r#""chainId":1"#, &config));
+        let genesis = genesis.unwrap();
+        let text = stored_text(&genesis);
+        assert_eq!(text.contains(number), !is_text, "earlier releases read {number}");
+        let stored = ClusterGenesis::from_stored_json(text.as_bytes()).unwrap();
+        let terminal = stored.genesis.config.terminal_total_difficulty;
+        assert_eq!(terminal, Some(number.parse().unwrap()));
+        assert_eq!((genesis.differences(&stored), stored.hash()), (vec![], genesis.hash()));
+    }
+}
+
+#[test]
+fn what_besu_and_quorum_write_beside_is_passed_over() {
+    let mut value = with(
+        forks(str::to_owned),
+        json!({ "chainId": 1337, "isQuorum": true, "qbft": { "blockperiodseconds": 5 }, "shanghaiTime": null }),
+    );
+    let account = "fe3b557e8fb62b89f4916b721be55ceb828dbd73";
+    value["alloc"] = json!({ account: {
+        "privateKey": "8f2a5594", "comment": "private key and this comment are ignored",
+        "balance": "0xad78ebc5ac6200000", "storage": { "0x1": "22", "02": "0x0" },
+    }});
+    let genesis = read(&value.to_string()).unwrap();
+    let account = &genesis.to_genesis().alloc[&account.parse::<Address>().unwrap()];
+    assert_eq!(account.balance, U256::from(200_000_000_000_000_000_000_u128));
+    let slots = [(1, 0x22), (2, 0)]
+        .map(|(slot, value)| (B256::with_last_byte(slot), B256::with_last_byte(value)));
+    assert_eq!(account.storage, Some(slots.into()));
+    assert_eq!(genesis.genesis.config.extra_fields.get("isQuorum"), Some(&json!(true)));
+    let stored = stored_text(&genesis);
+    assert_eq!(ClusterGenesis::from_json(&stored).unwrap().to_genesis(), genesis.to_genesis());
+}
+
+#[test]
+fn what_is_missing_or_wrong_is_named() {
+    let chain = json!({ "homesteadBlock": 0 });
+    assert_eq!(
+        refusal(&with(chain, json!({}))),
+        "invalid genesis file: `config.chainId` is missing"
+    );
+    assert_eq!(refusal(&json!({ "gasLimit": 1 })), "invalid genesis file: `config` is missing");
+    assert_eq!(
+        refusal(&json!({ "config": { "chainId": 1 } })),
+        "invalid genesis file: `gasLimit` is missing"
+    );
+    let alloc = |alloc: Value| {
+        refusal(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "alloc": alloc }))
+    };
+    let invalid = "invalid genesis file:";
+    assert_eq!(
+        alloc(json!({ "0x12": {} })),
+        format!("{invalid} `alloc` has an account 0x12, which is no address")
+    );
+    let address = Address::ZERO.to_string();
+    let cases = [
+        (json!({ "balance": "lots" }), "balance` cannot be \"lots\""),
+        (json!({ "nonce": "0x1ffffffffffffffff" }), "nonce` cannot be \"0x1ffffffffffffffff\""),
+        (json!({ "code": "0xzz" }), "code` cannot be \"0xzz\""),
+        (json!({ "storage": { "0x0": "0xzz" } }), "storage` cannot be {\"0x0\":\"0xzz\"}"),
+    ];
+    for (account, expected) in cases {
+        let expected = format!("{invalid} `alloc.{address}.{expected}");
+        assert_eq!(alloc(json!({ address.clone(): account })), expected);
+    }
+}
+
+#[test]
+fn differences_are_told_key_by_key() {
+    let genesis = |config: Value, gas_limit: u64| {
+        let mut value = with(config, json!({}));
+        value["gasLimit"] = json!(gas_limit);
+        read(&value.to_string()).unwrap()
+    };
+    let first = genesis(json!({ "chainId": 1, "blockraft": { "gasLimit": 5 } }), 5);
+    let second = genesis(json!({ "chainId": 2, "homesteadBlock": 3 }), 5);
+    let told: Vec<_> = first.differences(&second).iter().map(ToString::to_string).collect();
+    assert_eq!(
+        told,
+        [
+            "config.chainId: 1, not 2",
+            "config.homesteadBlock: nothing, not 3",
+            "config.blockraft.gasLimit: 5, not null",
+        ]
+    );
+    assert_eq!(first.differences(&first), []);
+}
+
+#[test]
+fn accounts_that_differ_are_named() {
+    let (same, other) = (Address::ZERO.to_string(), Address::repeat_byte(1).to_string());
+    let genesis = |wei: u64| {
+        let alloc = json!({ &same: { "balance": 1 }, &other: { "balance": wei } });
+        read(&json!({ "config": { "chainId": 1 }, "gasLimit": 1, "Alloc": alloc }).to_string())
+            .unwrap()
+    };
+    let (first, second) = (genesis(1), genesis(2));
+    let named: Vec<_> = first.account_differences(&second).map(|d| d.to_string()).collect();
+    assert_eq!(named, [format!(r#"alloc.{other}: {{"balance":"0x1"}}, not {{"balance":"0x2"}}"#)]);
+}

@@ -1,0 +1,9 @@
+//! Genesis files, settings and the bytes of log entries.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod genesis;
+mod genesis_files;
+mod log_bytes;
+mod recovery;
+mod settings;

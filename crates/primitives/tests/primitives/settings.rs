@@ -1,0 +1,172 @@
+//! Settings entries: which count, and what holds afterwards.
+
+use alloy_consensus::Header;
+use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
+use alloy_primitives::Address;
+use blockraft_primitives::{
+    BlobLimits, ClusterGenesis, ClusterOptions, LogEntry, Settings, SettingsChange,
+    SettingsContent, SettingsEntry, SettingsRecord,
+};
+
+const HEAD: u64 = 100;
+const TIME: u64 = 1_700_000_000;
+
+fn settings() -> Settings {
+    let text = include_str!("../../../../genesis/devnet-3.json");
+    // Osaka is still to come.
+    let text = text.replace("\"osakaTime\": 0,", "");
+    Settings::new(&ClusterGenesis::from_json(&text).unwrap(), SettingsRecord::default()).unwrap()
+}
+
+fn head() -> Header {
+    Header { number: HEAD, timestamp: TIME, ..Header::default() }
+}
+
+fn gas(from_block: Option<u64>, gas_limit: u64) -> SettingsChange {
+    SettingsChange { from_block, gas_limit: Some(gas_limit), ..SettingsChange::default() }
+}
+
+fn fork(key: &str, at: Option<u64>) -> SettingsChange {
+    SettingsChange { forks: [(key.to_owned(), at)].into(), ..SettingsChange::default() }
+}
+
+fn change(settings: &Settings, change: SettingsChange) -> Result<Settings, String> {
+    settings.check(&change, &head()).map_err(|error| error.to_string())?;
+    let after = settings.record().index;
+    let entry = SettingsEntry { after, content: SettingsContent::Change(change) };
+    settings.apply(&entry, after + 10, &head()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn values_hold_from_their_block_on() {
+    let before = settings();
+    let own = before.at(HEAD + 1);
+    assert_eq!((own.gas_limit, own.block_time_ms), (Some(100_000_000), 250));
+    let after = change(&before, gas(Some(200), 60_000_000)).unwrap();
+    let after = change(&after, SettingsChange { block_time_ms: Some(0), ..gas(None, 50_000_000) });
+    let after = after.unwrap();
+    let limits = [HEAD, 101, 199, 200].map(|block| after.at(block).gas_limit.unwrap());
+    assert_eq!(limits, [100_000_000, 50_000_000, 50_000_000, 60_000_000]);
+    assert_eq!(
+        after.at(200),
+        ClusterOptions { gas_limit: Some(60_000_000), block_time_ms: 0, ..own }
+    );
+    assert_eq!((after.hold_for(19), after.hold_for(20)), (false, true));
+}
+
+#[test]
+fn a_genesis_that_is_in_the_log_holds_for_members_with_another_one() {
+    let before = settings();
+    let theirs = ClusterOptions {
+        gas_limit: Some(30_000_000),
+        fee_recipient: Address::repeat_byte(1),
+        shards: 16,
+        ..ClusterOptions::default()
+    };
+    let entry = SettingsEntry { after: 0, content: SettingsContent::Genesis(theirs.clone()) };
+    let after = before.apply(&entry, 3, &head()).unwrap();
+    assert_eq!(after.at(HEAD + 1), ClusterOptions { shards: 4, ..theirs });
+    assert_eq!(after.set_at(HEAD + 1), SettingsChange::default());
+}
+
+#[test]
+fn forks_are_scheduled_where_the_chain_has_not_been() {
+    let (osaka, time) = (EthereumHardfork::Osaka, TIME + 60);
+    let after = change(&settings(), fork("osakaTime", Some(time))).unwrap();
+    let starts = after.spec().ethereum_fork_activation(osaka);
+    assert_eq!(starts, ForkCondition::Timestamp(time));
+    assert_eq!(after.forks_after(&head()), ["osakaTime"]);
+    let later = change(&after, fork("amsterdamTime", Some(time + 60))).unwrap();
+    let amsterdam = later.spec().ethereum_fork_activation(EthereumHardfork::Amsterdam);
+    assert_eq!(amsterdam, ForkCondition::Timestamp(time + 60));
+    let refused = change(&later, fork("osakaTime", None)).unwrap_err();
+    assert!(refused.starts_with("unsupported fork ordering: Amsterdam is scheduled"), "{refused}");
+    let never = change(&after, fork("osakaTime", None)).unwrap();
+    assert_eq!(never.spec().ethereum_fork_activation(osaka), ForkCondition::Never);
+    assert!(!never.forks().contains_key("osakaTime"));
+}
+
+#[test]
+fn blobs_change_with_a_fork_that_is_still_to_come() {
+    let blobs = |fork: &str, target| {
+        let limits = BlobLimits { target, max: 15, base_fee_update_fraction: 8_346_193 };
+        [(fork.to_owned(), limits)].into()
+    };
+    let osaka = change(&settings(), fork("osakaTime", Some(TIME + 10))).unwrap();
+    let alone = change(&osaka, fork("bpo1Time", Some(TIME + 60))).unwrap_err();
+    assert_eq!(alone, "`bpo1` needs its blobs in the blob schedule");
+    let both =
+        SettingsChange { blob_schedule: blobs("bpo1", 10), ..fork("bpo1Time", Some(TIME + 60)) };
+    let after = change(&osaka, both).unwrap();
+    let max_at = |time| after.spec().blob_params(time).unwrap().max_blob_count;
+    assert_eq!([TIME + 59, TIME + 60].map(max_at), [9, 15]);
+    for (fork, target, reason) in [
+        ("prague", 10, "`pragueTime` cannot be changed: 0 is not after the last block"),
+        ("bpo2", 16, "`target` is 1 blob or more, and no more than `max`, got 16"),
+        ("atlantis", 10, "`atlantis` has no blobs of its own; there are cancun, prague, osaka"),
+    ] {
+        let wrong = SettingsChange { blob_schedule: blobs(fork, target), ..Default::default() };
+        let refused = change(&osaka, wrong).unwrap_err();
+        assert!(refused.starts_with(reason), "{refused}");
+    }
+}
+
+#[test]
+fn what_contradicts_the_chain_or_makes_none_is_refused() {
+    let settings = settings();
+    let late = Header { timestamp: TIME + 61, ..head() };
+    let scheduled = change(&settings, fork("osakaTime", Some(TIME + 60))).unwrap();
+    let moved = scheduled.check(&fork("osakaTime", Some(TIME + 90)), &late).unwrap_err();
+    let begun = |at, head| {
+        format!("`osakaTime` cannot be changed: {at} is not after the last block, which has {head}")
+    };
+    assert_eq!(moved.to_string(), begun(TIME + 60, TIME + 61));
+    for (wrong, reason) in [
+        (SettingsChange::default(), "nothing to set".to_owned()),
+        (gas(Some(HEAD), 50_000_000), "block 100 is built already: the next one is 101".to_owned()),
+        (gas(None, 5), "`gasLimit` is 21000 or more, got 5".to_owned()),
+        (fork("osakaTime", Some(TIME)), begun(TIME, TIME)),
+    ] {
+        assert_eq!(change(&settings, wrong).unwrap_err(), reason);
+    }
+    let unknown = change(&settings, fork("atlantisTime", Some(TIME + 1))).unwrap_err();
+    assert!(unknown.starts_with("no fork begins with `atlantisTime`; there are homesteadBlock, "));
+    let entry = SettingsEntry { after: 1, content: SettingsContent::Change(gas(None, 50_000_000)) };
+    assert!(settings.apply(&entry, 5, &head()).is_err(), "checked on other settings");
+}
+
+#[test]
+fn a_member_knows_what_it_cannot_run() {
+    let (before, key) = (settings(), "atlantisTime");
+    let content = SettingsContent::Change(fork(key, Some(TIME + 60)));
+    let after = before.apply(&SettingsEntry { after: 0, content }, 7, &head()).unwrap();
+    assert_eq!(after.forks_after(&head()), [key]);
+    assert_eq!(after.missing_fork(HEAD + 9, TIME + 59), None);
+    assert_eq!(after.missing_fork(HEAD + 9, TIME + 60), Some(key));
+}
+
+#[test]
+fn old_changes_are_kept_as_one() {
+    let mut settings = settings();
+    for gas_limit in 0..300 {
+        settings = change(&settings, gas(None, 50_000_000 + gas_limit)).unwrap();
+    }
+    assert_eq!(settings.record().changes.len(), 128);
+    assert_eq!(settings.at(HEAD + 1).gas_limit, Some(50_000_299));
+    assert_eq!(settings.at(HEAD).gas_limit, Some(100_000_000));
+}
+
+#[test]
+fn entries_keep_their_bytes() {
+    let change = SettingsChange {
+        from_block: Some(7),
+        block_time_ms: Some(2_000),
+        ..fork("osakaTime", Some(9))
+    };
+    let content = SettingsContent::Change(change);
+    let entry = LogEntry::Settings(Box::new(SettingsEntry { after: 3, content }));
+    let json = r#"{"after":3,"content":{"change":{"fromBlock":7,"blockTimeMs":2000,"forks":{"osakaTime":9}}}}"#;
+    let bytes = [&[4, 5], json.as_bytes()].concat();
+    assert_eq!(entry.encode(), bytes);
+    assert_eq!(LogEntry::decode(&bytes), Ok(entry));
+}

@@ -1,0 +1,6 @@
+//! Simulated clusters: seeds that must pass, and planted bugs that must be found.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod mutants;
+mod seeds;

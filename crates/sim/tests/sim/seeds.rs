@@ -1,0 +1,74 @@
+//! Seeds that must pass. `BLOCKRAFT_SIM_SEEDS=10000` runs as many instead of the fixed ones, from
+//! `BLOCKRAFT_SIM_FIRST` on; `BLOCKRAFT_SIM_SEED=N` replays one and prints its trace.
+
+use blockraft_sim::{Options, Outcome, run};
+
+const FIXED_COUNT: u64 = 50;
+
+fn number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
+}
+
+fn check(seed: u64, outcome: &Outcome) {
+    if let Some((invariant, problem)) = &outcome.violation {
+        panic!(
+            "seed {seed} violates {invariant}: {problem}\n{}\nreplay: BLOCKRAFT_SIM_SEED={seed} \
+             cargo test --release --workspace --test sim seeds -- --nocapture",
+            outcome.trace.join("\n"),
+        );
+    }
+}
+
+#[test]
+fn every_invariant_holds_for_every_seed() {
+    if let Some(seed) = number("BLOCKRAFT_SIM_SEED") {
+        let outcome = run(seed, &Options { whole_trace: true, ..Options::default() });
+        eprintln!("{}\n{:?}", outcome.trace.join("\n"), outcome.summary);
+        return check(seed, &outcome);
+    }
+    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
+    let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
+    let (mut wipes, mut wrong_clocks) = (0, 0);
+    let mut first_failure = None;
+    for seed in first..first + count {
+        let outcome = run(seed, &Options::default());
+        if let Some((invariant, problem)) = &outcome.violation {
+            eprintln!("seed {seed} violates {invariant}: {problem}");
+            first_failure.get_or_insert_with(|| (seed, outcome.clone()));
+        }
+        blocks += outcome.summary.blocks;
+        pipelined += outcome.summary.pipelined;
+        transactions += outcome.summary.transactions;
+        terms += outcome.summary.terms;
+        wipes += outcome.summary.wipes;
+        wrong_clocks += outcome.summary.wrong_clocks;
+    }
+    eprintln!(
+        "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
+         {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong"
+    );
+    if let Some((seed, outcome)) = first_failure {
+        check(seed, &outcome);
+    }
+    // A simulator in which nothing happens proves nothing.
+    assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
+    assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
+}
+
+/// These seeds fail if the leader refuses a nonce because it is in a proposed block, which then does not join the chain.
+#[test]
+fn a_proposed_block_uses_up_no_nonce() {
+    for seed in [885, 1416] {
+        check(seed, &run(seed, &Options::default()));
+    }
+}
+
+#[test]
+fn one_seed_is_one_run() {
+    for seed in [3, 14] {
+        let options = Options { whole_trace: true, ..Options::default() };
+        assert_eq!(run(seed, &options), run(seed, &options));
+    }
+}

@@ -1,0 +1,201 @@
+//! A file system that is really full: nothing is lost, readers go on, and room heals it.
+
+use crate::common::Chain;
+use blockraft_storage::{LogRecord, Maintenance, StorageError, Store, StoreOptions};
+use std::{fs, path::Path, process::Command};
+use tempfile::TempDir;
+
+/// A file system of a few MiB in memory; unmounted when dropped.
+struct SmallDisk(TempDir);
+
+impl SmallDisk {
+    /// `None` where this process may not mount.
+    fn mount(mib: usize) -> Option<Self> {
+        let dir = TempDir::new().unwrap();
+        let size = format!("size={mib}m");
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", &size, "blockraft-test"]).arg(dir.path());
+        let mounted = mount.output().is_ok_and(|output| output.status.success());
+        mounted.then_some(Self(dir))
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // What is left is in memory, and goes with the machine at last.
+        let _ = Command::new("umount").arg("-l").arg(self.path()).status();
+    }
+}
+
+#[test]
+fn a_full_disk_loses_nothing_and_room_heals_it() {
+    let Some(disk) = SmallDisk::mount(192) else {
+        eprintln!(
+            "SKIPPED: a_full_disk_loses_nothing_and_room_heals_it needs the right to mount a tmpfs"
+        );
+        return;
+    };
+    let mut chain = Chain::new(31, 2);
+    let datadir = disk.path().join("data");
+    chain.init(&datadir);
+    let options = StoreOptions { history_blocks: u64::MAX, map_bytes_max: 1 << 28 };
+    let store = Store::open_with(&datadir, options).unwrap();
+    for _ in 0..20 {
+        store.apply(chain.extend());
+    }
+    store.persist().unwrap();
+    let durable = store.persisted();
+
+    // Another program takes the rest of the disk.
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    let full = (0..400).find_map(|_| {
+        for _ in 0..20 {
+            store.apply(chain.extend());
+        }
+        store.persist().err()
+    });
+    let full = full.expect("no page can be written any more");
+    assert!(matches!(full, StorageError::DiskFull { .. }), "{full:?}");
+    assert!(full.is_full());
+    assert!(store.persist().unwrap_err().is_full(), "still full");
+    assert!(store.backlog().blocks > 0, "what was not written stays queued");
+    let head = store.head().number;
+    for number in [0, 10, 20, head / 2, head] {
+        chain.check_state(&store.view(number).unwrap(), number);
+        chain.check_block(&store, number);
+    }
+    assert!(store.persisted().position >= durable.position);
+
+    fs::remove_file(&filler).unwrap();
+    while store.backlog().blocks > 0 {
+        store.persist().unwrap();
+    }
+    chain.check_store(&store, 0);
+    drop(store);
+    let store = Store::open_with(&datadir, options).unwrap();
+    assert_eq!(store.head().number, head);
+    chain.check_flat_state(&store, head);
+}
+
+#[test]
+fn a_disk_that_is_too_full_for_a_snapshot_gets_none_and_keeps_what_it_has() {
+    let Some(disk) = SmallDisk::mount(192) else {
+        eprintln!("SKIPPED: snapshots on a full disk need the right to mount a tmpfs");
+        return;
+    };
+    let mut chain = Chain::new(32, 2);
+    let datadir = disk.path().join("data");
+    chain.init(&datadir);
+    let store = Store::open(&datadir).unwrap();
+    let mut extend = || {
+        (0..20).for_each(|_| store.apply(chain.extend()));
+        store.persist().unwrap();
+    };
+    extend();
+    let kept = store.write_snapshot().unwrap();
+    extend();
+    let filler = disk.path().join("filler");
+    let free = store.disk_space().unwrap().free;
+    fs::write(&filler, vec![7; (free - (20 << 20)) as usize]).unwrap();
+    let before = store.disk_space().unwrap().free;
+    let refused = store.write_snapshot().unwrap_err();
+    assert!(matches!(refused, StorageError::NoRoom { .. }) && refused.is_full(), "{refused:?}");
+    assert_eq!(store.latest_snapshot().unwrap(), Some(kept));
+    assert_eq!(store.disk_space().unwrap().free, before, "nothing of it is left");
+    extend();
+
+    fs::remove_file(&filler).unwrap();
+    assert_eq!(store.write_snapshot().unwrap().head.0, store.head().number);
+}
+
+#[test]
+fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        eprintln!("SKIPPED: starts on a full disk need the right to mount a tmpfs");
+        return;
+    };
+    let chain = Chain::new(33, 2);
+    let datadir = disk.path().join("data");
+    chain.init(&datadir);
+    drop(Store::open(&datadir).unwrap());
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    let refused = Store::open(&datadir).unwrap_err().to_string();
+    assert!(refused.starts_with(&datadir.display().to_string()), "{refused}");
+    assert!(refused.ends_with("0 MiB are free, 8 MiB are needed"), "{refused}");
+    // Tools that look at the directory write through memory maps, too.
+    let refused = Maintenance::open(&datadir, StoreOptions::default()).unwrap_err();
+    assert!(refused.is_full(), "{refused:?}");
+    fs::remove_file(&filler).unwrap();
+    Store::open(&datadir).unwrap();
+}
+
+#[test]
+fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        eprintln!("SKIPPED: a log on a full disk needs the right to mount a tmpfs");
+        return;
+    };
+    let chain = Chain::new(34, 1);
+    let datadir = disk.path().join("data");
+    chain.init(&datadir);
+    let store = Store::open(&datadir).unwrap();
+    let log = store.raft_log();
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    let record = |index| LogRecord { index, bytes: vec![index as u8; 300_000].into() };
+    let (mut next, mut refused) = (0, None);
+    while refused.is_none() {
+        refused = log.append(&[record(next)]).err();
+        next += u64::from(refused.is_none());
+    }
+    assert!(refused.unwrap().is_full());
+    assert!(log.append(&[record(next)]).unwrap_err().is_full());
+    fs::remove_file(&filler).unwrap();
+    log.append(&[record(next)]).unwrap();
+    drop((log, store));
+    let log = Store::open(&datadir).unwrap().raft_log();
+    assert_eq!(log.bounds().unwrap().last, Some(next));
+    assert_eq!(log.read(next..next + 1, 1).unwrap(), [record(next)]);
+}
+
+#[test]
+fn a_write_that_fits_in_part_counts_as_a_full_disk() {
+    let Some(disk) = SmallDisk::mount(64) else {
+        eprintln!("SKIPPED: a partial write needs the right to mount a tmpfs");
+        return;
+    };
+    let datadir = disk.path().join("data");
+    Chain::new(35, 1).init(&datadir);
+    let store = Store::open(&datadir).unwrap();
+    let log = store.raft_log();
+    let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
+    fs::write(&spare, vec![7; 40_000]).unwrap();
+    fill(&filler);
+    fs::remove_file(&spare).unwrap();
+    // Small records make single pages, which MDBX writes with one `pwritev`.
+    let record = |index| LogRecord { index, bytes: vec![index as u8; 1000].into() };
+    let records: Vec<_> = (0..500).map(record).collect();
+    let error = log.append(&records).unwrap_err();
+    assert!(error.is_full(), "{error}");
+    fs::remove_file(&filler).unwrap();
+    log.append(&records).unwrap();
+    drop((log, store));
+    let log = Store::open(&datadir).unwrap().raft_log();
+    assert_eq!(log.read(0..500, 1 << 20).unwrap(), records);
+}
+
+/// Writes until not even one byte more fits.
+fn fill(path: &Path) {
+    use std::io::Write;
+    let mut file = fs::File::create(path).unwrap();
+    for size in [1 << 20, 4096, 1] {
+        let bytes = vec![7; size];
+        while file.write_all(&bytes).is_ok() {}
+    }
+}

@@ -1,0 +1,14 @@
+//! A data directory against a model of its chain: reads, crashes, full disks and snapshots.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod blocks;
+mod common;
+mod crash;
+mod full_disk;
+mod lock;
+mod retry;
+mod snapshots;
+mod state;
+mod unwind;
+mod unwind_crash;

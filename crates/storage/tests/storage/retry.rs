@@ -1,0 +1,50 @@
+//! Writes that fail are repeated.
+
+use crate::common::{Chain, options, passes_in_own_process};
+use blockraft_storage::{StorageError, Store};
+use tempfile::TempDir;
+
+#[test]
+fn a_failed_write_may_be_repeated_and_readers_do_not_notice() {
+    if passes_in_own_process() {
+        return;
+    }
+    let dir = TempDir::new().unwrap();
+    let mut chain = Chain::new(78, 4);
+    (0..15).for_each(|_| drop(chain.extend()));
+    chain.init(dir.path());
+    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    let points = [
+        "persist-shard-before-commit",
+        "persist-shard-written",
+        "persist-shards-synced",
+        "persist-chain-before-commit",
+        "persist-chain-written",
+    ];
+    for (step, (point, let_through)) in
+        chain.steps.iter().zip(points.iter().flat_map(|point| [(point, 0), (point, 1), (point, 3)]))
+    {
+        store.apply(step.clone());
+        let before = store.persisted();
+        let shards_too = point.contains("persist-shard-");
+        let let_through = if shards_too { let_through } else { 0 };
+        fail::cfg(*point, &format!("{let_through}*off->1*return->off")).unwrap();
+        let failed = store.persist();
+        assert!(
+            matches!(failed, Err(StorageError::Injected { point: at }) if at == *point),
+            "{point} after {let_through}: {failed:?}"
+        );
+        fail::remove(*point);
+        assert_eq!(store.persisted(), before);
+        chain.check_store(&store, 0);
+        // A snapshot needs all environments at one block, and so finishes the work.
+        store.write_snapshot().unwrap();
+        chain.check_store(&store, 0);
+        store.persist().unwrap();
+        assert_eq!(store.persisted(), store.applied());
+        chain.check_store(&store, 0);
+    }
+    drop(store);
+    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    chain.check_store(&store, 0);
+}

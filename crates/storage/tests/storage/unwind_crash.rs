@@ -1,0 +1,37 @@
+//! A process that dies while blocks are being taken back.
+
+use crate::common::{Chain, options, passes_in_own_process};
+use blockraft_primitives::{AppliedPosition, LogPosition};
+use blockraft_storage::{AppliedStep, StorageError, Store};
+
+#[test]
+fn opening_finishes_what_a_crash_left_half_done() {
+    if passes_in_own_process() {
+        return;
+    }
+    for point in ["unwind-chain-written", "unwind-shard-written"] {
+        let mut chain = Chain::new(11, 4);
+        let datadir = tempfile::tempdir().unwrap();
+        chain.init(datadir.path());
+        let store = Store::open_with(datadir.path(), options(20)).unwrap();
+        for _ in 0..8 {
+            store.apply(chain.extend());
+        }
+        store.persist().unwrap();
+        let position = Some(LogPosition { term: 4, leader: 1, index: 500 });
+        let applied = AppliedPosition { position, ..AppliedPosition::default() };
+        fail::cfg(point, "return").unwrap();
+        let died = store.unwind(3, AppliedStep::blank(applied.clone()));
+        assert!(matches!(died, Err(StorageError::Injected { .. })), "{point}: {died:?}");
+        fail::remove(point);
+        drop(store);
+
+        chain.steps.truncate(3);
+        chain.states.truncate(4);
+        chain.blocks.truncate(4);
+        let store = Store::open_with(datadir.path(), options(20)).unwrap();
+        assert_eq!(store.applied(), applied, "{point}");
+        chain.check_store(&store, 0);
+        chain.check_flat_state(&store, 3);
+    }
+}

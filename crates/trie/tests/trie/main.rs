@@ -1,0 +1,13 @@
+//! The trie against roots that are computed from scratch, and against the public suite.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
+
+mod common;
+mod memory_limit;
+#[path = "../../../../tests/packs.rs"]
+mod packs;
+mod proofs;
+mod random_states;
+mod raw_tries;
+mod subtries;
+mod trie_tests;
