@@ -1,0 +1,86 @@
+//! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
+
+use super::{History, parse_history};
+use clap::Args;
+use std::path::PathBuf;
+
+/// `blockraft import`
+#[derive(Debug, Args)]
+pub(crate) struct ImportArgs {
+    /// Genesis file of the chain: prepares the data directory if it is new.
+    #[arg(long, env = "BLOCKRAFT_GENESIS")]
+    pub(crate) genesis: PathBuf,
+    /// Concatenated block RLP, or era1; `-` is standard input.
+    #[arg(long, env = "BLOCKRAFT_CHAIN")]
+    pub(crate) chain: PathBuf,
+    /// Data directory.
+    #[arg(long, env = "BLOCKRAFT_DATADIR")]
+    pub(crate) datadir: PathBuf,
+    /// Number of simulated executors for each block. The result is the same for any number.
+    #[arg(long, env = "BLOCKRAFT_EXECUTORS", default_value_t = 1, value_parser = parse_executors)]
+    pub(crate) executors: usize,
+    /// Threads, at most one for each core; that many when absent.
+    #[arg(long, env = "BLOCKRAFT_THREADS", value_parser = parse_threads)]
+    pub(crate) threads: Option<usize>,
+    /// Blocks whose state can be read back, and that a better branch can replace: `full` or a number.
+    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
+    pub(crate) history: Option<History>,
+}
+
+/// `blockraft export`
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// Data directory; no node may be running on it.
+    #[arg(long, env = "BLOCKRAFT_DATADIR")]
+    pub(crate) datadir: PathBuf,
+    /// First block.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) from: u64,
+    /// Last block; the chain's last one when absent.
+    #[arg(long)]
+    pub(crate) to: Option<u64>,
+    /// File to write; `-` is standard output.
+    #[arg(long)]
+    pub(crate) out: PathBuf,
+}
+
+/// `blockraft blocktest` and `blockraft statetest`
+#[derive(Debug, Args)]
+pub(crate) struct FixtureArgs {
+    /// Files of tests, and folders of such files.
+    #[arg(required = true)]
+    pub(crate) paths: Vec<PathBuf>,
+    /// Number of simulated executors for each block or transaction. The result is the same for any number.
+    #[arg(long, default_value_t = 1, value_parser = parse_executors)]
+    pub(crate) executors: usize,
+    /// Number of tests run at the same time; one for each core when absent.
+    #[arg(long)]
+    pub(crate) threads: Option<usize>,
+}
+
+fn parse_executors(text: &str) -> Result<usize, String> {
+    let executors = text.parse().ok().filter(|executors| (1..=256).contains(executors));
+    executors.ok_or_else(|| "a number from 1 to 256 is needed".to_owned())
+}
+
+/// `blockraft replay`
+#[derive(Debug, Args)]
+pub(crate) struct ReplayArgs {
+    /// Folders with `block.json` and `pre_state.json`, and folders of such.
+    #[arg(required = true)]
+    pub(crate) dirs: Vec<PathBuf>,
+    /// Executors that run each block's shares; with one, the leader runs blocks alone.
+    #[arg(long, default_value_t = 1, value_parser = parse_executors)]
+    pub(crate) executors: usize,
+    /// Threads of the leader's engine, at most one for each core; that many when absent.
+    #[arg(long, value_parser = parse_executors)]
+    pub(crate) threads: Option<usize>,
+    /// Number of measured rounds; each runs every block both ways.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) repeats: u32,
+}
+
+fn parse_threads(text: &str) -> Result<usize, String> {
+    let threads = text.parse().ok().filter(|threads| (1..=1024).contains(threads));
+    threads.ok_or_else(|| "threads are 1 to 1024".to_owned())
+}
