@@ -6,10 +6,7 @@ pub(crate) mod recent;
 
 use crate::{
     LogQuery, StorageError, TransactionLocation,
-    chain::{
-        body::{Body, decode_body, encode_body},
-        log_index,
-    },
+    chain::body::{Body, decode_body, encode_body},
     mdbx::{
         codec::decode_u64,
         env::{Env, ReadTx, WriteTx},
