@@ -7,8 +7,9 @@
 //! CURRENT         number of the generation in use; absent for 0
 //! log/            Raft log
 //! chain/ state-NN/                 generation 0: chain and state shards
-//! generation-G/chain/ ../state-NN/ generation G, made by installing a snapshot
-//! snapshots/      finished snapshots
+//! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
+//! generation-G/download            how far the transfer into it has come
+//! HOLD            there while another member pulls the state: a restart keeps the history for it
 //! trie.checkpoint what a node that stopped left of its state trie; checked before it is used
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
@@ -32,6 +33,8 @@ const GENESIS: &str = "genesis.json";
 const IDENTITY: &str = "identity";
 const CURRENT: &str = "CURRENT";
 const INIT: &str = "init.tmp";
+/// The cursor of a transfer, in the generation that it fills.
+pub(crate) const DOWNLOAD: &str = "download";
 /// Suffix of unfinished files.
 pub(crate) const TEMPORARY: &str = ".tmp";
 
@@ -148,7 +151,9 @@ impl DataDir {
                 None if name == "chain" || name.starts_with("state-") => Some(0),
                 None => None,
             };
-            if generation.is_some_and(|generation: u64| generation != current) {
+            // A transfer that was interrupted goes on.
+            let is_download = generation == Some(current + 1) && entry.join(DOWNLOAD).exists();
+            if generation.is_some_and(|generation: u64| generation != current) && !is_download {
                 remove_dir(&entry)?;
             }
         }

@@ -110,7 +110,8 @@ impl Shard {
     ) -> Result<(), StorageError> {
         let at = self.marker()?;
         let tx = self.env.write()?;
-        let first = at.map_or(GENESIS + 1, |at| at.number + 1);
+        // A shard without a marker has no history: it begins at `to`.
+        let first = at.map_or(to.number, |at| at.number) + 1;
         let mut writer = Writer::new(&tx, (first, to.number), to.oldest)?;
         for group in changes.chunk_by(|a, b| a.hashed == b.hashed) {
             // Those of a block that is there come first: blocks are in order within a group.

@@ -44,6 +44,8 @@ pub(crate) struct Database {
     pub(crate) writer: Mutex<()>,
     /// Where blocks were taken back.
     pub(crate) unwinds: Unwinds,
+    /// The number of transfers and backups that read this generation. No history is pruned while there is one.
+    pub(crate) history_holds: AtomicU64,
     /// Keeps other processes away as long as an environment is open.
     _lock: Arc<DirLock>,
 }
@@ -146,6 +148,7 @@ impl Database {
             oldest: AtomicU64::new(oldest),
             writer: Mutex::default(),
             unwinds: Unwinds::default(),
+            history_holds: AtomicU64::new(0),
             _lock: lock,
         })
     }

@@ -106,7 +106,9 @@ impl Database {
         // What is needed to get back to the chain on disk must stay.
         let window = number.saturating_sub(self.options.history_blocks).min(durable_head);
         let pace = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
-        oldest = oldest.max(window.min(pace));
+        if self.history_holds.load(Ordering::Acquire) == 0 {
+            oldest = oldest.max(window.min(pace));
+        }
         let hashed = HashedDiffs::new(diffs.to_vec());
         let work = hashed.divide(self.shards.len());
         let target = Marker { number, hash, oldest };
