@@ -47,7 +47,7 @@ fn commands() -> String {
     command.build();
     let introduction = "Most options can be variables of the environment, too. `-o json` prints any result as one JSON document.\n\
         Exit codes: 0 done, 1 failed, 2 wrong arguments or no answer (`status`), 5 no leader or not ready (`status`).";
-    let mut text = page("Commands", "`bin/blockraft/src/cli/mod.rs`", introduction);
+    let mut text = page("Commands", "`bin/blockraft/src/cli/`", introduction);
     write_commands(&mut text, &command, "blockraft");
     text
 }
@@ -132,7 +132,7 @@ fn config(example: &str) -> String {
     );
     let mut text = page(
         "Configuration file",
-        "`bin/blockraft/src/cli/mod.rs` and `etc/package/node.toml`",
+        "`bin/blockraft/src/cli/node.rs` and `etc/package/node.toml`",
         &introduction,
     );
     let mut command = Cli::command();

@@ -90,7 +90,10 @@ fn text(key: &str, value: &Value) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::*, *};
+    use super::{
+        super::{node::DistributionArg, *},
+        *,
+    };
 
     fn refusal(text: &str) -> String {
         format!("{:#}", parse(text).unwrap_err())

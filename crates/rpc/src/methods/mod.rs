@@ -21,14 +21,8 @@ pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
-use crate::{
-    context::api::Api,
-    methods::{
-        admin, bad_blocks, development, eth, evidence, filters, net, ots, pubsub,
-        registry::{Methods, Registry},
-        report, testing, timeline, trace, txpool, wallet, witness,
-    },
-};
+use crate::context::api::Api;
+use registry::{Methods, Registry};
 use std::sync::Arc;
 
 /// Every method of the server; with those for makers of test cases, if it has them.

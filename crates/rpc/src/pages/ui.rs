@@ -52,7 +52,7 @@ macro_rules! files {
         [$(File {
             path: $path,
             content_type: $content_type,
-            content: include_bytes!(concat!("../../ui", $name)),
+            content: include_bytes!(concat!("../../ui/", $name)),
             packed: OnceLock::new(),
         }),*]
     };
