@@ -1,6 +1,6 @@
 //! From a genesis file's `config` to the rules in force at a block.
 
-use crate::{BlobLimits, ClusterOptions, GenesisError};
+use crate::{BlobLimits, ClusterOptions, GenesisError, SettingsChange};
 use alloy_consensus::Header;
 use alloy_eips::{eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
 use alloy_evm::eth::spec::EthExecutorSpec;
@@ -77,6 +77,10 @@ pub struct ChainSpec {
     forks: Vec<(EthereumHardfork, ForkCondition)>,
     blobs: BlobScheduleBlobParams,
     exemptions: Exemptions,
+    /// Limits of code size, each with its first block, in ascending order.
+    code_size_limits: Vec<(u64, u64)>,
+    /// Blocks that install the missing system contracts.
+    contract_installs: Vec<u64>,
 }
 
 /// Rules for transactions that a development chain does without.
@@ -100,6 +104,8 @@ impl ChainSpec {
             forks,
             blobs: blob_schedule(config),
             exemptions: Exemptions::default(),
+            code_size_limits: Vec::new(),
+            contract_installs: Vec::new(),
         })
     }
 
@@ -108,6 +114,39 @@ impl ChainSpec {
         let any_gas_limit = options.development && !options.tx_gas_cap;
         let exemptions = Exemptions { any_sender: options.development, any_gas_limit };
         Self { exemptions, ..self.clone() }
+    }
+
+    /// Returns these rules with the settings that change how blocks execute: the genesis' limit of code size, and operators'
+    /// changes in the order of their first blocks.
+    pub(crate) fn with_settings(
+        &self,
+        options: &ClusterOptions,
+        changes: &[SettingsChange],
+    ) -> Self {
+        let first_block = |change: &SettingsChange| change.from_block.unwrap_or(0);
+        let limits = changes
+            .iter()
+            .filter_map(|change| Some((first_block(change), change.code_size_limit?)));
+        let code_size_limits =
+            options.code_size_limit.map(|limit| (0, limit)).into_iter().chain(limits).collect();
+        let installs = changes.iter().filter(|change| change.install_contracts);
+        Self {
+            code_size_limits,
+            contract_installs: installs.map(first_block).collect(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the bytes of code that a contract created in a block may have, where a setting replaces the fork's limit (EIP-170).
+    /// Init code may be twice as long (EIP-3860).
+    pub fn code_size_limit(&self, block: u64) -> Option<usize> {
+        let (_, limit) = self.code_size_limits.iter().rfind(|(from, _)| *from <= block)?;
+        Some(usize::try_from(*limit).unwrap_or(usize::MAX))
+    }
+
+    /// Returns whether a block begins by installing the system contracts that the state lacks.
+    pub fn installs_contracts_at(&self, block: u64) -> bool {
+        self.contract_installs.contains(&block)
     }
 
     /// The rules that transactions need not keep.
@@ -132,7 +171,9 @@ impl ChainSpec {
         let mut config = self.config.clone();
         config.merge_netsplit_block = block;
         config.terminal_total_difficulty_passed = false;
-        Self::new(&config)
+        let forks = fork_conditions(&config);
+        check_order(&forks)?;
+        Ok(Self { config, forks, ..self.clone() })
     }
 
     /// The same rules, with other beginnings of some forks, named by their keys of a genesis file, and other blobs.

@@ -3,9 +3,11 @@
 mod allocation;
 mod difference;
 mod file;
+mod foreign;
 
 pub use allocation::Allocation;
 pub use difference::Difference;
+pub use foreign::{KeyEffect, KeyFinding};
 
 use crate::{ChainSpec, StateDiff, TextError, chain_spec::portable_config};
 use alloy_consensus::{
@@ -73,6 +75,15 @@ pub struct ClusterOptions {
     /// On a development chain, too, a transaction has a highest gas limit (EIP-7825).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
+    /// Bytes of code that a new contract may have; the fork's limit when absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code_size_limit: Option<u64>,
+    /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_genesis_base_fee: bool,
+    /// Keys of the genesis that this release cannot obey, and that the operator accepts without effect. Not replicated.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ignored_keys: Vec<String>,
 }
 
 impl Default for ClusterOptions {
@@ -88,6 +99,9 @@ impl Default for ClusterOptions {
             min_priority_fee: 0,
             development: false,
             tx_gas_cap: false,
+            code_size_limit: None,
+            keep_genesis_base_fee: false,
+            ignored_keys: Vec::new(),
         }
     }
 }
@@ -173,7 +187,8 @@ pub enum GenesisError {
 impl ClusterGenesis {
     /// Reads a genesis file as people have them.
     pub fn from_file(bytes: impl Read) -> Result<Self, GenesisError> {
-        let (genesis, accounts) = file::read(bytes)?;
+        let (mut genesis, accounts) = file::read(bytes)?;
+        foreign::translate(&mut genesis.config);
         Self::with_state_root(genesis, accounts.state_root(), accounts)
     }
 
@@ -233,6 +248,7 @@ impl ClusterGenesis {
         if let Some(got) = genesis.number.filter(|number| *number != 0) {
             return Err(GenesisError::Number { got });
         }
+        let spec = spec.with_settings(&options, &[]);
         let header = genesis_header(&genesis, state_root, &spec, &options).seal_slow();
         genesis.slot_number = header.slot_number;
         Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
@@ -260,7 +276,12 @@ impl ClusterGenesis {
 
     /// The options with the gas limit that they come to: what a leader writes into the log.
     pub fn agreed_options(&self) -> ClusterOptions {
-        ClusterOptions { gas_limit: Some(self.block_gas_limit()), ..self.options.clone() }
+        ClusterOptions {
+            gas_limit: Some(self.block_gas_limit()),
+            keep_genesis_base_fee: false,
+            ignored_keys: Vec::new(),
+            ..self.options.clone()
+        }
     }
 
     /// Returns the file's content with its accounts, to make another genesis of it.
@@ -305,6 +326,7 @@ fn genesis_header(
     let cancun = spec.is_cancun_active_at_timestamp(time);
     let prague = spec.is_prague_active_at_timestamp(time);
     let amsterdam = spec.is_amsterdam_active_at_timestamp(time);
+    let is_free = options.gasless && !options.keep_genesis_base_fee;
     let base_fee = genesis.base_fee_per_gas.map_or(INITIAL_BASE_FEE, |fee| fee as u64);
     Header {
         parent_hash: genesis.parent_hash.unwrap_or_default(),
@@ -320,7 +342,7 @@ fn genesis_header(
         extra_data: genesis.extra_data.clone(),
         mix_hash: genesis.mix_hash,
         nonce: genesis.nonce.into(),
-        base_fee_per_gas: london.then_some(if options.gasless { 0 } else { base_fee }),
+        base_fee_per_gas: london.then_some(if is_free { 0 } else { base_fee }),
         withdrawals_root: shanghai.then_some(EMPTY_WITHDRAWALS),
         blob_gas_used: cancun.then_some(genesis.blob_gas_used.unwrap_or(0)),
         excess_blob_gas: cancun.then_some(genesis.excess_blob_gas.unwrap_or(0)),

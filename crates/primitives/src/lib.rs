@@ -44,7 +44,9 @@ pub use entry::{
     FIRST_VERSION, LogEntry, decode_diff, decode_receipts, decode_transactions, encode_diff,
     encode_receipts, encode_transactions, is_named_payload, is_new_head,
 };
-pub use genesis::{Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError};
+pub use genesis::{
+    Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError, KeyEffect, KeyFinding,
+};
 pub use id::{AdmissionId, AppliedPosition, LogPosition, NodeId, Tick, node_number, raft_id};
 pub use impersonation::{impersonated_sender, impersonated_signature};
 pub use network::{UnknownNetwork, network};

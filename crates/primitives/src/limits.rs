@@ -316,3 +316,6 @@ pub const ENGINE_INVALID_COUNT_MAX: usize = 512;
 pub const ENGINE_BUILD_COUNT_MAX: usize = 16;
 /// Blobs that one `engine_getBlobs` may ask for.
 pub const ENGINE_BLOBS_COUNT_MAX: usize = 128;
+
+/// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is taken for milliseconds. Refuses.
+pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;

@@ -55,6 +55,12 @@ pub struct SettingsChange {
     /// Receives priority fees.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fee_recipient: Option<Address>,
+    /// Bytes of code that a new contract may have.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code_size_limit: Option<u64>,
+    /// The first block begins by installing the system contracts that the state lacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub install_contracts: bool,
     /// Where forks begin, by their keys of a genesis file: `amsterdamTime` at a time, `berlinBlock` at a height; `None`
     /// takes one back that has not begun.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -117,7 +123,9 @@ pub enum SettingsError {
         next: u64,
     },
     /// The chain is past the fork's beginning, old or new.
-    #[error("`{key}` cannot be changed: {at} is not after the last block, which has {head}")]
+    #[error(
+        "`{key}` cannot be changed: {at} is not after the last block, which has {head}; a fork that has begun stays, and a new one needs a later beginning"
+    )]
     ForkBegun {
         /// The fork.
         key: String,
@@ -182,9 +190,16 @@ impl SettingsChange {
             empty_block_time_ms: self.empty_block_time_ms.or(before.empty_block_time_ms),
             min_priority_fee: self.min_priority_fee.or(before.min_priority_fee),
             fee_recipient: self.fee_recipient.or(before.fee_recipient),
+            code_size_limit: self.code_size_limit.or(before.code_size_limit),
+            install_contracts: self.install_contracts,
             forks,
             blob_schedule,
         }
+    }
+
+    /// Returns whether executing an old block again needs this change's own first block.
+    fn changes_execution(&self) -> bool {
+        self.code_size_limit.is_some() || self.install_contracts
     }
 
     fn check_ranges(&self) -> Result<(), SettingsError> {
@@ -196,7 +211,18 @@ impl SettingsChange {
             _ => Ok(()),
         };
         let day = "0 to 86400000 ms";
-        range("gasLimit", self.gas_limit, (21_000, i64::MAX as u64), "21000 or more")?;
+        range(
+            "gasLimit",
+            self.gas_limit,
+            (21_000, i64::MAX as u64),
+            "21000 to 9223372036854775807",
+        )?;
+        range(
+            "codeSizeLimit",
+            self.code_size_limit,
+            (1024, u32::MAX.into()),
+            "1024 to 4294967295 bytes",
+        )?;
         for blobs in self.blob_schedule.values() {
             let fraction = Some(blobs.base_fee_update_fraction);
             range("max", Some(blobs.max), (1, limits::BLOCK_BLOB_COUNT_MAX), "1 to 4096 blobs")?;
@@ -239,7 +265,7 @@ impl Settings {
             }
             None => own,
         };
-        let spec = if base.development { Arc::new(spec.with_exemptions(&base)) } else { spec };
+        let spec = Arc::new(spec.with_exemptions(&base).with_settings(&base, &record.changes));
         Ok(Self { record, base, genesis_spec, spec })
     }
 
@@ -275,6 +301,7 @@ impl Settings {
             fee_recipient: set.fee_recipient.unwrap_or(base.fee_recipient),
             gas_limit: set.gas_limit.or(base.gas_limit),
             min_priority_fee: set.min_priority_fee.unwrap_or(base.min_priority_fee),
+            code_size_limit: set.code_size_limit.or(base.code_size_limit),
             ..base.clone()
         }
     }
@@ -405,9 +432,12 @@ impl SettingsRecord {
         self.changes.insert(place, change);
         // The first ones have begun long ago: fewer may wait than are kept.
         while self.changes.len() > limits::SETTINGS_CHANGE_COUNT_MAX {
-            let first = self.changes.remove(0);
-            let second = self.changes.remove(0);
-            self.changes.insert(0, second.over(first));
+            let begun = limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
+            let mut oldest = self.changes[..begun].iter();
+            let place = oldest.position(|change| !change.changes_execution()).unwrap_or(0);
+            let first = self.changes.remove(place);
+            let second = self.changes.remove(place);
+            self.changes.insert(place, second.over(first));
         }
     }
 }

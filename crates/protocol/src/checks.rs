@@ -55,6 +55,8 @@ pub struct AdmissionRules {
     pub exemptions: Exemptions,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
+    /// Bytes of code that a new contract may have, where a setting replaces the fork's limit.
+    code_size_limit: Option<usize>,
     forks: Forks,
 }
 
@@ -108,6 +110,7 @@ impl AdmissionRules {
             base_fee: None,
             exemptions: spec.exemptions(),
             has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
+            code_size_limit: spec.code_size_limit(number),
             forks: Forks {
                 homestead: spec.is_homestead_active_at_block(number),
                 spurious_dragon: spec.is_spurious_dragon_active_at_block(number),
@@ -319,10 +322,11 @@ fn check_chain_id(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolErr
 
 fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let size = tx.input().len();
-    let limit = match &rules.forks {
-        Forks { amsterdam: true, .. } => INIT_CODE_SIZE_MAX_AMSTERDAM,
-        Forks { shanghai: true, .. } => INIT_CODE_SIZE_MAX,
-        _ => usize::MAX,
+    let limit = match (&rules.forks, rules.code_size_limit) {
+        (Forks { shanghai: false, .. }, _) => usize::MAX,
+        (_, Some(code_size_limit)) => code_size_limit.saturating_mul(2),
+        (Forks { amsterdam: true, .. }, None) => INIT_CODE_SIZE_MAX_AMSTERDAM,
+        (_, None) => INIT_CODE_SIZE_MAX,
     };
     if tx.is_create() && size > limit {
         return Err(PoolError::InitCode { size: size as u64, limit: limit as u64 });

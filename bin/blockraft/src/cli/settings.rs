@@ -2,7 +2,7 @@
 
 use super::{BlockTimeMs, RunningNodeArgs, parse_seconds};
 use alloy_primitives::Address;
-use blockraft_primitives::{BlobLimits, SettingsChange, fork_keys};
+use blockraft_primitives::{BlobLimits, SettingsChange, fork_keys, limits::TIMESTAMP_SECONDS_MAX};
 use clap::{Args, Subcommand};
 
 /// `blockraft settings`
@@ -38,6 +38,12 @@ pub(crate) struct SettingsSetArgs {
     /// Receives priority fees.
     #[arg(long, value_name = "ADDRESS")]
     fee_recipient: Option<Address>,
+    /// Bytes of code that a new contract may have; init code may be twice as long.
+    #[arg(long, value_name = "BYTES")]
+    code_size_limit: Option<u64>,
+    /// Install the system contracts that the chain lacks, those of Amsterdam included, in the first block of this change.
+    #[arg(long)]
+    install_contracts: bool,
     /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or `osaka=never`.
     #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
     forks: Vec<(String, Option<u64>)>,
@@ -59,6 +65,8 @@ impl SettingsSetArgs {
             empty_block_time_ms: self.empty_block_time.map(|time| time.0),
             min_priority_fee: self.min_priority_fee,
             fee_recipient: self.fee_recipient,
+            code_size_limit: self.code_size_limit,
+            install_contracts: self.install_contracts,
             forks: self.forks.iter().cloned().collect(),
             blob_schedule: self.blobs.iter().cloned().collect(),
         }
@@ -84,6 +92,12 @@ fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
             format!("`{number}` is neither {unit} nor `never`")
         })?),
     };
+    if let Some(time) = at.filter(|time| key.ends_with("Time") && *time > TIMESTAMP_SECONDS_MAX) {
+        return Err(format!(
+            "{time} looks like milliseconds: give seconds since 1970, as {}",
+            time / 1000
+        ));
+    }
     Ok((key.to_owned(), at))
 }
 
@@ -123,7 +137,7 @@ mod tests {
             parse_fork("osaka=soon"),
             Err("`soon` is neither seconds since 1970 nor `never`".to_owned())
         );
-        for wrong in ["osaka", "atlantis=5", "=5"] {
+        for wrong in ["osaka", "atlantis=5", "osaka=1800000000000", "=5"] {
             assert!(parse_fork(wrong).is_err(), "{wrong}");
         }
     }

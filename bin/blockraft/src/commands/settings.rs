@@ -11,6 +11,7 @@ use blockraft_node::{
 };
 use blockraft_primitives::{BlobLimits, SettingsChange};
 use std::{fmt::Write as _, process::ExitCode};
+use x509_parser::time::ASN1Time;
 
 pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, datadir) = match command {
@@ -60,6 +61,14 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
             set.fee_recipient.is_some(),
             flag("--fee-recipient"),
         ),
+        (
+            "code size limit",
+            settings
+                .code_size_limit
+                .map_or_else(|| "the fork's".to_owned(), |limit| format!("{limit} bytes")),
+            set.code_size_limit.is_some(),
+            genesis.to_owned(),
+        ),
     ];
     writeln!(out, "From block {} on", settings.next_block)?;
     for (name, value, is_set, otherwise) in rows {
@@ -69,6 +78,11 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
     // Those that began with the chain say nothing new.
     for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
         let source = if set.forks.contains_key(key) { "set" } else { genesis };
+        let date = i64::try_from(*at).ok().and_then(|at| ASN1Time::from_timestamp(at).ok());
+        let at = match date.filter(|_| key.ends_with("Time")) {
+            Some(date) => format!("{at} ({date})"),
+            None => at.to_string(),
+        };
         writeln!(out, "  {key:<20}  {at:<42}  {source}")?;
     }
     for (fork, blobs) in &set.blob_schedule {
@@ -80,8 +94,13 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let from = change.from_block.unwrap_or_default();
         writeln!(out, "From block {from} on: {}", values(change))?;
     }
+    let is_installing = settings.waiting.iter().chain([set]).any(|change| change.install_contracts);
     for address in &settings.missing_contracts {
-        writeln!(out, "Blocks of Amsterdam call {address}, which has no code: deploy it first")?;
+        let advice = match is_installing {
+            true => "the change's first block installs it",
+            false => "run `blockraft settings set --install-contracts`",
+        };
+        writeln!(out, "Blocks of Amsterdam call {address}, which has no code: {advice}")?;
     }
     for member in &settings.members {
         let id = member.id;

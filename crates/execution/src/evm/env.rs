@@ -48,6 +48,7 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     if constantinople::is_in_force(spec, header.number) {
         constantinople::set_prices(&mut env.cfg_env);
     }
+    env.cfg_env.limit_contract_code_size = spec.code_size_limit(header.number);
     let exemptions = spec.exemptions();
     env.cfg_env.disable_eip3607 = exemptions.any_sender;
     // From Amsterdam on the cap bounds execution alone, and not the gas limit.

@@ -3,12 +3,15 @@
 use crate::rules::deposits;
 use alloy_consensus::Header;
 use alloy_eips::{
+    eip2935, eip4788,
     eip4895::Withdrawal,
-    eip7002::{SYSTEM_ADDRESS, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, WITHDRAWAL_REQUEST_TYPE},
-    eip7251::{CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, CONSOLIDATION_REQUEST_TYPE},
+    eip7002::{
+        self, SYSTEM_ADDRESS, WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, WITHDRAWAL_REQUEST_TYPE,
+    },
+    eip7251::{self, CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, CONSOLIDATION_REQUEST_TYPE},
     eip7685::Requests,
     eip8282::{
-        BUILDER_DEPOSIT_CONTRACT_ADDRESS, BUILDER_DEPOSIT_REQUEST_TYPE,
+        self, BUILDER_DEPOSIT_CONTRACT_ADDRESS, BUILDER_DEPOSIT_REQUEST_TYPE,
         BUILDER_EXIT_CONTRACT_ADDRESS, BUILDER_EXIT_REQUEST_TYPE,
     },
 };
@@ -28,14 +31,14 @@ use revm::{
     context::BlockEnv,
     context_interface::result::{ExecutionResult, ResultAndState},
     database_interface::{Database, DatabaseCommitExt},
-    state::Account as EvmAccount,
+    state::{Account as EvmAccount, Bytecode},
 };
 
 /// Execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
 const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
 
-/// Runs the part before the transactions: the balance changes of the DAO fork, and the calls of EIP-2935 and EIP-4788.
-/// Errors when the state cannot be read, or a header lacks what its fork has.
+/// Runs the part before the transactions: the balance changes of the DAO fork, the system contracts that an operator has
+/// asked for, and the calls of EIP-2935 and EIP-4788. Errors when the state cannot be read, or a header lacks what its fork has.
 pub fn before_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -48,6 +51,10 @@ where
     if dao.transitions_at_block(header.number) {
         move_dao_balances(evm.db_mut())
             .map_err(|_| BlockValidationError::IncrementBalanceFailed)?;
+    }
+    if spec.installs_contracts_at(header.number) {
+        install_contracts(evm.db_mut())
+            .map_err(|error| BlockExecutionError::msg(error.to_string()))?;
     }
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
 }
@@ -153,6 +160,28 @@ fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
         state.commit(AddressMap::from_iter([(address, account)]));
     }
     state.increment_balances([(dao_fork::DAO_HARDFORK_BENEFICIARY, refund)])
+}
+
+/// Gives each system contract without code its code, and nonce 1 as a deployment would. A balance stays.
+fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
+    for (address, code) in [
+        (eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE),
+        (eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE),
+        (WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, &eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_CODE),
+        (CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS, &eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_CODE),
+        (BUILDER_DEPOSIT_CONTRACT_ADDRESS, &eip8282::BUILDER_DEPOSIT_CONTRACT_CODE),
+        (BUILDER_EXIT_CONTRACT_ADDRESS, &eip8282::BUILDER_EXIT_CONTRACT_CODE),
+    ] {
+        let mut account = EvmAccount::from(state.basic(address)?.unwrap_or_default());
+        if !account.info.is_code_hash_empty_or_zero() {
+            continue;
+        }
+        account.info.nonce = account.info.nonce.max(1);
+        account.info.set_code(Bytecode::new_raw(code.clone()));
+        account.mark_touch();
+        state.commit(AddressMap::from_iter([(address, account)]));
+    }
+    Ok(())
 }
 
 /// Calls the contract of EIP-7002, EIP-7251 or EIP-8282, which must not fail, and returns the requests that it gives

@@ -18,3 +18,4 @@ mod generator;
 mod mainnet_tests;
 mod options_tests;
 mod parallel_tests;
+mod settings_tests;

@@ -13,7 +13,7 @@ pub(super) fn warn_of_missing(store: &Store) -> Result<(), NodeError> {
         tracing::warn!(
             %address,
             "blocks from Amsterdam on call a contract that is not there: other clients take them for invalid; \
-             deploy it before the fork"
+             `blockraft settings set --install-contracts` installs it"
         );
     }
     Ok(())

@@ -122,6 +122,12 @@ fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
             ("emptyBlockTimeMs", options.empty_block_time_ms.to_string()),
             ("minPriorityFee", options.min_priority_fee.to_string()),
             ("feeRecipient", options.fee_recipient.to_string()),
+            (
+                "codeSizeLimit",
+                options
+                    .code_size_limit
+                    .map_or_else(|| "the fork's".to_owned(), |limit| limit.to_string()),
+            ),
             ("gasless", options.gasless.to_string()),
         ]
     };

@@ -40,6 +40,9 @@ pub struct ClusterSettings {
     pub min_priority_fee: u64,
     /// Receives priority fees.
     pub fee_recipient: Address,
+    /// Bytes of code that a new contract may have; `None`: the fork's limit.
+    #[serde(default)]
+    pub code_size_limit: Option<u64>,
     /// Where forks begin, by their keys of a genesis file.
     pub forks: BTreeMap<String, u64>,
     /// Which of these values operators have set. The others are the genesis file's, and a member's own flags count more.
@@ -252,6 +255,7 @@ impl SettingsService {
             empty_block_time_ms: options.empty_block_time_ms,
             min_priority_fee: options.min_priority_fee,
             fee_recipient: options.fee_recipient,
+            code_size_limit: options.code_size_limit,
             forks: settings.forks(),
             set: settings.set_at(next_block),
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),

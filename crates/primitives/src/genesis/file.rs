@@ -1,6 +1,6 @@
 //! Genesis files as people have them, read as geth reads them: letter case of keys does not matter, numbers may be
-//! numbers or text, decimal or hexadecimal. Besu's and Quorum's keys that mean nothing here are passed over in
-//! accounts and kept in `config`.
+//! numbers or text, decimal or hexadecimal. Other clients' keys are passed over in accounts and kept in `config`,
+//! where `foreign.rs` reviews them.
 
 use super::{Allocation, GenesisError};
 use crate::{
@@ -43,9 +43,17 @@ const CONFIG: &[&str] = &[
 ];
 const CONFIG_NUMBERS: &[&str] =
     &["chainId", "daoForkBlock", "mergeNetsplitBlock", "bogotaTime", "terminalTotalDifficulty"];
-const BLOCKRAFT: &[&str] = &["feeRecipient", "gasless", "engine", "development", "txGasCap"];
+const BLOCKRAFT: &[&str] = &[
+    "feeRecipient",
+    "gasless",
+    "engine",
+    "development",
+    "txGasCap",
+    "keepGenesisBaseFee",
+    "ignoredKeys",
+];
 const BLOCKRAFT_NUMBERS: &[&str] =
-    &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee"];
+    &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee", "codeSizeLimit"];
 const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 

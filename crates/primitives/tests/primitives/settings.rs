@@ -118,13 +118,15 @@ fn what_contradicts_the_chain_or_makes_none_is_refused() {
     let scheduled = change(&settings, fork("osakaTime", Some(TIME + 60))).unwrap();
     let moved = scheduled.check(&fork("osakaTime", Some(TIME + 90)), &late).unwrap_err();
     let begun = |at, head| {
-        format!("`osakaTime` cannot be changed: {at} is not after the last block, which has {head}")
+        format!(
+            "`osakaTime` cannot be changed: {at} is not after the last block, which has {head}; a fork that has begun stays, and a new one needs a later beginning"
+        )
     };
     assert_eq!(moved.to_string(), begun(TIME + 60, TIME + 61));
     for (wrong, reason) in [
         (SettingsChange::default(), "nothing to set".to_owned()),
         (gas(Some(HEAD), 50_000_000), "block 100 is built already: the next one is 101".to_owned()),
-        (gas(None, 5), "`gasLimit` is 21000 or more, got 5".to_owned()),
+        (gas(None, 5), "`gasLimit` is 21000 to 9223372036854775807, got 5".to_owned()),
         (fork("osakaTime", Some(TIME)), begun(TIME, TIME)),
     ] {
         assert_eq!(change(&settings, wrong).unwrap_err(), reason);
@@ -154,6 +156,29 @@ fn old_changes_are_kept_as_one() {
     assert_eq!(settings.record().changes.len(), 128);
     assert_eq!(settings.at(HEAD + 1).gas_limit, Some(50_000_299));
     assert_eq!(settings.at(HEAD).gas_limit, Some(100_000_000));
+}
+
+#[test]
+fn changes_of_execution_keep_their_block_however_many_follow() {
+    let limit = SettingsChange {
+        code_size_limit: Some(50_000),
+        install_contracts: true,
+        ..Default::default()
+    };
+    let mut settings = change(&settings(), limit).unwrap();
+    for later in 1..300 {
+        let head = Header { number: HEAD + later, ..head() };
+        let content = SettingsContent::Change(gas(None, 50_000_000 + later));
+        let entry = SettingsEntry { after: settings.record().index, content };
+        settings = settings.apply(&entry, entry.after + 1, &head).unwrap();
+    }
+    let at = |block| {
+        (settings.spec().code_size_limit(block), settings.spec().installs_contracts_at(block))
+    };
+    assert_eq!(
+        [HEAD, HEAD + 1, HEAD + 2].map(at),
+        [(None, false), (Some(50_000), true), (Some(50_000), false)]
+    );
 }
 
 #[test]

@@ -1,0 +1,231 @@
+//! Keys of other clients' genesis files: those that have an option here are translated, the others are reported.
+//!
+//! The keys themselves stay in `config` as they were written, because the cluster id is a hash of it.
+
+use super::ClusterGenesis;
+use crate::{chain_spec::FORK_KEYS, limits::TIMESTAMP_SECONDS_MAX};
+use alloy_genesis::ChainConfig;
+use serde_json::{Map, Value};
+use std::fmt;
+
+/// A fork this many seconds ahead stands for "never": ten years.
+const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
+
+/// A key of a genesis file that does not do what its author expects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyFinding {
+    /// The key, as the file spells it.
+    pub key: String,
+    /// How much it matters.
+    pub effect: KeyEffect,
+    /// The reason, and what to do.
+    pub advice: &'static str,
+}
+
+/// The weight of a [`KeyFinding`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyEffect {
+    /// The chain would accept other blocks or transactions than the file describes: no new data directory is made.
+    Refused,
+    /// The key has no effect.
+    Ignored,
+}
+
+impl fmt::Display for KeyFinding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` {}", self.key.escape_debug(), self.advice)
+    }
+}
+
+impl ClusterGenesis {
+    /// Returns the keys that this release does not obey. `now` is in seconds since 1970.
+    pub fn review(&self, now: u64) -> Vec<KeyFinding> {
+        let config = &self.genesis.config;
+        let mut findings = Vec::new();
+        let mut note = |key: &str, (effect, advice)| {
+            let is_accepted =
+                self.options.ignored_keys.iter().any(|name| name.eq_ignore_ascii_case(key));
+            let effect = if is_accepted { KeyEffect::Ignored } else { effect };
+            findings.push(KeyFinding { key: key.to_owned(), effect, advice });
+        };
+        if self.genesis.timestamp > TIMESTAMP_SECONDS_MAX {
+            let advice = "looks like milliseconds, and the chain's time would stand still: give seconds since 1970";
+            note("timestamp", (KeyEffect::Refused, advice));
+        }
+        for key in FORK_KEYS.iter().filter(|key| key.ends_with("Time")) {
+            if self.spec.fork_start(key).is_some_and(|time| time > TIMESTAMP_SECONDS_MAX) {
+                let advice =
+                    "looks like milliseconds, so the fork never begins: give seconds since 1970";
+                note(key, (KeyEffect::Ignored, advice));
+            }
+        }
+        if let Some(time) = config.bogota_time {
+            note("bogotaTime", unknown_fork(time, now));
+        }
+        for (key, value) in config.extra_fields.iter() {
+            if let Some(finding) = self.review_key(&key.to_ascii_lowercase(), value, now) {
+                note(key, finding);
+            }
+        }
+        findings
+    }
+
+    fn review_key(&self, key: &str, value: &Value, now: u64) -> Option<(KeyEffect, &'static str)> {
+        let refused = |advice| Some((KeyEffect::Refused, advice));
+        match key {
+            "blockraft" | "eip150hash" => None,
+            _ if value.is_null() => None,
+            "zerobasefee" if !is_true(value) || self.options.gasless => None,
+            "contractsizelimit" | "maxcodesize" | "maxcodesizeconfig" => {
+                match code_size_limit(&self.genesis.config) {
+                    Some(limit) if self.options.code_size_limit == Some(limit) => None,
+                    Some(_) => Some((
+                        KeyEffect::Ignored,
+                        "has no effect: `config.blockraft.codeSizeLimit` or the fork's limit holds",
+                    )),
+                    None => refused(
+                        "is obeyed only as one size from block 0 on; `blockraft settings set --code-size-limit` changes it later",
+                    ),
+                }
+            }
+            "fixedbasefee" if is_true(value) => refused(
+                "is not supported: the base fee follows EIP-1559, or is zero with `zeroBaseFee`",
+            ),
+            "evmstacksize" if number(value) != Some(1024) => {
+                refused("is not supported: the stack has 1024 items")
+            }
+            "eccurve"
+                if value.as_str().is_none_or(|curve| !curve.eq_ignore_ascii_case("secp256k1")) =>
+            {
+                refused("is not supported: transactions are signed on secp256k1")
+            }
+            "fixedbasefee" | "evmstacksize" | "eccurve" => None,
+            _ => match number(value).filter(|_| key.ends_with("time")) {
+                Some(time) => Some(unknown_fork(time, now)),
+                None => Some((KeyEffect::Ignored, "has no effect here")),
+            },
+        }
+    }
+}
+
+fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
+    let is_distant = time > now.saturating_add(DISTANT_SECONDS);
+    let effect = if is_distant { KeyEffect::Ignored } else { KeyEffect::Refused };
+    (effect, "schedules a fork that this release cannot run: blocks would keep the older rules")
+}
+
+/// Writes the keys that have an option here into `config.blockraft`, where that does not set the option itself.
+pub(super) fn translate(config: &mut ChainConfig) {
+    let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
+    let mut options = written.cloned().unwrap_or_else(Map::new);
+    let count = options.len();
+    if field(config, "zeroBaseFee").is_some_and(is_true) && !options.contains_key("gasless") {
+        options.insert("gasless".to_owned(), true.into());
+        options.insert("keepGenesisBaseFee".to_owned(), true.into());
+    }
+    if let Some(limit) = code_size_limit(config) {
+        options.entry("codeSizeLimit").or_insert_with(|| limit.into());
+    }
+    if options.len() > count {
+        config.extra_fields.insert("blockraft".to_owned(), options.into());
+    }
+}
+
+/// Returns Besu's limit of code size, or Quorum's, in bytes. `None` if there is none, or if it changes at a later block.
+fn code_size_limit(config: &ChainConfig) -> Option<u64> {
+    if let Some(bytes) = field(config, "contractSizeLimit") {
+        return number(bytes);
+    }
+    let is_later = |block: Option<&Value>| block.is_some_and(|block| number(block) != Some(0));
+    let kib = match field(config, "maxCodeSizeConfig").and_then(Value::as_array).map(Vec::as_slice)
+    {
+        Some([step]) if !is_later(step.get("block")) => step.get("size")?,
+        None if !is_later(field(config, "maxCodeSizeChangeBlock")) => field(config, "maxCodeSize")?,
+        _ => return None,
+    };
+    number(kib)?.checked_mul(1024)
+}
+
+fn field<'a>(config: &'a ChainConfig, name: &str) -> Option<&'a Value> {
+    let mut fields = config.extra_fields.iter();
+    fields.find_map(|(key, value)| {
+        (key.eq_ignore_ascii_case(name) && !value.is_null()).then_some(value)
+    })
+}
+
+fn is_true(value: &Value) -> bool {
+    value.as_bool() == Some(true)
+        || value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("true"))
+}
+
+fn number(value: &Value) -> Option<u64> {
+    value
+        .as_u64()
+        .or_else(|| value.as_str()?.parse::<alloy_primitives::U64>().ok().map(|number| number.to()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    const NOW: u64 = 1_800_000_000;
+
+    fn genesis(keys: Value) -> ClusterGenesis {
+        let mut file: Value =
+            serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
+        file["config"].as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+        ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn keys_with_an_option_are_obeyed_and_leave_block_0_alone() {
+        let plain = genesis(json!({}));
+        for (keys, gasless, limit) in [
+            (json!({ "zeroBaseFee": true }), true, None),
+            (json!({ "zerobasefee": "true", "contractsizelimit": "0x20000" }), true, Some(131_072)),
+            (json!({ "zeroBaseFee": false, "maxCodeSize": 32 }), false, Some(32_768)),
+            (json!({ "maxCodeSizeConfig": [{ "block": 0, "size": 64 }] }), false, Some(65_536)),
+        ] {
+            let read = genesis(keys.clone());
+            assert_eq!(
+                (read.options.gasless, read.spec.code_size_limit(1)),
+                (gasless, limit),
+                "{keys}"
+            );
+            assert_eq!((read.hash(), read.review(NOW)), (plain.hash(), vec![]), "{keys}");
+            let mut stored = Vec::new();
+            read.write_json(&mut stored).unwrap();
+            let stored = ClusterGenesis::from_stored_json(stored.as_slice()).unwrap();
+            assert_eq!((stored.hash(), stored.options), (read.hash(), read.options), "{keys}");
+        }
+    }
+
+    #[test]
+    fn other_keys_are_named() {
+        use KeyEffect::{Ignored, Refused};
+        let steps = json!([{ "block": 0, "size": 32 }, { "block": 9, "size": 64 }]);
+        for (key, value, effect) in [
+            ("bogotaTime", json!(0), Refused),
+            ("verkleTime", json!(NOW + 86_400), Refused),
+            ("bogotaTime", json!(99_999_999_999u64), Ignored),
+            ("amsterdamTime", json!(NOW * 1000), Ignored),
+            ("maxCodeSizeConfig", steps, Refused),
+            ("fixedBaseFee", json!(true), Refused),
+            ("evmStackSize", json!(2048), Refused),
+            ("ecCurve", json!("secp256r1"), Refused),
+            ("qbft", json!({ "blockperiodseconds": 2 }), Ignored),
+        ] {
+            let effects = |keys| -> Vec<_> {
+                genesis(keys)
+                    .review(NOW)
+                    .into_iter()
+                    .map(|finding| (finding.key, finding.effect))
+                    .collect()
+            };
+            assert_eq!(effects(json!({ key: value })), [(key.to_owned(), effect)]);
+            let accepted = json!({ key: value, "blockraft": { "ignoredKeys": [key] } });
+            assert_eq!(effects(accepted), [(key.to_owned(), Ignored)]);
+        }
+    }
+}
