@@ -32,8 +32,8 @@
 //!
 //! **Invariants**: a submission is answered after its entry is applied. A proposal's result counts only in the term
 //! of the proposal; the verdict of an applied entry always counts. One block is built at a time, and proposed after
-//! its parent. In one term there are no two blocks on one parent, unless the log has refused the first. No block is
-//! built and no verdict given before the barrier.
+//! its parent. In one term there are no two blocks on one parent, unless the log has refused the first or the chain has
+//! turned. No block is built and no verdict given before the barrier.
 
 use crate::{PoolError, Refusal};
 use alloy_eips::eip2718::Encodable2718;
@@ -195,6 +195,15 @@ pub enum Event {
         build: BuildId,
         /// Whether it may still be committed.
         failure: ProposalFailure,
+    },
+    /// An entry is applied after which the log refuses every block that was cut before it: a command for a development chain.
+    /// The head alone does not show that, because a block may be applied and unwound between two events. It is sent in place of
+    /// `Owed` and `BlockApplied`, and before the result of any later build.
+    ChainTurned {
+        /// The head now.
+        head: Head,
+        /// Blocks that are wanted at once on top of it.
+        owed: u64,
     },
     /// The intervals between blocks have changed.
     Pace(Pace),
@@ -401,6 +410,12 @@ impl Leader {
             Event::BlockApplied { head } => {
                 self.head = head;
                 self.pipeline.on_applied(head, out);
+            }
+            Event::ChainTurned { head, owed } => {
+                (self.head, self.owed) = (head, owed);
+                if self.pipeline.on_turned(head, out) {
+                    self.schedule.retry_at(now.tick);
+                }
             }
             Event::ProposalFailed { build, failure } => {
                 self.on_proposal_failed(build, failure, now, out);

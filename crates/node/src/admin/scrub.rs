@@ -14,6 +14,7 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_primitives::StateError;
 use blockraft_raft::{RaftNode, RaftStatus, Spawner};
+use blockraft_storage::Store;
 use blockraft_trie::SubtrieRoot;
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -71,6 +72,25 @@ struct Round {
 pub(crate) struct RoundBlock {
     number: u64,
     hash: B256,
+    /// The store's count of unwinds before the roots were noted.
+    unwind_count: usize,
+}
+
+impl Round {
+    /// Notes the roots of the trie as it stands.
+    fn begin(chain: &Chain) -> Result<Self, NodeError> {
+        let unwind_count = chain.store.unwind_count();
+        let (number, hash, roots) = chain.trie.subtrie_roots()?;
+        Ok(Self { block: RoundBlock { number, hash, unwind_count }, roots })
+    }
+}
+
+impl RoundBlock {
+    /// Whether the block is in the chain and was never unwound. One that came again may not be on disk yet.
+    fn has_stayed(&self, store: &Store) -> Result<bool, NodeError> {
+        let is_there = store.header(self.number)?.is_some_and(|now| now.hash() == self.hash);
+        Ok(is_there && store.unwound_since(self.unwind_count).is_none_or(|to| to >= self.number))
+    }
 }
 
 impl Scrub {
@@ -104,12 +124,11 @@ impl Scrub {
 
     async fn begin(&self) -> Result<Option<Round>, NodeError> {
         let chain = self.chain.clone();
-        let noting = self.spawner.tasks.spawn_blocking(move || chain.trie.subtrie_roots()).await;
-        let (number, hash, roots) =
-            noting.unwrap_or(Err(NodeError::TaskEnded("noting of the roots")))?;
+        let noting = self.spawner.tasks.spawn_blocking(move || Round::begin(&chain)).await;
+        let round = noting.unwrap_or(Err(NodeError::TaskEnded("noting of the roots")))?;
         for _ in 0..RETRIES_MAX {
-            if self.chain.store.persisted_head() >= number {
-                return Ok(Some(Round { block: RoundBlock { number, hash }, roots }));
+            if self.chain.store.persisted_head() >= round.block.number {
+                return Ok(Some(round));
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -161,8 +180,8 @@ impl Scrub {
     }
 }
 
-/// Computes the root of a partition from the state on disk as of a block. `None` when it is `expected`, or
-/// when the chain has no such block (any more).
+/// Computes the root of a partition from the state on disk as of a block. Returns `None` if it is `expected`, and
+/// [`StateError::UnknownBlock`] if the block has left the chain.
 pub(crate) fn check_partition(
     chain: &Chain,
     prefix: u8,
@@ -170,15 +189,16 @@ pub(crate) fn check_partition(
     expected: &SubtrieRoot,
 ) -> Result<Option<String>, NodeError> {
     let store = &chain.store;
-    let problem = match past_trie::subtrie(store, prefix, block.number) {
+    let built = past_trie::subtrie(store, prefix, block.number);
+    if !block.has_stayed(store)? {
+        return Err(StateError::UnknownBlock(block.number).into());
+    }
+    let problem = match built {
         Ok(built) if built.root() == *expected => return Ok(None),
         Ok(_) => format!("its hash is not the one of block {}", block.number),
         Err(NodeError::State(error @ StateError::Corrupt { .. })) => error.to_string(),
         Err(error) => return Err(error),
     };
-    if store.header(block.number)?.is_none_or(|now| now.hash() != block.hash) {
-        return Ok(None);
-    }
     let records = store.damaged_records(prefix);
     let place = format!("shard {}, partition {prefix:#04x}", store.shard_of(prefix));
     Ok(Some(match records.first() {
@@ -192,10 +212,34 @@ mod tests {
     use super::*;
     use crate::chain::tests::World;
     use alloy_primitives::keccak256;
+    use blockraft_primitives::{CommittedBlock, LogEntry};
+    use blockraft_storage::AppliedStep;
     use std::{
         fs,
         io::{Seek, SeekFrom, Write},
     };
+
+    #[test]
+    fn a_block_that_is_unwound_and_comes_again_is_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 23);
+        world.admit_some();
+        let entry = world.build().entry;
+        world.apply_block(&entry);
+        let (chain, store) = (&world.chain, &world.chain.store);
+        store.persist().unwrap();
+        let Round { block, roots } = Round::begin(chain).unwrap();
+
+        let LogEntry::Block(content) = LogEntry::decode(&entry).unwrap() else { unreachable!() };
+        let (sealed, diff) = (store.block(1).unwrap().unwrap(), content.diff);
+        let again = Some(CommittedBlock { block: sealed, diff, access_list: content.access_list });
+        store.unwind(0, AppliedStep::blank(store.applied())).unwrap();
+        store.apply(AppliedStep { block: again, ..AppliedStep::blank(store.applied()) });
+        for (prefix, root) in (0..=u8::MAX).zip(&roots) {
+            let checked = check_partition(chain, prefix, block, root);
+            assert!(matches!(checked, Err(NodeError::State(StateError::UnknownBlock(1)))));
+        }
+    }
 
     #[test]
     fn a_bit_flipped_under_a_running_node_is_found_with_its_place() {
@@ -211,10 +255,7 @@ mod tests {
         for _ in 0..5 {
             grow(&mut world);
         }
-        let begin = |world: &World| {
-            let (number, hash, roots) = world.chain.trie.subtrie_roots().unwrap();
-            Round { block: RoundBlock { number, hash }, roots }
-        };
+        let begin = |world: &World| Round::begin(&world.chain).unwrap();
         let round = begin(&world);
         // The chain goes on: the round is of the block at which it began.
         for _ in 0..3 {

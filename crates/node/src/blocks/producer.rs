@@ -99,6 +99,8 @@ pub(crate) struct Producer {
     leader: Leader,
     proposed: ProposedBlocks,
     head: Head,
+    /// The chain's last turn that the leader knows of.
+    turn: u64,
     built: Option<(BuildId, Proposal)>,
     waiting: BTreeMap<Ticket, WaitingBatch>,
     next_ticket: Ticket,
@@ -188,6 +190,7 @@ impl Producer {
             leader,
             proposed: ProposedBlocks::default(),
             head,
+            turn: 0,
             built: None,
             waiting: BTreeMap::new(),
             next_ticket: 0,
@@ -249,6 +252,12 @@ impl Producer {
     }
 
     async fn take(&mut self, input: Input) {
+        // A build or a proposal that a turn has voided is no failure, and its block is not proposed.
+        let is_of_a_block =
+            matches!(input, Input::Built { .. } | Input::Event(Event::ProposalFailed { .. }));
+        if is_of_a_block && self.chain.tip().turn != self.turn {
+            self.follow_chain().await;
+        }
         match input {
             Input::Submit { transactions, reply } => self.submitted(transactions, reply).await,
             Input::Built { build, proposal: Some(proposal) } => {
@@ -279,20 +288,24 @@ impl Producer {
         }
     }
 
-    /// Tells the leader's state machine what has changed of the owed blocks, the pace and the head.
+    /// Notifies the leader's state machine of changes of the pace, the owed blocks and the head.
     async fn follow_chain(&mut self) {
-        let (header, owed) = self.chain.head_and_owed_blocks();
-        let owed = owed.max(u64::from(self.fork_time > Some(header.timestamp)));
-        if self.owed != owed {
-            self.owed = owed;
-            self.step(Event::Owed { blocks: owed }).await;
-        }
-        let pace = self.chain.pace();
+        let (tip, pace) = (self.chain.tip(), self.chain.pace());
+        let owed = tip.owed.max(u64::from(self.fork_time > Some(tip.header.timestamp)));
+        let head = head_at(&tip.header);
         if self.pace.is_some_and(|known| known != pace) {
             self.pace = Some(pace);
             self.step(Event::Pace(pace)).await;
         }
-        let head = head_at(&header);
+        if self.turn != tip.turn {
+            (self.turn, self.head, self.owed) = (tip.turn, head, owed);
+            self.proposed.keep(|_, _| false);
+            return self.step(Event::ChainTurned { head, owed }).await;
+        }
+        if self.owed != owed {
+            self.owed = owed;
+            self.step(Event::Owed { blocks: owed }).await;
+        }
         if head != self.head {
             self.head = head;
             self.proposed.keep(|_, block| block.header.number > head.number);
@@ -453,7 +466,7 @@ impl Producer {
     }
 
     fn build(&self, build: BuildId, parent: Head, timestamp: u64) {
-        let builder = self.builder.clone();
+        let (builder, turn) = (self.builder.clone(), self.turn);
         let (tracker, inputs) = (self.spawner.tasks.clone(), self.inputs.clone());
         let order = BuildOrder {
             parent: parent.hash,
@@ -469,6 +482,7 @@ impl Producer {
             let _guard = guard;
             let proposal = match builder.build(&order) {
                 Ok(proposal) => Some(proposal),
+                Err(_) if builder.chain.tip().turn != turn => None,
                 Err(error) => {
                     tracing::error!(%error, number = parent.number + 1, "block could not be built");
                     None

@@ -12,12 +12,24 @@ use blockraft_primitives::{
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
+/// The end of the chain, as of one log entry.
+#[derive(Debug)]
+pub(crate) struct Tip {
+    pub(crate) header: Sealed<Header>,
+    /// Blocks that clients want at once on top of it.
+    pub(crate) owed: u64,
+    /// Log index of the last command for a development chain. It grows where the head returns to the same block.
+    pub(crate) turn: u64,
+}
+
 impl Chain {
-    /// The head, and the number of blocks that are made at once on top of it.
-    pub(crate) fn head_and_owed_blocks(&self) -> (Sealed<Header>, u64) {
-        // A block changes both under the pool's lock. The old count on the new head would make one block too many.
+    /// Reads the head together with what clients have asked for on top of it.
+    pub(crate) fn tip(&self) -> Tip {
+        // An entry changes all three under the pool's lock. The old count on the new head would make one block too many.
         let _pool = self.store.settings().is_for_development().then(|| self.pool.read());
-        (self.store.head(), self.store.development().controls.owed.map_or(0, |owed| owed.count))
+        let development = self.store.development();
+        let owed = development.controls.owed.map_or(0, |owed| owed.count);
+        Tip { header: self.store.head(), owed, turn: development.index }
     }
 
     /// The next block's base fee where a transaction that offers less is refused at once: on a development chain.

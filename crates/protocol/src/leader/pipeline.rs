@@ -78,6 +78,15 @@ impl Pipeline {
         }
     }
 
+    /// Empties the pipeline: its blocks are in the chain up to `head`, or never will be. Returns whether a block is lost.
+    pub(super) fn on_turned(&mut self, head: Head, out: &mut Vec<Command>) -> bool {
+        let applied = self.proposed.iter().position(|block| block.head == head);
+        self.proposed.drain(..applied.map_or(0, |at| at + 1));
+        let is_lost = !self.is_idle();
+        self.discard_from(0, out);
+        is_lost
+    }
+
     /// Discards a block that the log has refused, and the blocks on it. Returns whether it was one of these.
     pub(super) fn on_refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
         let at = self.proposed.iter().position(|block| block.build == build);

@@ -30,7 +30,9 @@ pub(super) struct Schedule {
     empty_due: Option<Tick>,
     /// The value of `empty_due` when the last block was begun.
     empty_due_before: Option<Tick>,
-    /// Whether that block is proposed even if it is empty.
+    /// Whether that block was due even without transactions.
+    was_empty_due: bool,
+    /// Whether it is proposed even if it is empty: it was due, or a client wants it.
     keeps_empty: bool,
     /// When a failed or discarded block is built again.
     retry_at: Option<Tick>,
@@ -47,6 +49,7 @@ impl Schedule {
             due: None,
             empty_due: None,
             empty_due_before: None,
+            was_empty_due: false,
             keeps_empty: false,
             retry_at: None,
             first_at: Some(Tick::default()),
@@ -116,11 +119,16 @@ impl Schedule {
         let begin = match self.retry_at {
             Some(at) => now >= at,
             None => {
-                self.keeps_empty = owed || self.empty_due.is_some_and(|due| now >= due);
-                owed || (now >= due && (ready || self.keeps_empty))
+                let is_empty_due = self.empty_due.is_some_and(|due| now >= due);
+                let begin = owed || (now >= due && (ready || is_empty_due));
+                if begin {
+                    self.was_empty_due = is_empty_due;
+                }
+                begin
             }
         };
         if begin {
+            self.keeps_empty = owed || (self.was_empty_due && self.empty_due.is_some());
             self.retry_at = None;
         }
         if begin && now >= due {

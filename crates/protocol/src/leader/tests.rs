@@ -8,6 +8,8 @@ use alloy_primitives::keccak256;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
+const GENESIS: Head = Head { number: 0, hash: B256::ZERO, timestamp: 1000 };
+
 #[derive(Clone, Debug)]
 enum Step {
     Elect,
@@ -29,6 +31,10 @@ enum Step {
     Wait {
         ms: u64,
     },
+    /// A client reverts to the head that the leader knows, or to block 0. Proposed blocks may have come and gone meanwhile.
+    Revert {
+        to_genesis: bool,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -42,6 +48,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::PoolReady),
         1 => Just(Step::PoolCrowded),
         1 => prop::bool::weighted(0.7).prop_map(Step::Fitness),
+        2 => any::<bool>().prop_map(|to_genesis| Step::Revert { to_genesis }),
         3 => (0..700u64).prop_map(|ms| Step::Wait { ms }),
     ]
 }
@@ -87,7 +94,7 @@ struct Shell {
 
 impl Shell {
     fn new(interval_ms: u64) -> Self {
-        let head = Head { number: 0, hash: B256::ZERO, timestamp: 1000 };
+        let head = GENESIS;
         Self {
             leader: Leader::new(interval_ms, head),
             interval_ms,
@@ -242,6 +249,13 @@ impl Shell {
                 self.send(Event::Fitness { is_fit });
             }
             Step::Wait { ms } => self.wait(ms),
+            Step::Revert { to_genesis } => {
+                self.begun.values_mut().for_each(|block| block.void = true);
+                self.jobs.retain(|job| !matches!(job, Job::Block(..)));
+                self.on_parent.clear();
+                self.head = if to_genesis { GENESIS } else { self.head };
+                self.send(Event::ChainTurned { head: self.head, owed: 0 });
+            }
         }
     }
 
@@ -401,6 +415,28 @@ fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
             }
         }
         assert_eq!(proposed, expected, "{blocks} owed, empty: {empty}");
+    }
+}
+
+#[test]
+fn a_block_that_is_lost_in_a_turn_is_built_again_at_once_if_it_is_still_wanted() {
+    let now = ClockReading { tick: Tick(0), unix_ms: 0 };
+    let head = Head { number: 1, hash: keccak256([1]), timestamp: GENESIS.timestamp };
+    let [first, second] = [0, 1].map(|seq| BuildId { term: 1, seq });
+    let (kept, discarded) =
+        (Command::ProposeBlock { build: second }, Command::DiscardBlock { build: second });
+    for (owed, expected) in [(1, kept), (0, discarded)] {
+        let mut leader = Leader::new(0, GENESIS);
+        leader.step(now, Event::Owed { blocks: 1 });
+        leader.step(now, Event::Elected { term: 1 });
+        leader.step(now, Event::CaughtUp { term: 1 });
+        leader.step(now, Event::BlockBuilt { build: first, head, empty: true });
+        let again =
+            Command::BuildBlock { build: second, parent: GENESIS, timestamp: head.timestamp };
+        let commands = leader.step(now, Event::ChainTurned { head: GENESIS, owed });
+        assert_eq!(commands, [Command::DiscardBlock { build: first }, again]);
+        let commands = leader.step(now, Event::BlockBuilt { build: second, head, empty: true });
+        assert_eq!(commands, [expected], "{owed} owed");
     }
 }
 

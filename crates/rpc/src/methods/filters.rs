@@ -160,7 +160,8 @@ enum Changes {
 
 impl Api {
     fn install(&self, mut kind: Kind) -> RpcResult<U128> {
-        let mut progress = Progress::default();
+        let unwind_count = self.store.unwind_count();
+        let mut progress = Progress { unwind_count, ..Progress::default() };
         if !matches!(kind, Kind::Pending { .. }) {
             // The chain so far counts as reported, so that blocks which replace its last ones are noticed.
             progress.report(self, 0..=self.store.head_number(), &[])?;
@@ -229,6 +230,8 @@ fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<Raw
 #[derive(Debug, Default)]
 struct Progress {
     next_block: u64,
+    /// The store's count of unwinds at the last poll.
+    unwind_count: usize,
     /// The last blocks that were reported, on a chain that may go back.
     reported: VecDeque<ReportedBlock>,
     /// Logs of blocks that were taken back, the last one first. They stay until a poll succeeds.
@@ -278,15 +281,22 @@ impl Progress {
 
     /// Goes back to where the chain is still the one that was reported. The logs above it become removed ones.
     fn take_back(&mut self, api: &Api) -> RpcResult<()> {
+        let store = &api.store;
+        let (count, unwound_to) =
+            store.read_stable(|| (store.unwind_count(), store.unwound_since(self.unwind_count)));
+        let first_replaced = unwound_to.map_or(u64::MAX, |to| to + 1);
         while let Some(last) = self.reported.back() {
-            if api.store.header(last.number)?.is_some_and(|header| header.hash() == last.hash) {
+            // A snapshot replaces blocks without an unwind.
+            let is_same = store.header(last.number)?.is_some_and(|now| now.hash() == last.hash);
+            if is_same && last.number < first_replaced {
                 break;
             }
             self.next_block = last.number;
             let logs = self.reported.pop_back().map(|block| block.logs).unwrap_or_default();
             self.removed.extend(logs.into_iter().rev().map(|log| Log { removed: true, ..log }));
         }
-        self.next_block = self.next_block.min(api.store.head_number() + 1);
+        self.next_block = self.next_block.min(first_replaced).min(store.head_number() + 1);
+        self.unwind_count = count;
         Ok(())
     }
 

@@ -54,6 +54,26 @@ async fn a_client_is_told_when_a_block_was_replaced() {
 }
 
 #[tokio::test]
+async fn a_block_that_is_unwound_and_comes_again_is_reported_again() {
+    let (_said, finality) = watch::channel(Finality::default());
+    let node = node_with(|config| config.finality = Some(finality)).await;
+    let store = node.deploy(0, STORE);
+    let logs = node.client.result("eth_newFilter", json!([{}])).await;
+    let blocks = node.client.result("eth_newBlockFilter", json!([])).await;
+    let hash = node.append(&[call(1, store, &[5; 32])]).hash();
+    let log = poll(&node, &logs).await.remove(0);
+    assert_eq!(poll(&node, &blocks).await, [json!(hash)]);
+
+    node.take_back();
+    assert_eq!(node.append(&[call(1, store, &[5; 32])]).hash(), hash);
+    let mut removed = log.clone();
+    removed["removed"] = json!(true);
+    assert_eq!(poll(&node, &logs).await, [removed, log]);
+    assert_eq!(poll(&node, &blocks).await, [json!(hash)]);
+    assert_eq!(poll(&node, &logs).await, Vec::<Value>::new());
+}
+
+#[tokio::test]
 async fn blocks_that_replace_those_from_before_a_filter_are_reported() {
     let (_said, finality) = watch::channel(Finality::default());
     let node = node_with(|config| config.finality = Some(finality)).await;

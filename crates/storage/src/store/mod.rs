@@ -638,6 +638,7 @@ impl Store {
         let applied = new.durable.read().applied.clone();
         let settings = stored_settings(&inner.genesis, &new)?;
         let development = Arc::new(new.chain.development()?);
+        new.unwinds.continue_from(&old.unwinds);
         *inner.database.write() = Arc::new(new);
         *inner.settings.write() = settings;
         *inner.development.write() = development;

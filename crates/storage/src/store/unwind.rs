@@ -5,7 +5,7 @@
 //! it takes shards back that are ahead.
 
 use crate::{
-    AppliedStep, StorageError,
+    AppliedStep, StorageError, Store,
     chain::ChainMeta,
     store::{database::Database, persist::net_pool_effects},
 };
@@ -16,31 +16,62 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// The heights that the chain went back to, oldest first: a view of a block that is no more says so.
+/// Counts the unwinds of the chain. Neither height nor hash shows that a block was unwound: the same block may come again.
 #[derive(Debug, Default)]
 pub(crate) struct Unwinds {
     count: AtomicUsize,
-    heights: parking_lot::RwLock<Vec<u64>>,
+    /// The number and the target of each unwind that no later one has reached or passed. Both ascend.
+    lowest: parking_lot::RwLock<Vec<(usize, u64)>>,
 }
 
 impl Unwinds {
-    /// How many there were.
+    /// The number of unwinds so far.
     pub(crate) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    fn push(&self, to: u64) {
-        let mut heights = self.heights.write();
-        heights.push(to);
-        self.count.store(heights.len(), Ordering::Release);
+    /// Continues the count of a database that this one replaces.
+    pub(crate) fn continue_from(&self, earlier: &Self) {
+        self.lowest.write().clone_from(&earlier.lowest.read());
+        self.count.store(earlier.count(), Ordering::Release);
     }
 
-    /// Whether block `number`, which was there after the first `since` unwinds, is there still.
-    pub(crate) fn check(&self, since: usize, number: u64) -> Result<(), StateError> {
-        if self.count() == since || self.heights.read()[since..].iter().all(|to| *to >= number) {
-            return Ok(());
+    fn push(&self, to: u64) {
+        let mut lowest = self.lowest.write();
+        let below = lowest.partition_point(|(_, target)| *target < to);
+        lowest.truncate(below);
+        lowest.push((self.count() + 1, to));
+        self.count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// The lowest target of the unwinds after the first `count`.
+    fn lowest_since(&self, count: usize) -> Option<u64> {
+        if self.count() == count {
+            return None;
         }
-        Err(StateError::UnknownBlock(number))
+        let lowest = self.lowest.read();
+        lowest.get(lowest.partition_point(|(number, _)| *number <= count)).map(|(_, to)| *to)
+    }
+
+    /// Fails if block `number` was unwound after the first `since` unwinds.
+    pub(crate) fn check(&self, since: usize, number: u64) -> Result<(), StateError> {
+        match self.lowest_since(since) {
+            Some(to) if to < number => Err(StateError::UnknownBlock(number)),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Store {
+    /// The number of unwinds since the store was opened. An unwind counts from before it changes anything.
+    pub fn unwind_count(&self) -> usize {
+        self.database().unwinds.count()
+    }
+
+    /// The lowest block that the chain was unwound to since [`Self::unwind_count`] returned `count`. The blocks above it were
+    /// replaced, also where they have the same hashes again.
+    pub fn unwound_since(&self, count: usize) -> Option<u64> {
+        self.database().unwinds.lowest_since(count)
     }
 }
 
@@ -131,4 +162,22 @@ impl Database {
 
 fn missing_block() -> StorageError {
     StorageError::corrupt("headers", "a block is missing")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_target_is_known_since_every_count_in_little_memory() {
+        let (unwinds, targets) = (Unwinds::default(), [5, 7, 7, 3, 9, 4, 4, 8]);
+        for (done, to) in (1..).zip(targets) {
+            unwinds.push(to);
+            for count in 0..=done {
+                assert_eq!(unwinds.lowest_since(count), targets[count..done].iter().min().copied());
+            }
+        }
+        (0..1000).for_each(|_| unwinds.push(4));
+        assert_eq!(unwinds.lowest.read().len(), 2);
+    }
 }
