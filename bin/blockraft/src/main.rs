@@ -1,7 +1,7 @@
 //! BlockRaFT: one logical Ethereum node made of several machines.
 //!
-//! The one binary. Each command is a file; what they share is in `cli.rs` (flags), `accounts.rs` (dev
-//! keys), `banner.rs` (what a newcomer sees) and `output.rs` (the only place that prints).
+//! The one binary. `cli/` defines the command line, and each command is a file of `commands/`, `development/` or
+//! `conformance/`. Only `system/output.rs` prints.
 
 mod accounts;
 mod cli;
@@ -13,9 +13,10 @@ mod reference;
 mod system;
 mod version;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use cli::{Cli, Command, without_stray_variables};
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode};
+use system::ownership::OwnerGuard;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -23,11 +24,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let matches = without_stray_variables(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let _owner = datadir(&matches).and_then(|datadir| OwnerGuard::of(datadir));
     let result = match cli.command {
         Command::Dev(args) => development::dev::run(args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),
         Command::Devnet(args) => development::devnet::run(args, cli.output),
         Command::Node(args) => commands::node::run(*args),
+        Command::Genesis(args) => commands::genesis::run(&args, cli.output),
         Command::Init(args) => commands::init::run(args, cli.output),
         Command::Import(args) => commands::import::run(args, cli.output),
         Command::Export(args) => commands::export::run(args, cli.output),
@@ -52,5 +55,13 @@ fn main() -> ExitCode {
             system::output::error(&error, cli.output);
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Returns the `--datadir` of the chosen command, if it has one.
+fn datadir(matches: &ArgMatches) -> Option<&PathBuf> {
+    match matches.subcommand() {
+        Some((_, inner)) => datadir(inner),
+        None => matches.try_get_one("datadir").ok()?,
     }
 }

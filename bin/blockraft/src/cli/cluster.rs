@@ -5,7 +5,7 @@ use anyhow::{Context, bail};
 use blockraft_node::{Security, TlsOptions};
 use blockraft_primitives::NodeId;
 use clap::{Args, Subcommand};
-use std::path::PathBuf;
+use std::{net::SocketAddr, path::PathBuf};
 
 /// `blockraft status`
 #[derive(Debug, Args)]
@@ -13,6 +13,9 @@ pub(crate) struct StatusArgs {
     /// RPC address of any node.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     pub(crate) rpc: String,
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
     /// Exit with code 5 unless the node is ready (`GET /readyz`): for health checks without a shell.
     #[arg(long)]
     pub(crate) ready: bool,
@@ -116,15 +119,16 @@ pub(crate) enum MemberCommand {
     /// Add a node. It receives the chain and has no vote yet.
     Add {
         /// The new member, `id=raft-host:port/rpc-host:port`.
-        #[arg(value_parser = parse_member)]
+        #[arg(value_parser = parse_new_member)]
         member: MemberArg,
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Give a vote to a member that has caught up.
+    /// Give a vote to members that have caught up.
     Promote {
-        /// Its id.
-        id: NodeId,
+        /// Their ids.
+        #[arg(value_name = "ID", required = true, value_delimiter = ',')]
+        ids: Vec<NodeId>,
         #[command(flatten)]
         node: RunningNodeArgs,
     },
@@ -144,11 +148,28 @@ pub(crate) enum MemberCommand {
     },
 }
 
+/// Parses a member whose address the others must be able to dial.
+fn parse_new_member(text: &str) -> Result<MemberArg, String> {
+    let member = parse_member(text)?;
+    for address in [&member.raft_addr, &member.rpc_addr] {
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        if host.contains(':') && !host.starts_with('[') {
+            return Err(format!("an IPv6 address needs brackets: [{host}]:{port}"));
+        }
+        if address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
+            return Err(format!(
+                "{address} is an address to listen on: give the name or address at which others reach that machine"
+            ));
+        }
+    }
+    Ok(member)
+}
+
 /// The node that carries out an operator's command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RunningNodeArgs {
-    /// Data directory of any running member, on this machine.
-    #[arg(long, env = "BLOCKRAFT_DATADIR")]
+    /// Data directory of any running member, on this machine. The default is the packaged service's.
+    #[arg(long, env = "BLOCKRAFT_DATADIR", default_value = "/var/lib/blockraft")]
     pub(crate) datadir: PathBuf,
 }
 

@@ -6,6 +6,7 @@ mod cluster;
 pub(crate) mod config_file;
 mod db;
 mod development;
+mod genesis;
 mod node;
 mod settings;
 mod terminal;
@@ -19,6 +20,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
+pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
 pub(crate) use settings::SettingsCommand;
 pub(crate) use terminal::{CompletionsArgs, ManArgs, TopArgs};
@@ -53,6 +55,8 @@ pub(crate) enum Command {
     Devnet(DevnetArgs),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
+    /// Write the genesis file of a new chain.
+    Genesis(GenesisArgs),
     /// Prepare a data directory from a genesis file.
     Init(InitArgs),
     /// Import a chain file into a data directory; every block is checked and executed.

@@ -10,6 +10,9 @@ pub(crate) struct TopArgs {
     /// RPC address of any node. If it stops answering, another member is asked.
     #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
     pub(crate) rpc: String,
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
 }
 
 /// `blockraft completions`

@@ -4,7 +4,10 @@
 
 use crate::{
     cli::{CaArgs, CertArgs, ClusterCommand, DEFAULT_CLUSTER_NAME},
-    system::output::{self, OutputFormat},
+    system::{
+        output::{self, OutputFormat},
+        text_file,
+    },
 };
 use anyhow::{Context, ensure};
 use blockraft_primitives::NodeId;
@@ -55,7 +58,7 @@ fn run_ca(args: &CaArgs, format: OutputFormat) -> anyhow::Result<()> {
              next, a certificate for each member:\n  blockraft cluster cert --dir {} --node-id 1,2,3",
             cert.display(),
             key.display(),
-            dir.display(),
+            output::shell_word(dir),
         )),
     }
     Ok(())
@@ -130,14 +133,17 @@ fn make_certificates(dir: &Path, ids: &[NodeId], days: u32) -> anyhow::Result<Ve
     }
     let read = |name: &str| {
         let path = dir.join(name);
-        let text = fs::read_to_string(&path);
+        let text = text_file::read(&path);
         text.with_context(|| {
             format!("cannot read {}: `blockraft cluster ca` makes it", path.display())
         })
     };
-    let (ca, ca_key) = (read(CA_CERT)?, KeyPair::from_pem(&read(CA_KEY)?).context(CA_KEY)?);
+    let (ca, ca_key) = (read(CA_CERT)?, KeyPair::from_pem(&read(CA_KEY)?));
+    let ca_key = ca_key.with_context(|| {
+        format!("{CA_KEY} is no key in PKCS#8 form: `openssl pkcs8 -topk8 -nocrypt -in {CA_KEY}` converts others")
+    })?;
     let issuer = Issuer::from_ca_cert_pem(&ca, ca_key).context(CA_CERT)?;
-    let cluster_name = cluster_name_of(&ca).context(CA_CERT)?;
+    let cluster_name = check_authority(&ca).context(CA_CERT)?;
     let mut made = Vec::new();
     for id in ids {
         ensure!(*id > 0, "a node id is 1 or more");
@@ -182,9 +188,15 @@ fn params(
     Ok(params)
 }
 
-fn cluster_name_of(ca: &str) -> anyhow::Result<String> {
+/// Returns the cluster's name in the authority's certificate, which must not have expired.
+fn check_authority(ca: &str) -> anyhow::Result<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(ca.as_bytes())?;
     let cert = pem.parse_x509()?;
+    let end = cert.validity().not_after;
+    ensure!(
+        cert.validity().time_to_expiration().is_some(),
+        "the authority is not valid now (it ends {end}), so members would refuse its certificates: docs/operate/certificates.md says how to replace it"
+    );
     let name = cert.subject().iter_organization().next().and_then(|name| name.as_str().ok());
     Ok(name.unwrap_or("blockraft").to_owned())
 }

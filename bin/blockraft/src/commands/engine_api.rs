@@ -1,13 +1,16 @@
 //! The Engine API's settings, and the secret that node and consensus client share.
 
-use crate::{cli::AuthRpcArgs, system::output};
+use crate::{
+    cli::AuthRpcArgs,
+    system::{output, text_file},
+};
 use alloy_primitives::B256;
 use anyhow::Context;
 use blockraft_node::{EngineApiConfig, JwtSecret};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// The port of the specification.
@@ -23,17 +26,23 @@ pub(crate) fn config(
     if !args.is_on() {
         return Ok(None);
     }
-    let address = args.addr.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let secret = match &args.jwtsecret {
-        Some(path) => secret(path)?,
-        None => secret(&datadir.join(SECRET_FILE))?,
-    };
+    let secret = secret(&secret_file(args, datadir))?;
     Ok(Some(EngineApiConfig {
-        listen: SocketAddr::new(address, args.port.unwrap_or(PORT)),
+        listen: address(args),
         secret,
         virtual_hosts: args.vhosts.clone().unwrap_or_default(),
         commit: format!("0x{:0<8}", env!("BLOCKRAFT_COMMIT")),
     }))
+}
+
+/// Returns the address that the Engine API listens on.
+pub(crate) fn address(args: &AuthRpcArgs) -> SocketAddr {
+    SocketAddr::new(args.addr.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), args.port.unwrap_or(PORT))
+}
+
+/// Returns the file of the secret.
+pub(crate) fn secret_file(args: &AuthRpcArgs, datadir: &Path) -> PathBuf {
+    args.jwtsecret.clone().unwrap_or_else(|| datadir.join(SECRET_FILE))
 }
 
 /// The settings that the nodes of a devnet in `root` have in common: one secret, which exists from now on.
@@ -41,7 +50,7 @@ pub(crate) fn shared(args: &AuthRpcArgs, root: &Path) -> anyhow::Result<AuthRpcA
     let Some(config) = config(args, root)? else { return Ok(AuthRpcArgs::default()) };
     Ok(AuthRpcArgs {
         port: Some(config.listen.port()),
-        jwtsecret: Some(args.jwtsecret.clone().unwrap_or_else(|| root.join(SECRET_FILE))),
+        jwtsecret: Some(secret_file(args, root)),
         ..args.clone()
     })
 }
@@ -56,7 +65,7 @@ pub(crate) fn of_node(shared: &AuthRpcArgs, offset: u16) -> anyhow::Result<AuthR
 
 /// Reads the secret, or makes one where there is none.
 fn secret(path: &Path) -> anyhow::Result<JwtSecret> {
-    match fs::read_to_string(path) {
+    match text_file::read(path) {
         Ok(text) => JwtSecret::from_hex(&text).with_context(|| path.display().to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => make_secret(path),
         Err(error) => {
@@ -105,6 +114,9 @@ mod tests {
         assert_eq!(made.secret, read.secret);
         let path = datadir.path().join(SECRET_FILE);
         assert_eq!(fs::read_to_string(&path).unwrap(), made.secret.to_hex());
+
+        fs::write(&path, format!("\u{feff}{}\r\n", made.secret.to_hex())).unwrap();
+        assert_eq!(config(&args, datadir.path()).unwrap().unwrap().secret, made.secret);
 
         fs::write(&path, "0x12").unwrap();
         let refused = config(&args, datadir.path()).unwrap_err();

@@ -11,17 +11,21 @@ use crate::{
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{B256, keccak256};
 use anyhow::Context;
-use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_primitives::{ClusterGenesis, KeyEffect, KeyFinding, NodeId};
 use blockraft_storage::{Identity, StorageError, has_chain};
 use std::{
     fs::{self, File},
     net::SocketAddr,
     path::Path,
     process::ExitCode,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 /// The genesis of `dev` and `devnet` when none is named.
-const DEV_GENESIS: &str = include_str!("../../../../genesis/dev.json");
+pub(crate) const DEV_GENESIS: &str = include_str!("../../../../genesis/dev.json");
+
+/// The file of a data directory that names its cluster, unless that has the default name.
+const CLUSTER_NAME_FILE: &str = "cluster-name";
 
 /// A longer genesis file takes seconds to read.
 const LARGE_GENESIS_BYTES: u64 = 50 << 20;
@@ -32,6 +36,13 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     let genesis = prepare_from(&datadir, &file, node_id, &cluster_name)?;
     if let Some(warning) = missing_contracts(&genesis) {
         output::progress(&warning);
+    }
+    if genesis.genesis.config.london_block.is_none() {
+        output::progress(&format!(
+            "warning: this chain has the rules of {:?} and never reaches London, so most of today's contracts and wallets \
+             fail on it: `blockraft genesis` writes a file with current forks",
+            genesis.spec.fork_of(&genesis.header)
+        ));
     }
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({
@@ -51,7 +62,7 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
             genesis.spec.chain_id,
             genesis.hash(),
             genesis.header.state_root,
-            datadir.display(),
+            output::shell_word(&datadir),
         )),
     }
     Ok(ExitCode::SUCCESS)
@@ -69,7 +80,28 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
             bytes >> 20
         ));
     }
-    ClusterGenesis::from_file(file).with_context(|| path.display().to_string())
+    let genesis = ClusterGenesis::from_file(file).with_context(|| path.display().to_string())?;
+    for finding in review(&genesis) {
+        output::progress(&format!("warning: {}: {finding}", path.display()));
+    }
+    Ok(genesis)
+}
+
+#[expect(clippy::disallowed_methods, reason = "a fork far ahead is harmless")]
+fn review(genesis: &ClusterGenesis) -> Vec<KeyFinding> {
+    genesis.review(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+}
+
+/// Fails if the genesis describes a chain that this release would not make.
+fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
+    let mut refused =
+        review(genesis).into_iter().filter(|finding| finding.effect == KeyEffect::Refused);
+    let Some(finding) = refused.next() else { return Ok(()) };
+    anyhow::bail!(
+        "the genesis is refused: {finding}. Change the file; to join a chain that has begun with it, add \
+         \"ignoredKeys\": [{:?}] to `config.blockraft`",
+        finding.key
+    )
 }
 
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing directory keeps its own; the
@@ -148,7 +180,7 @@ pub(crate) fn development_genesis(
 }
 
 /// Activates the forks up to `newest` from block 0, and no later one.
-fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
+pub(crate) fn set_hardfork(config: &mut ChainConfig, newest: Hardfork) {
     let from_genesis = |fork| (fork as u8 <= newest as u8).then_some(0);
     config.shanghai_time = from_genesis(Hardfork::Shanghai);
     config.cancun_time = from_genesis(Hardfork::Cancun);
@@ -200,7 +232,7 @@ fn missing_contracts(genesis: &ClusterGenesis) -> Option<String> {
     (!missing.is_empty()).then(|| {
         format!(
             "warning: the genesis file has no code at {}, which blocks of its forks call: other clients take \
-             such blocks for invalid",
+             such blocks for invalid. `blockraft settings set --install-contracts` installs them on the running chain",
             missing.join(", ")
         )
     })
@@ -213,6 +245,10 @@ pub(crate) fn prepare(
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<()> {
+    if !has_chain(datadir) {
+        check_keys(genesis)?;
+    }
+    ensure_no_dangling_link(datadir)?;
     let earlier = genesis.of_first_release().filter(|earlier| {
         let there = blockraft_storage::read_rules(datadir, earlier.header.state_root);
         there.is_ok_and(|there| there.hash() == earlier.hash())
@@ -228,7 +264,19 @@ pub(crate) fn prepare(
         };
         anyhow::Error::new(error)
             .context(format!("cannot initialise {}{others}", datadir.display()))
-    })
+    })?;
+    record_cluster_name(datadir, cluster_name)
+}
+
+fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
+    match fs::read_link(datadir) {
+        Ok(target) if !datadir.exists() => anyhow::bail!(
+            "{} is a link to {}, which does not exist: mount that disk, or make the folder",
+            datadir.display(),
+            target.display()
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// The differences between a directory's genesis and this one, as text.
@@ -257,12 +305,33 @@ pub(crate) fn identity(
     Ok(Identity { cluster_id: cluster_id(genesis, cluster_name), node_id })
 }
 
-/// The flag that a node needs beside its genesis file to join the cluster of a data directory.
-pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<&'static str> {
+/// Returns the flag that a node needs beside its genesis file to join the cluster of a data directory.
+pub(crate) fn cluster_flag(datadir: &Path) -> anyhow::Result<String> {
     let genesis = blockraft_storage::read_genesis(datadir)?.context("no genesis")?;
-    let identity = blockraft_storage::read_identity(datadir)?;
-    let is_default = identity.cluster_id == cluster_id(&genesis, DEFAULT_CLUSTER_NAME);
-    Ok(if is_default { "" } else { " --cluster-name THE-CLUSTERS-NAME" })
+    let name = cluster_name(datadir);
+    let is_right =
+        blockraft_storage::read_identity(datadir)?.cluster_id == cluster_id(&genesis, &name);
+    Ok(match (is_right, name == DEFAULT_CLUSTER_NAME) {
+        (true, true) => String::new(),
+        (true, false) => format!(" --cluster-name {}", output::shell_word(name)),
+        // Earlier releases did not record the name.
+        (false, _) => " --cluster-name THE-CLUSTERS-NAME".to_owned(),
+    })
+}
+
+/// Returns the name that a data directory has recorded for its cluster, or the default.
+pub(crate) fn cluster_name(datadir: &Path) -> String {
+    fs::read_to_string(datadir.join(CLUSTER_NAME_FILE))
+        .unwrap_or_else(|_| DEFAULT_CLUSTER_NAME.to_owned())
+}
+
+/// Records the name of a directory's cluster. The identity holds only a hash of it.
+pub(crate) fn record_cluster_name(datadir: &Path, name: &str) -> anyhow::Result<()> {
+    let path = datadir.join(CLUSTER_NAME_FILE);
+    if cluster_name(datadir) == name {
+        return Ok(());
+    }
+    fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// The address to listen on for a member with this public address: all addresses of the host if that is a name.

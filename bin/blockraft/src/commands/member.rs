@@ -9,6 +9,7 @@ use crate::{
     },
     system::output::{self, OutputFormat},
 };
+use anyhow::Context;
 use blockraft_node::{membership::Command, operator::change_members};
 use blockraft_rpc::ClusterStatus;
 use std::{path::Path, process::ExitCode};
@@ -20,7 +21,14 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
             let (id, raft_addr, rpc_addr) = (member.id, member.raft_addr, member.rpc_addr);
             (Command::Add { id, raft_addr, rpc_addr }, node)
         }
-        MemberCommand::Promote { id, node } => (Command::Promote { id }, node),
+        MemberCommand::Promote { mut ids, node } => {
+            let last = ids.pop().context("no id")?;
+            // Raft changes its voters one at a time.
+            for id in ids {
+                runtime()?.block_on(change_members(&node.datadir, Command::Promote { id }))?;
+            }
+            (Command::Promote { id: last }, node)
+        }
         MemberCommand::Remove { id, node } => (Command::Remove { id }, node),
         MemberCommand::MoveLeader { id, node } => (Command::MoveLeader { to: id }, node),
     };
@@ -37,15 +45,16 @@ fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::R
     let mut out = String::new();
     write_members(&mut out, cluster)?;
     out.truncate(out.trim_end().len());
-    let name = cluster_flag(datadir)?;
-    let datadir = datadir.display();
     match command {
         Command::List | Command::Promote { .. } | Command::MoveLeader { .. } => {}
         Command::Add { id, raft_addr, rpc_addr } => {
-            let (raft, rpc) = (listening(raft_addr), listening(rpc_addr));
+            let [raft, rpc] =
+                [raft_addr, rpc_addr].map(|address| output::shell_word(listening(address)));
+            let (name, genesis) = (cluster_flag(datadir)?, datadir.join("genesis.json"));
+            let (genesis, datadir) = (genesis.display(), output::shell_word(datadir));
             out += &format!(
-                "\n\nnext, on the new member's machine, with the cluster's genesis file (every data directory has it):\n  \
-                 blockraft node --node-id {id} --genesis {datadir}/genesis.json --datadir NEW-DATADIR \\\n    \
+                "\n\nnext, copy {genesis} to the new member's machine, and run there:\n  \
+                 blockraft node --node-id {id} --genesis genesis.json --datadir node-{id} \\\n    \
                  --raft-addr {raft} --rpc-addr {rpc} --bootstrap false{name}\n\
                  if the members have certificates, first make one for it, where ca.key is:\n  \
                  blockraft cluster cert --dir CERTIFICATES --node-id {id}\n\

@@ -4,6 +4,7 @@ pub(crate) mod certificates;
 pub(crate) mod db;
 pub(crate) mod engine_api;
 pub(crate) mod export;
+pub(crate) mod genesis;
 pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod manual;

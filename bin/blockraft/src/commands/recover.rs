@@ -2,7 +2,7 @@
 
 use crate::{
     cli::RecoverArgs,
-    commands::init::cluster_id,
+    commands::init::{cluster_id, record_cluster_name},
     system::output::{self, OutputFormat},
 };
 use blockraft_node::maintenance::{self, Maintenance, StoreOptions};
@@ -20,6 +20,7 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
             "the cluster has the name {name} already: with another one, members that come back cannot go on as the old cluster"
         );
         maintenance::found_cluster(&mut maintenance, &survivor, cluster_id)?;
+        record_cluster_name(datadir, name)?;
     }
     let id = node_number(maintenance.identity().node_id);
     let (last, block) = (survivor.last, maintenance.head().number);
@@ -46,11 +47,11 @@ pub(crate) fn run(args: &RecoverArgs, format: OutputFormat) -> anyhow::Result<Ex
 
 /// The next steps for the operator.
 fn next(args: &RecoverArgs) -> String {
-    let datadir = args.datadir.display();
+    let datadir = output::shell_word(&args.datadir);
     match args.cluster_name.as_ref().filter(|_| args.force_new_cluster) {
         Some(name) => format!(
-            "It is the only member of cluster {name} now. Start it without --members, and with --cluster-name {name} if it is\n\
-             given a genesis file. Then take others in, one by one, and start each with an empty data directory only after it\n\
+            "It is the only member of cluster {name} now. Start it without --members and --cluster-name.\n\
+             Then take others in, one by one, and start each with an empty data directory only after it\n\
              was added: blockraft member add --help"
         ),
         None => format!(

@@ -3,22 +3,16 @@
 use crate::{
     cli::StatusArgs,
     commands::node::runtime,
-    system::output::{self, OutputFormat, alarm, bold, dim, styled},
+    system::{
+        client::Endpoint,
+        output::{self, OutputFormat, alarm, bold, dim, printable, styled},
+    },
 };
-use anyhow::Context;
 use blockraft_rpc::{ClusterStatus, NodeStatus};
-use jsonrpsee::{
-    core::client::ClientT,
-    http_client::{HttpClientBuilder, HttpRequest},
-    rpc_params,
-};
+use jsonrpsee::{core::client::ClientT, rpc_params};
 use serde::{Deserialize, Serialize};
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::time::timeout;
 
 /// Exit code if the node cannot be reached, as in etcdctl.
 const EXIT_UNREACHABLE: u8 = 2;
@@ -26,8 +20,6 @@ const EXIT_UNREACHABLE: u8 = 2;
 const EXIT_UNHEALTHY: u8 = 5;
 /// How long a node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that are read of an answer of `/readyz`.
-const PROBE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The verdict of `GET /readyz`.
 #[derive(Deserialize, Serialize)]
@@ -53,11 +45,13 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
 
 /// Prints what the node says, and returns whether it is healthy.
 async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool> {
+    let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
+    timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
     let readiness = match args.ready {
-        true => timeout(ANSWER_TIMEOUT, probe(&args.rpc)).await??,
+        true => timeout(ANSWER_TIMEOUT, probe(&node)).await??,
         false => None,
     };
-    let status = match (fetch(&args.rpc).await, &readiness) {
+    let status = match (request(&node).await, &readiness) {
         (Ok(status), _) => status,
         (Err(error), None) => return Err(error),
         // `--http.api` may leave the method out.
@@ -66,7 +60,10 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
                 OutputFormat::Json => output::print_json(readiness),
                 OutputFormat::Text if readiness.ready => output::print("ready"),
                 OutputFormat::Text => {
-                    output::print(&format!("not ready: {}", readiness.reasons.join("; ")));
+                    output::print(&format!(
+                        "not ready: {}",
+                        printable(&readiness.reasons.join("; "))
+                    ));
                 }
             }
             return Ok(readiness.ready);
@@ -83,30 +80,20 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
     })
 }
 
-/// Asks `GET /readyz`. Returns `None` where a proxy refuses it, and for HTTPS: the only client with TLS here speaks JSON-RPC.
-async fn probe(url: &str) -> anyhow::Result<Option<Readiness>> {
-    let request = HttpRequest::get(url).body(()).context("not an HTTP address")?;
-    let uri = request.uri();
-    let (Some("http"), Some(host)) = (uri.scheme_str(), uri.host()) else { return Ok(None) };
-    let address = format!("{host}:{}", uri.port_u16().unwrap_or(80));
-    let path = uri.path().trim_end_matches('/');
-    let mut stream = TcpStream::connect(&address).await?;
-    // An answer in HTTP/1.0 has no chunks, and ends with its connection.
-    let request = format!("GET {path}/readyz HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(PROBE_BYTES_MAX).read_to_end(&mut answer).await?;
-    let answer = String::from_utf8_lossy(&answer);
-    Ok(answer.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()))
+/// Asks `GET /readyz`. Returns `None` where a proxy refuses it.
+async fn probe(node: &Endpoint) -> anyhow::Result<Option<Readiness>> {
+    let response = node.get("/readyz").await?;
+    let response = String::from_utf8_lossy(&response);
+    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()))
 }
 
-/// Asks one node.
+/// Returns the status of the node at a plain HTTP address.
 pub(crate) async fn fetch(url: &str) -> anyhow::Result<NodeStatus> {
-    let client = HttpClientBuilder::default()
-        .request_timeout(ANSWER_TIMEOUT)
-        .build(url)
-        .with_context(|| format!("{url} is not an HTTP address"))?;
-    Ok(client.request("blockraft_status", rpc_params![]).await?)
+    request(&Endpoint::new(url, None)?).await
+}
+
+async fn request(node: &Endpoint) -> anyhow::Result<NodeStatus> {
+    Ok(node.client(ANSWER_TIMEOUT)?.request("blockraft_status", rpc_params![]).await?)
 }
 
 fn table(status: &NodeStatus) -> String {
@@ -121,7 +108,13 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         Some(id) => styled(&format!("node {id}"), bold),
         None => styled("none", alarm),
     };
-    writeln!(out, "Node {} ({}), {}", cluster.node_id, cluster.role, status.client_version)?;
+    writeln!(
+        out,
+        "Node {} ({}), {}",
+        cluster.node_id,
+        cluster.role,
+        printable(&status.client_version)
+    )?;
     writeln!(out, "Leader     {leader}, term {}", cluster.term)?;
     writeln!(out, "Block      {}  {}", status.block_number, status.block_hash)?;
     writeln!(
@@ -137,7 +130,7 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         write!(
             out,
             "\nThe leader knows every member's lag: blockraft status --rpc http://{}",
-            leader.rpc_addr
+            printable(&leader.rpc_addr)
         )?;
     }
     Ok(())
@@ -165,7 +158,9 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
         writeln!(
             out,
             "{:>4}  {role}  {:<21}  {:<21}  {lag}{silence}",
-            member.id, member.raft_addr, member.rpc_addr
+            member.id,
+            printable(&member.raft_addr),
+            printable(&member.rpc_addr)
         )?;
     }
     Ok(())

@@ -5,12 +5,15 @@ mod view;
 use crate::{
     cli::TopArgs,
     commands::node::runtime,
-    system::output::{self, OutputFormat},
+    system::{
+        client::Endpoint,
+        output::{self, OutputFormat},
+    },
 };
 use anyhow::Context;
 use blockraft_primitives::limits::TIMELINE_BLOCK_COUNT_MAX;
 use blockraft_rpc::{BlockReport, ClusterReport};
-use jsonrpsee::{core::client::ClientT, http_client::HttpClientBuilder, rpc_params};
+use jsonrpsee::{core::client::ClientT, rpc_params};
 use ratatui::{
     Terminal,
     backend::TestBackend,
@@ -18,9 +21,11 @@ use ratatui::{
 };
 use std::{
     io::{self, IsTerminal},
+    path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
 };
+use tokio::time::timeout;
 
 /// Time between two looks at the cluster.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +38,7 @@ const PIPE_SIZE: (u16, u16) = (110, 36);
 
 pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
-    let mut watched = WatchState::new(&args.rpc);
+    let mut watched = WatchState { cacert: args.cacert.clone(), ..WatchState::new(&args.rpc) };
     runtime.block_on(watched.ask()).with_context(|| {
         format!("no report from {}: name a running node with --rpc", watched.rpc)
     })?;
@@ -57,6 +62,7 @@ struct WatchState {
     home: String,
     /// The address that is asked.
     rpc: String,
+    cacert: Option<PathBuf>,
     report: ClusterReport,
     /// Blocks of this and earlier reports, oldest first.
     blocks: Vec<BlockReport>,
@@ -67,14 +73,20 @@ struct WatchState {
 impl WatchState {
     fn new(rpc: &str) -> Self {
         let report = ClusterReport::default();
-        Self { home: rpc.to_owned(), rpc: rpc.to_owned(), report, blocks: Vec::new(), lost: None }
+        Self {
+            home: rpc.to_owned(),
+            rpc: rpc.to_owned(),
+            cacert: None,
+            report,
+            blocks: Vec::new(),
+            lost: None,
+        }
     }
 
     async fn ask(&mut self) -> anyhow::Result<()> {
-        let client = HttpClientBuilder::default()
-            .request_timeout(ANSWER_TIMEOUT)
-            .build(&self.rpc)
-            .with_context(|| format!("{} is not an HTTP address", self.rpc))?;
+        let mut node = Endpoint::new(&self.rpc, self.cacert.as_deref())?;
+        timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
+        let client = node.client(ANSWER_TIMEOUT)?;
         let known = self.report.blocks.last().map_or(0, |block| block.sequence);
         let mut report: ClusterReport =
             client.request("blockraft_clusterReport", rpc_params![known]).await?;

@@ -1,9 +1,10 @@
 //! The files of the RPC port's certificate.
 
+use super::text_file;
 use anyhow::bail;
 use blockraft_node::{Certificate, CertificateSource};
 use std::{
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -25,5 +26,5 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     let named = |error: io::Error| {
         io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
     };
-    fs::read(path).map_err(named)
+    text_file::read(path).map(String::into_bytes).map_err(named)
 }

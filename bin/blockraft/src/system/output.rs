@@ -5,6 +5,7 @@ use ratatui::crossterm::style::{ContentStyle, Stylize};
 use serde::Serialize;
 use std::{
     env,
+    ffi::OsStr,
     io::{self, ErrorKind, IsTerminal, Write},
 };
 
@@ -40,6 +41,29 @@ pub(crate) fn print_json(value: &impl Serialize) {
     print(&serde_json::to_string_pretty(value).expect("results have string keys"));
 }
 
+/// Returns text from another machine with its control characters escaped, so that a terminal shows them and obeys none.
+pub(crate) fn printable(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        // Overrides of the writing direction can reorder the rest of a line.
+        match c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            true => escaped.extend(c.escape_default()),
+            false => escaped.push(c),
+        }
+    }
+    escaped
+}
+
+/// Returns a path or name as one word of a command that is printed for pasting.
+pub(crate) fn shell_word(word: impl AsRef<OsStr>) -> String {
+    let word = printable(&word.as_ref().to_string_lossy());
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:=,+@".contains(c);
+    match !word.is_empty() && word.chars().all(is_plain) {
+        true => word,
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
+
 /// Text in a style where a person looks at the result: plain in a pipe or a file, and with `NO_COLOR`.
 pub(crate) fn styled(text: &str, style: impl FnOnce(ContentStyle) -> ContentStyle) -> String {
     let is_watched = io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none();
@@ -70,7 +94,10 @@ pub(crate) fn progress(text: &str) {
 pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
     let text = reasons(error);
     match format {
-        OutputFormat::Text => progress(&format!("error: {text}")),
+        OutputFormat::Text => {
+            let lines: Vec<_> = text.lines().map(printable).collect();
+            progress(&format!("error: {}", lines.join("\n")));
+        }
         OutputFormat::Json => progress(&serde_json::json!({ "error": text }).to_string()),
     }
 }
@@ -92,6 +119,13 @@ fn reasons(error: &anyhow::Error) -> String {
 mod tests {
     use super::*;
     use anyhow::Context;
+
+    #[test]
+    fn text_of_others_stays_text() {
+        assert_eq!(printable("é\u{1b}[2J\r\n\u{9b}"), r"é\u{1b}[2J\r\n\u{9b}");
+        let words = ["/var/lib/blockraft", "my chain", "it's $(x)", ""].map(shell_word);
+        assert_eq!(words, ["/var/lib/blockraft", "'my chain'", r"'it'\''s $(x)'", "''"]);
+    }
 
     #[test]
     fn a_cause_is_told_once() {

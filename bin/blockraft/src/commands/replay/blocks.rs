@@ -2,6 +2,7 @@
 //! earlier blocks there or in the folders above.
 
 use super::pre_state::{PreAccount, PreState};
+use crate::system::text_file;
 use alloy_consensus::Header;
 use alloy_hardforks::ethereum::mainnet::MAINNET_SPURIOUS_DRAGON_BLOCK;
 use alloy_primitives::{Address, B256, Bytes};
@@ -193,11 +194,11 @@ fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = match fs::read(path) {
+    let text = match text_file::read(path) {
         Ok(text) => text,
         Err(error) => bail!("{}: {error}", path.display()),
     };
-    serde_json::from_slice(&text).with_context(|| format!("{} does not parse", path.display()))
+    serde_json::from_str(&text).with_context(|| format!("{} does not parse", path.display()))
 }
 
 #[cfg(test)]

@@ -1,0 +1,168 @@
+//! Reaches a node's RPC port for `status` and `top`, with or without TLS.
+
+use super::text_file;
+use anyhow::{Context, ensure};
+use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+};
+use tokio_rustls::{
+    TlsConnector,
+    rustls::{
+        ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+        client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        crypto::{self, WebPkiSupportedAlgorithms},
+        pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject},
+    },
+};
+
+/// Bytes that are read of the response to a probe.
+const PROBE_BYTES_MAX: u64 = 64 * 1024;
+/// The first byte of a TLS alert, which a TLS port sends in response to plain HTTP.
+const TLS_ALERT: u8 = 0x15;
+
+/// The RPC port of a node.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint {
+    host: String,
+    port: u16,
+    path: String,
+    is_tls: bool,
+    /// `None`: the system's authorities are trusted.
+    trust: Option<ClientConfig>,
+}
+
+impl Endpoint {
+    /// Parses an address. `authority` is a PEM file with the certificates to trust. Without it, any certificate is accepted on
+    /// loopback: a node's certificate has its public name, and no other machine can answer there.
+    pub(crate) fn new(url: &str, authority: Option<&Path>) -> anyhow::Result<Self> {
+        let wrong = || format!("{url} is not an HTTP address, as http://127.0.0.1:8545 is");
+        let request = HttpRequest::get(url).body(()).with_context(wrong)?;
+        let uri = request.uri();
+        let is_tls = uri.scheme_str() == Some("https");
+        let host = uri.host().filter(|_| is_tls || uri.scheme_str() == Some("http"));
+        let host = host.with_context(wrong)?;
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
+        let trust = match authority {
+            Some(file) => Some(trust_file(file).with_context(|| file.display().to_string())?),
+            None => is_loopback.then(trust_any),
+        };
+        let login = uri.authority().and_then(|authority| authority.as_str().rsplit_once('@'));
+        Ok(Self {
+            host: login.map_or_else(|| host.to_owned(), |(login, _)| format!("{login}@{host}")),
+            port: uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+            path: uri.path_and_query().map_or("", |path| path.as_str()).to_owned(),
+            is_tls,
+            trust,
+        })
+    }
+
+    /// Changes to HTTPS if the port speaks TLS, so that one health check serves nodes with and without a certificate.
+    pub(crate) async fn detect_tls(&mut self) {
+        if !self.is_tls {
+            let response = self.get("/livez").await;
+            self.is_tls = response.is_ok_and(|bytes| bytes.first() == Some(&TLS_ALERT));
+        }
+    }
+
+    /// Returns a JSON-RPC client.
+    pub(crate) fn client(&self, timeout: Duration) -> anyhow::Result<HttpClient> {
+        let Self { host, port, path, .. } = self;
+        let mut builder = HttpClientBuilder::default().request_timeout(timeout);
+        if let Some(trust) = self.trust.clone().filter(|_| self.is_tls) {
+            builder = builder.with_custom_cert_store(trust);
+        }
+        let scheme = if self.is_tls { "https" } else { "http" };
+        Ok(builder.build(format!("{scheme}://{host}:{port}{path}"))?)
+    }
+
+    /// Returns the whole response to a GET request. It is empty where the system's authorities would have to be asked.
+    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Vec<u8>> {
+        let host = self.host.rsplit('@').next().unwrap_or_default();
+        let address = format!("{host}:{}", self.port);
+        let prefix = self.path.split('?').next().unwrap_or_default().trim_end_matches('/');
+        // A response in HTTP/1.0 has no chunks, and ends with its connection.
+        let request = format!("GET {prefix}{path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        let stream = TcpStream::connect(&address).await?;
+        match (self.is_tls, &self.trust) {
+            (false, _) => exchange(stream, &request).await,
+            (true, None) => Ok(Vec::new()),
+            (true, Some(trust)) => {
+                let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+                let connector = TlsConnector::from(Arc::new(trust.clone()));
+                exchange(connector.connect(name, stream).await?, &request).await
+            }
+        }
+    }
+}
+
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &str,
+) -> anyhow::Result<Vec<u8>> {
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = Vec::new();
+    match stream.take(PROBE_BYTES_MAX).read_to_end(&mut response).await {
+        Err(error) if response.is_empty() => Err(error.into()),
+        // A reset may follow an alert, and TLS may end without its closing message.
+        _ => Ok(response),
+    }
+}
+
+fn trust_file(file: &Path) -> anyhow::Result<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(text_file::read(file)?.as_bytes()) {
+        roots.add(certificate?)?;
+    }
+    ensure!(!roots.is_empty(), "no certificate in PEM form");
+    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+}
+
+fn trust_any() -> ClientConfig {
+    let verifier =
+        AnyCertificate(crypto::ring::default_provider().signature_verification_algorithms);
+    let builder = ClientConfig::builder().dangerous();
+    builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
+}
+
+/// Accepts every certificate whose key has signed the handshake.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,68 @@
+//! Keeps the owner of a data directory when root runs a command in it. The service runs as that owner, and could not open
+//! files of root's.
+
+use super::output;
+use nix::{
+    fcntl::{OFlag, openat},
+    sys::stat::Mode,
+};
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{MetadataExt, fchown},
+    path::{Path, PathBuf},
+};
+
+/// Gives root's files in a directory to the directory's owner when it is dropped.
+#[derive(Debug)]
+pub(crate) struct OwnerGuard {
+    datadir: PathBuf,
+    user: u32,
+    group: u32,
+}
+
+impl OwnerGuard {
+    /// Notes the owner of a directory. `None` if it does not exist or belongs to root.
+    pub(crate) fn of(datadir: &Path) -> Option<Self> {
+        let metadata = fs::metadata(datadir).ok().filter(|metadata| metadata.uid() != 0)?;
+        Some(Self { datadir: datadir.to_owned(), user: metadata.uid(), group: metadata.gid() })
+    }
+
+    /// The owner can swap entries meanwhile. So each is opened through its parent's handle without following links, and a file
+    /// with a second name is left alone.
+    fn restore(&self, entry: &File, path: &Path) -> io::Result<()> {
+        let metadata = entry.metadata()?;
+        if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {
+            fchown(entry, Some(self.user), Some(self.group))?;
+        }
+        if !metadata.is_dir() {
+            return Ok(());
+        }
+        for child in fs::read_dir(path)? {
+            let name = child?.file_name();
+            let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+            // Links and sockets do not open, and a running node removes files.
+            if let Ok(child) = openat(entry, name.as_os_str(), flags, Mode::empty()) {
+                self.restore(&child.into(), &path.join(name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for OwnerGuard {
+    fn drop(&mut self) {
+        let restored =
+            File::open(&self.datadir).and_then(|root| self.restore(&root, &self.datadir));
+        // Only root may give files away, and only root makes files of root's.
+        let is_expected = |error: &io::Error| {
+            matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound)
+        };
+        if let Some(error) = restored.err().filter(|error| !is_expected(error)) {
+            let (user, group, datadir) = (self.user, self.group, output::shell_word(&self.datadir));
+            output::progress(&format!(
+                "warning: files may belong to root ({error}): run `chown -R {user}:{group} {datadir}`"
+            ));
+        }
+    }
+}
