@@ -1,8 +1,8 @@
 //! From a genesis file's `config` to the rules in force at a block.
 
-use crate::{BlobLimits, ClusterOptions, GenesisError, SettingsChange};
+use crate::{BlobLimits, ClusterOptions, Dialect, GenesisError, SettingsChange};
 use alloy_consensus::Header;
-use alloy_eips::{eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
+use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
 use alloy_evm::eth::spec::EthExecutorSpec;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
@@ -90,6 +90,8 @@ pub struct Exemptions {
     pub any_sender: bool,
     /// A transaction may ask for all gas of a block (EIP-7825).
     pub any_gas_limit: bool,
+    /// anvil's lifts the limits of the pool, and has its own rule for the base fee.
+    pub dialect: Dialect,
 }
 
 impl ChainSpec {
@@ -112,7 +114,8 @@ impl ChainSpec {
     /// The same rules but for those that the chain's options lift.
     pub(crate) fn with_exemptions(&self, options: &ClusterOptions) -> Self {
         let any_gas_limit = options.development && !options.tx_gas_cap;
-        let exemptions = Exemptions { any_sender: options.development, any_gas_limit };
+        let dialect = if options.development { options.dialect } else { Dialect::Geth };
+        let exemptions = Exemptions { any_sender: options.development, any_gas_limit, dialect };
         Self { exemptions, ..self.clone() }
     }
 
@@ -152,6 +155,26 @@ impl ChainSpec {
     /// The rules that transactions need not keep.
     pub fn exemptions(&self) -> Exemptions {
         self.exemptions
+    }
+
+    /// Returns the program that the chain follows where geth and anvil differ.
+    pub fn dialect(&self) -> Dialect {
+        self.exemptions.dialect
+    }
+
+    /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none. In anvil's dialect block 1
+    /// has that of block 0, and zero stays zero.
+    pub fn next_base_fee(&self, parent: &Header) -> Option<u64> {
+        let stays = parent.number == 0 || parent.base_fee_per_gas == Some(0);
+        match stays && self.dialect().is_anvil() {
+            true => parent.base_fee_per_gas,
+            false => parent.next_block_base_fee(BaseFeeParams::ethereum()),
+        }
+    }
+
+    /// Returns these rules with another chain id.
+    pub(crate) fn with_chain_id(&self, chain_id: u64) -> Self {
+        Self { chain_id, config: ChainConfig { chain_id, ..self.config.clone() }, ..self.clone() }
     }
 
     /// The config as it was read, unknown keys included.

@@ -8,14 +8,17 @@
 //! part of the next block's changes, so that state roots stay true.
 
 mod controls;
+mod dialect;
 
 pub use controls::{Control, Controls, NextBlock, OwedBlocks};
+pub use dialect::{AnvilOptions, Dialect};
 
 use crate::{
     Account, AccountChange, AccountDiff, DiffIndex, EntryError, SlotChange, StateDiff, StateError,
     StateReader, Transaction, decode_diff, decode_transactions, encode_diff, encode_transactions,
     limits::{DEVELOPMENT_EDITED_BLOCK_COUNT_MAX, DEVELOPMENT_SNAPSHOT_COUNT_MAX},
 };
+use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -76,6 +79,24 @@ pub enum DevelopmentCommand {
     DropTransaction(B256),
     /// Take a sender's transactions out of the pool; all if absent.
     DropTransactions(Option<Address>),
+    /// Change the chain id. In anvil's dialect alone.
+    SetChainId(u64),
+    /// Append blocks of a saved state, without running them. In anvil's dialect alone.
+    Restore(Vec<RestoredBlock>),
+}
+
+/// A block of a saved state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct RestoredBlock {
+    /// Its header. Parent hash and state root become those of the chain that it joins.
+    pub header: Header,
+    /// Its transactions, by [`encode_transactions`].
+    pub transactions: Bytes,
+    /// Their receipts, by [`crate::encode_receipts`].
+    pub receipts: Bytes,
+    /// Its changes of accounts, as far as they were saved.
+    pub edits: Vec<AccountEdit>,
 }
 
 impl DevelopmentCommand {
@@ -180,6 +201,9 @@ struct StartControls {
     controls: Controls,
     /// The chain's clock, milliseconds since 1970.
     time_ms: i64,
+    /// The block that a reset goes back to; block 0 if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    block: Option<u64>,
 }
 
 /// The development state of a chain: empty where it is for nothing else than use.
@@ -192,6 +216,8 @@ pub struct Development {
     /// The oldest block that the chain can go back to, as of the last time that it went back. Pruned state does not return
     /// when the head falls.
     pub oldest_block: u64,
+    /// Log index of the last reset; 0 where there was none.
+    pub reset_index: u64,
     start: Option<StartControls>,
     /// By the height of the block that they are read on.
     edits: BTreeMap<u64, StateEdits>,
@@ -272,7 +298,13 @@ impl Development {
 
     /// After the chain has gone back to a moment, which is forgotten, with all later ones. What belongs to a client's session
     /// stays: how blocks are made, and which accounts may send transactions.
-    pub fn after_revert(&self, index: u64, now_ms: u64, id: u64, moment: &ChainMoment) -> Self {
+    pub fn after_revert(
+        &self,
+        index: u64,
+        now_ms: u64,
+        (id, moment): (u64, &ChainMoment),
+        dialect: Dialect,
+    ) -> Self {
         let mut development = self.after_unwind(index, moment.block.0);
         development.edits.remove(&moment.block.0);
         if let Some(edits) = &moment.edits {
@@ -280,22 +312,33 @@ impl Development {
         }
         development.moments = self.moments.range(..id).map(|(id, m)| (*id, m.clone())).collect();
         development.controls = self.controls.after_revert(&moment.controls, moment.time_ms, now_ms);
+        if dialect.is_anvil() {
+            development.controls.gas_limit = moment.controls.gas_limit;
+        }
         development
     }
 
-    /// After the entry at `index` has made the present controls and clock those of the start.
-    pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
-        let controls = Controls { next: NextBlock::default(), owed: None, ..self.controls.clone() };
-        let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
+    /// After the entry at `index` has made the present controls and clock those of the start, and `block` its block.
+    pub fn with_start(&self, index: u64, now_ms: u64, block: u64) -> Self {
+        let block = Some(block).filter(|block| *block > 0);
+        let base_fee = block.and(self.controls.next.base_fee);
+        let next = NextBlock { base_fee, ..NextBlock::default() };
+        let controls = Controls { next, owed: None, ..self.controls.clone() };
+        let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms), block };
         Self { index, start: Some(start), ..self.clone() }
     }
 
-    /// After the chain has gone back to block 0. Without a marked start, controls are the default and the clock is the leader's.
+    /// The block that a reset goes back to.
+    pub fn start_block(&self) -> u64 {
+        self.start.as_ref().and_then(|start| start.block).unwrap_or(0)
+    }
+
+    /// After the chain has gone back to its start. Without a marked start, controls are the default and the clock is the leader's.
     pub fn after_reset(&self, index: u64, now_ms: u64) -> Self {
         let controls = self.start.as_ref().map_or_else(Controls::default, |start| {
             start.controls.after_revert(&start.controls, start.time_ms, now_ms)
         });
-        Self { index, controls, start: self.start.clone(), ..Self::default() }
+        Self { index, reset_index: index, controls, start: self.start.clone(), ..Self::default() }
     }
 
     /// The same with the present controls, except the clock and what was set for the next blocks.
@@ -336,6 +379,7 @@ impl Development {
             next_moment: self.next_moment,
             oldest_block: Some(self.oldest_block).filter(|block| *block > 0),
             start: self.start.clone(),
+            reset_index: Some(self.reset_index).filter(|index| *index > 0),
         };
         serde_json::to_vec(&stored).expect("numbers and bytes always serialise")
     }
@@ -361,6 +405,7 @@ impl Development {
             next_moment: stored.next_moment,
             oldest_block: stored.oldest_block.unwrap_or(0),
             start: stored.start,
+            reset_index: stored.reset_index.unwrap_or(0),
         })
     }
 }
@@ -377,6 +422,8 @@ struct StoredDevelopment {
     oldest_block: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     start: Option<StartControls>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reset_index: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -492,7 +539,7 @@ mod tests {
         assert_eq!((id, later), (0, 1));
         let on = apply(&apply(&second, 4, 4, &[balance(6)]), 5, 7, &[balance(7)]);
         let moment = on.moment(id).unwrap().clone();
-        let back = on.after_revert(6, 60_000, id, &moment);
+        let back = on.after_revert(6, 60_000, (id, &moment), Dialect::Geth);
         assert_eq!(back.edits_on(4), edited.edits_on(4));
         assert_eq!(back.edits_on(7), None);
         assert_eq!((back.moment(0), back.moment(1)), (None, None));
@@ -508,12 +555,15 @@ mod tests {
         let later = Controls { impersonates_all: true, time_offset_ms: 7, ..Controls::default() };
         let unmarked = Development::default().with_controls(1, at_start.clone());
         assert_eq!(unmarked.after_reset(2, 10_000).controls, Controls::default());
-        let mut marked = unmarked.with_start(2, 10_000).with_controls(3, later.clone());
+        let mut marked = unmarked.with_start(2, 10_000, 0).with_controls(3, later.clone());
         let time_offset_ms = 1_000 - 60_000;
         let twice = marked.after_reset(4, 20_000).after_reset(5, 60_000);
         assert_eq!(twice.controls, Controls { time_offset_ms, ..at_start });
         let kept = marked.after_chain_reset(4, 60_000);
         assert_eq!(kept.controls, Controls { time_offset_ms, ..later });
+        assert_eq!((marked.reset_index, kept.reset_index, twice.reset_index), (0, 4, 5));
+        marked = twice.with_start(6, 60_000, 9);
+        assert_eq!(marked.after_reset(7, 60_000).start_block(), 9);
         marked.oldest_block = 5;
         assert_eq!(Development::from_bytes(&marked.to_bytes()), Ok(marked));
     }

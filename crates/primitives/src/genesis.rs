@@ -9,7 +9,7 @@ pub use allocation::Allocation;
 pub use difference::Difference;
 pub use foreign::{KeyEffect, KeyFinding};
 
-use crate::{ChainSpec, StateDiff, TextError, chain_spec::portable_config};
+use crate::{ChainSpec, Dialect, StateDiff, TextError, chain_spec::portable_config};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -75,6 +75,9 @@ pub struct ClusterOptions {
     /// On a development chain, too, a transaction has a highest gas limit (EIP-7825).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
+    /// The program that a development chain follows where geth and anvil differ.
+    #[serde(skip_serializing_if = "Dialect::is_geth")]
+    pub dialect: Dialect,
     /// Bytes of code that a new contract may have; the fork's limit when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
@@ -99,6 +102,7 @@ impl Default for ClusterOptions {
             min_priority_fee: 0,
             development: false,
             tx_gas_cap: false,
+            dialect: Dialect::Geth,
             code_size_limit: None,
             keep_genesis_base_fee: false,
             ignored_keys: Vec::new(),

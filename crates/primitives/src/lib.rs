@@ -35,8 +35,9 @@ pub use block::{
 };
 pub use chain_spec::{ChainSpec, Exemptions, fork_keys, runs_fork};
 pub use development::{
-    AccountEdit, ChainMoment, Control, Controls, Development, DevelopmentCommand, DevelopmentEntry,
-    DevelopmentOutcome, DevelopmentReply, NextBlock, OwedBlocks, StateEdits, changes_of,
+    AccountEdit, AnvilOptions, ChainMoment, Control, Controls, Development, DevelopmentCommand,
+    DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, Dialect, NextBlock, OwedBlocks,
+    RestoredBlock, StateEdits, changes_of,
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{

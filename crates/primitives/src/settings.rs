@@ -61,6 +61,9 @@ pub struct SettingsChange {
     /// The first block begins by installing the system contracts that the state lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub install_contracts: bool,
+    /// The chain id, at once and for all blocks. Only clients of a development chain set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chain_id: Option<u64>,
     /// Where forks begin, by their keys of a genesis file: `amsterdamTime` at a time, `berlinBlock` at a height; `None`
     /// takes one back that has not begun.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -192,6 +195,7 @@ impl SettingsChange {
             fee_recipient: self.fee_recipient.or(before.fee_recipient),
             code_size_limit: self.code_size_limit.or(before.code_size_limit),
             install_contracts: self.install_contracts,
+            chain_id: self.chain_id.or(before.chain_id),
             forks,
             blob_schedule,
         }
@@ -265,6 +269,8 @@ impl Settings {
             }
             None => own,
         };
+        let chain_id = record.changes.iter().rev().find_map(|change| change.chain_id);
+        let spec = spec.with_chain_id(chain_id.unwrap_or(spec.chain_id));
         let spec = Arc::new(spec.with_exemptions(&base).with_settings(&base, &record.changes));
         Ok(Self { record, base, genesis_spec, spec })
     }

@@ -148,7 +148,7 @@ pub fn decode(raw: &[u8], rules: &AdmissionRules) -> Result<Transaction, PoolErr
 
 /// Decodes a raw transaction and checks all but its signature and its blobs.
 pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
-    let tx = match decode_envelope(raw) {
+    let tx = match decode_envelope(raw, rules.exemptions.dialect.tx_size_max()) {
         Ok(tx) => tx,
         Err(error) => return Err(wide::refusal(raw, rules).unwrap_or(error)),
     };
@@ -222,9 +222,9 @@ pub fn hash_of(raw: &[u8]) -> B256 {
 }
 
 /// Decodes canonical encodings only, so that the hash of the client's bytes is the hash in the chain.
-fn decode_envelope(raw: &[u8]) -> Result<TxEnvelope, PoolError> {
+fn decode_envelope(raw: &[u8], size_max: usize) -> Result<TxEnvelope, PoolError> {
     let blobs = raw.first() == Some(&(TxType::Eip4844 as u8));
-    let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { limits::TX_SIZE_MAX };
+    let limit = if blobs { limits::BLOB_TX_SIZE_MAX } else { size_max };
     if raw.len() > limit {
         let (size, limit) = (raw.len() as u64, limit as u64);
         return Err(PoolError::Oversized { size, limit });

@@ -420,7 +420,7 @@ impl Leader {
             Event::ProposalFailed { build, failure } => {
                 self.on_proposal_failed(build, failure, now, out);
             }
-            Event::Pace(pace) => self.schedule.set_pace(pace),
+            Event::Pace(pace) => self.schedule.set_pace(pace, now.tick),
             Event::Owed { blocks } => self.owed = blocks,
             Event::Serving => {
                 self.schedule.serve(now.tick);

@@ -59,6 +59,7 @@ impl SettingsSetArgs {
     /// The requested change.
     pub(crate) fn change(&self) -> SettingsChange {
         SettingsChange {
+            chain_id: None,
             from_block: self.from_block,
             gas_limit: self.gas_limit,
             block_time_ms: self.block_time.map(|time| time.0),

@@ -155,8 +155,7 @@ fn next_base_fee(spec: &ChainSpec, parent: &Header, attributes: &BlockAttributes
     if attributes.gasless || attributes.base_fee.is_some() {
         return Some(attributes.base_fee.unwrap_or(0));
     }
-    let fee = parent.next_block_base_fee(BaseFeeParams::ethereum());
-    Some(fee.unwrap_or(INITIAL_BASE_FEE))
+    Some(spec.next_base_fee(parent).unwrap_or(INITIAL_BASE_FEE))
 }
 
 #[cfg(test)]

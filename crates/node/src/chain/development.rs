@@ -1,12 +1,15 @@
 //! What clients of a development chain change beside transactions: accounts, time, blocks on demand, and the way back.
 
+mod restore;
+
 use super::{Chain, unwind::Destination};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use blockraft_execution::BlockAttributes;
 use blockraft_primitives::{
-    AppliedPosition, Controls, Development, DevelopmentCommand, DevelopmentEntry,
-    DevelopmentOutcome, DevelopmentReply, PoolChange, StateDiff, Transaction, changes_of,
+    AppliedPosition, Control, Controls, Development, DevelopmentCommand, DevelopmentEntry,
+    DevelopmentOutcome, DevelopmentReply, PoolChange, SettingsChange, SettingsContent,
+    SettingsEntry, StateDiff, Transaction, changes_of,
     limits::{DEVELOPMENT_MINED_BLOCK_COUNT_MAX, DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX},
 };
 use blockraft_storage::AppliedStep;
@@ -67,6 +70,8 @@ impl Chain {
         oldest: u64,
     ) -> Result<DevelopmentOutcome, NodeError> {
         let (head, before) = (self.store.head(), self.store.development());
+        let dialect = self.store.settings().spec().dialect();
+        let start = before.start_block().min(head.number);
         let control = |controls: Controls| {
             self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
         };
@@ -91,10 +96,12 @@ impl Chain {
                     ..AppliedStep::blank(applied)
                 });
             }
-            DevelopmentCommand::Set(change) => match before.controls.with(&change, &head, now_ms) {
-                Ok(controls) => control(controls),
-                Err(reason) => return Ok(self.refuse(applied, reason)),
-            },
+            DevelopmentCommand::Set(change) => {
+                match before.controls.with(&change, &head, now_ms, dialect) {
+                    Ok(controls) => control(controls),
+                    Err(reason) => return Ok(self.refuse(applied, reason)),
+                }
+            }
             DevelopmentCommand::Mine { blocks, interval } => {
                 let controls = before.controls.with_owed_blocks(blocks, interval);
                 let owed = controls.owed.map_or(0, |owed| owed.count);
@@ -119,7 +126,7 @@ impl Chain {
                     self.apply_blank(applied);
                     return Ok(DevelopmentOutcome::NoSnapshot);
                 };
-                let after = before.after_revert(index, now_ms, id, &moment);
+                let after = before.after_revert(index, now_ms, (id, &moment), dialect);
                 return go_back(moment.block.0, after, &moment.transactions);
             }
             DevelopmentCommand::Rollback { depth } => {
@@ -128,14 +135,34 @@ impl Chain {
                         format!("the chain has {} blocks, not {depth}, to take back", head.number);
                     return Ok(self.refuse(applied, reason));
                 };
-                return go_back(to, before.after_unwind(index, to), &[]);
+                let mut after = before.after_unwind(index, to);
+                if let Some(target) = self.store.header(to)?.filter(|_| dialect.is_anvil()) {
+                    let time = Control::Time(target.timestamp);
+                    let controls = after.controls.with(&time, &target, now_ms, dialect);
+                    after.controls = controls.expect("the clock can always be set");
+                }
+                return go_back(to, after, &[]);
             }
-            DevelopmentCommand::Reset => return go_back(0, before.after_reset(index, now_ms), &[]),
+            DevelopmentCommand::Reset => {
+                return go_back(start, before.after_reset(index, now_ms), &[]);
+            }
             DevelopmentCommand::ResetChain => {
-                return go_back(0, before.after_chain_reset(index, now_ms), &[]);
+                return go_back(start, before.after_chain_reset(index, now_ms), &[]);
             }
             DevelopmentCommand::MarkStart => {
-                self.move_to(applied, before.with_start(index, now_ms), Vec::new());
+                let block = if dialect.is_anvil() { head.number } else { 0 };
+                self.move_to(applied, before.with_start(index, now_ms, block), Vec::new());
+            }
+            DevelopmentCommand::SetChainId(chain_id) => {
+                let change = SettingsChange { chain_id: Some(chain_id), ..Default::default() };
+                let after = self.store.settings().record().index;
+                let entry = SettingsEntry { after, content: SettingsContent::Change(change) };
+                self.apply_settings(applied, index, &entry);
+            }
+            DevelopmentCommand::Restore(blocks) => {
+                let refusal = self.restore_blocks(index, blocks)?;
+                control(before.controls.clone());
+                return Ok(refusal.map_or(DevelopmentOutcome::Done, DevelopmentOutcome::Refused));
             }
             DevelopmentCommand::DropTransaction(hash) => {
                 return Ok(self.drop_transactions(applied, index, |tx| *tx.tx_hash() == hash));

@@ -41,7 +41,7 @@ impl Chain {
     }
 
     /// Puts a payload on the head, which is its parent.
-    fn append(
+    pub(super) fn append(
         &self,
         applied: AppliedPosition,
         index: u64,

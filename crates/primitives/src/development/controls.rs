@@ -1,6 +1,6 @@
 //! How a development chain's next blocks are made, and which accounts may send transactions.
 
-use crate::ClusterOptions;
+use crate::{ClusterOptions, Dialect};
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256};
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,8 @@ pub enum Control {
     ImpersonateAll(bool),
     /// Whether the highest tip goes first into a block, instead of the oldest transaction.
     OrderByTip(bool),
+    /// The suggested price before London, wei a gas. In anvil's dialect alone.
+    GasPrice(u64),
 }
 
 /// What a development chain's clients have set for its next blocks and its senders.
@@ -63,6 +65,9 @@ pub struct Controls {
     /// The highest tip goes first into a block, instead of the oldest transaction.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orders_by_tip: bool,
+    /// The suggested price before London, wei a gas; the dialect's if absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gas_price: Option<u64>,
     /// What holds for the next block alone.
     pub next: NextBlock,
     /// Blocks that are made at once.
@@ -81,6 +86,9 @@ pub struct NextBlock {
     pub prev_randao: Option<B256>,
     /// Beacon root (EIP-4788).
     pub beacon_root: Option<B256>,
+    /// The time that counts as its parent's, seconds since 1970: the clock may have been set below that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent_timestamp: Option<u64>,
 }
 
 /// Blocks that a client has asked for.
@@ -108,6 +116,7 @@ impl Default for Controls {
             impersonated: BTreeSet::new(),
             impersonates_all: false,
             orders_by_tip: false,
+            gas_price: None,
             next: NextBlock::default(),
             owed: None,
         }
@@ -116,8 +125,15 @@ impl Default for Controls {
 
 impl Controls {
     /// The controls after a change on top of the block `head`, or why it cannot be.
-    pub fn with(&self, control: &Control, head: &Header, now_ms: u64) -> Result<Self, String> {
+    pub fn with(
+        &self,
+        control: &Control,
+        head: &Header,
+        now_ms: u64,
+        dialect: Dialect,
+    ) -> Result<Self, String> {
         let mut new = self.clone();
+        let last = self.next.parent_timestamp.unwrap_or(head.timestamp);
         match *control {
             Control::Automine(automine) => {
                 new.automine = automine;
@@ -128,20 +144,27 @@ impl Controls {
             Control::BlockTimeMs(block_time_ms) => new.block_time_ms = Some(block_time_ms),
             Control::IncreaseTime(seconds) => new.advance(seconds),
             Control::Time(seconds) => {
-                new.time_offset_ms = clock_ms(seconds.saturating_mul(1000)) - clock_ms(now_ms);
+                new.set_clock(seconds, now_ms);
                 new.next.timestamp = None;
+                new.next.parent_timestamp = dialect.is_anvil().then_some(seconds);
             }
             Control::NextTimestamp(timestamp) => {
-                if timestamp < head.timestamp {
-                    let last = head.timestamp;
+                if timestamp < last {
                     return Err(format!(
                         "timestamp {timestamp} is lower than previous block's timestamp {last}"
                     ));
                 }
                 new.next.timestamp = Some(timestamp);
-                new.time_offset_ms = clock_ms(timestamp.saturating_mul(1000)) - clock_ms(now_ms);
+                new.set_clock(timestamp, now_ms);
             }
-            Control::TimestampInterval(interval) => new.timestamp_interval = interval,
+            Control::TimestampInterval(interval) => {
+                new.timestamp_interval = interval;
+                // Intervals may have taken the blocks ahead of the clock: their time would stand still.
+                let is_behind = self.time_ms(now_ms) < clock_ms(last.saturating_mul(1000));
+                if dialect.is_anvil() && interval.is_none() && is_behind {
+                    new.set_clock(last.saturating_add(1), now_ms);
+                }
+            }
             Control::NextBaseFee(base_fee) => {
                 if head.base_fee_per_gas.is_none() {
                     return Err("blocks have no base fee before London".to_owned());
@@ -156,6 +179,7 @@ impl Controls {
             Control::Impersonation(address, false) => drop(new.impersonated.remove(&address)),
             Control::ImpersonateAll(all) => new.impersonates_all = all,
             Control::OrderByTip(by_tip) => new.orders_by_tip = by_tip,
+            Control::GasPrice(price) => new.gas_price = Some(price),
         }
         Ok(new)
     }
@@ -202,7 +226,9 @@ impl Controls {
         let later_owed = self.owed.filter(|owed| !owed.is_first).and_then(|owed| owed.interval);
         let interval = later_owed.or(self.timestamp_interval);
         let clock = || (self.time_ms(now_ms) / 1000).max(0) as u64;
-        let by_interval = interval.map(|interval| parent.timestamp.saturating_add(interval));
+        let last = self.next.parent_timestamp.unwrap_or(parent.timestamp);
+        let earliest = earliest.saturating_add(last).saturating_sub(parent.timestamp);
+        let by_interval = interval.map(|interval| last.saturating_add(interval));
         let timestamp = self.next.timestamp.or(by_interval).unwrap_or_else(clock);
         timestamp.max(earliest)
     }
@@ -229,6 +255,10 @@ impl Controls {
             owed: None,
             ..self.clone()
         }
+    }
+
+    fn set_clock(&mut self, seconds: u64, now_ms: u64) {
+        self.time_offset_ms = clock_ms(seconds.saturating_mul(1000)) - clock_ms(now_ms);
     }
 
     fn advance(&mut self, seconds: u64) {
@@ -265,8 +295,27 @@ mod tests {
     }
 
     fn with(controls: &[Control]) -> Controls {
-        let set = |before: Controls, control| before.with(control, &head(900), NOW_MS).unwrap();
+        with_in(Dialect::Geth, controls)
+    }
+
+    fn with_in(dialect: Dialect, controls: &[Control]) -> Controls {
+        let set =
+            |before: Controls, control| before.with(control, &head(900), NOW_MS, dialect).unwrap();
         controls.iter().fold(Controls::default(), set)
+    }
+
+    #[test]
+    fn in_anvils_dialect_the_clock_goes_back() {
+        let rows: [(&[Control], _); 3] = [
+            (&[Control::IncreaseTime(60)], [65, 66]),
+            (&[Control::NextTimestamp(20)], [20, 21]),
+            (&[Control::TimestampInterval(Some(40))], [45, 85]),
+        ];
+        for (later, expected) in rows {
+            let controls = [&[Control::Time(5)], later].concat();
+            let controls = with_in(Dialect::Anvil(Default::default()), &controls);
+            assert_eq!(times(controls, 900, 2), expected, "{later:?}");
+        }
     }
 
     #[test]
@@ -292,7 +341,7 @@ mod tests {
         for (controls, expected) in rows {
             assert_eq!(times(controls.clone(), 900, 3), expected, "{controls:?}");
         }
-        let late = Controls::default().with(&Control::NextTimestamp(899), &head(900), NOW_MS);
+        let late = with(&[]).with(&Control::NextTimestamp(899), &head(900), NOW_MS, Dialect::Geth);
         let text = "timestamp 899 is lower than previous block's timestamp 900";
         assert_eq!(late, Err(text.to_owned()));
         // No number is too large.

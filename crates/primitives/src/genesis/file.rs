@@ -49,6 +49,7 @@ const BLOCKRAFT: &[&str] = &[
     "engine",
     "development",
     "txGasCap",
+    "dialect",
     "keepGenesisBaseFee",
     "ignoredKeys",
 ];

@@ -10,6 +10,7 @@ use crate::PoolError;
 use alloy_consensus::{Transaction as _, TxEnvelope, TxType, crypto::secp256k1};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_rlp::Header;
+use blockraft_primitives::limits::TX_SIZE_MAX;
 
 /// Fields of a signature, at the end of every transaction.
 const SIGNATURE_FIELD_COUNT: usize = 3;
@@ -88,7 +89,7 @@ impl WideTransaction {
                 fields[at] = &highest;
             }
         }
-        let narrowed = decode_envelope(&[prefix, &list_of(&fields)].concat()).ok()?;
+        let narrowed = decode_envelope(&[prefix, &list_of(&fields)].concat(), TX_SIZE_MAX).ok()?;
         let signed = match (tx_type, narrowed.chain_id()) {
             (TxType::Legacy, Some(chain_id)) => {
                 let tail = [alloy_rlp::encode(chain_id), vec![0x80], vec![0x80]];

@@ -71,9 +71,13 @@ impl Schedule {
         self.first_at = Some(now.after(START_PAUSE_MS.min(self.pace.block_time_ms)));
     }
 
-    /// The next block is due as if the last one had been made at this pace.
-    pub(super) fn set_pace(&mut self, pace: Pace) {
-        let last = self.due.map(|due| Tick(due.0.saturating_sub(self.pace.block_time_ms)));
+    /// The next block is due as if the last one had been made at this pace. After instant blocks, the first interval begins now.
+    pub(super) fn set_pace(&mut self, pace: Pace, now: Tick) {
+        let begins_grid = self.pace.block_time_ms == 0 && pace.block_time_ms > 0;
+        let last = self.due.map(|due| match begins_grid {
+            true => now,
+            false => Tick(due.0.saturating_sub(self.pace.block_time_ms)),
+        });
         self.pace = pace;
         if let Some(last) = last {
             self.due_after(last);

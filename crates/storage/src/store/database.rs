@@ -173,6 +173,15 @@ impl Database {
             live.backlog.keys += committed.diff.key_count();
         }
         live.applied = step.applied.clone();
+        // Each development state is whole: a run of commands keeps only its last one. A writer counts on the steps that it took.
+        let is_command = |step: &AppliedStep| {
+            step.development.is_some() && step.block.is_none() && step.settings.is_none()
+        };
+        if is_command(&step)
+            && let Some(_writer) = self.writer.try_lock()
+        {
+            live.queue.pop_back_if(|last| is_command(last) && last.pool.is_empty());
+        }
         live.queue.push_back(step);
     }
 
