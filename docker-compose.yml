@@ -13,9 +13,10 @@ x-build: &build
   args:
     BLOCKRAFT_COMMIT: ${BLOCKRAFT_COMMIT:-}
 
+# Only `certificates` builds the image: services that build one tag side by side collide when they export it.
 x-node: &node
-  build: *build
   image: blockraft:local
+  pull_policy: never
   restart: unless-stopped
   networks: [cluster]
   # On SIGTERM a leader hands over, flushes and exits in a few seconds.

@@ -30,6 +30,15 @@ until_ready() { # blockraft, process, log
     fail "the node is not ready"
 }
 
+links_lead_somewhere() { # folder
+    local page target
+    while IFS= read -r page; do
+        for target in $(grep -o ']([^)#:]*[)#]' "$page" | sed 's/^](//; s/[)#]$//'); do
+            [ -e "$(dirname "$page")/$target" ] || fail "${page#"$1"/} links to $target, which is not in the package"
+        done
+    done < <(find "$1" -name '*.md')
+}
+
 (cd "$packages" && sha256sum --quiet --check SHA256SUMS) || fail "checksums"
 if [ -n "${PACKAGE_CHECK_INSIDE:-}" ]; then
     ip link set lo up
@@ -42,6 +51,7 @@ tar -C "$work/tar" --strip-components=1 -xzf "$packages"/blockraft-*-linux-*.tar
 for file in README.md docs/README.md genesis/devnet-3.json node.toml LICENSE-MIT; do
     [ -s "$work/tar/$file" ] || fail "the tarball has no $file"
 done
+links_lead_somewhere "$work/tar"
 cd "$work/tar"
 ./blockraft devnet --datadir "$work/devnet" >"$work/devnet.log" 2>&1 &
 running=($!)
@@ -63,6 +73,8 @@ chroot "$root" dpkg --install /blockraft.deb >"$work/dpkg.log" 2>&1 || { cat "$w
 for file in man/man1/blockraft.1.gz bash-completion/completions/blockraft; do
     [ -s "$root/usr/share/$file" ] || fail "the Debian package has no $file"
 done
+dpkg-deb --extract "$packages"/blockraft_*.deb "$work/deb"
+links_lead_somewhere "$work/deb"
 if command -v systemd-analyze >/dev/null; then
     chroot "$root" systemd-analyze verify /lib/systemd/system/blockraft.service || fail "the systemd unit"
 fi
@@ -72,7 +84,7 @@ command="$(sed -n 's/^ExecStart=//p' "$root/lib/systemd/system/blockraft.service
 chroot --userspec=blockraft:blockraft "$root" $command >"$work/node.log" 2>&1 &
 running=($!)
 until_ready "$root/usr/bin/blockraft" "${running[0]}" "$work/node.log"
-chroot "$root" blockraft member list --datadir /var/lib/blockraft >"$work/members" || fail "member list"
+chroot "$root" blockraft member list >"$work/members" || fail "member list"
 grep -q leader "$work/members" || fail "no leader: $(cat "$work/members")"
 kill "${running[0]}"
 wait "${running[0]}" || fail "the node did not stop cleanly"

@@ -33,15 +33,15 @@ trap 'rm -rf "$work"' EXIT
 # What both packages have, laid out as below /usr/share/blockraft.
 share="$work/share"
 mkdir -p "$share"
-cp -r genesis etc/monitoring "$share/"
+cp -r genesis etc/monitoring etc/balancers "$share/"
 rm "$share/monitoring/check.sh"
 cp "$binary" "$work/blockraft"
 strip "$work/blockraft" 2>/dev/null || true
 pages() { # folder
     mkdir -p "$1"
-    cp README.md CHANGELOG.md LICENSE-MIT LICENSE-APACHE "$1/"
-    cp -r docs "$1/docs"
-    install -D -m 644 -t "$1/rpc-spec" rpc-spec/*.json
+    # With everything that they link to, in the same places.
+    tar -c --exclude=node_modules ./*.md LICENSE-* docs examples genesis bench/README.md rpc-spec/*.json etc/balancers \
+        etc/package/node.toml | tar -x --no-same-owner -C "$1"
 }
 
 echo "package: tarball"
@@ -69,6 +69,7 @@ if command -v dpkg-deb >/dev/null; then
     gzip -9n "$root"/usr/share/man/man1/*
     mkdir -p "$root/usr/share" "$root/DEBIAN"
     cp -r "$share" "$root/usr/share/blockraft"
+    rm "$root/usr/share/blockraft/genesis/README.md"
     pages "$root/usr/share/doc/blockraft"
     cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/blockraft/copyright"
     install -m 755 etc/package/postinst etc/package/prerm "$root/DEBIAN/"

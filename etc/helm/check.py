@@ -38,7 +38,7 @@ assert not findings["errors"], findings
 plain = render({})
 assert set(plain) == {
     ("StatefulSet", "test"), ("Service", "test"), ("Service", "test-members"), ("PodDisruptionBudget", "test"),
-    ("Secret", "test-authority"), ("Secret", "test-certificates"),
+    ("Secret", "test-authority"), ("Secret", "test-certificates"), ("Job", "test-all-ready"),
 }, set(plain)
 members = environment(plain)["BLOCKRAFT_MEMBERS"].split(",")
 assert members == [f"{i}=test-{i}.test-members:8645/test-{i}.test-members:8545" for i in (1, 2, 3)], members
@@ -49,6 +49,13 @@ for kind, at in (("Service", ("selector",)), ("PodDisruptionBudget", ("selector"
     for key in at:
         selector = selector[key]
     assert selector.items() <= stateful["template"]["metadata"]["labels"].items(), kind
+
+hook = plain["Job", "test-all-ready"]
+assert "pre-upgrade" in hook["metadata"]["annotations"]["helm.sh/hook"]
+asked = [container["args"] for container in hook["spec"]["template"]["spec"]["containers"]]
+assert asked == [["status", "--ready", "--rpc", f"http://test-{i}.test-members:8545"] for i in (1, 2, 3)], asked
+secure = render({"env": {"BLOCKRAFT_HTTP_TLS_CERT": "/certificates/rpc.pem"}})["StatefulSet", "test"]
+assert secure["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["httpGet"]["scheme"] == "HTTPS"
 
 genesis = (HERE / "../../genesis/devnet-3.json").read_text()
 more = render({"replicas": 5, "genesis": genesis, "hosts": ["rpc.example.org"], "env": {"BLOCKRAFT_HISTORY": "full"}, "certificates": "pems"})

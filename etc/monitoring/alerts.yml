@@ -10,6 +10,15 @@ groups:
           summary: No member leads. Reads go on, transactions wait and then fail.
           action: See which members run, and start the others. docs/operate/failures.md
 
+      - alert: BlockraftAllMembersDown
+        # The other critical alerts read members' own metrics, and have no series then.
+        expr: max by (job) (up{job="blockraft"}) == 0 or absent(up{job="blockraft"})
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          summary: No member answers.
+          action: Start the members, or check the network between them and Prometheus. docs/operate/failures.md
+
       - alert: BlockraftNoBlocks
         # Also where empty blocks are rare: transactions wait, and the height stays.
         expr: >

@@ -18,6 +18,7 @@ tests:
       - { series: 'blockraft_network_certificate_expiry_timestamp_seconds{job="blockraft", instance="node1:8545"}', values: "31536000x400" }
     alert_rule_test:
       - { eval_time: 30m, alertname: BlockraftNoLeader }
+      - { eval_time: 30m, alertname: BlockraftAllMembersDown }
       - { eval_time: 30m, alertname: BlockraftNoBlocks }
       - { eval_time: 30m, alertname: BlockraftMemberDown }
       - { eval_time: 30m, alertname: BlockraftMemberNotReady }
@@ -68,6 +69,21 @@ tests:
             exp_annotations:
               summary: "node3:8545 is not ready for clients."
               action: Ask its /readyz for the reasons.
+
+  # The members die one after the other.
+  - interval: 5s
+    input_series:
+      - { series: 'up{job="blockraft", instance="node1:8545"}', values: "1x12 0x60" }
+      - { series: 'up{job="blockraft", instance="node2:8545"}', values: "1x36 0x36" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: BlockraftAllMembersDown }
+      - eval_time: 3m30s
+        alertname: BlockraftAllMembersDown
+        exp_alerts:
+          - exp_labels: { job: blockraft, severity: critical }
+            exp_annotations:
+              summary: No member answers.
+              action: Start the members, or check the network between them and Prometheus. docs/operate/failures.md
 
   # A slow member with a wrong clock, a disk that has 5 GB left and loses 300 MB an hour, and a leader that changes each minute.
   - interval: 1m

@@ -9,8 +9,8 @@ replicas: 3
 # Members that found the cluster together: set it once, and never change it.
 founders: 3
 
-# The genesis file as text: --set-file genesis=genesis.json. When empty, the chain of the image's devnet-3.json, whose accounts have
-# public keys.
+# The genesis file as text: --set-file genesis=genesis.json. When empty, the chain of the image's devnet-3.json, whose private keys
+# are published. A ConfigMap holds at most 1 MiB.
 genesis: ""
 
 # A Secret with ca.pem and, for each member, node-1.pem and node-1.key (`blockraft cluster cert`). When empty, the chart
@@ -25,6 +25,7 @@ env: {}
 #  BLOCKRAFT_HISTORY: "full"
 
 storage:
+  # Kubernetes does not change this in an upgrade: enlarge the claims themselves.
   size: 100Gi
   # The cluster's default when empty.
   class: ""

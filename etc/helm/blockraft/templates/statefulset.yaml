@@ -1,6 +1,7 @@
 {{- if gt (int .Values.founders) (int .Values.replicas) }}
 {{- fail "founders is at most replicas: a cluster is founded when all its founders run" }}
 {{- end }}
+{{- $scheme := ternary "HTTPS" "HTTP" (hasKey .Values.env "BLOCKRAFT_HTTP_TLS_CERT") }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -10,7 +11,7 @@ spec:
   serviceName: {{ include "blockraft.name" . }}-members
   replicas: {{ .Values.replicas }}
   ordinals: { start: 1 }
-  # Founders wait for each other, so they start together. Updates go on one by one, when the last member is ready again.
+  # Founders wait for each other, so they start together. Updates go one by one; upgrade-check.yaml guards their start.
   podManagementPolicy: Parallel
   minReadySeconds: 5
   selector:
@@ -63,16 +64,16 @@ spec:
             - { name: raft, containerPort: 8645 }
           # A start reads the state, and a new member gets all of it first.
           startupProbe:
-            httpGet: { path: /livez, port: rpc }
+            httpGet: { path: /livez, port: rpc, scheme: {{ $scheme }} }
             periodSeconds: 2
             failureThreshold: 900
           livenessProbe:
-            httpGet: { path: /livez, port: rpc }
+            httpGet: { path: /livez, port: rpc, scheme: {{ $scheme }} }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /readyz, port: rpc }
+            httpGet: { path: /readyz, port: rpc, scheme: {{ $scheme }} }
             periodSeconds: 1
             failureThreshold: 2
           resources: {{- toYaml .Values.resources | nindent 12 }}
