@@ -6,6 +6,7 @@ _default:
 # The read-only gate: format, lints, documentation.
 check:
     cargo fmt --all --check
+    etc/lint/run.sh
     cargo clippy --release --workspace --lib --bins -- -D warnings
     cargo clippy --release --workspace --all-targets -- -D warnings -A clippy::unwrap_used -A clippy::print_stdout -A unreachable_pub -A clippy::future_not_send
     RUSTDOCFLAGS="-D warnings" cargo doc --release --workspace --no-deps
@@ -18,6 +19,10 @@ fix:
 # Every test, the client tests included.
 test *args:
     cargo test --release --workspace {{ args }}
+
+# One crate's unit tests, compiled incrementally: `just quick node apply`.
+quick *args:
+    etc/quick {{ args }}
 
 # Write the pages of docs/reference/ from the code.
 reference:
@@ -38,7 +43,7 @@ mutants:
 
 # The load generator: `just bench send --help`.
 bench *args:
-    cargo run --release -p blockraft-bench -- {{ args }}
+    cargo run --release --bin blockraft-bench -- {{ args }}
 
 # Three nodes in containers, in the foreground.
 up:
