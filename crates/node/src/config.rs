@@ -1,8 +1,9 @@
-//! What a member is told when it starts.
+//! A member's configuration, grouped by the part that reads it.
 
 use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::limits;
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
 use blockraft_rpc::{CertificateSource, Drain, JwtSecret};
@@ -14,19 +15,6 @@ pub const RAFT_HEARTBEAT_MS: u64 = 50;
 /// Shortest Raft election timeout unless configured, milliseconds; the longest is twice that.
 pub const RAFT_ELECTION_MS: u64 = 300;
 
-/// Address and secret of the Engine API.
-#[derive(Clone, Debug)]
-pub struct EngineApiConfig {
-    /// The port for the Engine API.
-    pub listen: SocketAddr,
-    /// What node and consensus client share.
-    pub secret: JwtSecret,
-    /// Host names that requests may name beside loopback's.
-    pub virtual_hosts: Vec<String>,
-    /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
-    pub commit: String,
-}
-
 /// A member's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
@@ -34,32 +22,66 @@ pub struct NodeConfig {
     pub node_id: Option<u64>,
     /// An initialised data directory.
     pub datadir: PathBuf,
-    /// Where other members reach this one.
-    pub raft_addr: SocketAddr,
+    /// Connections to other members, and Raft.
+    pub raft: RaftOptions,
+    /// The port for clients.
+    pub rpc: RpcOptions,
+    /// History and memory.
+    pub storage: StorageOptions,
+    /// Admission, and the blocks that this node builds.
+    pub blocks: BlocksOptions,
+    /// Serves the Engine API. The chain's blocks then come from a consensus client, as if the genesis file said so.
+    pub engine_api: Option<EngineApiConfig>,
+    /// Makes this a development node.
+    pub development: Option<DevelopmentOptions>,
+}
+
+/// Options for the connections to other members, and for Raft.
+#[derive(Clone, Debug)]
+pub struct RaftOptions {
+    /// The port for other members.
+    pub listen: SocketAddr,
     /// How connections to other members are secured.
     pub security: Security,
-    /// Where clients reach it.
-    pub rpc_addr: SocketAddr,
     /// The members that the cluster starts with, by their numbers.
     pub members: Vec<(u64, Member)>,
-    /// Found the cluster of `members` if none of them has a log.
+    /// Founds the cluster of `members` if none of them has a log.
     pub bootstrap: bool,
-    /// No cluster can know of this node: where it is the only member, it founds its own at once.
-    pub is_unknown: bool,
-    /// Milliseconds between the blocks that this node builds, unless they are set for all; the chain's when absent.
-    pub block_time_ms: Option<u64>,
-    /// Receives the priority fees of the blocks that this node builds, unless a recipient is set for all; the chain's
-    /// when absent.
-    pub fee_recipient: Option<Address>,
-    /// Whether other members run parts of the blocks that this node builds.
-    pub distribution: Distribution,
-    /// Whether other members hash parts of the state after this one's blocks (decision 0014).
-    pub root_sharing: Distribution,
-    /// Which member recovers the senders of what comes in here.
-    pub recover_at: RecoveryPolicy,
-    /// What this node asks of transactions beyond the chain's rules.
-    pub submission: SubmissionRules,
-    /// What `web3_clientVersion` answers.
+    /// No earlier cluster can know this node, so a sole member founds its own without listening for one.
+    pub is_standalone: bool,
+    /// Milliseconds between heartbeats.
+    pub heartbeat_ms: u64,
+    /// Shortest election timeout, milliseconds.
+    pub election_ms: u64,
+    /// Applied log entries between two snapshots.
+    pub snapshot_entry_interval: u64,
+    /// Log entries that stay behind a snapshot, for members that lag a little.
+    pub log_entries_kept: u64,
+}
+
+impl RaftOptions {
+    /// The defaults for a member that listens at `listen`.
+    pub fn new(listen: SocketAddr, members: Vec<(u64, Member)>) -> Self {
+        Self {
+            listen,
+            security: Security::default(),
+            members,
+            bootstrap: true,
+            is_standalone: false,
+            heartbeat_ms: RAFT_HEARTBEAT_MS,
+            election_ms: RAFT_ELECTION_MS,
+            snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
+            log_entries_kept: limits::LOG_ENTRIES_KEPT,
+        }
+    }
+}
+
+/// Options for the port that clients use.
+#[derive(Clone, Debug)]
+pub struct RpcOptions {
+    /// The port for clients.
+    pub listen: SocketAddr,
+    /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not known.
     pub commit: String,
@@ -71,38 +93,96 @@ pub struct NodeConfig {
     pub virtual_hosts: Vec<String>,
     /// Namespaces of the methods that clients may call; all when empty.
     pub namespaces: Vec<String>,
-    /// The certificate of the RPC port; without one it speaks plain HTTP.
+    /// The certificate of the port; without one it speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
-    /// Keys that the node signs with for its clients: those of a development chain's accounts.
-    pub signers: Vec<PrivateKeySigner>,
-    /// Serves methods that are for makers of test cases alone.
-    pub testing: bool,
-    /// The program that this node starts to run tracers in JavaScript; without it there are none.
+    /// The program that hosts tracers in JavaScript; without it there are none.
     pub script_host: Option<PathBuf>,
-    /// Takes a line for each transaction and block: the terminal of a development node.
-    pub activity: Option<mpsc::Sender<String>>,
-    /// Clients wait until [`Node::admit_clients`](crate::Node::admit_clients).
-    pub holds_clients: bool,
-    /// Serves the Engine API. The chain is then one whose blocks come from a consensus client, as if the
-    /// genesis file said so.
-    pub engine_api: Option<EngineApiConfig>,
-    /// How long `/readyz` says that the node is stopping, before it stops.
+    /// How long `/readyz` reports that the node is stopping, before it stops.
     pub drain: Drain,
-    /// Milliseconds between Raft heartbeats.
-    pub raft_heartbeat_ms: u64,
-    /// Shortest Raft election timeout, milliseconds.
-    pub raft_election_ms: u64,
-    /// Applied log entries between two snapshots.
-    pub snapshot_entry_interval: u64,
-    /// Log entries that stay behind a snapshot, for members that lag a little.
-    pub log_entries_kept: u64,
+}
+
+impl RpcOptions {
+    /// The defaults for a port at `listen`. The node stops without draining.
+    pub fn new(listen: SocketAddr, client_version: String) -> Self {
+        Self {
+            listen,
+            client_version,
+            commit: String::new(),
+            ui: false,
+            cors_domains: Vec::new(),
+            virtual_hosts: Vec::new(),
+            namespaces: Vec::new(),
+            certificate: None,
+            script_host: None,
+            drain: Drain::For(std::time::Duration::ZERO),
+        }
+    }
+}
+
+/// Options for history and memory.
+#[derive(Clone, Debug, Default)]
+pub struct StorageOptions {
     /// Blocks whose state can be read back.
     pub history_blocks: Option<u64>,
-    /// Memory that the state trie may hold, bytes; all of it is kept in memory when absent. What was left
-    /// alone longest is dropped first and read from disk on need.
+    /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
-    /// Leave a checkpoint of the state trie when the node stops, and start from it.
+    /// Leaves a checkpoint of the state trie when the node stops, and starts from it.
     pub trie_checkpoint: bool,
+}
+
+/// Options for admission, and for the blocks that this node builds.
+#[derive(Clone, Debug)]
+pub struct BlocksOptions {
+    /// Milliseconds between blocks, unless a setting says otherwise; the genesis file's when absent.
+    pub block_time_ms: Option<u64>,
+    /// Receives priority fees, unless a setting says otherwise; the genesis file's when absent.
+    pub fee_recipient: Option<Address>,
     /// Threads that execute blocks and compute their roots; as many as there are cores when absent.
     pub threads: Option<usize>,
+    /// Whether other members execute parts of a block.
+    pub distribution: Distribution,
+    /// Whether other members hash parts of the state (decision 0014).
+    pub root_sharing: Distribution,
+    /// Which member recovers the senders of transactions that arrive here.
+    pub recover_at: RecoveryPolicy,
+    /// This node's requirements for transactions beyond the chain's rules.
+    pub submission: SubmissionRules,
+}
+
+impl Default for BlocksOptions {
+    /// The node does all work itself.
+    fn default() -> Self {
+        Self {
+            block_time_ms: None,
+            fee_recipient: None,
+            threads: None,
+            distribution: Distribution::Off,
+            root_sharing: Distribution::Off,
+            recover_at: RecoveryPolicy::Gateway,
+            submission: SubmissionRules::default(),
+        }
+    }
+}
+
+/// Address and secret of the Engine API.
+#[derive(Clone, Debug)]
+pub struct EngineApiConfig {
+    /// The port for the Engine API.
+    pub listen: SocketAddr,
+    /// The secret that node and consensus client share.
+    pub secret: JwtSecret,
+    /// Host names that requests may name beside loopback's.
+    pub virtual_hosts: Vec<String>,
+    /// The commit that the program was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
+    pub commit: String,
+}
+
+/// Options of a development node. It serves test methods, and its clients wait until
+/// [`Node::admit_clients`](crate::Node::admit_clients).
+#[derive(Clone, Debug, Default)]
+pub struct DevelopmentOptions {
+    /// Keys that the node signs with for its clients.
+    pub signers: Vec<PrivateKeySigner>,
+    /// Receives a line for each transaction and block, for the terminal.
+    pub activity: Option<mpsc::Sender<String>>,
 }

@@ -37,6 +37,9 @@ pub use blockraft_rpc::{
 pub use chain::read_only::is_read_only;
 pub use cluster::membership;
 pub use cluster::settings;
-pub use config::{EngineApiConfig, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
+pub use config::{
+    BlocksOptions, DevelopmentOptions, EngineApiConfig, NodeConfig, RAFT_ELECTION_MS,
+    RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
+};
 pub use error::NodeError;
 pub use launch::Node;

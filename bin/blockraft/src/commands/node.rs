@@ -8,9 +8,10 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::{
-    Distribution, Drain, Member, Node, NodeConfig, NodeError, is_read_only, maintenance,
+    BlocksOptions, Distribution, Drain, Member, Node, NodeConfig, NodeError, RaftOptions,
+    RpcOptions, StorageOptions, is_read_only, maintenance,
 };
-use blockraft_primitives::{limits, node_number};
+use blockraft_primitives::node_number;
 use blockraft_storage::StoreOptions;
 use std::{num::NonZeroU64, path::Path, process::ExitCode};
 use tracing_subscriber::EnvFilter;
@@ -33,11 +34,11 @@ pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
 
 /// Warns where peers need no certificate. `--members` names the founders only, so one entry there does not make a node alone.
 fn warn_of_open_port(config: &NodeConfig) {
-    let is_alone = config.members.len() == 1 && config.raft_addr.ip().is_loopback();
-    if is_alone || config.security.is_required() {
+    let is_alone = config.raft.members.len() == 1 && config.raft.listen.ip().is_loopback();
+    if is_alone || config.raft.security.is_required() {
         return;
     }
-    if config.security.is_on() {
+    if config.raft.security.is_on() {
         tracing::warn!(
             "with --raft-tls-optional any machine can connect without a certificate, and ask to join: restart without it \
              when all members have theirs"
@@ -163,48 +164,53 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         let is_twice = members[..index].iter().any(|earlier| earlier.id == member.id);
         anyhow::ensure!(!is_twice, "--members names node {} twice", member.id);
     }
+    let members = members
+        .into_iter()
+        .map(|m| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr }));
+    let defaults = RaftOptions::new(raft_addr, members.collect());
     Ok(NodeConfig {
         node_id: args.node_id,
-        raft_addr,
-        security: args.raft_tls.security()?,
-        rpc_addr,
-        members: members
-            .into_iter()
-            .map(|m| (m.id, Member { raft_addr: m.raft_addr, rpc_addr: m.rpc_addr }))
-            .collect(),
-        bootstrap: args.bootstrap.unwrap_or(true),
-        // A devnet's nodes are known to each other alone.
-        is_unknown: args.exit_with_parent,
-        block_time_ms: args.block_time.map(|t| t.0),
-        fee_recipient: args.fee_recipient,
-        submission,
-        client_version: version::client_version(args.client_name.as_deref()),
-        commit: version::COMMIT.to_owned(),
-        ui: args.ui.unwrap_or(false),
-        signers: Vec::new(),
-        testing: false,
-        script_host: script_host::program(),
-        activity: None,
-        holds_clients: false,
-        cors_domains: args.http_corsdomain.unwrap_or_default(),
-        virtual_hosts: args.http_vhosts.unwrap_or_default(),
-        namespaces: args.http_api.unwrap_or_default(),
-        certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
+        raft: RaftOptions {
+            security: args.raft_tls.security()?,
+            bootstrap: args.bootstrap.unwrap_or(true),
+            // A devnet's nodes are known to each other alone.
+            is_standalone: args.exit_with_parent,
+            heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
+            election_ms: args.raft_election_ms.unwrap_or(defaults.election_ms),
+            snapshot_entry_interval: args
+                .raft_snapshot_entries
+                .map_or(defaults.snapshot_entry_interval, NonZeroU64::get),
+            log_entries_kept: args.raft_log_entries_kept.unwrap_or(defaults.log_entries_kept),
+            ..defaults
+        },
+        rpc: RpcOptions {
+            listen: rpc_addr,
+            client_version: version::client_version(args.client_name.as_deref()),
+            commit: version::COMMIT.to_owned(),
+            ui: args.ui.unwrap_or(false),
+            cors_domains: args.http_corsdomain.unwrap_or_default(),
+            virtual_hosts: args.http_vhosts.unwrap_or_default(),
+            namespaces: args.http_api.unwrap_or_default(),
+            certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
+            script_host: script_host::program(),
+            drain: args.drain.map_or(Drain::Noticed, Drain::For),
+        },
+        storage: StorageOptions {
+            history_blocks: args.history.map(History::blocks),
+            trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
+            trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
+        },
+        blocks: BlocksOptions {
+            block_time_ms: args.block_time.map(|t| t.0),
+            fee_recipient: args.fee_recipient,
+            threads: Some(processors::threads(args.threads.map(usize::from))),
+            distribution: args.distribution.unwrap_or_default().into(),
+            root_sharing: args.root_sharing.map_or(Distribution::Off, Distribution::from),
+            recover_at: args.recover_at.unwrap_or_default().into(),
+            submission,
+        },
         engine_api: engine_api::config(&args.authrpc, &datadir)?,
-        drain: args.drain.map_or(Drain::Noticed, Drain::For),
-        raft_heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(blockraft_node::RAFT_HEARTBEAT_MS),
-        raft_election_ms: args.raft_election_ms.unwrap_or(blockraft_node::RAFT_ELECTION_MS),
-        snapshot_entry_interval: args
-            .raft_snapshot_entries
-            .map_or(limits::SNAPSHOT_ENTRY_INTERVAL, NonZeroU64::get),
-        log_entries_kept: args.raft_log_entries_kept.unwrap_or(limits::LOG_ENTRIES_KEPT),
-        history_blocks: args.history.map(History::blocks),
-        trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
-        trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
-        threads: Some(processors::threads(args.threads.map(usize::from))),
-        distribution: args.distribution.unwrap_or_default().into(),
-        root_sharing: args.root_sharing.map_or(Distribution::Off, Distribution::from),
-        recover_at: args.recover_at.unwrap_or_default().into(),
+        development: None,
         datadir,
     })
 }

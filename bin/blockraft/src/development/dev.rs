@@ -21,15 +21,14 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::{
-    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoveryPolicy, Security,
-    SubmissionRules,
+    BlocksOptions, DevelopmentOptions, EngineApiConfig, Member, Node, NodeConfig, RaftOptions,
+    RpcOptions, StorageOptions, SubmissionRules,
 };
-use blockraft_primitives::{ClusterGenesis, limits};
+use blockraft_primitives::ClusterGenesis;
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitCode,
-    time::Duration,
 };
 use tokio::sync::mpsc;
 
@@ -122,46 +121,37 @@ impl DevNode {
         Ok(NodeConfig {
             node_id: Some(1),
             datadir: self.datadir.clone(),
-            raft_addr,
-            rpc_addr,
-            members: vec![(1, member)],
-            bootstrap: true,
-            is_unknown: true,
-            block_time_ms: Some(self.block_time_ms),
-            fee_recipient: None,
-            // As test suites and pages under development expect it: any page may ask, presigned deployments are taken,
-            // and fees have no cap.
-            submission: SubmissionRules {
-                fee_cap: None,
-                unprotected: true,
-                ..SubmissionRules::default()
+            raft: RaftOptions {
+                is_standalone: true,
+                ..RaftOptions::new(raft_addr, vec![(1, member)])
             },
-            cors_domains: self.cors_domains.clone(),
-            signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
-            testing: true,
-            script_host: script_host::program(),
-            client_version: self.client_version.clone(),
-            commit: version::COMMIT.to_owned(),
-            ui: true,
-            activity: self.activity.clone(),
-            holds_clients: true,
-            virtual_hosts: self.virtual_hosts.clone(),
-            namespaces: Vec::new(),
-            certificate: None,
+            rpc: RpcOptions {
+                commit: version::COMMIT.to_owned(),
+                ui: true,
+                cors_domains: self.cors_domains.clone(),
+                virtual_hosts: self.virtual_hosts.clone(),
+                script_host: script_host::program(),
+                ..RpcOptions::new(rpc_addr, self.client_version.clone())
+            },
+            storage: StorageOptions {
+                history_blocks: Some(self.history_blocks),
+                ..StorageOptions::default()
+            },
+            blocks: BlocksOptions {
+                block_time_ms: Some(self.block_time_ms),
+                // Test suites expect that presigned deployments are accepted and that fees have no cap.
+                submission: SubmissionRules {
+                    fee_cap: None,
+                    unprotected: true,
+                    ..SubmissionRules::default()
+                },
+                ..BlocksOptions::default()
+            },
             engine_api: self.engine_api.clone(),
-            drain: Drain::For(Duration::ZERO),
-            raft_heartbeat_ms: blockraft_node::RAFT_HEARTBEAT_MS,
-            raft_election_ms: blockraft_node::RAFT_ELECTION_MS,
-            snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
-            log_entries_kept: limits::LOG_ENTRIES_KEPT,
-            history_blocks: Some(self.history_blocks),
-            trie_memory_bytes: None,
-            trie_checkpoint: false,
-            threads: None,
-            distribution: Distribution::Off,
-            root_sharing: Distribution::Off,
-            security: Security::default(),
-            recover_at: RecoveryPolicy::Gateway,
+            development: Some(DevelopmentOptions {
+                signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
+                activity: self.activity.clone(),
+            }),
         })
     }
 }

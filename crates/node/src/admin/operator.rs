@@ -1,12 +1,14 @@
 //! The operator's socket of a running node, in its data directory. Only the directory's owner may use it. A
 //! connection carries one request and its answer, each a line of JSON.
 
-use crate::cluster::{
-    membership::{self, Command, Reply},
-    settings::{self, ClusterSettings, SettingsService},
+use crate::{
+    cluster::{
+        membership::{self, Command, Reply},
+        settings::{self, ClusterSettings, SettingsService},
+    },
+    peers::Peers,
 };
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
-use blockraft_raft::{RaftNode, Transport};
 use blockraft_rpc::ClusterStatus;
 use blockraft_storage::{SnapshotFile, Store};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -74,8 +76,7 @@ pub enum AskError {
 
 /// The services that operators' commands need.
 pub(crate) struct AdminContext {
-    pub(crate) raft: RaftNode,
-    pub(crate) transport: Transport,
+    pub(crate) peers: Peers,
     pub(crate) store: Store,
     pub(crate) settings: SettingsService,
 }
@@ -177,9 +178,7 @@ impl AdminContext {
         let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
         timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await??;
         let answer = match serde_json::from_str(&request)? {
-            Request::Members(command) => {
-                line(&membership::carry_out(&self.raft, &self.transport, &command).await)
-            }
+            Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Snapshot => line(&self.save_snapshot().await),
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
         };

@@ -7,6 +7,7 @@ use crate::{
     blocks::{executor::ExecutorHandle, producer::ProducerHandle},
     chain::Chain,
     clock::BlockClock,
+    peers::{Kind, Malformed, PeerError, PeerRequest, Peers, wire},
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{
@@ -14,10 +15,10 @@ use blockraft_primitives::{
     limits::{PEER_REPORT_WAIT_MS, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
-use blockraft_raft::{HandlerError, Plane, RaftNode, RaftStatus, Transport, TransportError};
+use blockraft_raft::{HandlerError, RaftStatus};
 use blockraft_rpc::{
-    BlockReport, BuildReport, ClusterReport, ClusterStatus, HelpReport, MemberReport, NodeReport,
-    NodeStatus, QueueReport, Submission, TxTimeline,
+    BlockReport, BuildReport, ClusterReport, ClusterStatus, MemberReport, NodeReport, NodeStatus,
+    QueueReport, Submission, TxTimeline,
 };
 use blockraft_storage::ProcessUse;
 use bytes::Bytes;
@@ -26,10 +27,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -37,38 +35,12 @@ use tokio::{
     time::Instant,
 };
 
-/// The kind of these messages on the data plane.
-pub(crate) const REPORT_KIND: u8 = 48;
 /// A report counts for so long.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
-/// The same for what the system says of the process, which takes longer to read.
+/// How long the figures of the process are reused; they take longer to read.
 const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
 /// A member of an earlier release is left alone for so long.
 const OLDER_MEMBER_PAUSE: Duration = Duration::from_secs(60);
-
-/// Work that this member has done for others since it started.
-#[derive(Debug, Default)]
-pub(crate) struct SharedWorkTotals {
-    pub(crate) transactions: AtomicU64,
-    pub(crate) senders: AtomicU64,
-    pub(crate) subtries: AtomicU64,
-}
-
-impl SharedWorkTotals {
-    /// Adds to one of the counters.
-    pub(crate) fn add(counter: &AtomicU64, count: usize) {
-        counter.fetch_add(count as u64, Ordering::Relaxed);
-    }
-
-    fn report(&self) -> HelpReport {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        HelpReport {
-            transactions: read(&self.transactions),
-            senders: read(&self.senders),
-            subtries: read(&self.subtries),
-        }
-    }
-}
 
 /// A question to another member, postcard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,16 +59,58 @@ struct NodeAnswer {
     builds: Vec<(B256, BuildReport)>,
 }
 
+/// Sends [`Question::Node`].
+struct NodeQuestion {
+    blocks_from: u64,
+}
+
+impl PeerRequest for NodeQuestion {
+    const KIND: Kind = Kind::Report;
+    type Response = NodeAnswer;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(PEER_REPORT_WAIT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_postcard(&Question::Node { blocks_from: self.blocks_from })
+    }
+
+    /// A member whose report does not decode still counts as responding.
+    fn decode_response(bytes: Bytes) -> Result<NodeAnswer, Malformed> {
+        Ok(wire::from_json(&bytes).unwrap_or_default())
+    }
+}
+
+/// Sends [`Question::Transaction`].
+struct TimelineQuestion(B256);
+
+impl PeerRequest for TimelineQuestion {
+    const KIND: Kind = Kind::Report;
+    type Response = Option<TxTimeline>;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(PEER_REPORT_WAIT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_postcard(&Question::Transaction(self.0))
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Option<TxTimeline>, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
 /// Makes the reports on this member and its cluster.
 pub(crate) struct Reporter {
     pub(crate) chain: Arc<Chain>,
-    pub(crate) raft: RaftNode,
-    pub(crate) transport: Transport,
+    pub(crate) peers: Peers,
     pub(crate) cluster: watch::Receiver<ClusterStatus>,
     pub(crate) producer: ProducerHandle,
     pub(crate) executor: ExecutorHandle,
-    /// The gateway's queue, once there is one.
-    pub(crate) submissions: OnceLock<WeakSender<Submission>>,
+    /// The gateway's queue.
+    pub(crate) submissions: WeakSender<Submission>,
     pub(crate) client_version: String,
     pub(crate) last: Mutex<LastReport>,
     pub(crate) process: parking_lot::Mutex<Option<(Instant, ProcessUse)>>,
@@ -113,7 +127,7 @@ pub(crate) struct LastReport {
 }
 
 /// What another member answered, and how long it took.
-type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), TransportError>);
+type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), PeerError>);
 
 impl fmt::Debug for Reporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,7 +142,7 @@ impl Reporter {
         if last.made_at.is_some_and(|at| at.elapsed() < REPORT_AGE_MAX) {
             return last.report.clone();
         }
-        let raft = self.raft.status().borrow().clone();
+        let raft = self.peers.raft.status().borrow().clone();
         // Taken first: what the members say afterwards tells how these were built.
         let known = last.blocks.back().map_or(0, |block| block.sequence);
         let new = self.chain.timelines.blocks_after(known);
@@ -171,56 +185,38 @@ impl Reporter {
 
     /// What each member saw of a transaction.
     pub(crate) async fn timelines(&self, transaction: B256) -> Vec<TxTimeline> {
-        let raft = self.raft.status().borrow().clone();
+        let raft = self.peers.raft.status().borrow().clone();
         let asked = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));
         join_all(asked).await.into_iter().flatten().collect()
     }
 
     async fn timeline_at(&self, member: NodeId, transaction: B256) -> Option<TxTimeline> {
-        let own_id = self.chain.store.identity().node_id;
-        let answer = match member == own_id {
-            true => self.own_timeline(transaction).await.ok(),
-            false => self.ask(member, Question::Transaction(transaction)).await.ok(),
-        };
-        serde_json::from_slice::<Option<TxTimeline>>(&answer?).ok().flatten()
+        match member == self.peers.own_id() {
+            true => self.own_timeline(transaction).await.ok()?,
+            false => self.peers.ask(member, &TimelineQuestion(transaction)).await.ok()?,
+        }
     }
 
-    /// Answers another member.
-    pub(crate) async fn answer(&self, question: &[u8]) -> Result<Bytes, HandlerError> {
-        match postcard::from_bytes(question) {
-            Ok(Question::Node { blocks_from }) => Ok(json(&self.own_answer(blocks_from))),
-            Ok(Question::Transaction(hash)) => self.own_timeline(hash).await,
-            Err(error) => Err(HandlerError(error.to_string())),
-        }
+    /// Responds to another member.
+    pub(crate) async fn respond(&self, question: &[u8]) -> Result<Bytes, HandlerError> {
+        Ok(match wire::from_postcard(question)? {
+            Question::Node { blocks_from } => wire::to_json(&self.own_answer(blocks_from)),
+            Question::Transaction(hash) => wire::to_json(&self.own_timeline(hash).await?),
+        })
     }
 
     async fn ask_node(&self, peer: NodeId, blocks_from: u64) -> TimedAnswer {
         let asked_at = Instant::now();
-        let answer = self.ask(peer, Question::Node { blocks_from }).await;
-        let read = |bytes: Bytes| {
-            serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                tracing::debug!(peer = node_number(peer), %error, "malformed report of a member");
-                NodeAnswer::default()
-            })
-        };
-        (peer, answer.map(|bytes| (read(bytes), asked_at.elapsed())))
+        let answer = self.peers.ask(peer, &NodeQuestion { blocks_from }).await;
+        (peer, answer.map(|answer| (answer, asked_at.elapsed())))
     }
 
-    async fn ask(&self, peer: NodeId, question: Question) -> Result<Bytes, TransportError> {
-        let question = postcard::to_stdvec(&question).expect("a question has plain fields");
-        let wait = Duration::from_millis(PEER_REPORT_WAIT_MS);
-        self.transport.request(peer, Plane::Data, REPORT_KIND, question.into(), wait).await
-    }
-
-    async fn own_timeline(&self, transaction: B256) -> Result<Bytes, HandlerError> {
+    async fn own_timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, HandlerError> {
         let chain = self.chain.clone();
         let number = node_number(chain.store.identity().node_id);
         let reading = tokio::task::spawn_blocking(move || chain.timeline(transaction, number));
-        match reading.await {
-            Ok(Ok(timeline)) => Ok(json(&timeline)),
-            Ok(Err(error)) => Err(HandlerError(error.to_string())),
-            Err(error) => Err(HandlerError(error.to_string())),
-        }
+        let read = reading.await.map_err(|error| HandlerError(error.to_string()))?;
+        read.map_err(|error| HandlerError(error.to_string()))
     }
 
     fn cluster_status(&self) -> ClusterStatus {
@@ -234,8 +230,8 @@ impl Reporter {
         }
         let head = self.chain.store.head();
         let (pool_pending, pool_queued) = self.chain.pool.read().status();
-        let silences = self.raft.silences().into_iter();
-        let gateway = self.submissions.get().and_then(WeakSender::upgrade);
+        let silences = self.peers.raft.silences().into_iter();
+        let gateway = self.submissions.upgrade();
         let process = self.process_use();
         let report = NodeReport {
             status: NodeStatus {
@@ -256,7 +252,7 @@ impl Reporter {
                 unwritten_blocks: self.chain.store.backlog().blocks as u64,
             },
             stages: self.chain.timelines.stages(),
-            helped: self.chain.help.report(),
+            helped: self.chain.shared_work.report(),
             cpu_ms: (process.cpu_seconds * 1000.0) as u64,
             memory_bytes: process.resident_bytes,
         };
@@ -277,8 +273,8 @@ impl Reporter {
 }
 
 /// Whether a member does not know the question.
-fn is_older(answer: &Result<(NodeAnswer, Duration), TransportError>) -> bool {
-    matches!(answer, Err(TransportError::Refused { .. }))
+fn is_older(answer: &Result<(NodeAnswer, Duration), PeerError>) -> bool {
+    matches!(answer, Err(PeerError::Refused(_)))
 }
 
 /// The members, with what they have answered.
@@ -318,10 +314,6 @@ fn members(
         .collect();
     members.sort_by_key(|member| member.id);
     members
-}
-
-fn json(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("reports have string keys").into()
 }
 
 #[cfg(test)]
@@ -386,5 +378,13 @@ mod tests {
         report.insert("new".to_owned(), 1.into());
         let read: NodeAnswer = serde_json::from_value(answer).unwrap();
         assert_eq!((read.report.status.cluster.node_id, read.report.heard_ms[&1]), (3, 8));
+    }
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Report, "node_request", &NodeQuestion { blocks_from: 300 }.encode());
+        let timeline = TimelineQuestion(B256::repeat_byte(7));
+        wire::golden(Kind::Report, "timeline_request", &timeline.encode());
+        wire::golden(Kind::Report, "node_response", &wire::to_json(&answer(3, &[(1, 8)])));
     }
 }

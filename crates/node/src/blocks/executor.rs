@@ -1,6 +1,6 @@
 //! The task that does units of work for other members.
 
-use crate::{admin::reporter::SharedWorkTotals, chain::BlockBuilder, clock::Stopwatch};
+use crate::{chain::BlockBuilder, clock::Stopwatch, observe::shared_work::SharedWorkTotals};
 use blockraft_primitives::{
     NodeId,
     limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
@@ -155,13 +155,13 @@ fn do_work(builder: &BlockBuilder, unit: &Unit, executor: NodeId) -> Result<Resp
     if let UnitWork::Subtries(work) = &unit.work {
         let answer = answer(builder.chain.hash_subtries(&unit.id.fence, work)?, "root_unit");
         metrics::counter!("blockraft_root_units_hashed_total").increment(1);
-        SharedWorkTotals::add(&builder.chain.help.subtries, work.partitions.len());
+        SharedWorkTotals::add(&builder.chain.shared_work.subtries, work.partitions.len());
         return Ok(Response::Hashed(answer));
     }
     let answer = answer(builder.run_unit(unit)?.into(), "unit");
     let count = unit.work.transaction_count() as u64;
     metrics::counter!("blockraft_execution_units_run_total").increment(1);
     metrics::counter!("blockraft_execution_unit_txs_total").increment(count);
-    SharedWorkTotals::add(&builder.chain.help.transactions, unit.work.transaction_count());
+    SharedWorkTotals::add(&builder.chain.shared_work.transactions, unit.work.transaction_count());
     Ok(Response::Executed(answer))
 }

@@ -11,17 +11,16 @@
 use crate::{
     blocks::producer::ProducerHandle,
     chain::Chain,
-    peers::data_plane::{Peers, PendingVerdicts},
+    peers::{Peers, PendingVerdicts},
     sharing::senders::{Recovery, Results},
 };
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
     AdmitBatch, NodeId, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
-    node_number,
 };
 use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
-use blockraft_raft::{RaftNode, RaftStatus, Spawner};
+use blockraft_raft::{RaftStatus, Spawner};
 use blockraft_rpc::{Submission, SubmitError, Verdict};
 use futures::{
     future::FutureExt,
@@ -46,7 +45,6 @@ pub(crate) struct Gateway {
     pub(crate) chain: Arc<Chain>,
     pub(crate) node_id: NodeId,
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    pub(crate) log: RaftNode,
     pub(crate) producer: ProducerHandle,
     pub(crate) peers: Peers,
     pub(crate) spawner: Spawner,
@@ -157,8 +155,8 @@ impl Gateway {
 
     /// Judges transactions again by the rules that hold once this node has caught up.
     async fn reconsider(self, doubtful: DeferredBatch) {
-        let deadline = Duration::from_millis(LEADER_WAIT_MS);
-        let is_current = tokio::time::timeout(deadline, self.catch_up()).await.is_ok();
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let is_current = self.peers.read_barrier(deadline).await.is_ok();
         let rules = self.rules();
         let mut decoded = DecodedBatch::default();
         let (raw, refused): (Vec<_>, Vec<_>) = doubtful
@@ -183,29 +181,6 @@ impl Gateway {
             }
         }
         self.offer(decoded).await;
-    }
-
-    /// Waits until this node has applied what its leader has.
-    async fn catch_up(&self) {
-        let mut raft = self.raft.clone();
-        loop {
-            let leader = raft.borrow_and_update().leader;
-            let reached = match leader {
-                Some(id) if id == self.node_id => self.log.barrier().await.ok(),
-                Some(id) => {
-                    let status = self.peers.status(id).await;
-                    let status = status.filter(|status| status.leader == Some(node_number(id)));
-                    status.map(|status| status.applied_index)
-                }
-                None => None,
-            };
-            if let Some(index) = reached {
-                // Fails only when the node stops.
-                let _ = raft.wait_for(|status| status.applied_index >= Some(index)).await;
-                return;
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
     }
 
     fn no_leader(&self) -> SubmitError {

@@ -10,7 +10,10 @@ use super::{
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    observe::timeline::{BlockParts, BuildStages},
+    observe::{
+        origin::extra_data,
+        timeline::{BlockParts, BuildStages},
+    },
     sharing::{
         distributor::{CostSamples, Distributor},
         root_distributor::RootDistributor,
@@ -41,9 +44,6 @@ use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
 };
-
-/// Prefix of the extra data of a cluster's own blocks; term and proposer follow.
-pub(crate) const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
 
 /// Options of this node for building blocks.
 #[derive(Clone, Copy, Debug, Default)]
@@ -526,7 +526,7 @@ impl BlockBuilder {
         (timestamp, term, proposer): (u64, u64, NodeId),
     ) -> BlockAttributes {
         let controls = &self.chain.store.development().controls;
-        let options = controls.over(self.chain.own_options(settings, parent.number + 1));
+        let options = self.chain.options_at(settings, controls, parent.number + 1);
         let number = (parent.number + 1).to_be_bytes();
         BlockAttributes {
             timestamp,
@@ -572,19 +572,6 @@ fn count_run(remote_outcomes_kept: usize, executed_again: usize) {
 fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
     let before = std::iter::once(0).chain(receipts.iter().map(|r| r.cumulative_gas_used));
     receipts.iter().zip(before).map(|(receipt, before)| receipt.cumulative_gas_used - before)
-}
-
-/// The extra data of a block that a member builds.
-pub(crate) fn extra_data(term: u64, proposer: NodeId) -> Bytes {
-    let parts: [&[u8]; 3] = [EXTRA_DATA_PREFIX, &term.to_be_bytes(), &proposer.to_be_bytes()];
-    parts.concat().into()
-}
-
-/// The term in which a block was built and the member that built it, from the extra data; `None` for a block from elsewhere.
-pub(crate) fn origin_of(header: &Header) -> Option<(u64, NodeId)> {
-    let (term, proposer) =
-        header.extra_data.strip_prefix(EXTRA_DATA_PREFIX)?.split_first_chunk()?;
-    Some((u64::from_be_bytes(*term), NodeId::from_be_bytes(proposer.try_into().ok()?)))
 }
 
 /// Counts the transactions that leave the pool unexecuted, and logs those that the executor cannot run.

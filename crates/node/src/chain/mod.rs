@@ -11,11 +11,14 @@ pub(crate) mod read_only;
 pub(crate) mod trie_start;
 
 use crate::{
-    admin::reporter::SharedWorkTotals,
     chain::{own_entries::OwnEntries, trie_start::TrieOptions},
     clock::Stopwatch,
     error::NodeError,
-    observe::timeline::{Timelines, TransactionTimes},
+    observe::{
+        origin::origin_of,
+        shared_work::SharedWorkTotals,
+        timeline::{Timelines, TransactionTimes},
+    },
 };
 use alloy_consensus::{Sealed, Transaction as _};
 use alloy_eips::{eip4895::Withdrawals, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR};
@@ -32,13 +35,10 @@ use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
-#[cfg(test)]
-pub(crate) use build::extra_data;
-pub(crate) use build::{
-    BlockBuilder, BlockOptions, BuildOrder, EXTRA_DATA_PREFIX, ParentAccess, Proposal, origin_of,
-};
+pub(crate) use build::{BlockBuilder, BlockOptions, BuildOrder, ParentAccess, Proposal};
 pub(crate) use contracts::missing_contracts;
 pub(crate) use head_trie::{HeadTrie, values_at};
+pub(crate) use mode::ChainMode;
 pub(crate) use unapplied::UnappliedBlock;
 
 use divergence::{Divergence, FailedEntry};
@@ -58,7 +58,7 @@ pub(crate) struct Chain {
     /// The safe and final blocks that a consensus client named last.
     pub(crate) finality: watch::Sender<Finality>,
     /// Work done for other members.
-    pub(crate) help: SharedWorkTotals,
+    pub(crate) shared_work: SharedWorkTotals,
     /// Payloads that a consensus client named, and blocks that it wants, as the log says.
     pub(crate) named: Mutex<PayloadStore>,
     /// Payloads that this member found invalid.
@@ -87,7 +87,7 @@ pub(crate) fn open(
         options,
         heads: broadcast::channel(1024).0,
         pending: broadcast::channel(16 * 1024).0,
-        help: SharedWorkTotals::default(),
+        shared_work: SharedWorkTotals::default(),
         finality: watch::Sender::new(store.finality()),
         named: Mutex::default(),
         bad_blocks: Arc::default(),
@@ -446,6 +446,8 @@ mod gas_ratio;
 mod head_trie;
 mod lag;
 mod listed;
+mod mode;
+mod next_block;
 mod payload;
 mod proofs;
 mod settings;

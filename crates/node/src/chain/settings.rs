@@ -1,30 +1,11 @@
 //! The settings that members agree on: what their entries do to the state machine, and what a block is made by.
 
 use super::{Chain, Outcome, contracts};
-use blockraft_primitives::{
-    AppliedPosition, ClusterOptions, Settings, SettingsContent, SettingsEntry,
-};
-use blockraft_protocol::{AdmissionRules, Pace};
+use blockraft_primitives::{AppliedPosition, ClusterOptions, SettingsContent, SettingsEntry};
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
 impl Chain {
-    /// The rules that transactions must keep to enter the next block.
-    pub(crate) fn rules(&self) -> AdmissionRules {
-        let (settings, head) = (self.store.settings(), self.store.head());
-        let options = self.store.development().controls.over(settings.at(head.number + 1));
-        AdmissionRules::at(settings.spec(), &head, &options)
-    }
-
-    /// The time between blocks that this node makes.
-    pub(crate) fn pace(&self) -> Pace {
-        let controls = &self.store.development().controls;
-        let options = self.own_options(&self.store.settings(), self.store.head().number + 1);
-        let ClusterOptions { block_time_ms, empty_block_time_ms, .. } = controls.over(options);
-        let on_demand = !controls.automine && block_time_ms == 0;
-        Pace { block_time_ms, empty_block_time_ms, on_demand }
-    }
-
     /// The time of the last fork that has begun by the clock since `since_ms`. On a development chain the chain's own clock must
     /// have reached it too, and blocks must come by themselves.
     pub(crate) fn fork_begun(&self, since_ms: u64, now_ms: u64) -> Option<u64> {
@@ -33,19 +14,6 @@ impl Chain {
         let times = self.store.settings().forks().into_iter();
         let times = times.filter(|(key, at)| key.ends_with("Time") && begun.contains(at));
         times.map(|(_, at)| at).max().filter(|_| !self.pace().on_demand)
-    }
-
-    /// The options of a block that this node makes: replicated settings first, then the node's flags, then the
-    /// genesis.
-    pub(super) fn own_options(&self, settings: &Settings, block: u64) -> ClusterOptions {
-        let (set, mut options) = (settings.set_at(block), settings.at(block));
-        if let (None, Some(block_time_ms)) = (set.block_time_ms, self.options.block_time_ms) {
-            options.block_time_ms = block_time_ms;
-        }
-        if let (None, Some(fee_recipient)) = (set.fee_recipient, self.options.fee_recipient) {
-            options.fee_recipient = fee_recipient;
-        }
-        options
     }
 
     pub(super) fn apply_settings(

@@ -77,8 +77,8 @@ pub(crate) struct FoundingTask {
     pub(crate) introducer: Arc<Introducer>,
     /// It may found a cluster.
     pub(crate) is_founder: bool,
-    /// No cluster can know of it: it need not listen.
-    pub(crate) is_unknown: bool,
+    /// No earlier cluster can know it, so it need not listen for one.
+    pub(crate) is_standalone: bool,
 }
 
 /// The next step of a node without a log.
@@ -142,9 +142,9 @@ impl FoundingTask {
         self.transport.silence_of_callers(has_log).is_some_and(|silence| silence < LISTENING)
     }
 
-    /// Others would tell of a cluster that this node belonged to, where there are others.
+    /// A sole founder must first listen for its former cluster; with several, the peers report it.
     fn has_listened(&self, own: &Introduction, began: Instant) -> bool {
-        self.is_unknown || own.founders.len() > 1 || began.elapsed() >= LISTENING
+        self.is_standalone || own.founders.len() > 1 || began.elapsed() >= LISTENING
     }
 }
 

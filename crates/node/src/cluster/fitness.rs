@@ -9,6 +9,7 @@
 use crate::{
     chain::{Chain, persister::Persistence},
     clock::{BlockClock, WallClock},
+    peers::{Kind, Malformed, PeerError, PeerRequest, Peers, wire},
 };
 use blockraft_primitives::{
     ENTRY_VERSION, FIRST_VERSION, NodeId,
@@ -16,7 +17,7 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
-use blockraft_raft::{Plane, RaftStatus, Transport, TransportError};
+use blockraft_raft::RaftStatus;
 use bytes::Bytes;
 use futures::{
     future::join_all,
@@ -32,8 +33,6 @@ use std::{
 };
 use tokio::{sync::watch, time::MissedTickBehavior};
 
-/// The kind of these messages on the data plane.
-pub(crate) const FITNESS_KIND: u8 = 32;
 /// Time between two looks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -45,6 +44,26 @@ struct Condition {
     is_fit: bool,
     /// The newest version of log entries that it reads.
     entry_version: u8,
+}
+
+/// Asks a member for its [`Condition`].
+struct Probe;
+
+impl PeerRequest for Probe {
+    const KIND: Kind = Kind::Fitness;
+    type Response = Condition;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(PEER_ANSWER_WAIT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Condition, Malformed> {
+        wire::from_postcard(&bytes)
+    }
 }
 
 /// What a member's answer says of its clock.
@@ -89,7 +108,7 @@ pub(crate) struct Fitness {
     chain: Arc<Chain>,
     persistence: Arc<Persistence>,
     raft: watch::Receiver<RaftStatus>,
-    transport: Transport,
+    peers: Peers,
     clock: BlockClock,
     /// Why this member does not lead any more.
     ruled_out: Mutex<Option<String>>,
@@ -102,17 +121,12 @@ pub(crate) struct Fitness {
 }
 
 impl Fitness {
-    pub(crate) fn new(
-        chain: Arc<Chain>,
-        persistence: Arc<Persistence>,
-        raft: watch::Receiver<RaftStatus>,
-        transport: Transport,
-    ) -> Self {
+    pub(crate) fn new(chain: Arc<Chain>, persistence: Arc<Persistence>, peers: Peers) -> Self {
         Self {
             chain,
             persistence,
-            raft,
-            transport,
+            raft: peers.raft.status(),
+            peers,
             clock: BlockClock::start(),
             ruled_out: Mutex::default(),
             impediment: watch::Sender::new(None),
@@ -213,12 +227,12 @@ impl Fitness {
         is_fit
     }
 
-    /// Answers another member.
-    pub(crate) fn answer(&self) -> Bytes {
+    /// Responds to another member.
+    pub(crate) fn respond(&self) -> Bytes {
         let is_fit = self.impediment.borrow().is_none();
         let unix_ms = BlockClock::wall_clock_ms();
         let condition = Condition { unix_ms, is_fit, entry_version: ENTRY_VERSION };
-        postcard::to_stdvec(&condition).expect("a condition is plain data").into()
+        wire::to_postcard(&condition)
     }
 
     /// Compares this member's clock with those of all voters that answer soon, or only until a majority confirms it. One that
@@ -257,17 +271,15 @@ impl Fitness {
     /// silent.
     async fn ask(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
         let sent_ms = self.clock.unix_ms(reading);
-        let deadline = Duration::from_millis(PEER_ANSWER_WAIT_MS);
-        let answer =
-            self.transport.request(peer, Plane::Data, FITNESS_KIND, Bytes::new(), deadline).await;
+        let response = self.peers.ask(peer, &Probe).await;
         let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
-        let (is_fit, version, clock) = match answer.map(|bytes| postcard::from_bytes(&bytes)) {
-            Ok(Ok(Condition { unix_ms, is_fit, entry_version })) => {
+        let (is_fit, version, clock) = match response {
+            Ok(Condition { unix_ms, is_fit, entry_version }) => {
                 let ahead_ms = unix_ms.cast_signed() - middle_ms.cast_signed();
                 (is_fit, entry_version, PeerClock::Ahead(ahead_ms))
             }
-            Err(TransportError::Refused { .. }) => (true, FIRST_VERSION, PeerClock::Untold),
-            Ok(Err(_)) | Err(_) => {
+            Err(PeerError::Refused(_)) => (true, FIRST_VERSION, PeerClock::Untold),
+            Err(_) => {
                 self.fit.lock().remove(&peer);
                 return None;
             }
@@ -331,5 +343,11 @@ mod tests {
         ] {
             assert_eq!(impediment.to_string(), text);
         }
+    }
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
+        wire::golden(Kind::Fitness, "response", &wire::to_postcard(&condition));
     }
 }

@@ -1,8 +1,9 @@
 //! What nodes tell of themselves before they are members of one cluster: first members that found one together, machines
 //! that have lost their log, and the leader that takes those in.
 
+use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
-use blockraft_raft::{HandlerError, Member, Plane, RaftNode, Transport};
+use blockraft_raft::{HandlerError, Member};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -12,12 +13,6 @@ use std::{
     time::Duration,
 };
 use tokio::sync::watch;
-
-/// The kind of these messages on the data plane.
-pub(crate) const INTRODUCTION_KIND: u8 = 3;
-
-/// How long an answer may take.
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node, as it introduces itself. Sent and answered as JSON; later releases may add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +28,23 @@ pub(crate) struct Introduction {
     pub(crate) members: BTreeMap<NodeId, String>,
     /// The leader that it knows of.
     pub(crate) leader: Option<NodeId>,
+}
+
+impl PeerRequest for Introduction {
+    const KIND: Kind = Kind::Introduction;
+    type Response = Self;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Self, Malformed> {
+        wire::from_json(&bytes)
+    }
 }
 
 impl Introduction {
@@ -51,8 +63,7 @@ impl Introduction {
 /// Introduces this node to others, and remembers those without a log that have introduced themselves.
 #[derive(Debug)]
 pub(crate) struct Introducer {
-    raft: RaftNode,
-    transport: Transport,
+    peers: Peers,
     /// What `--members` says.
     configured: BTreeMap<u64, Member>,
     visitors: Mutex<BTreeMap<NodeId, Option<Member>>>,
@@ -62,12 +73,11 @@ pub(crate) struct Introducer {
 
 impl Introducer {
     pub(crate) fn new(
-        raft: RaftNode,
-        transport: Transport,
+        peers: Peers,
         configured: BTreeMap<u64, Member>,
         apart_from: watch::Sender<Option<NodeId>>,
     ) -> Self {
-        Self { raft, transport, configured, visitors: Mutex::default(), apart_from }
+        Self { peers, configured, visitors: Mutex::default(), apart_from }
     }
 
     /// What `--members` says.
@@ -77,7 +87,7 @@ impl Introducer {
 
     /// This node, as others see it.
     pub(crate) fn own(&self) -> Introduction {
-        let status = self.raft.status();
+        let status = self.peers.raft.status();
         let status = status.borrow();
         let members = status.members.iter().map(|m| (m.id, m.member.raft_addr.clone()));
         Introduction {
@@ -94,24 +104,18 @@ impl Introducer {
     /// # Errors
     /// No node of this cluster answers there; the text says what happened.
     pub(crate) async fn ask(&self, address: &str) -> io::Result<Introduction> {
-        let id = self.transport.identify(address).await?;
+        let id = self.peers.transport.identify(address).await?;
         let own = self.own();
         if id == own.id {
             return Ok(own);
         }
-        self.transport.set_address(id, address);
-        let request = serde_json::to_vec(&own).expect("an introduction is plain data");
-        let (plane, kind) = (Plane::Data, INTRODUCTION_KIND);
-        match self.transport.request(id, plane, kind, request.into(), TIMEOUT).await {
-            Ok(answer) => Ok(serde_json::from_slice(&answer)?),
-            Err(error) => Err(io::Error::other(error)),
-        }
+        self.peers.transport.set_address(id, address);
+        self.peers.ask(id, &own).await.map_err(io::Error::other)
     }
 
-    /// Answers a node that introduces itself.
-    pub(crate) fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let visitor: Introduction =
-            serde_json::from_slice(request).map_err(|error| HandlerError(error.to_string()))?;
+    /// Responds to a node that introduces itself.
+    pub(crate) fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let visitor: Introduction = wire::from_json(request)?;
         let own = self.own();
         if own.is_apart_from(&visitor) {
             self.apart_from.send_replace(Some(visitor.id));
@@ -123,7 +127,7 @@ impl Introducer {
             visitors.insert(visitor.id, visitor.address);
         }
         drop(visitors);
-        Ok(serde_json::to_vec(&own).expect("an introduction is plain data").into())
+        Ok(own.encode())
     }
 
     /// Whether a node has introduced itself as one without a log.
@@ -167,5 +171,18 @@ mod tests {
         check(&[new], &[1, new, 2], false);
         check(&[], &[1, 2, 3], false);
         check(&[new], &[], false);
+    }
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        let introduction = Introduction {
+            id: 2,
+            address: Some(Member { raft_addr: "b:1".to_owned(), rpc_addr: "b:2".to_owned() }),
+            founders: [1, 2].into(),
+            members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into(),
+            leader: Some(1),
+        };
+        wire::golden(Kind::Introduction, "request", &introduction.encode());
+        assert_eq!(Introduction::decode_response(introduction.encode()), Ok(introduction));
     }
 }

@@ -1,23 +1,25 @@
-//! Changes of a running cluster's membership. An operator asks any member
-//! ([`change_members`](crate::admin::operator::change_members)); the leader checks that the cluster keeps its majority, and
+//! Changes of a running cluster's membership. An operator asks any member;
+//! the leader checks that the cluster keeps its majority, and
 //! makes the change. Members are named by their numbers ([`node_number`]); while a machine that lost its log gets it again,
 //! two Raft ids have its number.
 
-use crate::cluster::status::cluster_status;
+use crate::{
+    cluster::status::cluster_status,
+    peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+};
 use blockraft_primitives::{
     NodeId,
     limits::{LEADER_WAIT_MS, PROMOTED_LAG_ENTRY_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::{
-    HandlerError, Member, MemberStatus, MembershipChangeError, Plane, RaftNode, RaftStatus,
-    TransferError, Transport, TransportError,
+    HandlerError, Member, MemberStatus, MembershipChangeError, RaftNode, RaftStatus, TransferError,
 };
 use blockraft_rpc::ClusterStatus;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 /// A command of an operator about the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,57 +64,47 @@ pub(crate) enum Reply {
     NotLeader,
 }
 
-/// The kind of these messages on the data plane.
-pub(crate) const MEMBERSHIP_KIND: u8 = 2;
-
 /// How long a change may take to be committed.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a command is repeated while there is no leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+impl PeerRequest for Command {
+    const KIND: Kind = Kind::Membership;
+    type Response = Reply;
+
+    fn timeout(&self) -> Duration {
+        2 * COMMIT_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Reply, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+impl LeaderRequest for Command {
+    const IS_IDEMPOTENT: bool = false;
+
+    fn should_retry(response: &Reply) -> bool {
+        *response == Reply::NotLeader
+    }
+}
 
 /// Has the leader carry out a command.
-pub(crate) async fn carry_out(raft: &RaftNode, transport: &Transport, command: &Command) -> Reply {
+pub(crate) async fn carry_out(peers: &Peers, command: &Command) -> Reply {
     let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-    loop {
-        let (id, leader) = {
-            let status = raft.status();
-            let status = status.borrow();
-            (status.id, status.leader)
-        };
-        let reply = match leader {
-            Some(leader) if leader == id => lead(raft, command).await,
-            Some(leader) => relay(transport, leader, command).await,
-            None => Reply::NotLeader,
-        };
-        if reply != Reply::NotLeader || Instant::now() >= deadline {
-            return reply;
-        }
-        sleep(RETRY_PAUSE).await;
+    match peers.at_leader(command, || lead(&peers.raft, command), deadline).await {
+        Ok(reply) => reply,
+        Err(LeaderError::NoLeader) => Reply::NotLeader,
+        Err(error) => Reply::Refused(format!("{error}: look at the members before you ask again")),
     }
 }
 
-async fn relay(transport: &Transport, leader: NodeId, command: &Command) -> Reply {
-    let request = serde_json::to_vec(command).expect("a command is plain data");
-    let (plane, patience) = (Plane::Data, 2 * COMMIT_TIMEOUT);
-    match transport.request(leader, plane, MEMBERSHIP_KIND, request.into(), patience).await {
-        Ok(answer) => serde_json::from_slice(&answer)
-            .unwrap_or_else(|error| Reply::Refused(error.to_string())),
-        // A member that turns this node away is no longer its leader.
-        Err(
-            TransportError::Unreachable { .. }
-            | TransportError::UnknownPeer(_)
-            | TransportError::Rejected { .. },
-        ) => Reply::NotLeader,
-        Err(error) => Reply::Refused(error.to_string()),
-    }
-}
-
-/// Answers a command that an operator gave another member.
-pub(crate) async fn answer(raft: &RaftNode, request: &[u8]) -> Result<Bytes, HandlerError> {
-    let command =
-        serde_json::from_slice(request).map_err(|error| HandlerError(error.to_string()))?;
-    let reply = lead(raft, &command).await;
-    Ok(serde_json::to_vec(&reply).expect("a reply is plain data").into())
+/// Responds to a command that an operator gave another member.
+pub(crate) async fn respond(raft: &RaftNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+    Ok(wire::to_json(&lead(raft, &wire::from_json(request)?).await))
 }
 
 /// Carries out a command, if this node leads.
@@ -353,5 +345,12 @@ mod tests {
         alone.members.truncate(1);
         let refused = allow(&Command::Remove { id: 1 }, &alone);
         assert_eq!(refused, Err("nobody but node 1 votes".to_owned()));
+    }
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Membership, "request", &add(5, "new:1").encode());
+        let reply = Reply::Done(cluster_status(&cluster(), None));
+        wire::golden(Kind::Membership, "response", &wire::to_json(&reply));
     }
 }

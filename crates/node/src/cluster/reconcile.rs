@@ -140,7 +140,7 @@ impl MembershipTask {
                     self.introducer.forget(found.id);
                     self.told.remove(&number);
                     tracing::info!(node = number, "it has a new log, and gets the cluster's");
-                    // The status is of before.
+                    // `status` is stale after this change.
                     return Ok(());
                 }
             }

@@ -1,17 +1,18 @@
-//! Settings of a running cluster. An operator asks any member ([`settings`](crate::admin::operator::settings)); the leader puts
+//! Settings of a running cluster. An operator asks any member; the leader puts
 //! what was set into the log. The first one that reaches all members writes down what its genesis file says.
 
-use crate::chain::{Chain, missing_contracts};
+use crate::{
+    chain::{Chain, missing_contracts},
+    peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
+};
 use alloy_primitives::Address;
 use blockraft_primitives::{
     ClusterOptions, LogEntry, NodeId, SettingsChange, SettingsContent, SettingsEntry, fork_keys,
     limits::LEADER_WAIT_MS, node_number, runs_fork,
 };
-use blockraft_raft::{
-    ApplyResponse, HandlerError, Plane, ProposeError, RaftNode, Transport, TransportError,
-};
+use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -99,14 +100,56 @@ enum Request {
     Set(SettingsChange),
 }
 
-/// The kind of these messages on the data plane.
-pub(crate) const SETTINGS_KIND: u8 = 16;
+/// Asks a member for the keys of the forks that it can run.
+struct KnownForks;
+
+impl PeerRequest for KnownForks {
+    const KIND: Kind = Kind::Settings;
+    type Response = Vec<String>;
+
+    fn timeout(&self) -> Duration {
+        RELEASE_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(&Request::Forks)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Vec<String>, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+impl PeerRequest for SettingsChange {
+    const KIND: Kind = Kind::Settings;
+    type Response = Reply;
+
+    fn timeout(&self) -> Duration {
+        2 * COMMIT_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(&Request::Set(self.clone()))
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Reply, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+impl LeaderRequest for SettingsChange {
+    const IS_IDEMPOTENT: bool = false;
+
+    fn should_retry(response: &Reply) -> bool {
+        *response == Reply::NotLeader
+    }
+}
 
 /// How long a change may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member may take to say what it can do.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before a command is repeated while there is no leader.
+/// First pause before a leader asks again whether all members are there.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Longest pause before a leader asks again whether all members are there.
 const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -115,8 +158,7 @@ const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
-    pub(crate) raft: RaftNode,
-    pub(crate) transport: Transport,
+    pub(crate) peers: Peers,
     /// The chain is for development, whatever the genesis in this node's directory says.
     pub(crate) development: bool,
 }
@@ -129,39 +171,32 @@ impl SettingsService {
             Command::Set(change) => change,
         };
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        loop {
-            let (id, leader) = {
-                let status = self.raft.status();
-                let status = status.borrow();
-                (status.id, status.leader)
-            };
-            let reply = match leader {
-                Some(leader) if leader == id => self.set(change).await,
-                Some(leader) => self.relay(leader, change).await,
-                None => Reply::NotLeader,
-            };
-            if reply != Reply::NotLeader || Instant::now() >= deadline {
-                return reply;
+        match self.peers.at_leader(change, || self.set(change), deadline).await {
+            Ok(reply) => reply,
+            Err(LeaderError::NoLeader) => Reply::NotLeader,
+            Err(LeaderError::Peer(PeerError::Refused(_))) => {
+                let leader = self.peers.raft.status().borrow().leader;
+                Reply::Refused(old_release_reason(leader.map_or(0, node_number)))
             }
-            sleep(RETRY_PAUSE).await;
+            Err(error) => {
+                Reply::Refused(format!("{error}: look at the settings before you ask again"))
+            }
         }
     }
 
-    /// Answers another member.
-    pub(crate) async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let request = serde_json::from_slice(request).map_err(|e| HandlerError(e.to_string()))?;
-        let answer = match request {
-            Request::Forks => json(&own_forks()),
-            Request::Set(change) => json(&self.set(&change).await),
-        };
-        Ok(answer.into())
+    /// Responds to another member.
+    pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        Ok(match wire::from_json(request)? {
+            Request::Forks => wire::to_json(&own_forks()),
+            Request::Set(change) => wire::to_json(&self.set(&change).await),
+        })
     }
 
     /// While this node leads a chain that has no settings in its log, writes down what its genesis file says, once all
     /// members can read that. Returns when there are some.
     pub(crate) async fn keep_genesis(self) {
         let store = &self.chain.store;
-        let mut status = self.raft.status();
+        let mut status = self.peers.raft.status();
         let mut pause = RETRY_PAUSE;
         let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
         while store.settings().record().genesis.as_ref().is_none_or(lacks_development) {
@@ -181,24 +216,9 @@ impl SettingsService {
         }
     }
 
-    async fn relay(&self, leader: NodeId, change: &SettingsChange) -> Reply {
-        match self.ask(leader, &Request::Set(change.clone()), 2 * COMMIT_TIMEOUT).await {
-            Ok(reply) => reply,
-            Err(
-                TransportError::Unreachable { .. }
-                | TransportError::UnknownPeer(_)
-                | TransportError::Rejected { .. },
-            ) => Reply::NotLeader,
-            Err(TransportError::Refused { .. }) => {
-                Reply::Refused(old_release_reason(node_number(leader)))
-            }
-            Err(error) => Reply::Refused(error.to_string()),
-        }
-    }
-
     /// Puts a change into the log, if this node leads.
     async fn set(&self, change: &SettingsChange) -> Reply {
-        if !self.raft.status().borrow().is_leader() {
+        if !self.peers.raft.status().borrow().is_leader() {
             return Reply::NotLeader;
         }
         let store = &self.chain.store;
@@ -235,7 +255,7 @@ impl SettingsService {
     async fn propose(&self, content: SettingsContent) -> Result<bool, ProposeError> {
         let after = self.chain.store.settings().record().index;
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
-        let applied = self.raft.propose(entry.into()).await?;
+        let applied = self.peers.raft.propose(entry.into()).await?;
         Ok(applied == ApplyResponse::Block { accepted: true })
     }
 
@@ -269,7 +289,7 @@ impl SettingsService {
 
     /// The abilities of all members, including this one.
     async fn members(&self) -> Vec<MemberRelease> {
-        let status = self.raft.status().borrow().clone();
+        let status = self.peers.raft.status().borrow().clone();
         let forks = self.chain.store.settings().forks_after(&self.chain.store.head());
         let members =
             status.members.iter().map(|member| self.release(member.id, status.id, &forks));
@@ -280,27 +300,15 @@ impl SettingsService {
     async fn release(&self, id: NodeId, own_id: NodeId, forks: &[String]) -> MemberRelease {
         let (release, known) = match id == own_id {
             true => (Release::Current, own_forks()),
-            false => match self.ask(id, &Request::Forks, RELEASE_TIMEOUT).await {
+            false => match self.peers.ask(id, &KnownForks).await {
                 Ok(known) => (Release::Current, known),
-                Err(TransportError::Refused { .. }) => (Release::Older, Vec::new()),
+                Err(PeerError::Refused(_)) => (Release::Older, Vec::new()),
                 // It may know them all.
                 Err(_) => (Release::Unknown, forks.to_vec()),
             },
         };
         let missing_forks = forks.iter().filter(|key| !known.contains(key)).cloned().collect();
         MemberRelease { id: node_number(id), release, missing_forks }
-    }
-
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        peer: NodeId,
-        request: &Request,
-        patience: Duration,
-    ) -> Result<T, TransportError> {
-        let (plane, request) = (Plane::Data, json(request).into());
-        let answer = self.transport.request(peer, plane, SETTINGS_KIND, request, patience).await?;
-        serde_json::from_slice(&answer)
-            .map_err(|error| TransportError::Refused { peer, message: error.to_string() })
     }
 }
 
@@ -314,6 +322,16 @@ fn own_forks() -> Vec<String> {
     fork_keys().filter(|key| runs_fork(key)).map(str::to_owned).collect()
 }
 
-fn json(message: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(message).expect("messages are plain data")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Settings, "forks_request", &KnownForks.encode());
+        let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
+        let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
+        wire::golden(Kind::Settings, "set_request", &change.encode());
+        wire::golden(Kind::Settings, "set_response", &wire::to_json(&Reply::NotLeader));
+    }
 }

@@ -1,7 +1,7 @@
 //! A node that has founded a cluster although its machine belongs to another one: it lost its log, and started while no other
 //! member ran. When it hears of them, it gives its own chain up and joins them, unless a client has used that chain.
 
-use crate::{chain::EXTRA_DATA_PREFIX, cluster::fitness::Fitness, error::NodeError};
+use crate::{cluster::fitness::Fitness, error::NodeError, observe::origin::EXTRA_DATA_PREFIX};
 use blockraft_primitives::{AdmissionId, NodeId, node_number};
 use blockraft_storage::{StorageError, Store};
 use std::sync::Arc;

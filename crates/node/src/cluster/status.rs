@@ -5,7 +5,7 @@
 //! answer counts for three seconds; one that comes after a longer silence says what the member has to reach before it counts
 //! as being in sync again.
 
-use crate::{chain::Chain, peers::data_plane::Peers};
+use crate::{chain::Chain, peers::Peers};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, RaftStatus};
 use blockraft_rpc::{ClusterStatus, MemberStatus, Role, SyncRange};

@@ -13,7 +13,7 @@ mod propose;
 mod terminal;
 mod validate;
 
-pub(crate) use propose::{Proposer, answer_of};
+pub(crate) use propose::Proposer;
 
 use self::{
     branch::{BranchState, tip_header},

@@ -1,27 +1,25 @@
 //! Entries of a consensus client on their way into the log, from any member.
 
-use crate::{chain::Chain, cluster::fitness::Fitness, peers::data_plane::Peers};
+use crate::{
+    chain::Chain,
+    cluster::fitness::Fitness,
+    peers::{Peers, propose_here},
+};
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
     LogEntry, NamedPayload, NodeId, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number,
 };
-use blockraft_protocol::Refusal;
-use blockraft_raft::{ApplyResponse, ProposeError, RaftNode, RaftStatus, Spawner};
+use blockraft_protocol::{Request, Response};
+use blockraft_raft::{RaftNode, Spawner};
 use blockraft_rpc::EngineError;
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::watch,
     task::JoinHandle,
     time::{Instant, timeout_at},
 };
 
-/// Pause before an entry is proposed again after a leader was lost.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// Pause between two looks at what is applied here, while the leader is ahead.
-const FOLLOW_PAUSE: Duration = Duration::from_millis(2);
-
-/// How long the head is waited for that an entry gives. After that it may have been another one's already.
+/// How long to wait for the expected head; a later entry may have replaced it.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Puts entries into the log, over whichever member leads.
@@ -60,10 +58,12 @@ impl Proposer {
         if !self.commit(entry, deadline).await? {
             return Ok(());
         }
-        let follows = || self.chain.store.head().hash() == expected;
-        match self.until(deadline.min(Instant::now() + FOLLOW_PATIENCE), follows).await {
-            Ok(()) => Ok(()),
-            Err(_) => self.catch_up(deadline).await,
+        let mut progress = self.peers.progress.clone();
+        let is_head = |_: &u64| self.chain.store.head().hash() == expected;
+        let follows = async { progress.wait_for(is_head).await.is_ok() };
+        match timeout_at(deadline.min(Instant::now() + FOLLOW_PATIENCE), follows).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => self.catch_up(deadline).await,
         }
     }
 
@@ -81,19 +81,11 @@ impl Proposer {
                 entry.len()
             )));
         }
-        let attempt = |leader| {
-            let entry = entry.clone();
-            async move {
-                let answer = match leader == self.node_id {
-                    true => answer_of(self.raft.propose(entry.into()).await),
-                    false => self.peers.propose(leader, entry).await,
-                };
-                answer
-                    .inspect_err(|refusal| tracing::debug!(%refusal, "an entry is proposed again"))
-                    .ok()
-            }
-        };
-        self.at_leader(deadline, attempt).await
+        let here = || propose_here(&self.raft, entry.clone().into());
+        match self.peers.at_leader(&Request::Propose(entry.clone()), here, deadline).await {
+            Ok(Response::Proposed { accepted }) => Ok(accepted),
+            Ok(_) | Err(_) => Err(self.unavailable()),
+        }
     }
 
     /// Proposes a payload's entry while the caller does other things.
@@ -108,15 +100,7 @@ impl Proposer {
 
     /// Waits until this member has applied all that is committed now.
     pub(super) async fn catch_up(&self, deadline: Instant) -> Result<(), EngineError> {
-        let ask = |leader| async move {
-            match leader == self.node_id {
-                true => self.raft.barrier().await.ok(),
-                false => self.peers.barrier(leader).await,
-            }
-        };
-        let reached = self.at_leader(deadline, ask).await?;
-        let applied = || self.chain.store.applied().position.map_or(0, |position| position.index);
-        self.until(deadline, || applied() >= reached).await
+        self.peers.read_barrier(deadline).await.map_err(|_| self.unavailable())
     }
 
     /// A payload that another member has; `None` where none has it.
@@ -136,48 +120,6 @@ impl Proposer {
         None
     }
 
-    /// Asks the leader until it answers; another one, when there is another.
-    async fn at_leader<T: Send, F: Future<Output = Option<T>> + Send>(
-        &self,
-        deadline: Instant,
-        ask: impl Fn(NodeId) -> F + Send + Sync,
-    ) -> Result<T, EngineError> {
-        let mut status: watch::Receiver<RaftStatus> = self.raft.status();
-        let answered = async {
-            loop {
-                let leader = status.borrow_and_update().leader;
-                if let Some(leader) = leader {
-                    // One that was cut off may never answer.
-                    let deposed = status.wait_for(|now| now.leader != Some(leader));
-                    let answer = tokio::select! {
-                        answer = ask(leader) => answer,
-                        _ = deposed => None,
-                    };
-                    if let Some(answer) = answer {
-                        return answer;
-                    }
-                }
-                // A change of Raft's state is worth another attempt at once.
-                let _ = tokio::time::timeout(RETRY_PAUSE, status.changed()).await;
-            }
-        };
-        timeout_at(deadline, answered).await.map_err(|_| self.unavailable())
-    }
-
-    async fn until(
-        &self,
-        deadline: Instant,
-        is_true: impl Fn() -> bool,
-    ) -> Result<(), EngineError> {
-        while !is_true() {
-            if Instant::now() >= deadline {
-                return Err(self.unavailable());
-            }
-            tokio::time::sleep(FOLLOW_PAUSE).await;
-        }
-        Ok(())
-    }
-
     fn unavailable(&self) -> EngineError {
         let status = self.raft.status();
         let status = status.borrow();
@@ -187,15 +129,5 @@ impl Proposer {
         EngineError::Unavailable(format!(
             "the cluster did not commit in time ({leader}, term {term})"
         ))
-    }
-}
-
-/// The outcome of an entry that this node proposed as leader: whether it fitted the chain.
-pub(crate) fn answer_of(applied: Result<ApplyResponse, ProposeError>) -> Result<bool, Refusal> {
-    match applied {
-        Ok(ApplyResponse::Block { accepted }) => Ok(accepted),
-        Ok(ApplyResponse::None | ApplyResponse::Admit(_) | ApplyResponse::Answer(_)) => Ok(false),
-        Err(ProposeError::NotLeader { leader }) => Err(Refusal::NotLeader { leader }),
-        Err(ProposeError::Unknown | ProposeError::Fatal) => Err(Refusal::OutcomeUnknown),
     }
 }

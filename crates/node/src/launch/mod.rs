@@ -1,11 +1,17 @@
 //! A member from start to stop.
 
+mod peer_handler;
 mod raft;
 mod rpc;
 mod storage;
 mod tasks;
 
-use crate::{NodeConfig, chain::Chain, error::NodeError, observe::telemetry};
+use crate::{
+    NodeConfig,
+    chain::{Chain, ChainMode},
+    error::NodeError,
+    observe::telemetry,
+};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, Spawner};
 use blockraft_rpc::{ClusterStatus, Drain, MemberCalls, RunningRpc};
@@ -46,9 +52,8 @@ pub struct Node {
     founded_apart: oneshot::Receiver<NodeError>,
     cluster: watch::Receiver<ClusterStatus>,
     node_id: NodeId,
-    read_only: bool,
+    mode: ChainMode,
     drain: Drain,
-    is_for_development: bool,
 }
 
 impl Node {
@@ -67,25 +72,24 @@ impl Node {
         let persister = Persister::start(&store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
-        if config.is_unknown && config.members.len() == 1 {
+        if config.raft.is_standalone && config.raft.members.len() == 1 {
             // It is its whole cluster: its first client finds a leader. If it takes longer, clients wait.
             let mut status = tasks.raft.status();
             let leads = status.wait_for(|now| now.is_leader() && now.applied_index.is_some());
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, leads).await;
         }
-        if config.engine_api.is_some() && config.members.len() > 1 {
+        if config.engine_api.is_some() && config.raft.members.len() > 1 {
             // A consensus client asks no other member while it reaches this one: first it has what they were told.
             let mut cluster = tasks.cluster.clone();
             let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
         }
         let rpc = rpc::start(&config, &builder, &tasks, metrics, &spawner).await?;
-        let is_for_development = tasks.development.is_some();
         tasks.producer.serve().await;
-        let Tasks { raft, scrub_failed, founded_apart, cluster, read_only, .. } = tasks;
+        let Tasks { raft, scrub_failed, founded_apart, cluster, mode, .. } = tasks;
         let node_id = store.identity().node_id;
-        tracing::info!(node_id = node_number(node_id), raft = %config.raft_addr, rpc = %rpc.local_addr(), head = store.head().number, "node started");
-        let drain = config.drain;
+        tracing::info!(node_id = node_number(node_id), raft = %config.raft.listen, rpc = %rpc.local_addr(), head = store.head().number, "node started");
+        let drain = config.rpc.drain;
         Ok(Self {
             raft,
             rpc,
@@ -96,15 +100,14 @@ impl Node {
             founded_apart,
             cluster,
             node_id,
-            read_only,
+            mode,
             drain,
-            is_for_development,
         })
     }
 
     /// Whether the chain is served for reading alone, see [`crate::is_read_only`].
     pub fn read_only(&self) -> bool {
-        self.read_only
+        self.mode == ChainMode::ReadOnly
     }
 
     /// The address for clients, with the chosen port if the configured one was 0.
@@ -135,7 +138,9 @@ impl Node {
             let ready =
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.map(drop);
             // The rules for transactions follow from what the members agree on.
-            while self.is_for_development && !self.chain.store.settings().is_for_development() {
+            while self.mode == ChainMode::Development
+                && !self.chain.store.settings().is_for_development()
+            {
                 tokio::time::sleep(AGREEMENT_PAUSE).await;
             }
             ready
@@ -208,9 +213,9 @@ impl Node {
     }
 }
 
-/// Whether the chain's blocks come from a consensus client.
-fn is_driven(config: &NodeConfig, store: &Store) -> bool {
-    store.genesis().options.engine || config.engine_api.is_some()
+/// The mode in which a node with this configuration runs a stored chain.
+fn chain_mode(config: &NodeConfig, store: &Store) -> ChainMode {
+    ChainMode::of(store, config.engine_api.is_some(), config.development.is_some())
 }
 
 #[cfg(test)]

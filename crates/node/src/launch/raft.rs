@@ -4,6 +4,7 @@ use crate::{
     NodeConfig,
     chain::{Chain, application::ChainApplication, persister::Persistence},
     error::NodeError,
+    peers::Peers,
 };
 use blockraft_raft::{Handler, RaftConfig, RaftNode, Spawner, Transport, TransportConfig};
 use std::{net::SocketAddr, sync::Arc};
@@ -11,10 +12,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 /// Raft and the transport below it.
 pub(super) struct Consensus {
-    pub(super) raft: RaftNode,
-    pub(super) transport: Transport,
-    /// The index of the last entry that was applied here.
-    pub(super) progress: watch::Receiver<u64>,
+    pub(super) peers: Peers,
     listener: TcpListener,
     address: SocketAddr,
 }
@@ -28,7 +26,8 @@ impl Consensus {
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
         let identity = *chain.store.identity();
-        let (applied, progress) = watch::channel(0);
+        let (applied, progress) =
+            watch::channel(chain.store.applied().position.map_or(0, |position| position.index));
         let application = Arc::new(ChainApplication {
             chain: chain.clone(),
             persistence: persistence.clone(),
@@ -36,10 +35,10 @@ impl Consensus {
             progress: applied,
         });
         let transport = Transport::new(identity, transport_config(config), spawner.clone());
-        for (number, member) in &config.members {
+        for (number, member) in &config.raft.members {
             transport.hint_address(*number, &member.raft_addr);
         }
-        let address = config.raft_addr;
+        let address = config.raft.listen;
         let listener = Transport::bind(&address.to_string()).await;
         let listener = listener.map_err(|source| NodeError::Listen { address, source })?;
         let raft = RaftNode::start(
@@ -50,32 +49,28 @@ impl Consensus {
             spawner.clone(),
         )
         .await?;
-        Ok(Self { raft, transport, progress, listener, address })
+        Ok(Self { peers: Peers { transport, raft, progress }, listener, address })
     }
 
-    /// Answers other members from now on; `data` answers what is not Raft's own.
-    pub(super) fn serve(
-        self,
-        data: Arc<dyn Handler>,
-    ) -> Result<(RaftNode, Transport, watch::Receiver<u64>), NodeError> {
-        let Self { raft, transport, progress, listener, address } = self;
-        let served = transport.serve(listener, raft.handler(data));
-        served.map_err(|source| NodeError::Listen { address, source })?;
-        Ok((raft, transport, progress))
+    /// Responds to other members from now on; `data` serves all that is not Raft's own.
+    pub(super) fn serve(self, data: Arc<dyn Handler>) -> Result<(), NodeError> {
+        let Self { peers, listener, address } = self;
+        let served = peers.transport.serve(listener, peers.raft.handler(data));
+        served.map(drop).map_err(|source| NodeError::Listen { address, source })
     }
 }
 
 fn transport_config(config: &NodeConfig) -> TransportConfig {
-    TransportConfig { security: config.security.clone(), ..TransportConfig::default() }
+    TransportConfig { security: config.raft.security.clone(), ..TransportConfig::default() }
 }
 
 fn raft_config(config: &NodeConfig) -> RaftConfig {
     RaftConfig {
-        heartbeat_ms: config.raft_heartbeat_ms,
-        election_min_ms: config.raft_election_ms,
-        election_max_ms: 2 * config.raft_election_ms,
-        snapshot_entry_interval: config.snapshot_entry_interval,
-        log_entries_kept: config.log_entries_kept,
+        heartbeat_ms: config.raft.heartbeat_ms,
+        election_min_ms: config.raft.election_ms,
+        election_max_ms: 2 * config.raft.election_ms,
+        snapshot_entry_interval: config.raft.snapshot_entry_interval,
+        log_entries_kept: config.raft.log_entries_kept,
         ..RaftConfig::default()
     }
 }

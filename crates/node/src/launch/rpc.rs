@@ -1,9 +1,9 @@
 //! What a member starts for its clients: the RPC server, and the Engine API for a consensus client.
 
-use super::{is_driven, tasks::Tasks};
+use super::tasks::Tasks;
 use crate::{
     EngineApiConfig, NodeConfig,
-    chain::{BlockBuilder, Chain},
+    chain::{BlockBuilder, Chain, ChainMode},
     clock,
     development::DevelopmentService,
     engine::{Engine, Proposer},
@@ -22,8 +22,11 @@ use blockraft_rpc::{
 use blockraft_storage::ProcessUse;
 use futures::FutureExt;
 use metrics_exporter_prometheus::PrometheusHandle;
-use std::sync::Arc;
-use tokio::sync::mpsc;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::mpsc, time::Instant};
+
+/// How long a linearizable read waits for the read barrier: about one election.
+const BARRIER_WAIT: Duration = Duration::from_secs(2);
 
 /// Serves clients from now on.
 pub(super) async fn start(
@@ -46,32 +49,33 @@ pub(super) async fn start(
         };
         start_engine(Engine::new(builder.clone(), proposer), api, spawner)
     });
-    let driven = is_driven(config, &chain.store);
+    let driven = tasks.mode == ChainMode::ConsensusClient;
+    let development = config.development.clone().unwrap_or_default();
     spawner.spawn_critical("upkeep of metrics", telemetry::drain_samples(metrics.clone()));
     let store = chain.store.clone();
     let rpc_config = RpcConfig {
-        cors_origins: config.cors_domains.clone(),
-        hosts: config.virtual_hosts.clone(),
-        namespaces: config.namespaces.clone(),
-        certificate: config.certificate.clone(),
+        cors_origins: config.rpc.cors_domains.clone(),
+        hosts: config.rpc.virtual_hosts.clone(),
+        namespaces: config.rpc.namespaces.clone(),
+        certificate: config.rpc.certificate.clone(),
         connection_count_max: connection_count_max(),
-        client_version: config.client_version.clone(),
-        commit: config.commit.clone(),
-        ui: config.ui,
-        signers: config.signers.clone(),
-        testing: config.testing,
-        script_host: config.script_host.clone(),
-        activity: config.activity.clone(),
-        holds_clients: config.holds_clients,
+        client_version: config.rpc.client_version.clone(),
+        commit: config.rpc.commit.clone(),
+        ui: config.rpc.ui,
+        signers: development.signers,
+        testing: config.development.is_some(),
+        script_host: config.rpc.script_host.clone(),
+        activity: development.activity.clone(),
+        holds_clients: config.development.is_some(),
         metrics: Some(Arc::new(move || telemetry::page(&metrics, &store))),
         finality: driven.then(|| chain.finality.subscribe()),
         engine,
-        ..RpcConfig::new(config.rpc_addr)
+        ..RpcConfig::new(config.rpc.listen)
     };
     let rpc = RpcServer::start(rpc_config, context(builder, tasks)).await?;
     // Nothing else sets it.
-    let _ = tasks.members.calls.set(rpc.member_calls());
-    if config.activity.is_some() {
+    let _ = tasks.calls.set(rpc.member_calls());
+    if development.activity.is_some() {
         let stop = spawner.stop.clone();
         let telling = rpc.tell_activity();
         spawner.tasks.spawn(async move { stop.run_until_cancelled(telling).await });
@@ -105,7 +109,7 @@ fn start_engine(engine: Engine, api: &EngineApiConfig, spawner: &Spawner) -> Eng
 fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
     let (chain, evidence) = (&builder.chain, builder.clone());
     let number = node_number(chain.store.identity().node_id);
-    let (barrier, members) = (tasks.members.clone(), tasks.members.clone());
+    let (barrier, members) = (tasks.peers.clone(), tasks.peers.clone());
     let (prover, simulated, timelines) = (chain.clone(), chain.clone(), chain.clone());
     let (reports, all_timelines) = (tasks.reporter.clone(), tasks.reporter.clone());
     let witnesses = chain.clone();
@@ -135,8 +139,14 @@ fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
         witnesses: Arc::new(move |block| witnesses.witness(block).map_err(proof_error)),
         bad_blocks: chain.bad_blocks.clone(),
         development: tasks.development.clone().map(|service| development(chain, service)),
-        barrier: Arc::new(move || barrier.clone().barrier().boxed()),
-        members: Arc::new(move |number, request| members.clone().call(number, request).boxed()),
+        barrier: Arc::new(move || {
+            let (peers, deadline) = (barrier.clone(), Instant::now() + BARRIER_WAIT);
+            async move { peers.read_barrier(deadline).await.map_err(|e| e.to_string()) }.boxed()
+        }),
+        members: Arc::new(move |number, request| {
+            let peers = members.clone();
+            async move { peers.call(number, request).await }.boxed()
+        }),
         runtime: tokio::runtime::Handle::current(),
     }
 }
@@ -144,7 +154,7 @@ fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
 fn development(chain: &Arc<Chain>, service: DevelopmentService) -> DevelopmentSource {
     let (chain, clock) = (chain.clone(), service.clock.clone());
     DevelopmentSource {
-        progress: service.progress.clone(),
+        progress: service.peers.progress.clone(),
         carry_out: Arc::new(move |command| service.clone().carry_out(command).boxed()),
         clock: Arc::new(move || clock.now().unix_ms),
         pace: Arc::new(move || chain.pace()),

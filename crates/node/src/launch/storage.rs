@@ -1,10 +1,10 @@
 //! What a member starts on its disk: store, chain, and the thread that writes applied blocks behind.
 
-use super::is_driven;
+use super::chain_mode;
 use crate::{
     NodeConfig,
     chain::{
-        self, BlockBuilder, BlockOptions,
+        self, BlockBuilder, BlockOptions, ChainMode,
         persister::Persistence,
         trie_start::{self, TrieOptions},
     },
@@ -32,7 +32,7 @@ pub(super) async fn open(
     spawner: &Spawner,
 ) -> Result<(Store, Arc<BlockBuilder>), NodeError> {
     let mut options = StoreOptions::default();
-    options.history_blocks = config.history_blocks.unwrap_or(options.history_blocks);
+    options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
     let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
     let config = config.clone();
     let opening = spawner.tasks.spawn_blocking(move || {
@@ -43,22 +43,23 @@ pub(super) async fn open(
         if needs_new_id(&store.raft_log(), store.identity().node_id)? {
             give_new_id(&mut store)?;
         }
-        check_members(&config.members.iter().cloned().collect(), &store)?;
-        if is_driven(&config, &store) && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
+        check_members(&config.raft.members.iter().cloned().collect(), &store)?;
+        let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
+        if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {
             let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
             return Err(NodeError::ShortHistory { got, expected });
         }
         let trie_options = TrieOptions {
             memory_bytes_max: trie_memory_bytes(&config),
-            checkpoint: config.trie_checkpoint,
+            checkpoint: config.storage.trie_checkpoint,
         };
         let block_options = BlockOptions {
-            block_time_ms: config.block_time_ms,
-            fee_recipient: config.fee_recipient,
-            threads: config.threads,
+            block_time_ms: config.blocks.block_time_ms,
+            fee_recipient: config.blocks.fee_recipient,
+            threads: config.blocks.threads,
         };
         let (chain, builder) = chain::open(store.clone(), block_options, trie_options)?;
-        if is_driven(&config, &store) {
+        if is_driven {
             chain.restore_named()?;
         }
         Ok((store, builder))
@@ -68,9 +69,9 @@ pub(super) async fn open(
 
 /// The limit of the state trie. Members that share hashing out keep it whole unless they are told otherwise.
 fn trie_memory_bytes(config: &NodeConfig) -> Option<usize> {
-    let is_whole = config.root_sharing != Distribution::Off;
+    let is_whole = config.blocks.root_sharing != Distribution::Off;
     let default = || if is_whole { None } else { trie_start::default_memory_bytes() };
-    config.trie_memory_bytes.or_else(default)
+    config.storage.trie_memory_bytes.or_else(default)
 }
 
 /// Opens the store, once no other process uses the directory any more.

@@ -1,6 +1,10 @@
 //! The tasks that a member runs from start to stop.
 
-use super::{is_driven, raft::Consensus};
+use super::{
+    chain_mode,
+    peer_handler::{PeerHandler, PeerServices},
+    raft::Consensus,
+};
 use crate::{
     NodeConfig,
     admin::{
@@ -13,7 +17,7 @@ use crate::{
         gateway::Gateway,
         producer::{Producer, ProducerHandle},
     },
-    chain::{BlockBuilder, Chain, persister::Persistence, read_only},
+    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
     cluster::{
         bootstrap::FoundingTask, fitness::Fitness, introduction::Introducer,
         reconcile::MembershipTask, settings::SettingsService, split_brain::SplitWatcher,
@@ -21,19 +25,16 @@ use crate::{
     },
     development::DevelopmentService,
     error::NodeError,
-    peers::{
-        data_plane::{DataPlane, Peers},
-        member_calls::Members,
-    },
+    peers::Peers,
     sharing::{
         distributor::Distributor, root_distributor::RootDistributor, senders::Recovery,
         watcher::ClusterWatcher,
     },
 };
 use blockraft_execution::Watchdog;
-use blockraft_primitives::{NodeId, limits::SUBMISSION_QUEUE_LEN_MAX};
-use blockraft_raft::{RaftNode, Spawner, Transport};
-use blockraft_rpc::{ClusterStatus, Submission};
+use blockraft_primitives::limits::SUBMISSION_QUEUE_LEN_MAX;
+use blockraft_raft::{RaftNode, Spawner};
+use blockraft_rpc::{ClusterStatus, MemberCalls, Submission};
 use std::{
     future::Future,
     sync::{Arc, OnceLock},
@@ -44,11 +45,13 @@ use tokio::{
     time::{Interval, MissedTickBehavior},
 };
 
-/// The ways to the tasks that run.
+/// Handles to the running tasks.
 pub(super) struct Tasks {
+    pub(super) mode: ChainMode,
     pub(super) raft: RaftNode,
     pub(super) peers: Peers,
-    pub(super) members: Members,
+    /// The methods that other members may call for their clients; set when the RPC server starts.
+    pub(super) calls: Arc<OnceLock<MemberCalls>>,
     /// Takes transactions from clients.
     pub(super) submissions: mpsc::Sender<Submission>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
@@ -57,14 +60,22 @@ pub(super) struct Tasks {
     pub(super) scrub_failed: oneshot::Receiver<NodeError>,
     pub(super) fitness: Arc<Fitness>,
     pub(super) founded_apart: oneshot::Receiver<NodeError>,
-    /// The chain is served for reading alone.
-    pub(super) read_only: bool,
-    /// Takes clients' commands; `None` where the chain is for nothing else than use.
+    /// Takes the commands of test methods; `None` unless this is a development chain.
     pub(super) development: Option<DevelopmentService>,
 }
 
+/// The inputs that all steps of a start share.
+struct Launcher<'a> {
+    config: &'a NodeConfig,
+    builder: &'a Arc<BlockBuilder>,
+    chain: &'a Arc<Chain>,
+    peers: &'a Peers,
+    spawner: &'a Spawner,
+    mode: ChainMode,
+}
+
 impl Tasks {
-    /// Starts them all, and answers other members from now on.
+    /// Starts all tasks, and responds to other members from then on.
     pub(super) fn start(
         config: &NodeConfig,
         builder: &Arc<BlockBuilder>,
@@ -72,187 +83,246 @@ impl Tasks {
         consensus: Consensus,
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
-        let chain = &builder.chain;
-        let node_id = chain.store.identity().node_id;
-        let (producer, queue) = ProducerHandle::channel();
-        let (fault, faults) = watch::channel(None);
-        let (apart_from, heard_of) = watch::channel(None);
-        let introducer = Arc::new(Introducer::new(
-            consensus.raft.clone(),
-            consensus.transport.clone(),
-            config.members.iter().cloned().collect(),
-            apart_from,
-        ));
-        let driven = is_driven(config, &chain.store);
-        let read_only = !driven && read_only::is_read_only(&chain.store);
-        let is_for_development =
-            (config.testing || chain.store.genesis().options.development) && !driven && !read_only;
-        let settings = SettingsService {
-            chain: chain.clone(),
-            raft: consensus.raft.clone(),
-            transport: consensus.transport.clone(),
-            development: is_for_development,
-        };
-        let (published, cluster) = StatusTask::channel();
-        let fitness = Arc::new(Fitness::new(
-            chain.clone(),
-            persistence.clone(),
-            consensus.raft.status(),
-            consensus.transport.clone(),
-        ));
-        let executor = start_executor(builder, &consensus, spawner, node_id);
-        let reporter = Arc::new(Reporter {
-            chain: chain.clone(),
-            raft: consensus.raft.clone(),
-            transport: consensus.transport.clone(),
-            cluster: cluster.clone(),
-            producer: producer.clone(),
-            executor: executor.clone(),
-            submissions: OnceLock::new(),
-            client_version: config.client_version.clone(),
-            last: Default::default(),
-            process: Default::default(),
-        });
+        let (chain, peers) = (&builder.chain, consensus.peers.clone());
+        let mode = chain_mode(config, &chain.store);
+        let launcher = Launcher { config, builder, chain, peers: &peers, spawner, mode };
+
+        let (cluster, fault) = launcher.start_status();
+        let fitness = launcher.start_fitness(persistence);
+        let (introducer, founded_apart) = launcher.start_membership(&fitness, &fault);
+        let settings = launcher.start_settings();
+        let executor = launcher.start_executor();
+        launcher.start_work_sharing();
+        let producer = launcher.start_producer(&fitness);
+        let submissions = launcher.start_gateway(&producer);
+        let scrub_failed = launcher.start_scrub(&fitness, fault);
+        launcher.start_operator_socket(&settings);
+        let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
             chain: chain.clone(),
-            raft: consensus.raft.clone(),
-            transport: consensus.transport.clone(),
+            peers: peers.clone(),
             clock: fitness.clock(),
-            progress: consensus.progress.clone(),
         };
-        let members = Members {
-            raft: consensus.raft.clone(),
-            transport: consensus.transport.clone(),
-            progress: consensus.progress.clone(),
-            calls: Arc::default(),
-        };
-        let data_plane = DataPlane {
-            node_id,
+
+        let calls = Arc::<OnceLock<MemberCalls>>::default();
+        consensus.serve(Arc::new(PeerHandler(Arc::new(PeerServices {
             chain: chain.clone(),
             cluster: cluster.clone(),
-            log: consensus.raft.clone(),
+            raft: peers.raft.clone(),
             producer: producer.clone(),
             executor,
-            settings: settings.clone(),
+            settings,
             development: development.clone(),
-            introducer: introducer.clone(),
+            introducer,
             fitness: fitness.clone(),
             reporter: reporter.clone(),
-            members: members.clone(),
-        };
-        let (raft, transport, progress) = consensus.serve(Arc::new(data_plane))?;
-        start_work_sharing(builder, &raft, &progress, &transport, spawner, config);
-        spawner.spawn_critical("comparison of clocks", fitness.clone().watch());
-        let task = Producer::new(
-            builder.clone(),
-            raft.clone(),
-            node_id,
-            !driven && !read_only,
-            fitness.clone(),
-            spawner.clone(),
-            &queue,
-        );
-        spawner.spawn_critical("producer", task.run(queue, progress));
-        spawner.spawn_critical("watchdog", tick(builder.watchdog.clone()));
-
-        chain.report_settings();
-        if !read_only {
-            spawn_guarded(spawner, "agreement on settings", settings.clone().keep_genesis());
-        }
-        let (raft_clone, store) = (raft.clone(), chain.store.clone());
-        let context =
-            AdminContext { raft: raft_clone, transport: transport.clone(), store, settings };
-        let operators = operator::serve(config.datadir.clone(), context);
-        spawn_guarded(spawner, "operators' socket", operators);
-        let founding = FoundingTask {
-            raft: raft.clone(),
-            transport: transport.clone(),
-            introducer: introducer.clone(),
-            is_founder: config.bootstrap,
-            is_unknown: config.is_unknown || read_only,
-        };
-        spawn_guarded(spawner, "founding task", founding.run());
-        let upkeep = MembershipTask::new(raft.clone(), transport.clone(), introducer);
-        spawn_guarded(spawner, "upkeep of the membership", upkeep.run());
-        let peers = Peers { transport };
-        let submissions = if read_only {
-            tracing::info!("the chain is not a cluster's: it is served for reading alone");
-            let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
-            spawner.spawn_critical("refusal of transactions", read_only::refuse(submitted));
-            submissions
-        } else {
-            start_gateway(config, chain, &raft, &peers, producer.clone(), spawner)
-        };
-        reporter.submissions.get_or_init(|| submissions.downgrade());
-        let (failed, founded_apart) = oneshot::channel();
-        let apart = SplitWatcher {
-            store: chain.store.clone(),
-            is_driven: driven,
-            heard_of,
-            fitness: fitness.clone(),
-            fault: fault.clone(),
-            failed,
-        };
-        spawn_guarded(spawner, "watch for a second cluster", apart.run());
-        let scrub_failed = start_scrub(chain, &raft, fault, fitness.clone(), spawner);
-        let (asking, answering) = (raft.clone(), peers.clone());
-        let status =
-            StatusTask { raft: asking, peers: answering, chain: chain.clone(), faults, published };
-        spawner.spawn_critical("status task", status.run());
-        let development = is_for_development.then_some(development);
+            calls: calls.clone(),
+        }))))?;
         Ok(Self {
-            raft,
+            mode,
+            raft: peers.raft.clone(),
             peers,
-            members,
+            calls,
             submissions,
             cluster,
             reporter,
             producer,
             scrub_failed,
-            founded_apart,
             fitness,
-            read_only,
-            development,
+            founded_apart,
+            development: (mode == ChainMode::Development).then_some(development),
         })
     }
 }
 
-/// Starts the task that runs units of work for other members.
-fn start_executor(
-    builder: &Arc<BlockBuilder>,
-    consensus: &Consensus,
-    spawner: &Spawner,
-    node_id: NodeId,
-) -> ExecutorHandle {
-    let (handle, queue) = ExecutorHandle::channel(node_id);
-    let (raft, progress) = (consensus.raft.status(), consensus.progress.clone());
-    let executor = Executor::new(builder.clone(), node_id, raft, progress, spawner.clone());
-    spawner.spawn_critical("executor", executor.run(queue));
-    handle
-}
+impl Launcher<'_> {
+    /// Starts the task that decides on readiness. Returns its status, and the sender for faults of this member.
+    fn start_status(&self) -> (watch::Receiver<ClusterStatus>, watch::Sender<Option<String>>) {
+        let (published, cluster) = StatusTask::channel();
+        let (fault, faults) = watch::channel(None);
+        let (raft, peers) = (self.peers.raft.clone(), self.peers.clone());
+        let status = StatusTask { raft, peers, chain: self.chain.clone(), faults, published };
+        self.spawner.spawn_critical("status task", status.run());
+        (cluster, fault)
+    }
 
-/// Lets other members run and hash parts of the blocks that this node builds.
-fn start_work_sharing(
-    builder: &Arc<BlockBuilder>,
-    raft: &RaftNode,
-    progress: &watch::Receiver<u64>,
-    transport: &Transport,
-    spawner: &Spawner,
-    config: &NodeConfig,
-) {
-    let threads = builder.threads();
-    let watcher = || ClusterWatcher {
-        raft: raft.status(),
-        progress: progress.clone(),
-        chain: builder.chain.clone(),
-    };
-    let distributor =
-        Distributor::new(transport.clone(), spawner.clone(), threads, config.distribution);
-    spawner.spawn_critical("distributor", distributor.clone().follow(watcher()));
-    let roots =
-        RootDistributor::new(transport.clone(), spawner.clone(), threads, config.root_sharing);
-    spawner.spawn_critical("root distributor", roots.clone().follow(watcher()));
-    builder.share_out(distributor, roots);
+    /// Starts the task that decides whether this member may lead.
+    fn start_fitness(&self, persistence: &Arc<Persistence>) -> Arc<Fitness> {
+        let fitness = Fitness::new(self.chain.clone(), persistence.clone(), self.peers.clone());
+        let fitness = Arc::new(fitness);
+        self.spawner.spawn_critical("comparison of clocks", fitness.clone().watch());
+        fitness
+    }
+
+    /// Starts the tasks that found a cluster, reconcile its membership and watch for a second one.
+    fn start_membership(
+        &self,
+        fitness: &Arc<Fitness>,
+        fault: &watch::Sender<Option<String>>,
+    ) -> (Arc<Introducer>, oneshot::Receiver<NodeError>) {
+        let (options, Peers { raft, transport, .. }) = (&self.config.raft, self.peers);
+        let (apart_from, heard_of) = watch::channel(None);
+        let configured = options.members.iter().cloned().collect();
+        let introducer = Arc::new(Introducer::new(self.peers.clone(), configured, apart_from));
+        let founding = FoundingTask {
+            raft: raft.clone(),
+            transport: transport.clone(),
+            introducer: introducer.clone(),
+            is_founder: options.bootstrap,
+            is_standalone: options.is_standalone || self.mode == ChainMode::ReadOnly,
+        };
+        spawn_guarded(self.spawner, "founding task", founding.run());
+        let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
+        spawn_guarded(self.spawner, "upkeep of the membership", reconcile.run());
+        let (failed, founded_apart) = oneshot::channel();
+        let split = SplitWatcher {
+            store: self.chain.store.clone(),
+            is_driven: self.mode == ChainMode::ConsensusClient,
+            heard_of,
+            fitness: fitness.clone(),
+            fault: fault.clone(),
+            failed,
+        };
+        spawn_guarded(self.spawner, "watch for a second cluster", split.run());
+        (introducer, founded_apart)
+    }
+
+    /// Starts the task that writes the first settings to the log.
+    fn start_settings(&self) -> SettingsService {
+        let settings = SettingsService {
+            chain: self.chain.clone(),
+            peers: self.peers.clone(),
+            development: self.mode == ChainMode::Development,
+        };
+        self.chain.report_settings();
+        if self.mode != ChainMode::ReadOnly {
+            spawn_guarded(self.spawner, "agreement on settings", settings.clone().keep_genesis());
+        }
+        settings
+    }
+
+    /// Starts the task that runs units of work for other members.
+    fn start_executor(&self) -> ExecutorHandle {
+        let node_id = self.peers.own_id();
+        let (handle, queue) = ExecutorHandle::channel(node_id);
+        let (raft, progress) = (self.peers.raft.status(), self.peers.progress.clone());
+        let executor =
+            Executor::new(self.builder.clone(), node_id, raft, progress, self.spawner.clone());
+        self.spawner.spawn_critical("executor", executor.run(queue));
+        handle
+    }
+
+    /// Lets other members execute and hash parts of the blocks that this node builds.
+    fn start_work_sharing(&self) {
+        let (options, spawner) = (&self.config.blocks, self.spawner);
+        let (transport, threads) = (&self.peers.transport, self.builder.threads());
+        let watcher = || ClusterWatcher {
+            raft: self.peers.raft.status(),
+            progress: self.peers.progress.clone(),
+            store: self.chain.store.clone(),
+        };
+        let distributor =
+            Distributor::new(transport.clone(), spawner.clone(), threads, options.distribution);
+        spawner.spawn_critical("distributor", distributor.clone().follow(watcher()));
+        let roots =
+            RootDistributor::new(transport.clone(), spawner.clone(), threads, options.root_sharing);
+        spawner.spawn_critical("root distributor", roots.clone().follow(watcher()));
+        self.builder.share_out(distributor, roots);
+    }
+
+    /// Starts the task that admits transactions and builds blocks while this node leads.
+    fn start_producer(&self, fitness: &Arc<Fitness>) -> ProducerHandle {
+        let (handle, queue) = ProducerHandle::channel();
+        let producer = Producer::new(
+            self.builder.clone(),
+            self.peers.raft.clone(),
+            self.peers.own_id(),
+            self.mode.builds_blocks(),
+            fitness.clone(),
+            self.spawner.clone(),
+            &queue,
+        );
+        self.spawner.spawn_critical("producer", producer.run(queue, self.peers.progress.clone()));
+        self.spawner.spawn_critical("watchdog", tick(self.builder.watchdog.clone()));
+        handle
+    }
+
+    /// Starts the task that takes transactions from clients, or refuses them on a read-only chain.
+    fn start_gateway(&self, producer: &ProducerHandle) -> mpsc::Sender<Submission> {
+        let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
+        if self.mode == ChainMode::ReadOnly {
+            tracing::info!("the chain is not a cluster's: it is served for reading alone");
+            self.spawner.spawn_critical("refusal of transactions", read_only::refuse(submitted));
+            return submissions;
+        }
+        let (options, peers) = (&self.config.blocks, self.peers);
+        let (node_id, tracker) = (peers.own_id(), self.spawner.tasks.clone());
+        let recovery =
+            Recovery::new(node_id, peers.raft.status(), peers.clone(), tracker, options.recover_at);
+        let gateway = Gateway {
+            chain: self.chain.clone(),
+            node_id,
+            raft: peers.raft.status(),
+            producer: producer.clone(),
+            peers: peers.clone(),
+            spawner: self.spawner.clone(),
+            submission: options.submission,
+            recovery: Arc::new(recovery),
+        };
+        self.spawner.spawn_critical("gateway", gateway.run(submitted));
+        submissions
+    }
+
+    /// Starts the task that checks the state on disk.
+    fn start_scrub(
+        &self,
+        fitness: &Arc<Fitness>,
+        fault: watch::Sender<Option<String>>,
+    ) -> oneshot::Receiver<NodeError> {
+        let (failed, scrub_failed) = oneshot::channel();
+        let scrub = Scrub {
+            chain: self.chain.clone(),
+            raft: self.peers.raft.clone(),
+            spawner: self.spawner.clone(),
+            pace: Pace::default(),
+            fault,
+            fitness: fitness.clone(),
+            failed,
+        };
+        self.spawner.spawn_critical("scrub", scrub.run());
+        scrub_failed
+    }
+
+    /// Starts the task that serves operators' commands.
+    fn start_operator_socket(&self, settings: &SettingsService) {
+        let context = AdminContext {
+            peers: self.peers.clone(),
+            store: self.chain.store.clone(),
+            settings: settings.clone(),
+        };
+        let operators = operator::serve(self.config.datadir.clone(), context);
+        spawn_guarded(self.spawner, "operators' socket", operators);
+    }
+
+    fn reporter(
+        &self,
+        cluster: &watch::Receiver<ClusterStatus>,
+        producer: &ProducerHandle,
+        executor: &ExecutorHandle,
+        submissions: &mpsc::Sender<Submission>,
+    ) -> Arc<Reporter> {
+        Arc::new(Reporter {
+            chain: self.chain.clone(),
+            peers: self.peers.clone(),
+            cluster: cluster.clone(),
+            producer: producer.clone(),
+            executor: executor.clone(),
+            submissions: submissions.downgrade(),
+            client_version: self.config.rpc.client_version.clone(),
+            last: Default::default(),
+            process: Default::default(),
+        })
+    }
 }
 
 /// Ticks the watchdog every second. Seconds that a paused process missed do not count: its transactions were paused, too.
@@ -268,56 +338,6 @@ fn seconds() -> Interval {
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     seconds
-}
-
-/// Starts the task that takes transactions from clients.
-fn start_gateway(
-    config: &NodeConfig,
-    chain: &Arc<Chain>,
-    raft: &RaftNode,
-    peers: &Peers,
-    producer: ProducerHandle,
-    spawner: &Spawner,
-) -> mpsc::Sender<Submission> {
-    let (submissions, submitted) = mpsc::channel(SUBMISSION_QUEUE_LEN_MAX);
-    let node_id = chain.store.identity().node_id;
-    let (tracker, recover_at) = (spawner.tasks.clone(), config.recover_at);
-    let recovery = Recovery::new(node_id, raft.status(), peers.clone(), tracker, recover_at);
-    let gateway = Gateway {
-        chain: chain.clone(),
-        node_id,
-        raft: raft.status(),
-        log: raft.clone(),
-        producer,
-        peers: peers.clone(),
-        spawner: spawner.clone(),
-        submission: config.submission,
-        recovery: Arc::new(recovery),
-    };
-    spawner.spawn_critical("gateway", gateway.run(submitted));
-    submissions
-}
-
-/// Starts the task that reads the state on disk again, and says what it finds.
-fn start_scrub(
-    chain: &Arc<Chain>,
-    raft: &RaftNode,
-    fault: watch::Sender<Option<String>>,
-    fitness: Arc<Fitness>,
-    spawner: &Spawner,
-) -> oneshot::Receiver<NodeError> {
-    let (failed, scrub_failed) = oneshot::channel();
-    let scrub = Scrub {
-        chain: chain.clone(),
-        raft: raft.clone(),
-        spawner: spawner.clone(),
-        pace: Pace::default(),
-        fault,
-        fitness,
-        failed,
-    };
-    spawner.spawn_critical("scrub", scrub.run());
-    scrub_failed
 }
 
 /// Runs a task that may come to an end before the node does. Its panic ends the node.

@@ -1,8 +1,8 @@
 //! A whole member in this process.
 
 use super::*;
-use crate::{Distribution, Member, RecoveryPolicy};
-use blockraft_primitives::{ClusterGenesis, limits};
+use crate::{BlocksOptions, Member, RaftOptions, RpcOptions};
+use blockraft_primitives::ClusterGenesis;
 use blockraft_storage::Identity;
 use std::path::Path;
 
@@ -12,40 +12,16 @@ fn config(datadir: &Path) -> NodeConfig {
     NodeConfig {
         node_id: Some(1),
         datadir: datadir.to_owned(),
-        raft_addr: listen(),
-        rpc_addr: listen(),
-        members: vec![(1, member)],
-        bootstrap: true,
-        is_unknown: true,
-        block_time_ms: None,
-        fee_recipient: None,
-        distribution: Distribution::Off,
-        root_sharing: Distribution::Off,
-        security: Default::default(),
-        recover_at: RecoveryPolicy::Gateway,
-        submission: Default::default(),
-        cors_domains: Vec::new(),
-        virtual_hosts: Vec::new(),
-        namespaces: Vec::new(),
-        certificate: None,
-        client_version: "blockraft/test".to_owned(),
-        commit: String::new(),
-        ui: false,
-        signers: Vec::new(),
-        testing: false,
-        script_host: None,
-        activity: None,
-        holds_clients: false,
+        raft: RaftOptions {
+            is_standalone: true,
+            election_ms: 60,
+            ..RaftOptions::new(listen(), vec![(1, member)])
+        },
+        rpc: RpcOptions::new(listen(), "blockraft/test".to_owned()),
+        storage: Default::default(),
+        blocks: BlocksOptions { threads: Some(1), ..BlocksOptions::default() },
         engine_api: None,
-        drain: Drain::For(Duration::ZERO),
-        raft_heartbeat_ms: 50,
-        raft_election_ms: 60,
-        snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
-        log_entries_kept: limits::LOG_ENTRIES_KEPT,
-        history_blocks: None,
-        trie_memory_bytes: None,
-        trie_checkpoint: false,
-        threads: Some(1),
+        development: None,
     }
 }
 

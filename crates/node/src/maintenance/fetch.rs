@@ -2,16 +2,17 @@
 //! node; the answering side does, and answers on its data plane.
 
 use super::Maintenance;
-use crate::error::NodeError;
+use crate::{
+    error::NodeError,
+    peers::{self, Kind, Malformed, PeerRequest, wire},
+};
 use blockraft_primitives::{limits::SNAPSHOT_CHUNK_BYTES, node_number};
-use blockraft_raft::{HandlerError, Plane, Security, Spawner, Transport, TransportConfig};
+use blockraft_raft::{HandlerError, Security, Spawner, Transport, TransportConfig};
 use blockraft_storage::Store;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, time::Duration};
 
-/// The kind of these requests on the data plane.
-pub(crate) const FETCH_KIND: u8 = 1;
 /// Writing a snapshot takes the peer a while.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,6 +35,23 @@ enum Fetch {
     Chunk { hash: [u8; 32], offset: u64 },
 }
 
+impl PeerRequest for Fetch {
+    const KIND: Kind = Kind::Fetch;
+    type Response = Bytes;
+
+    fn timeout(&self) -> Duration {
+        if *self == Self::Begin { BEGIN_TIMEOUT } else { CHUNK_TIMEOUT }
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_postcard(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Bytes, Malformed> {
+        Ok(bytes)
+    }
+}
+
 /// The snapshot that chunks will be of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SnapshotInfo {
@@ -44,12 +62,12 @@ struct SnapshotInfo {
 /// Answers a fetch. Blocks: for a worker thread.
 pub(crate) fn answer(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
     let refused = |error: &dyn std::fmt::Display| HandlerError(error.to_string());
-    match postcard::from_bytes(request).map_err(|e| refused(&e))? {
+    match wire::from_postcard(request)? {
         Fetch::Begin => {
             store.persist().map_err(|e| refused(&e))?;
             let snapshot = store.write_snapshot().map_err(|e| refused(&e))?;
             let begun = SnapshotInfo { hash: snapshot.hash.0, bytes: snapshot.bytes };
-            Ok(postcard::to_stdvec(&begun).map_err(|e| refused(&e))?.into())
+            Ok(wire::to_postcard(&begun))
         }
         Fetch::Chunk { hash, offset } => {
             let bytes = store
@@ -91,20 +109,16 @@ async fn fetch(
         return Err(failed(format!("node {} answers at {}", node_number(id), peer.address)));
     }
     transport.set_address(id, &peer.address);
-    let ask = async |request: Fetch, deadline| {
-        let request = postcard::to_stdvec(&request).map_err(|e| failed(e.to_string()))?;
-        transport
-            .request(id, Plane::Data, FETCH_KIND, request.into(), deadline)
-            .await
-            .map_err(|e| failed(e.to_string()))
+    let ask = async |request: Fetch| {
+        peers::ask(transport, id, &request).await.map_err(|e| failed(e.to_string()))
     };
-    let answer = ask(Fetch::Begin, BEGIN_TIMEOUT).await?;
+    let answer = ask(Fetch::Begin).await?;
     let SnapshotInfo { hash, bytes } =
-        postcard::from_bytes(&answer).map_err(|e| failed(e.to_string()))?;
+        wire::from_postcard(&answer).map_err(|e| failed(e.to_string()))?;
     let mut offset = 0;
     let mut path = maintenance.keep_fetched(0, &[])?;
     while offset < bytes {
-        let chunk = ask(Fetch::Chunk { hash, offset }, CHUNK_TIMEOUT).await?;
+        let chunk = ask(Fetch::Chunk { hash, offset }).await?;
         if chunk.is_empty() {
             return Err(failed("it ended too early".to_owned()));
         }
@@ -113,4 +127,18 @@ async fn fetch(
         progress(offset, bytes);
     }
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Fetch, "begin_request", &Fetch::Begin.encode());
+        let info = SnapshotInfo { hash: [7; 32], bytes: 300 };
+        wire::golden(Kind::Fetch, "begin_response", &wire::to_postcard(&info));
+        let chunk = Fetch::Chunk { hash: [7; 32], offset: 300 };
+        wire::golden(Kind::Fetch, "chunk_request", &chunk.encode());
+    }
 }

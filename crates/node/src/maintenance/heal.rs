@@ -45,7 +45,7 @@ pub async fn heal(config: &NodeConfig) -> Result<RepairReport, NodeError> {
     // Where the log says that they are, and where the operator expects them.
     let members = survey(&maintenance)?.members.into_iter();
     let members = members.map(|(id, member)| (node_number(id), member.raft_addr));
-    let expected = config.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
+    let expected = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let peers: BTreeSet<(u64, String)> = members.chain(expected).collect();
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != own) {
         let peer = SnapshotPeer { id, address };
@@ -54,14 +54,20 @@ pub async fn heal(config: &NodeConfig) -> Result<RepairReport, NodeError> {
             address = peer.address,
             "fetching a snapshot to heal the state from"
         );
-        let fetched =
-            match fetch_snapshot(&maintenance, &peer, config.security.clone(), |_, _| {}).await {
-                Ok(fetched) => fetched,
-                Err(error) => {
-                    problems.push(error.to_string());
-                    continue;
-                }
-            };
+        let fetched = match fetch_snapshot(
+            &maintenance,
+            &peer,
+            config.raft.security.clone(),
+            |_, _| {},
+        )
+        .await
+        {
+            Ok(fetched) => fetched,
+            Err(error) => {
+                problems.push(error.to_string());
+                continue;
+            }
+        };
         let (back, healed) = repair_from(maintenance, &report, Some(fetched)).await?;
         match healed {
             Ok(repaired) => return Ok(repaired),

@@ -14,7 +14,7 @@ mod survivor;
 
 pub use anew::reset_to_genesis;
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
-pub(crate) use fetch::{FETCH_KIND, answer as answer_fetch};
+pub(crate) use fetch::answer as answer_fetch;
 pub use fetch::{SnapshotPeer, fetch_snapshot};
 pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair};

@@ -1,8 +1,8 @@
 //! Bits flipped in the files of a real directory.
 
 use super::{
-    Damage, FETCH_KIND, Maintenance, SnapshotPeer, Source, StoreOptions, answer_fetch,
-    fetch_snapshot, locate, repair, restore, scrub,
+    Damage, Maintenance, SnapshotPeer, Source, StoreOptions, answer_fetch, fetch_snapshot, locate,
+    repair, restore, scrub,
 };
 use crate::chain::tests::{World, open};
 use alloy_consensus::{Header, Sealed};
@@ -249,7 +249,7 @@ impl Handler for Peer {
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        assert_eq!((plane, kind), (Plane::Data, FETCH_KIND));
+        assert_eq!((plane, kind), (Plane::Data, crate::peers::Kind::Fetch as u8));
         std::future::ready(answer_fetch(&self.0, &payload)).boxed()
     }
 }

@@ -7,7 +7,7 @@ mod report;
 
 pub(crate) use report::BlockParts;
 
-use crate::{chain::origin_of, clock::MicroClock};
+use crate::{clock::MicroClock, observe::origin::origin_of};
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
     NodeId, SealedBlock, Transaction,
@@ -283,7 +283,7 @@ fn record_stages(build: &BuildStages, committed: Micros) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chain::extra_data;
+    use crate::observe::origin::extra_data;
     use alloy_consensus::{Signed, TxEnvelope, TxLegacy, transaction::Recovered};
     use alloy_primitives::{Address, Signature};
     use std::sync::Arc;

@@ -1,4 +1,14 @@
 //! Requests to other members, beside Raft.
+//!
+//! A request is a type that implements [`PeerRequest`], next to the service that responds to it. It names its [`Kind`], which
+//! `launch/peer_handler.rs` dispatches on. [`Peers::ask`] sends it to one member, [`Peers::at_leader`] to whichever leads.
 
-pub(crate) mod data_plane;
-pub(crate) mod member_calls;
+mod client;
+mod leader;
+mod protocol;
+pub(crate) mod wire;
+
+pub(crate) use client::{PeerError, Peers, ask};
+pub(crate) use leader::{LeaderError, LeaderRequest};
+pub(crate) use protocol::{PendingVerdicts, barrier_here, propose_here};
+pub(crate) use wire::{Kind, Malformed, PeerRequest};

@@ -1,25 +1,21 @@
 //! The shell around a [`JobTracker`], the same for execution and for hashing: it sends units to members, hands their answers to
 //! the tracker, and holds results until the thread that makes the block takes them.
 
-use crate::{clock::Clock, sharing::watcher::ClusterWatcher};
-use blockraft_primitives::{NodeId, limits::UNIT_ANSWER_WAIT_MS, node_number};
+use crate::{clock::Clock, peers, sharing::watcher::ClusterWatcher};
+use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::{
     Evidence, EvidenceSubject, JobCommand, JobEvent, JobId, JobKind, JobTracker, Micros,
     PartitionMap, Request, Response, Unit, UnitId,
 };
-use blockraft_raft::{Plane, Spawner, Transport};
+use blockraft_raft::{Spawner, Transport};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     sync::Arc,
-    time::Duration,
 };
 use tokio::runtime::Handle;
-
-/// Messages of `protocol::message`; the only kind on the execution plane.
-const KIND_MESSAGE: u8 = 0;
 
 /// Runs the jobs of one kind.
 pub(crate) struct JobRunner<K: JobKind> {
@@ -236,17 +232,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
-        let wait = Duration::from_millis(UNIT_ANSWER_WAIT_MS);
-        let message = Request::Work(unit).encode().into();
-        let answer = self.transport.request(to, Plane::Execution, KIND_MESSAGE, message, wait);
-        let bytes = match answer.await {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                tracing::debug!(%error, "no answer to a unit of work");
-                return None;
-            }
-        };
-        match Response::decode(&bytes) {
+        match peers::ask(&self.transport, to, &Request::Work(unit)).await {
             Ok(Response::Executed(answer) | Response::Hashed(answer)) => {
                 Some(JobEvent::Answered(answer))
             }
@@ -259,7 +245,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
                 None
             }
             Err(error) => {
-                tracing::warn!(peer = node_number(to), %error, "malformed answer to a unit of work");
+                tracing::debug!(%error, "no response to a unit of work");
                 None
             }
         }

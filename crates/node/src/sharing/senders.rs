@@ -2,7 +2,7 @@
 
 use crate::{
     clock::{Clock, Stopwatch},
-    peers::data_plane::Peers,
+    peers::Peers,
 };
 use alloy_consensus::TxEnvelope;
 use alloy_primitives::{Address, B256, Bytes};

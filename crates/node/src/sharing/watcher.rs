@@ -1,10 +1,9 @@
 //! Watches what sharing work out depends on: leadership, members and applied blocks.
 
-use crate::chain::Chain;
 use blockraft_primitives::NodeId;
 use blockraft_protocol::JobEvent;
 use blockraft_raft::RaftStatus;
-use std::sync::Arc;
+use blockraft_storage::Store;
 use tokio::sync::watch;
 
 /// The sources that are watched.
@@ -12,7 +11,7 @@ pub(crate) struct ClusterWatcher {
     pub(crate) raft: watch::Receiver<RaftStatus>,
     /// Changes with every applied entry.
     pub(crate) progress: watch::Receiver<u64>,
-    pub(crate) chain: Arc<Chain>,
+    pub(crate) store: Store,
 }
 
 impl ClusterWatcher {
@@ -27,7 +26,7 @@ impl ClusterWatcher {
                 tell(JobEvent::Role { leading, others });
             }
             self.progress.mark_unchanged();
-            let latest = Some(self.chain.store.head().number);
+            let latest = Some(self.store.head().number);
             if height != latest {
                 height = latest;
                 tell(JobEvent::Applied { height: height.unwrap_or_default() });

@@ -13,17 +13,17 @@ use alloy_primitives::{Address, B256, TxKind, U256, hex};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_node::{
-    Distribution, Drain, EngineApiConfig, Member, Node, NodeConfig, RecoveryPolicy,
+    BlocksOptions, Distribution, EngineApiConfig, Member, Node, NodeConfig, RaftOptions,
+    RecoveryPolicy, RpcOptions,
     import::{ChainSource, Workers, import_chain},
 };
-use blockraft_primitives::{ClusterGenesis, limits, network};
+use blockraft_primitives::{ClusterGenesis, network};
 use blockraft_storage::{Identity, Store, init};
 use serde_json::{Value, json};
 use std::{
     net::{SocketAddr, TcpListener},
     path::Path,
     sync::atomic::{AtomicU16, Ordering},
-    time::Duration,
 };
 use tempfile::TempDir;
 
@@ -210,48 +210,28 @@ impl World {
     pub(crate) async fn start_node(&mut self, id: u64) {
         let member = &self.members[id as usize - 1].1;
         let config = NodeConfig {
-            trie_memory_bytes: None,
-            trie_checkpoint: false,
-            threads: None,
-            distribution: self.distribution,
-            root_sharing: Distribution::Off,
-            security: Default::default(),
-            recover_at: RecoveryPolicy::Auto,
             node_id: Some(id),
             datadir: self.datadirs[id as usize - 1].path().to_owned(),
-            raft_addr: member.raft_addr.parse().unwrap(),
-            rpc_addr: member.rpc_addr.parse().unwrap(),
-            members: self.members.clone(),
-            bootstrap: true,
-            is_unknown: true,
-            block_time_ms: None,
-            fee_recipient: None,
-            submission: Default::default(),
-            client_version: "blockraft/test".to_owned(),
-            commit: String::new(),
-            ui: false,
-            signers: Vec::new(),
-            testing: false,
-            script_host: None,
-            activity: None,
-            holds_clients: false,
-            cors_domains: Vec::new(),
-            virtual_hosts: Vec::new(),
-            namespaces: Vec::new(),
-            certificate: None,
+            raft: RaftOptions {
+                is_standalone: true,
+                // A node alone need not wait long for itself.
+                election_ms: if self.members.len() == 1 { 60 } else { 400 },
+                ..RaftOptions::new(member.raft_addr.parse().unwrap(), self.members.clone())
+            },
+            rpc: RpcOptions::new(member.rpc_addr.parse().unwrap(), "blockraft/test".to_owned()),
+            storage: Default::default(),
+            blocks: BlocksOptions {
+                distribution: self.distribution,
+                recover_at: RecoveryPolicy::Auto,
+                ..BlocksOptions::default()
+            },
             engine_api: Some(EngineApiConfig {
                 listen: "127.0.0.1:0".parse().unwrap(),
                 secret: SECRET,
                 virtual_hosts: Vec::new(),
                 commit: "0x00000000".to_owned(),
             }),
-            drain: Drain::For(Duration::ZERO),
-            raft_heartbeat_ms: 50,
-            // A node alone need not wait long for itself.
-            raft_election_ms: if self.members.len() == 1 { 60 } else { 400 },
-            snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
-            log_entries_kept: limits::LOG_ENTRIES_KEPT,
-            history_blocks: None,
+            development: None,
         };
         self.nodes[id as usize - 1] = Some(Node::start(config).await.unwrap());
     }

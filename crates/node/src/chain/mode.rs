@@ -1,0 +1,38 @@
+//! The kind of chain that a node runs, decided once at its start.
+
+use super::read_only::is_read_only;
+use blockraft_storage::Store;
+
+/// The source of a chain's blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChainMode {
+    /// The leader builds blocks from the pool.
+    Cluster,
+    /// The leader builds blocks from the pool, and test methods change accounts, time and block production.
+    Development,
+    /// A consensus client supplies blocks through the Engine API.
+    ConsensusClient,
+    /// The chain was imported and is served for reading.
+    ReadOnly,
+}
+
+impl ChainMode {
+    /// The mode of a stored chain. The node's configuration and the genesis can each ask for the Engine API or for development.
+    pub(crate) fn of(store: &Store, serves_engine_api: bool, serves_test_methods: bool) -> Self {
+        let genesis = &store.genesis().options;
+        if serves_engine_api || genesis.engine {
+            Self::ConsensusClient
+        } else if is_read_only(store) {
+            Self::ReadOnly
+        } else if serves_test_methods || genesis.development {
+            Self::Development
+        } else {
+            Self::Cluster
+        }
+    }
+
+    /// Whether the leader builds blocks from the pool.
+    pub(crate) fn builds_blocks(self) -> bool {
+        matches!(self, Self::Cluster | Self::Development)
+    }
+}

@@ -1,0 +1,165 @@
+//! Dispatches the requests of other members to the services that respond to them.
+
+use crate::{
+    admin::reporter::Reporter,
+    blocks::{executor::ExecutorHandle, producer::ProducerHandle},
+    chain::Chain,
+    cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
+    development::DevelopmentService,
+    maintenance::answer_fetch,
+    observe::shared_work::SharedWorkTotals,
+    peers::{Kind, Malformed, barrier_here, propose_here},
+    sharing::senders::recover_all,
+};
+use blockraft_primitives::{AdmitBatch, NodeId, node_number};
+use blockraft_protocol::{NodeStatus, Refusal, Request, Response};
+use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
+use blockraft_rpc::{ClusterStatus, MemberCalls};
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
+use std::sync::{Arc, OnceLock};
+use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+
+/// The transport's handler for all that is not Raft's own.
+#[derive(Debug)]
+pub(super) struct PeerHandler(pub(super) Arc<PeerServices>);
+
+/// The services that respond to other members.
+#[derive(Debug)]
+pub(super) struct PeerServices {
+    pub(super) chain: Arc<Chain>,
+    pub(super) cluster: watch::Receiver<ClusterStatus>,
+    pub(super) raft: RaftNode,
+    pub(super) producer: ProducerHandle,
+    pub(super) executor: ExecutorHandle,
+    pub(super) settings: SettingsService,
+    pub(super) development: DevelopmentService,
+    pub(super) introducer: Arc<Introducer>,
+    pub(super) fitness: Arc<Fitness>,
+    pub(super) reporter: Arc<Reporter>,
+    /// Set once clients are served.
+    pub(super) calls: Arc<OnceLock<MemberCalls>>,
+}
+
+impl Handler for PeerHandler {
+    fn handle(
+        &self,
+        peer: NodeId,
+        _plane: Plane,
+        kind: u8,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+        match Kind::try_from(kind) {
+            Ok(kind) => self.0.clone().dispatch(peer, kind, payload),
+            Err(unknown) => futures::future::ready(Err(unknown.into())).boxed(),
+        }
+    }
+}
+
+impl PeerServices {
+    /// Each arm is boxed by itself, so that a frequent request does not allocate the largest future.
+    fn dispatch(
+        self: Arc<Self>,
+        peer: NodeId,
+        kind: Kind,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+        match kind {
+            Kind::Protocol => async move { self.protocol(peer, payload).await }.boxed(),
+            Kind::Fetch => async move {
+                let fetch = move || answer_fetch(&self.chain.store, &payload);
+                spawn_blocking(fetch).await.map_err(refused)?
+            }
+            .boxed(),
+            Kind::Membership => {
+                async move { membership::respond(&self.raft, &payload).await }.boxed()
+            }
+            Kind::Introduction => async move { self.introducer.respond(&payload) }.boxed(),
+            Kind::Settings => async move { self.settings.respond(&payload).await }.boxed(),
+            Kind::Fitness => async move { Ok(self.fitness.respond()) }.boxed(),
+            Kind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
+            Kind::Committed => {
+                async move { self.raft.barrier().await.map(encode_index).map_err(refused) }.boxed()
+            }
+            Kind::Call => async move { self.call(&payload).await }.boxed(),
+            Kind::Development => async move { self.development.respond(&payload).await }.boxed(),
+        }
+    }
+
+    async fn protocol(&self, peer: NodeId, payload: Bytes) -> Result<Bytes, HandlerError> {
+        let request = Request::decode(&payload).map_err(|error| {
+            tracing::warn!(peer = node_number(peer), %error, "malformed request");
+            refused(error)
+        })?;
+        let response = match request {
+            Request::Submit(batch) => self.submit(batch).await,
+            Request::Propose(entry) => propose_here(&self.raft, entry.into()).await,
+            Request::Work(unit) => self.executor.work(unit).await,
+            Request::Recover(signed) => {
+                SharedWorkTotals::add(&self.chain.shared_work.senders, signed.len());
+                let senders = spawn_blocking(move || recover_all(&signed)).await;
+                Response::Recovered(senders.map_err(refused)?)
+            }
+            Request::Status => Response::Status(self.status()),
+            Request::Barrier => barrier_here(&self.raft).await,
+            Request::FetchPayload(hash) => {
+                let payload = self.chain.named.lock().get(&hash).cloned();
+                Response::Payload(payload.map(Arc::unwrap_or_clone))
+            }
+        };
+        Ok(response.encode().into())
+    }
+
+    async fn submit(&self, batch: AdmitBatch) -> Response {
+        let Some(verdicts) = self.producer.submit(batch.transactions).await else {
+            return Response::Refused(Refusal::NotLeader { leader: None });
+        };
+        match verdicts.await {
+            Ok(Ok(verdicts)) => Response::Verdicts(verdicts),
+            Ok(Err(refusal)) => Response::Refused(refusal),
+            // The producer dropped the batch when this node lost the lead.
+            Err(_) => Response::Refused(Refusal::OutcomeUnknown),
+        }
+    }
+
+    fn status(&self) -> NodeStatus {
+        let store = &self.chain.store;
+        // The head is read first, so that the applied index covers it.
+        let head = store.head();
+        let applied = store.applied().position;
+        let cluster = self.cluster.borrow().at(Instant::now(), head.number);
+        NodeStatus {
+            node: store.identity().node_id,
+            term: cluster.term,
+            leader: cluster.leader,
+            applied_index: applied.map_or(0, |position| position.index),
+            head_number: head.number,
+            head_hash: head.hash(),
+        }
+    }
+
+    async fn call(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let not_served = || refused("no call for another member");
+        let request = std::str::from_utf8(request).map_err(Malformed::new)?;
+        let calls = self.calls.get().ok_or_else(not_served)?;
+        calls.answer(request).await.map(Bytes::from).ok_or_else(not_served)
+    }
+}
+
+fn encode_index(index: u64) -> Bytes {
+    index.to_be_bytes().to_vec().into()
+}
+
+fn refused(reason: impl ToString) -> HandlerError {
+    HandlerError(reason.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        crate::peers::wire::golden(Kind::Committed, "response", &encode_index(0x0102));
+    }
+}

@@ -1,0 +1,29 @@
+//! Totals of the work that this member has done for others.
+
+use blockraft_rpc::HelpReport;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Work that this member has done for others since it started.
+#[derive(Debug, Default)]
+pub(crate) struct SharedWorkTotals {
+    pub(crate) transactions: AtomicU64,
+    pub(crate) senders: AtomicU64,
+    pub(crate) subtries: AtomicU64,
+}
+
+impl SharedWorkTotals {
+    /// Adds to one of the counters.
+    pub(crate) fn add(counter: &AtomicU64, count: usize) {
+        counter.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    /// The totals for the live page.
+    pub(crate) fn report(&self) -> HelpReport {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        HelpReport {
+            transactions: read(&self.transactions),
+            senders: read(&self.senders),
+            subtries: read(&self.subtries),
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Requests to whichever member leads, and the read barrier.
+
+use super::{PeerError, PeerRequest, Peers, barrier_here};
+use blockraft_primitives::node_number;
+use blockraft_protocol::{Request, Response};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Pause before a request is repeated, unless another leader is known earlier.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// How long a request that cannot be repeated still waits for a leader that was replaced. The request itself may have caused
+/// the change.
+const DEPOSED_WAIT: Duration = Duration::from_secs(2);
+
+/// A request that only the leader can serve.
+pub(crate) trait LeaderRequest: PeerRequest {
+    /// Whether the request may be sent again when its outcome is unknown.
+    const IS_IDEMPOTENT: bool;
+
+    /// Whether a response asks for another attempt, because its sender does not lead.
+    fn should_retry(response: &Self::Response) -> bool;
+}
+
+/// Why no leader has served a request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LeaderError {
+    /// No leader was found in time. A request that is not idempotent had no effect.
+    #[error("no leader is known")]
+    NoLeader,
+    /// The leader was replaced before it responded; it may have carried the request out.
+    #[error("the leader changed before it responded, and the outcome is unknown")]
+    Deposed,
+    /// The leader refused the request, or its response was lost.
+    #[error(transparent)]
+    Peer(PeerError),
+    /// This member did not apply the committed entries in time.
+    #[error("this node has not applied all that is committed")]
+    Behind,
+}
+
+impl Peers {
+    /// Has the leader serve a request: `here` if this node leads. Retries until `deadline` while no leader takes it, and also
+    /// after an unknown outcome if the request is idempotent.
+    pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
+        &self,
+        request: &R,
+        here: impl Fn() -> F + Send + Sync,
+        deadline: Instant,
+    ) -> Result<R::Response, LeaderError> {
+        let mut status = self.raft.status();
+        loop {
+            let leader = status.borrow().leader;
+            if let Some(leader) = leader {
+                let attempt = async {
+                    match leader == self.own_id() {
+                        true => Ok(here().await),
+                        false => self.ask(leader, request).await.map_err(LeaderError::Peer),
+                    }
+                };
+                // A leader that is cut off may never respond.
+                let deposed = async {
+                    let replaced =
+                        async { status.wait_for(|s| s.leader != Some(leader)).await.is_ok() };
+                    if R::IS_IDEMPOTENT {
+                        let _ = timeout_at(deadline, replaced).await;
+                    } else {
+                        replaced.await;
+                        sleep(DEPOSED_WAIT).await;
+                    }
+                };
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = attempt => outcome,
+                    () = deposed => Err(LeaderError::Deposed),
+                };
+                if !should_retry::<R>(&outcome) {
+                    return outcome;
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(LeaderError::NoLeader);
+            }
+            tokio::select! {
+                () = sleep(RETRY_PAUSE) => {}
+                true = async { status.wait_for(|s| s.leader != leader).await.is_ok() } => {}
+            }
+        }
+    }
+
+    /// Completes when this member has applied every entry that was committed before the call.
+    pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), LeaderError> {
+        let here = || barrier_here(&self.raft);
+        let index = match self.at_leader(&Request::Barrier, here, deadline).await {
+            Ok(Response::Reached { index }) => index,
+            Ok(_) | Err(LeaderError::Peer(PeerError::Refused(_))) => self.leaders_index().await?,
+            Err(error) => return Err(error),
+        };
+        self.wait_for_index(index, deadline).await
+    }
+
+    /// Completes when this member has applied the entry at `index`.
+    pub(crate) async fn wait_for_index(
+        &self,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), LeaderError> {
+        let mut progress = self.progress.clone();
+        let reached = async { progress.wait_for(|applied| *applied >= index).await.is_ok() };
+        match timeout_at(deadline, reached).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(LeaderError::Behind),
+        }
+    }
+
+    /// The applied index of a leader of the first release, which cannot confirm a read index.
+    async fn leaders_index(&self) -> Result<u64, LeaderError> {
+        let leader = self.raft.status().borrow().leader.ok_or(LeaderError::NoLeader)?;
+        let status = self.status(leader).await;
+        let status = status.filter(|status| status.leader == Some(node_number(leader)));
+        status.map(|status| status.applied_index).ok_or(LeaderError::NoLeader)
+    }
+}
+
+fn should_retry<R: LeaderRequest>(outcome: &Result<R::Response, LeaderError>) -> bool {
+    match outcome {
+        Ok(response) => R::should_retry(response),
+        Err(LeaderError::Peer(PeerError::NotSent(_))) => true,
+        Err(LeaderError::Peer(PeerError::Refused(_))) => false,
+        Err(_) => R::IS_IDEMPOTENT,
+    }
+}

@@ -1,0 +1,166 @@
+//! Typed requests for the messages of [`blockraft_protocol`], and for calls that are relayed for clients.
+
+use super::{Kind, LeaderRequest, Malformed, PeerError, PeerRequest, Peers};
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{
+    AdmitBatch, NamedPayload, NodeId,
+    limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
+    node_number,
+};
+use blockraft_protocol::{NodeStatus, PoolError, Refusal, Request, Response};
+use blockraft_raft::{ApplyResponse, BarrierError, Plane, ProposeError, RaftNode};
+use blockraft_recovery::SignedHash;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
+use std::time::Duration;
+
+/// How long a member may take for a response that needs no work.
+const LOOKUP_WAIT_MS: u64 = 1000;
+
+/// The leader's verdicts on a batch, or its reason for not checking it.
+pub(crate) type PendingVerdicts = BoxFuture<'static, Result<Vec<Result<(), PoolError>>, Refusal>>;
+
+impl PeerRequest for Request {
+    const KIND: Kind = Kind::Protocol;
+    type Response = Response;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(match self {
+            Self::Submit(_) | Self::Propose(_) => LEADER_WAIT_MS,
+            Self::Work(_) => UNIT_ANSWER_WAIT_MS,
+            Self::Recover(_) => RECOVERY_WAIT_MS,
+            Self::Status | Self::Barrier | Self::FetchPayload(_) => LOOKUP_WAIT_MS,
+        })
+    }
+
+    fn plane(&self) -> Plane {
+        if matches!(self, Self::Work(_)) { Plane::Execution } else { Plane::Data }
+    }
+
+    fn encode(&self) -> Bytes {
+        Self::encode(self).into()
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Response, Malformed> {
+        Response::decode(&bytes).map_err(Malformed::new)
+    }
+}
+
+/// The pool knows a transaction by its hash, and a consensus client's entry counts only on the head that it names.
+impl LeaderRequest for Request {
+    const IS_IDEMPOTENT: bool = true;
+
+    fn should_retry(response: &Response) -> bool {
+        matches!(response, Response::Refused(_))
+    }
+}
+
+/// The text of a JSON-RPC request. The response is the text of the JSON-RPC response.
+#[derive(Debug)]
+struct ClientCall(String);
+
+impl PeerRequest for ClientCall {
+    const KIND: Kind = Kind::Call;
+    type Response = String;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(RPC_READ_TIMEOUT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        self.0.clone().into()
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<String, Malformed> {
+        String::from_utf8(bytes.into()).map_err(Malformed::new)
+    }
+}
+
+impl Peers {
+    /// Sends a batch to the leader. It is queued, in order, once the future has been polled.
+    pub(crate) fn submit(&self, leader: NodeId, batch: AdmitBatch) -> PendingVerdicts {
+        let peers = self.clone();
+        async move {
+            match peers.ask(leader, &Request::Submit(batch)).await {
+                Ok(Response::Verdicts(verdicts)) => Ok(verdicts),
+                Ok(Response::Refused(refusal)) => Err(refusal),
+                Err(PeerError::NotSent(_)) => Err(Refusal::NotLeader { leader: None }),
+                Ok(_) | Err(_) => Err(Refusal::OutcomeUnknown),
+            }
+        }
+        .boxed()
+    }
+
+    /// A member's view of itself; `None` if it does not respond in time.
+    pub(crate) async fn status(&self, peer: NodeId) -> Option<NodeStatus> {
+        match self.ask(peer, &Request::Status).await.ok()? {
+            Response::Status(status) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Has a member recover senders; `None` if it does not do so in time.
+    pub(crate) async fn recover(
+        &self,
+        peer: NodeId,
+        signed: Vec<SignedHash>,
+    ) -> Option<Vec<Option<Address>>> {
+        let count = signed.len();
+        match self.ask(peer, &Request::Recover(signed)).await.ok()? {
+            Response::Recovered(senders) if senders.len() == count => Some(senders),
+            _ => None,
+        }
+    }
+
+    /// A payload that a consensus client sent, if this member has it.
+    pub(crate) async fn named_payload(&self, peer: NodeId, hash: B256) -> Option<NamedPayload> {
+        match self.ask(peer, &Request::FetchPayload(hash)).await.ok()? {
+            Response::Payload(payload) => payload.filter(|payload| payload.hash == hash),
+            _ => None,
+        }
+    }
+
+    /// The response of the member with this number to a JSON-RPC request; `None` if there is none.
+    pub(crate) async fn call(&self, number: u64, request: String) -> Option<String> {
+        let member = {
+            let status = self.raft.status();
+            let status = status.borrow();
+            status.members.iter().map(|member| member.id).find(|id| node_number(*id) == number)?
+        };
+        let response = self.ask(member, &ClientCall(request)).await;
+        response.inspect_err(|error| tracing::debug!(%error, "a relayed call failed")).ok()
+    }
+}
+
+/// Serves [`Request::Barrier`] on this node.
+pub(crate) async fn barrier_here(raft: &RaftNode) -> Response {
+    match raft.barrier().await {
+        Ok(index) => Response::Reached { index },
+        Err(BarrierError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
+        Err(_) => Response::Refused(Refusal::NotLeader { leader: None }),
+    }
+}
+
+/// Serves [`Request::Propose`] on this node.
+pub(crate) async fn propose_here(raft: &RaftNode, entry: Bytes) -> Response {
+    match raft.propose(entry).await {
+        Ok(applied) => {
+            Response::Proposed { accepted: applied == ApplyResponse::Block { accepted: true } }
+        }
+        Err(ProposeError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
+        Err(_) => Response::Refused(Refusal::OutcomeUnknown),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::wire::golden;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        golden(Kind::Protocol, "request", &PeerRequest::encode(&Request::Barrier));
+        let call = r#"{"jsonrpc":"2.0","id":1,"method":"eth_uninstallFilter","params":["0x1"]}"#;
+        golden(Kind::Call, "request", &ClientCall(call.to_owned()).encode());
+    }
+}

@@ -1,0 +1,172 @@
+//! The kinds of messages between members, and their encodings. `testdata/wire/` freezes the bytes of each.
+
+use blockraft_raft::{HandlerError, Plane};
+use bytes::Bytes;
+use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
+
+/// Declares [`Kind`] and the list of its variants from one table.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident = $byte:literal,)*) => {
+        /// The byte in a frame that selects the responding service. Numbers are never reused. A release that lacks a kind
+        /// refuses its requests.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub(crate) enum Kind {
+            $($(#[$doc])* $name = $byte,)*
+        }
+
+        impl Kind {
+            /// All kinds of this release.
+            pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+kinds! {
+    /// [`blockraft_protocol::Request`], which has a version and kinds of its own.
+    Protocol = 0,
+    /// A part of a snapshot, for a member that repairs its state.
+    Fetch = 1,
+    /// An operator's change of the membership.
+    Membership = 2,
+    /// The identity and the cluster of a node that may not be a member yet.
+    Introduction = 3,
+    /// An operator's change of the settings, and the forks that a member can run.
+    Settings = 16,
+    /// A member's clock, and whether it may lead.
+    Fitness = 32,
+    /// Figures for the live page.
+    Report = 48,
+    /// The read index. Only earlier releases send it; this one sends [`blockraft_protocol::Request::Barrier`].
+    Committed = 52,
+    /// A client's JSON-RPC call that only the receiving member can serve.
+    Call = 53,
+    /// A test method's command for a development chain.
+    Development = 64,
+}
+
+impl TryFrom<u8> for Kind {
+    type Error = Malformed;
+
+    fn try_from(byte: u8) -> Result<Self, Malformed> {
+        let known = Self::ALL.iter().copied().find(|kind| *kind as u8 == byte);
+        known.ok_or_else(|| Malformed(format!("unknown message kind {byte}")))
+    }
+}
+
+/// A request to another member, with its encoding and that of its response.
+pub(crate) trait PeerRequest: Sync {
+    /// Selects the responding service.
+    const KIND: Kind;
+    /// The decoded response.
+    type Response: Send;
+
+    /// How long the response may take.
+    fn timeout(&self) -> Duration;
+
+    /// The connection that carries the request.
+    fn plane(&self) -> Plane {
+        Plane::Data
+    }
+
+    /// The request's bytes.
+    fn encode(&self) -> Bytes;
+
+    /// Decodes the response.
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, Malformed>;
+}
+
+/// Bytes that do not decode as the expected message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Malformed(String);
+
+impl Malformed {
+    /// Wraps a decoder's error.
+    pub(crate) fn new(error: impl ToString) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<Malformed> for HandlerError {
+    fn from(error: Malformed) -> Self {
+        Self(error.0)
+    }
+}
+
+/// Encodes a message as JSON, to which later releases can add fields.
+pub(crate) fn to_json(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message).expect("messages are plain data").into()
+}
+
+/// Decodes [`to_json`].
+pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    serde_json::from_slice(bytes).map_err(Malformed::new)
+}
+
+/// Encodes a message as postcard.
+pub(crate) fn to_postcard(message: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(message).expect("messages are plain data").into()
+}
+
+/// Decodes [`to_postcard`]. Trailing bytes are ignored.
+pub(crate) fn from_postcard<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
+    postcard::from_bytes(bytes).map_err(Malformed::new)
+}
+
+/// Compares bytes with `testdata/wire/peer_<kind>_<name>.hex`. `UPDATE_EXPECT=1` writes the file.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn golden(kind: Kind, name: &str, bytes: &[u8]) {
+    let file = format!("peer_{kind:?}_{name}.hex").to_lowercase();
+    let path = tests::golden_folder().join(file);
+    let lines: Vec<_> = bytes.chunks(50).map(alloy_primitives::hex::encode).collect();
+    let actual = lines.join("\n") + "\n";
+    if std::env::var_os("UPDATE_EXPECT").is_some() {
+        std::fs::write(&path, &actual).unwrap();
+    }
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
+    assert_eq!(actual, expected, "{} differs", path.display());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::PathBuf;
+
+    pub(super) fn golden_folder() -> PathBuf {
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../testdata/wire")
+    }
+
+    #[test]
+    fn released_kinds_keep_their_numbers() {
+        use Kind::*;
+        let released = [
+            (0, Protocol),
+            (1, Fetch),
+            (2, Membership),
+            (3, Introduction),
+            (16, Settings),
+            (32, Fitness),
+            (48, Report),
+            (52, Committed),
+            (53, Call),
+            (64, Development),
+        ];
+        for (byte, kind) in released {
+            assert_eq!(Kind::try_from(byte), Ok(kind));
+        }
+        assert_eq!(Kind::try_from(255), Err(Malformed::new("unknown message kind 255")));
+    }
+
+    #[test]
+    fn every_kind_has_a_golden_file() {
+        let files = std::fs::read_dir(golden_folder()).unwrap();
+        let files: Vec<_> = files.map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
+        for kind in Kind::ALL {
+            let prefix = format!("peer_{kind:?}_").to_lowercase();
+            assert!(files.iter().any(|file| file.starts_with(&prefix)), "no file {prefix}*");
+        }
+    }
+}
