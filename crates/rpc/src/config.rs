@@ -1,7 +1,8 @@
 //! The server's settings.
 
-use crate::{CertificateSource, EngineConfig};
+use crate::{CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_api::EngineCall;
 use blockraft_primitives::{Finality, limits::RPC_CONNECTION_COUNT_MAX};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::sync::{mpsc, watch};
@@ -93,5 +94,34 @@ impl RpcConfig {
             holds_clients: false,
             engine: None,
         }
+    }
+}
+
+/// Reads the wall clock: seconds since 1970.
+pub type UnixClock = dyn Fn() -> u64 + Send + Sync;
+
+/// The configuration of the Engine API.
+#[derive(Clone)]
+pub struct EngineConfig {
+    /// Its own port.
+    pub listen: SocketAddr,
+    /// What node and consensus client share.
+    pub secret: JwtSecret,
+    /// Names by which clients may address this port, beside the local ones; `*` for any.
+    pub hosts: Vec<String>,
+    /// Tokens have an age.
+    pub clock: Arc<UnixClock>,
+    /// Takes the calls, in the order in which they came.
+    pub calls: mpsc::Sender<EngineCall>,
+    /// The commit that the node was built from, as `engine_getClientVersionV1` names it: `0x` and eight digits.
+    pub commit: String,
+}
+
+impl fmt::Debug for EngineConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EngineConfig")
+            .field("listen", &self.listen)
+            .field("hosts", &self.hosts)
+            .finish_non_exhaustive()
     }
 }

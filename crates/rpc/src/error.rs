@@ -1,11 +1,11 @@
 //! JSON-RPC errors with the codes and texts of geth, which client libraries look for.
 
-use crate::{ProofError, SubmitError};
 use alloy_primitives::{B256, Bytes, hex};
+use blockraft_api::{ProofError, SubmitError};
 use blockraft_primitives::StateError;
 use blockraft_storage::StorageError;
+use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
 use serde::{Deserialize, Serialize};
-use serde_json::value::{RawValue, to_raw_value};
 use std::fmt;
 
 /// The result of a method.
@@ -64,18 +64,20 @@ pub(crate) const SYNC_TIMEOUT: i32 = 4;
 /// EIP-7966: the transaction cannot be included now; `data` is the hash.
 pub(crate) const SYNC_NOT_READY: i32 = 5;
 
-/// One JSON-RPC error.
+/// jsonrpsee's error object, with constructors for geth's errors and conversions from those of the node.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct RpcError {
-    code: i32,
-    message: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    data: Option<Box<RawValue>>,
+#[serde(transparent)]
+pub(crate) struct RpcError(ErrorObjectOwned);
+
+impl From<RpcError> for ErrorObject<'_> {
+    fn from(error: RpcError) -> Self {
+        error.0
+    }
 }
 
 impl RpcError {
     pub(crate) fn new(code: i32, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), data: None }
+        Self(ErrorObject::owned(code, message.into(), None::<()>))
     }
 
     /// An error without a code of its own.
@@ -98,6 +100,10 @@ impl RpcError {
     pub(crate) fn method_not_found(method: &str) -> Self {
         let message = format!("the method {method} does not exist/is not available");
         Self::new(METHOD_NOT_FOUND, message)
+    }
+
+    pub(crate) fn response_too_large() -> Self {
+        Self::new(RESPONSE_TOO_LARGE, "response too large")
     }
 
     /// HTTP cannot carry subscriptions.
@@ -123,17 +129,17 @@ impl RpcError {
     /// Code and text, as tests compare them.
     #[cfg(test)]
     pub(crate) fn parts(&self) -> (i32, &str) {
-        (self.code, &self.message)
+        (self.0.code(), self.0.message())
     }
 
     pub(crate) fn with_data(self, data: &impl Serialize) -> Self {
-        Self { data: to_raw_value(data).ok(), ..self }
+        Self(ErrorObject::owned(self.0.code(), self.0.message(), Some(data)))
     }
 }
 
 impl fmt::Display for RpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+        f.write_str(self.0.message())
     }
 }
 

@@ -19,28 +19,12 @@ mod methods;
 mod pages;
 mod transport;
 
-pub use config::{MetricsSource, RpcConfig};
-pub use context::members::{BarrierSource, MemberCalls, MemberSource};
-pub use context::node::{
-    ClusterStatus, DevelopmentCall, DevelopmentError, DevelopmentSource, HeadChange, MemberStatus,
-    NodeStatus, ProofError, ProofSource, Role, RootSource, RpcContext, Submission, SubmitError,
-    SyncRange, Verdict,
-};
-pub use methods::bad_blocks::BadBlocks;
-pub use methods::engine::{
-    BuiltPayload, EngineAnswer, EngineCall, EngineConfig, EngineError, EngineReply,
-    ForkchoiceState, ForkchoiceUpdated, JwtSecret, JwtSecretError, PayloadId, PayloadStatus,
-    PayloadStatusEnum, UnixClock,
-};
-pub use methods::evidence::{Disagreement, DisagreementAnswer, EvidenceSource};
-pub use methods::report::{
-    AllTimelinesSource, BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport,
-    MemberReport, NodeReport, PartReport, QueueReport, ReportSource, StageReport,
-};
-pub use methods::timeline::{StageTimes, TimelineSource, TxTimeline};
+pub use blockraft_api::*;
+pub use config::{EngineConfig, MetricsSource, RpcConfig, UnixClock};
+pub use dispatch::MemberCalls;
 pub use methods::trace::host_scripts;
-pub use methods::witness::{ExecutionWitness, WitnessSource};
 pub use pages::drain::Drain;
 pub use transport::{
-    Certificate, CertificateError, CertificateSource, RpcServer, RpcServerError, RunningRpc,
+    Certificate, CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer,
+    RpcServerError, RunningRpc,
 };

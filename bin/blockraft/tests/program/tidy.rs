@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 14] = [
+const ORDER: [&str; 15] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
@@ -18,6 +18,7 @@ const ORDER: [&str; 14] = [
     "blockraft-protocol",
     "blockraft-storage",
     "blockraft-raft",
+    "blockraft-api",
     "blockraft-rpc",
     "blockraft-node",
     "blockraft-sim",
@@ -35,7 +36,14 @@ const HOMES: [(&str, &[&str]); 6] = [
     ("revm-inspectors", &["blockraft-execution", "blockraft-rpc"]),
     (
         "tokio",
-        &["blockraft-raft", "blockraft-rpc", "blockraft-node", "blockraft", "blockraft-bench"],
+        &[
+            "blockraft-raft",
+            "blockraft-api",
+            "blockraft-rpc",
+            "blockraft-node",
+            "blockraft",
+            "blockraft-bench",
+        ],
     ),
 ];
 

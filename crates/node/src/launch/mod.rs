@@ -1,5 +1,6 @@
 //! A member from start to stop.
 
+mod backend;
 mod peer_handler;
 mod raft;
 mod rpc;

@@ -1,118 +1,65 @@
-//! What every method can reach.
+//! The state that all methods share.
 
 use crate::{
-    AllTimelinesSource, BadBlocks, BarrierSource, DevelopmentSource, EvidenceSource, MemberSource,
-    ReportSource, TimelineSource, WitnessSource,
     config::RpcConfig,
-    context::{
-        node::{ClusterStatus, HeadChange, ProofSource, RootSource, RpcContext, Submission},
-        workers::Workers,
-    },
-    methods::{filters::Filters, wallet::Wallet},
-    pages::drain::Probes,
+    context::{wallet::Wallet, workers::Workers},
 };
 use alloy_primitives::B256;
-use blockraft_primitives::{
-    ChainSpec, ClusterOptions, Finality, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX,
-};
-use blockraft_protocol::Pool;
-use blockraft_storage::Store;
-use parking_lot::{Mutex, RwLock};
+use blockraft_api::{ClusterStatus, RpcContext};
+use blockraft_primitives::{ChainSpec, ClusterOptions, Finality, limits::SUBMISSION_QUEUE_LEN_MAX};
+use parking_lot::Mutex;
 use serde_json::value::RawValue;
-use std::{path::PathBuf, sync::Arc};
+use std::{ops::Deref, path::PathBuf, sync::Arc};
 use tokio::{
-    sync::{Semaphore, broadcast, mpsc, watch},
+    runtime::Handle,
+    sync::{Semaphore, mpsc, watch},
     time::Instant,
 };
 
-/// The state behind the methods.
+/// The first argument of every method: the node's [`RpcContext`], and the server's own threads, keys and caches.
 pub(crate) struct Api {
-    pub(crate) store: Store,
-    pub(crate) pool: Arc<RwLock<Pool>>,
-    pub(crate) submissions: mpsc::Sender<Submission>,
+    node: RpcContext,
     /// One permit for each transaction that waits for its verdict.
     pub(crate) submission_room: Semaphore,
-    pub(crate) heads: broadcast::Sender<HeadChange>,
-    pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
-    pub(crate) cluster: watch::Receiver<ClusterStatus>,
-    pub(crate) proofs: Arc<ProofSource>,
-    pub(crate) roots: Arc<RootSource>,
-    pub(crate) witnesses: Arc<WitnessSource>,
-    pub(crate) bad_blocks: Arc<BadBlocks>,
-    pub(crate) timelines: Arc<TimelineSource>,
-    pub(crate) reports: Arc<ReportSource>,
-    pub(crate) all_timelines: Arc<AllTimelinesSource>,
-    pub(crate) evidence: Arc<EvidenceSource>,
-    pub(crate) barrier: Arc<BarrierSource>,
-    pub(crate) members: Arc<MemberSource>,
+    /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
     pub(crate) finality: Option<watch::Receiver<Finality>>,
     pub(crate) workers: Workers,
-    pub(crate) filters: Filters,
     pub(crate) wallet: Wallet,
     /// Namespaces that are served; all when empty.
     pub(crate) namespaces: Vec<String>,
-    /// How often `/readyz` is asked, and whether the node is stopping.
-    pub(crate) probes: Arc<Probes>,
-    /// `None` where the chain is for nothing else than use.
-    pub(crate) development: Option<DevelopmentSource>,
     pub(crate) client_version: String,
     /// The program that hosts tracers in JavaScript.
     pub(crate) script_host: Option<PathBuf>,
     /// The terminal of a development node.
     pub(crate) activity: Option<mpsc::Sender<String>>,
-    /// The suggested tip and the head that it was found at.
+    /// Cache of the suggested tip, by the number of the head.
     pub(crate) tip_at: Mutex<Option<(u64, u128)>>,
-    /// Hash and JSON of the last block that was answered without whole transactions. Wallets poll for the same one.
+    /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll for the same one.
     pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
 }
 
+impl Deref for Api {
+    type Target = RpcContext;
+
+    fn deref(&self) -> &RpcContext {
+        &self.node
+    }
+}
+
 impl Api {
-    pub(crate) fn new(config: &RpcConfig, context: RpcContext) -> Self {
-        let RpcContext {
-            store,
-            pool,
-            submissions,
-            heads,
-            pending,
-            cluster,
-            proofs,
-            roots,
-            witnesses,
-            bad_blocks,
-            timelines,
-            reports,
-            all_timelines,
-            evidence,
-            development,
-            barrier,
-            members,
-            runtime,
-        } = context;
+    /// Blocking work will run on the current runtime's blocking threads.
+    pub(crate) fn new(config: &RpcConfig, node: RpcContext) -> Self {
         Self {
-            store,
-            pool,
-            submissions,
+            node,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),
-            heads,
-            pending,
-            cluster,
-            proofs,
-            roots,
-            witnesses,
-            bad_blocks,
-            timelines,
-            reports,
-            all_timelines,
-            evidence,
-            barrier,
-            members,
             finality: config.finality.clone(),
-            workers: Workers::new(runtime, config.read_worker_count, config.call_worker_count),
-            filters: Filters::default(),
+            workers: Workers::new(
+                Handle::current(),
+                config.read_worker_count,
+                config.call_worker_count,
+            ),
             namespaces: config.namespaces.clone(),
-            probes: Arc::default(),
             wallet: Wallet::new(config.signers.clone()),
-            development,
             client_version: config.client_version.clone(),
             script_host: config.script_host.clone(),
             activity: config.activity.clone(),
@@ -133,8 +80,7 @@ impl Api {
 
     /// The cluster's options for the next block.
     pub(crate) fn next_options(&self) -> ClusterOptions {
-        let options = self.store.settings().at(self.store.head_number() + 1);
-        self.store.development().controls.over(options)
+        self.backend.next_block_options()
     }
 
     /// Gas of the block to come, as far as it may grow or shrink.

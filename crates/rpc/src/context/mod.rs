@@ -1,10 +1,11 @@
-//! The state that methods read, and the threads that they run on.
+//! The state that methods read, the threads that they run on, and the clients that they serve.
 
 pub(crate) mod api;
 pub(crate) mod block_id;
+pub(crate) mod connections;
 pub(crate) mod convert;
-pub(crate) mod members;
-pub(crate) mod node;
 pub(crate) mod search;
 pub(crate) mod senders;
+pub(crate) mod session;
+pub(crate) mod wallet;
 pub(crate) mod workers;

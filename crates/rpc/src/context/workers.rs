@@ -48,7 +48,7 @@ struct Threads {
 
 /// Tells running work that it is to stop, or that it is the turn of others.
 #[derive(Clone, Debug)]
-pub(crate) struct CancelToken(Arc<JobControl>);
+pub(crate) struct CancelToken(Option<Arc<JobControl>>);
 
 #[derive(Debug)]
 struct JobControl {
@@ -67,13 +67,17 @@ const GIVE_WAY: u8 = 1;
 const STOP: u8 = 2;
 
 impl CancelToken {
+    /// The token of work that runs on the caller's thread, which nothing interrupts.
+    pub(crate) const NEVER: Self = Self(None);
+
     /// Whether the time is up or the client is gone. If others wait for this thread, it is theirs first.
     pub(crate) fn is_set(&self) -> bool {
-        match self.0.signal.load(Relaxed) {
+        let Some(job) = &self.0 else { return false };
+        match job.signal.load(Relaxed) {
             GO_ON => false,
             GIVE_WAY => {
-                self.0.give_way();
-                self.0.signal.load(Relaxed) == STOP
+                job.give_way();
+                job.signal.load(Relaxed) == STOP
             }
             _ => true,
         }
@@ -131,11 +135,11 @@ impl Drop for WaiterGuard<'_> {
 }
 
 /// Stops the work when the waiting side is dropped.
-struct CancelGuard(CancelToken);
+struct CancelGuard(Arc<JobControl>);
 
 impl Drop for CancelGuard {
     fn drop(&mut self) {
-        self.0.0.signal.store(STOP, Relaxed);
+        self.0.signal.store(STOP, Relaxed);
     }
 }
 
@@ -207,18 +211,18 @@ impl Workers {
         let wait = Duration::from_millis(RPC_TURN_WAIT_MS);
         let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
         let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
-        let cancel = CancelToken(Arc::new(JobControl {
+        let job = Arc::new(JobControl {
             signal: AtomicU8::new(GO_ON),
             threads: threads.clone(),
             runtime: self.runtime.clone(),
             thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
-        }));
-        let _guard = CancelGuard(cancel.clone());
-        let turn = cancel.0.clone();
+        });
+        let _guard = CancelGuard(job.clone());
+        let turn = job.clone();
         // The thread is free when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
-            let _free = ThreadGuard(&cancel.0);
-            work(&cancel)
+            let _free = ThreadGuard(&job);
+            work(&CancelToken(Some(job.clone())))
         });
         let (mut ran, mut waited) = (Duration::ZERO, Duration::ZERO);
         loop {

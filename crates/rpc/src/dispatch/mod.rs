@@ -1,4 +1,109 @@
 //! Turns the text of a request into the text of its response.
+//!
+//! Every call passes a stack of jsonrpsee middleware:
+//!
+//! ```text
+//! parse -> Batches -> Metrics -> Turns -> MethodService -> jsonrpsee's Methods
+//! ```
 
-pub(crate) mod calls;
-pub(crate) mod sends;
+mod batches;
+mod ids;
+mod members;
+mod metrics;
+mod parse;
+mod service;
+mod turns;
+
+pub use members::MemberCalls;
+
+use self::metrics::Metrics;
+use crate::{
+    context::{connections::Connection, session::Message},
+    error::RpcError,
+    methods::module::Module,
+};
+use batches::Batches;
+use ids::into_text;
+use jsonrpsee::{
+    MethodResponse,
+    core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
+    types::{Id, Request},
+};
+use parse::Parsed;
+use service::MethodService;
+use std::sync::Arc;
+use turns::Turns;
+
+/// A call, a notification, or an invalid request.
+type Entry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
+
+/// A layer below [`Batches`]. Its `batch` gets calls that may run together, and returns one response for each, in order.
+trait Service:
+    RpcServiceT<
+        MethodResponse = MethodResponse,
+        NotificationResponse = (),
+        BatchResponse = Vec<MethodResponse>,
+    > + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+/// The methods of one port, behind their middleware.
+pub(crate) struct Dispatcher(Batches<Metrics<Turns<MethodService>>>);
+
+impl Dispatcher {
+    pub(crate) fn new(module: Module, response_bytes_max: usize) -> Self {
+        let Module { api, methods, reads } = module;
+        let service =
+            Turns::new(MethodService::new(api, methods.clone(), response_bytes_max), reads);
+        Self(Batches::new(Metrics::new(service, &methods), response_bytes_max))
+    }
+
+    /// Returns the response to a call or batch; `None` if there are only notifications.
+    ///
+    /// `connection` is charged for the memory of a batch. `message` is the WebSocket message that brought the request.
+    pub(crate) async fn respond(
+        &self,
+        text: &[u8],
+        connection: Option<&Arc<Connection>>,
+        message: Option<&Arc<Message>>,
+    ) -> Option<String> {
+        match parse::parse(text, message) {
+            Parsed::Single(Ok(BatchEntry::Call(request))) => {
+                Some(into_text(self.0.call(request).await))
+            }
+            // The other futures are boxed: every single call would move them otherwise.
+            Parsed::Single(Ok(BatchEntry::Notification(notification))) => {
+                Box::pin(self.0.notification(notification)).await;
+                None
+            }
+            Parsed::Single(Err(invalid)) => Some(into_text(reject(invalid))),
+            Parsed::Batch(entries) => {
+                let mut batch = Batch::from(entries);
+                if let Some(connection) = connection {
+                    batch.extensions_mut().insert(connection.clone());
+                }
+                Box::pin(self.0.batch(batch)).await
+            }
+            Parsed::BatchTooLarge(invalid) => Some(format!("[{}]", into_text(reject(invalid)))),
+        }
+    }
+}
+
+/// Returns the response to a request whose id is not known.
+pub(crate) fn error_response(error: RpcError) -> String {
+    into_text(MethodResponse::error(Id::Null, error))
+}
+
+fn reject(invalid: BatchEntryErr<'_>) -> MethodResponse {
+    let (error, id) = invalid.into_parts();
+    MethodResponse::error(id, error)
+}
+
+/// Returns the call that carries a notification out.
+fn as_call(notification: Notification<'_>) -> Request<'_> {
+    let Notification { jsonrpc, method, params, extensions } = notification;
+    Request { jsonrpc, id: Id::Null, method, params, extensions }
+}

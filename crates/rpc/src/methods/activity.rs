@@ -7,7 +7,6 @@ mod console;
 pub(crate) use console::ConsoleLogs;
 
 use crate::{
-    HeadChange,
     context::{api::Api, workers::CancelToken},
     error::RpcResult,
     methods::{eth::evm::halt_text, trace::watch_block},
@@ -15,6 +14,7 @@ use crate::{
 use abi::{function_name, revert_reason};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Selector;
+use blockraft_api::HeadChange;
 use blockraft_primitives::SealedBlock;
 use revm::context::result::ExecutionResult;
 use std::sync::Arc;

@@ -1,12 +1,16 @@
 //! `admin_…` as geth's users read it, and `debug_chainConfig`: this node, its peers and its chain's configuration.
 
-use crate::{MemberStatus, context::api::Api, methods::registry::Registry};
+use crate::{
+    context::api::Api,
+    methods::module::{Module, Run},
+};
+use blockraft_api::MemberStatus;
 use serde_json::{Value, json};
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("admin_nodeInfo", 0, |api, _| Ok(node_info(api)));
-    registry.quick("admin_peers", 0, |api, _| Ok(peers(api)));
-    registry.quick("debug_chainConfig", 0, |api, _| Ok(api.spec().config().clone()));
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "admin_nodeInfo", |api, ()| Ok(node_info(api)));
+    module.add(Run::Inline, "admin_peers", |api, ()| Ok(peers(api)));
+    module.add(Run::Inline, "debug_chainConfig", |api, ()| Ok(api.spec().config().clone()));
 }
 
 /// There is no peer-to-peer network, hence no `enode` and no port of discovery.

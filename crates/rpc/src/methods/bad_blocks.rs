@@ -2,33 +2,22 @@
 
 use crate::{
     context::{convert, senders},
-    methods::registry::Registry,
+    methods::module::{Module, Run},
 };
 use alloy_consensus::{Block, Sealable, TxEnvelope};
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{SealedBlock, limits::RPC_BAD_BLOCK_COUNT_MAX};
-use parking_lot::Mutex;
+use blockraft_primitives::SealedBlock;
 use serde::Serialize;
-use std::{collections::VecDeque, sync::Arc};
 
-/// The last invalid blocks since the node started, newest first. The Engine API's task writes it, the RPC server reads it.
-#[derive(Debug, Default)]
-pub struct BadBlocks(Mutex<VecDeque<Arc<Block<TxEnvelope>>>>);
-
-impl BadBlocks {
-    /// Adds a block, and forgets the oldest one beyond the limit.
-    pub fn insert(&self, block: Block<TxEnvelope>) {
-        let mut blocks = self.0.lock();
-        blocks.retain(|known| known.header != block.header);
-        blocks.push_front(Arc::new(block));
-        blocks.truncate(RPC_BAD_BLOCK_COUNT_MAX);
-    }
-}
-
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("debug_getBadBlocks", 0, |api, _, _| {
-        let blocks = api.bad_blocks.0.lock().clone();
-        Ok(blocks.iter().map(|block| BadBlock::new(block)).collect::<Vec<_>>())
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Call, "debug_getBadBlocks", |api, ()| {
+        Ok(api
+            .backend
+            .bad_blocks()
+            .list()
+            .iter()
+            .map(|block| BadBlock::new(block))
+            .collect::<Vec<_>>())
     });
 }
 

@@ -5,282 +5,237 @@ mod dump;
 mod tokens;
 
 use crate::{
-    DevelopmentError, DevelopmentSource,
     context::{api::Api, convert},
     error::{INTERNAL, INVALID_PARAMS, RpcError, RpcResult, UNAVAILABLE},
-    methods::{args::Args, eth::state::parse_slot, registry::Registry},
+    methods::{
+        eth::state::parse_slot,
+        module::{Module, Run},
+        params::{FreeText, Ignored, Param},
+    },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
+use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_api::{DevelopmentBackend, DevelopmentError, Quantity};
 use blockraft_primitives::{
     AccountEdit, Control, DevelopmentCommand as Command, DevelopmentOutcome as Outcome,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{future::Future, sync::Arc};
+use std::sync::Arc;
 
-pub(crate) fn register(registry: &mut Registry) {
-    register_accounts(registry);
-    register_blocks(registry);
-    register_time(registry);
-    register_pool(registry);
-    register_node(registry);
-    dump::register(registry);
-    tokens::register(registry);
+pub(crate) fn register(module: &mut Module) {
+    register_accounts(module);
+    register_blocks(module);
+    register_time(module);
+    register_pool(module);
+    register_node(module);
+    dump::register(module);
+    tokens::register(module);
 }
 
-/// One method under several names.
-fn register_aliases<T, F, Fut>(
-    registry: &mut Registry,
-    names: &[&'static str],
-    arg_count_max: usize,
-    method: F,
-) where
-    T: serde::Serialize,
-    F: Fn(Arc<Api>, Args) -> Fut + Copy + Send + Sync + 'static,
-    Fut: Future<Output = RpcResult<T>> + Send + 'static,
-{
-    for &name in names {
-        registry.wait(name, arg_count_max, method);
-    }
-}
-
-fn register_accounts(registry: &mut Registry) {
-    register_aliases(
-        registry,
-        &["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance", "tenderly_setBalance"],
-        2,
-        |api, args| async move {
-            let balance = Some(args.required(1)?);
-            let edit = |address| AccountEdit { address, balance, ..AccountEdit::default() };
-            api.edit(addresses(&args, 0)?.into_iter().map(edit).collect()).await
-        },
+fn register_accounts(module: &mut Module) {
+    let names =
+        ["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance", "tenderly_setBalance"];
+    module.add_async(names, |api, (addresses, balance): (Addresses, FreeText<U256>)| async move {
+        let edit =
+            |address| AccountEdit { address, balance: Some(balance.0), ..AccountEdit::default() };
+        api.edit(addresses.0.into_iter().map(edit).collect()).await
+    });
+    let names = ["anvil_addBalance", "hardhat_addBalance", "tenderly_addBalance"];
+    module.add_async(names, |api, (addresses, amount): (Addresses, FreeText<U256>)| async move {
+        let edit = |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
+        api.edit(addresses.0.into_iter().map(edit).collect()).await
+    });
+    let names = ["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
+    module.add_async(names, |api, (address, Quantity(nonce)): (Address, Quantity)| async move {
+        api.edit(vec![AccountEdit { address, nonce: Some(nonce), ..AccountEdit::default() }]).await
+    });
+    let names = ["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
+    module.add_async(names, |api, (address, code): (Address, String)| async move {
+        let code = code.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
+        api.edit(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }]).await
+    });
+    let names = [
+        "anvil_setStorageAt",
+        "hardhat_setStorageAt",
+        "evm_setAccountStorageAt",
+        "tenderly_setStorageAt",
+    ];
+    module.add_async(names, |api, (address, slot, value): (Address, String, String)| async move {
+        let storage = vec![(parse_slot(&slot)?, parse_slot(&value)?)];
+        api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
+        Ok(true)
+    });
+    let names = ["anvil_impersonateAccount", "hardhat_impersonateAccount"];
+    module.add_async(names, |api, (address,): (Address,)| async move {
+        api.set(Control::Impersonation(address, true)).await
+    });
+    let names = ["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
+    module.add_async(names, |api, (address,): (Address,)| async move {
+        api.set(Control::Impersonation(address, false)).await
+    });
+    module.add_async(
+        "eth_sendUnsignedTransaction",
+        |api, (request,): (TransactionRequest,)| async move { api.send(request, true).await },
     );
-    register_aliases(
-        registry,
-        &["anvil_addBalance", "hardhat_addBalance", "tenderly_addBalance"],
-        2,
-        |api, args| async move {
-            let earned = args.required(1)?;
-            let edit = |address| AccountEdit { address, earned, ..AccountEdit::default() };
-            api.edit(addresses(&args, 0)?.into_iter().map(edit).collect()).await
-        },
-    );
-    let nonce = &["anvil_setNonce", "hardhat_setNonce", "evm_setAccountNonce"];
-    register_aliases(registry, nonce, 2, |api, args| async move {
-        let (address, nonce) = (args.required(0)?, Some(args.quantity(1)?));
-        api.edit(vec![AccountEdit { address, nonce, ..AccountEdit::default() }]).await
-    });
-    let code = &["anvil_setCode", "hardhat_setCode", "evm_setAccountCode"];
-    register_aliases(registry, code, 2, |api, args| async move {
-        let text: String = args.required(1)?;
-        let code = text.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
-        let (address, code) = (args.required(0)?, Some(code));
-        api.edit(vec![AccountEdit { address, code, ..AccountEdit::default() }]).await
-    });
-    register_aliases(
-        registry,
-        &[
-            "anvil_setStorageAt",
-            "hardhat_setStorageAt",
-            "evm_setAccountStorageAt",
-            "tenderly_setStorageAt",
-        ],
-        3,
-        |api, args| async move {
-            let [slot, value] = [1, 2].map(|at| parse_slot(&args.required::<String>(at)?));
-            let (address, storage) = (args.required(0)?, vec![(slot?, value?)]);
-            api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
-            Ok(true)
-        },
-    );
-    let start = &["anvil_impersonateAccount", "hardhat_impersonateAccount"];
-    register_aliases(registry, start, 1, |api, args| async move {
-        api.set(Control::Impersonation(args.required(0)?, true)).await
-    });
-    let stop = &["anvil_stopImpersonatingAccount", "hardhat_stopImpersonatingAccount"];
-    register_aliases(registry, stop, 1, |api, args| async move {
-        api.set(Control::Impersonation(args.required(0)?, false)).await
-    });
-    registry.wait("eth_sendUnsignedTransaction", 1, |api, args| async move {
-        api.send(args, true).await
-    });
-    let all = &["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
-    register_aliases(registry, all, 1, |api, args| async move {
-        api.set(Control::ImpersonateAll(args.required(0)?)).await
+    let names = ["anvil_autoImpersonateAccount", "hardhat_autoImpersonateAccount"];
+    module.add_async(names, |api, (enabled,): (bool,)| async move {
+        api.set(Control::ImpersonateAll(enabled)).await
     });
 }
 
-fn register_blocks(registry: &mut Registry) {
-    register_aliases(registry, &["evm_mine"], 1, |api, args| async move {
-        api.mine_with(&args).await?;
+fn register_blocks(module: &mut Module) {
+    module.add_async("evm_mine", |api, (options,): (MineOptions,)| async move {
+        api.mine_with(options).await?;
         Ok("0x0")
     });
-    let detailed = &["anvil_mine_detailed", "evm_mine_detailed"];
-    register_aliases(registry, detailed, 1, |api, args| async move {
-        let numbers = api.mine_with(&args).await?;
+    let names = ["anvil_mine_detailed", "evm_mine_detailed"];
+    module.add_async(names, |api, (options,): (MineOptions,)| async move {
+        let numbers = api.mine_with(options).await?;
         let reader = api.clone();
-        api.workers
-            .read(move || {
-                let block = |number: u64| {
-                    let block = reader.store.block(number)?;
-                    Ok(block.map(|block| convert::block(&block, true)))
-                };
-                numbers.map(block).collect::<RpcResult<Vec<_>>>()
-            })
-            .await
+        let block = move |number: u64| {
+            Ok(reader.store.block(number)?.map(|block| convert::block(&block, true)))
+        };
+        api.workers.read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
-    registry.wait("anvil_mine", 2, |api, args| async move {
-        let interval = args.optional_quantity(1)?.filter(|interval| *interval > 0);
-        let blocks = args.optional_quantity(0)?.unwrap_or(1);
+    module.add_async("anvil_mine", |api, (blocks, interval): MineParams| async move {
+        let interval = interval.map(u64::from).filter(|interval| *interval > 0);
+        let blocks = blocks.map_or(1, u64::from);
         if let Some(interval) = interval.filter(|_| blocks > 0) {
-            // The first block is so much later as well.
+            // The interval also lies before the first block.
             api.set(Control::IncreaseTime(interval)).await?;
         }
         api.mine(blocks, interval).await.map(drop)
     });
-    registry.wait("hardhat_mine", 2, |api, args| async move {
-        let interval = args.optional_quantity(1)?.unwrap_or(1);
-        let blocks = args.optional_quantity(0)?.unwrap_or(1);
-        api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
+    module.add_async("hardhat_mine", |api, (blocks, interval): MineParams| async move {
+        let interval = interval.map_or(1, u64::from);
+        api.mine(blocks.map_or(1, u64::from), (interval > 0).then_some(interval)).await.map(drop)
     });
-    register_aliases(registry, &["evm_snapshot", "anvil_snapshot"], 0, |api, _| async move {
+    module.add_async(["evm_snapshot", "anvil_snapshot"], |api, ()| async move {
         match api.develop(Command::Snapshot).await? {
             Outcome::Snapshot(id) => Ok(U64::from(id)),
             other => Err(outcome_error(&other)),
         }
     });
-    register_aliases(registry, &["evm_revert", "anvil_revert"], 1, |api, args| async move {
-        let id = args.quantity(0)?;
-        Ok(api.develop(Command::Revert(id)).await? != Outcome::NoSnapshot)
-    });
-    register_aliases(
-        registry,
-        &["anvil_rollback", "hardhat_rollback"],
-        1,
-        |api, args| async move {
-            let depth = args.optional_quantity(0)?.unwrap_or(1);
-            api.develop(Command::Rollback { depth }).await.map(drop)
+    module.add_async(
+        ["evm_revert", "anvil_revert"],
+        |api, (Quantity(id),): (Quantity,)| async move {
+            Ok(api.develop(Command::Revert(id)).await? != Outcome::NoSnapshot)
         },
     );
-    register_aliases(registry, &["anvil_reorg", "hardhat_reorg"], 2, reorganise);
-    // anvil keeps what clients have set; Hardhat returns to its configuration.
-    registry.wait("anvil_reset", 1, |api, args| reset(api, args, Command::ResetChain));
-    registry.wait("hardhat_reset", 1, |api, args| reset(api, args, Command::Reset));
-    registry.wait("blockraft_orderByTip", 1, |api, args| async move {
-        api.set(Control::OrderByTip(args.required(0)?)).await
+    let names = ["anvil_rollback", "hardhat_rollback"];
+    module.add_async(names, |api, (depth,): (Option<Quantity>,)| async move {
+        api.develop(Command::Rollback { depth: depth.map_or(1, u64::from) }).await.map(drop)
     });
-    registry.wait("blockraft_markStart", 0, |api, _| async move {
+    module.add_async(["anvil_reorg", "hardhat_reorg"], reorganise);
+    // anvil keeps what clients have set; Hardhat returns to its configuration.
+    module.add_async("anvil_reset", |api, (options,): (Value,)| {
+        reset(api, options, Command::ResetChain)
+    });
+    module.add_async("hardhat_reset", |api, (options,): (Value,)| {
+        reset(api, options, Command::Reset)
+    });
+    module.add_async("blockraft_orderByTip", |api, (enabled,): (bool,)| async move {
+        api.set(Control::OrderByTip(enabled)).await
+    });
+    module.add_async("blockraft_markStart", |api, ()| async move {
         api.develop(Command::MarkStart).await.map(drop)
     });
-    register_aliases(
-        registry,
-        &["evm_setAutomine", "anvil_setAutomine"],
-        1,
-        |api, args| async move { api.set(Control::Automine(args.required(0)?)).await },
-    );
-    let interval = &["evm_setIntervalMining", "anvil_setIntervalMining"];
-    register_aliases(registry, interval, 1, |api, args| async move {
-        let block_time_ms = interval_ms(args.required(0)?)?;
+    let names = ["evm_setAutomine", "anvil_setAutomine"];
+    module.add_async(names, |api, (enabled,): (bool,)| async move {
+        api.set(Control::Automine(enabled)).await
+    });
+    let names = ["evm_setIntervalMining", "anvil_setIntervalMining"];
+    module.add_async(names, |api, (IntervalMs(block_time_ms),): (IntervalMs,)| async move {
         if block_time_ms == 0 {
             // As on anvil, mining stops. Block time 0 alone would mean instant blocks.
             api.set(Control::Automine(false)).await?;
         }
         api.set(Control::BlockTimeMs(block_time_ms)).await
     });
-    for name in ["anvil_getAutomine", "hardhat_getAutomine"] {
-        registry.quick(name, 0, |api, _| Ok(api.makes_instant_blocks()));
-    }
-    for name in ["anvil_getIntervalMining", "hardhat_getIntervalMining"] {
-        registry.quick(name, 0, |api, _| {
-            let block_time_ms = (api.development()?.pace)().block_time_ms;
-            Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
+    let names = ["anvil_getAutomine", "hardhat_getAutomine"];
+    module.add(Run::Inline, names, |api, ()| Ok(api.makes_instant_blocks()));
+    module.add(Run::Inline, ["anvil_getIntervalMining", "hardhat_getIntervalMining"], |api, ()| {
+        let block_time_ms = api.development()?.pace().block_time_ms;
+        Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
+    });
+    let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
+    module.add_async(names, |api, (Quantity(base_fee),): (Quantity,)| async move {
+        api.set(Control::NextBaseFee(base_fee)).await
+    });
+    let names = ["anvil_setPrevRandao", "hardhat_setPrevRandao", "anvil_setNextBlockPrevRandao"];
+    module.add_async(names, |api, (value,): (String,)| async move {
+        api.set(Control::NextPrevRandao(parse_slot(&value)?.into())).await
+    });
+    module
+        .add_async("anvil_setNextBlockParentBeaconBlockRoot", |api, (root,): (B256,)| async move {
+            api.set(Control::NextBeaconRoot(root)).await
         });
-    }
-    let base_fee = &["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
-    register_aliases(registry, base_fee, 1, |api, args| async move {
-        api.set(Control::NextBaseFee(args.quantity(0)?)).await
+    let names = ["anvil_setCoinbase", "hardhat_setCoinbase"];
+    module.add_async(names, |api, (address,): (Address,)| async move {
+        api.set(Control::FeeRecipient(address)).await
     });
-    let randao = &["hardhat_setPrevRandao", "anvil_setPrevRandao", "anvil_setNextBlockPrevRandao"];
-    register_aliases(registry, randao, 1, |api, args| async move {
-        let value = parse_slot(&args.required::<String>(0)?)?;
-        api.set(Control::NextPrevRandao(value.into())).await
+    let names = ["evm_setBlockGasLimit", "anvil_setBlockGasLimit"];
+    module.add_async(names, |api, (Quantity(gas),): (Quantity,)| async move {
+        api.set(Control::GasLimit(gas)).await?;
+        Ok(true)
     });
-    registry.wait("anvil_setNextBlockParentBeaconBlockRoot", 1, |api, args| async move {
-        api.set(Control::NextBeaconRoot(args.required(0)?)).await
-    });
-    register_aliases(
-        registry,
-        &["anvil_setCoinbase", "hardhat_setCoinbase"],
-        1,
-        |api, args| async move { api.set(Control::FeeRecipient(args.required(0)?)).await },
-    );
-    register_aliases(
-        registry,
-        &["evm_setBlockGasLimit", "anvil_setBlockGasLimit"],
-        1,
-        |api, args| async move {
-            api.set(Control::GasLimit(args.quantity(0)?)).await?;
-            Ok(true)
-        },
-    );
 }
 
-fn register_time(registry: &mut Registry) {
-    register_aliases(
-        registry,
-        &["evm_increaseTime", "anvil_increaseTime"],
-        1,
-        |api, args| async move {
-            api.set(Control::IncreaseTime(args.quantity(0)?)).await?;
-            Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
-        },
-    );
-    let next = &["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
-    register_aliases(registry, next, 1, |api, args| async move {
-        api.set(Control::NextTimestamp(args.quantity(0)?)).await
+fn register_time(module: &mut Module) {
+    let names = ["evm_increaseTime", "anvil_increaseTime"];
+    module.add_async(names, |api, (Quantity(seconds),): (Quantity,)| async move {
+        api.set(Control::IncreaseTime(seconds)).await?;
+        Ok((api.store.development().controls.time_offset_ms + 500).div_euclid(1000))
     });
-    register_aliases(registry, &["evm_setTime", "anvil_setTime"], 1, |api, args| async move {
+    let names = ["evm_setNextBlockTimestamp", "anvil_setNextBlockTimestamp"];
+    module.add_async(names, |api, (Quantity(timestamp),): (Quantity,)| async move {
+        api.set(Control::NextTimestamp(timestamp)).await
+    });
+    let names = ["evm_setTime", "anvil_setTime"];
+    module.add_async(names, |api, (Quantity(time),): (Quantity,)| async move {
         /// A later time is in milliseconds, as Ganache has it.
         const SECONDS_MAX: u64 = 100_000_000_000;
-        let time = args.quantity(0)?;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
         let before = api.chain_seconds()?;
         api.set(Control::Time(time)).await?;
         Ok(time.saturating_sub(before))
     });
-    registry.wait("anvil_setBlockTimestampInterval", 1, |api, args| async move {
-        api.set(Control::TimestampInterval(Some(args.quantity(0)?))).await
-    });
-    registry.wait("anvil_removeBlockTimestampInterval", 0, |api, _| async move {
+    module.add_async(
+        "anvil_setBlockTimestampInterval",
+        |api, (seconds,): (Quantity,)| async move {
+            api.set(Control::TimestampInterval(Some(seconds.0))).await
+        },
+    );
+    module.add_async("anvil_removeBlockTimestampInterval", |api, ()| async move {
         let had_one = api.store.development().controls.timestamp_interval.is_some();
         api.set(Control::TimestampInterval(None)).await?;
         Ok(had_one)
     });
-    registry.read("anvil_getGenesisTime", 0, |api, _| {
+    module.add(Run::Read, "anvil_getGenesisTime", |api, ()| {
         Ok(api.store.header(0)?.map(|header| header.timestamp))
     });
 }
 
-fn register_pool(registry: &mut Registry) {
-    registry.wait("anvil_dropTransaction", 1, |api, args| async move {
-        Ok(api.drop_pooled(Command::DropTransaction(args.required(0)?)).await?.pop())
+fn register_pool(module: &mut Module) {
+    module.add_async("anvil_dropTransaction", |api, (hash,): (B256,)| async move {
+        Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
     });
-    registry.wait("hardhat_dropTransaction", 1, |api, args| async move {
-        let dropped = api.drop_pooled(Command::DropTransaction(args.required(0)?)).await?;
-        Ok(!dropped.is_empty())
+    module.add_async("hardhat_dropTransaction", |api, (hash,): (B256,)| async move {
+        Ok(!api.drop_pooled(Command::DropTransaction(hash)).await?.is_empty())
     });
-    let all = &["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
-    register_aliases(registry, all, 0, |api, _| async move {
-        api.drop_pooled(Command::DropTransactions(None)).await.map(|_| ())
+    let names = ["anvil_dropAllTransactions", "hardhat_dropAllTransactions", "debug_clearTxpool"];
+    module.add_async(names, |api, ()| async move {
+        api.drop_pooled(Command::DropTransactions(None)).await.map(drop)
     });
-    let of_sender = &["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
-    register_aliases(registry, of_sender, 1, |api, args| async move {
-        api.drop_pooled(Command::DropTransactions(Some(args.required(0)?))).await.map(|_| ())
+    let names = ["anvil_removePoolTransactions", "hardhat_removePoolTransactions"];
+    module.add_async(names, |api, (sender,): (Address,)| async move {
+        api.drop_pooled(Command::DropTransactions(Some(sender))).await.map(drop)
     });
 }
 
-fn register_node(registry: &mut Registry) {
-    registry.read("anvil_nodeInfo", 0, |api, _| {
+fn register_node(module: &mut Module) {
+    module.add(Run::Read, "anvil_nodeInfo", |api, ()| {
         let (head, spec) = (api.store.head(), api.spec());
         Ok(json!({
             "currentBlockNumber": U64::from(head.number),
@@ -297,57 +252,50 @@ fn register_node(registry: &mut Registry) {
             "forkConfig": { "forkUrl": null, "forkBlockNumber": null, "forkRetryBackoff": null },
         }))
     });
-    for name in ["anvil_metadata", "hardhat_metadata"] {
-        registry.quick(name, 0, |api, _| {
-            let head = api.store.head();
-            let development = api.store.development();
-            let snapshots = development.moments().map(|(id, moment)| {
-                let (number, hash) = moment.block;
-                (format!("{id:#x}"), json!([number, hash]))
-            });
-            Ok(json!({
-                "clientVersion": api.client_version,
-                "chainId": api.spec().chain_id,
-                "instanceId": api.store.identity().cluster_id,
-                "latestBlockNumber": head.number,
-                "latestBlockHash": head.hash(),
-                "forkedNetwork": null,
-                "snapshots": snapshots.collect::<serde_json::Map<_, _>>(),
-            }))
+    module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], |api, ()| {
+        let head = api.store.head();
+        let development = api.store.development();
+        let snapshots = development.moments().map(|(id, moment)| {
+            let (number, hash) = moment.block;
+            (format!("{id:#x}"), json!([number, hash]))
         });
-    }
-    for name in ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"] {
-        // The node's log is its operator's.
-        registry.quick(name, 1, |_, args| args.required::<bool>(0).map(|_| ()));
-    }
+        Ok(json!({
+            "clientVersion": api.client_version,
+            "chainId": api.spec().chain_id,
+            "instanceId": api.store.identity().cluster_id,
+            "latestBlockNumber": head.number,
+            "latestBlockHash": head.hash(),
+            "forkedNetwork": null,
+            "snapshots": snapshots.collect::<serde_json::Map<_, _>>(),
+        }))
+    });
+    // The node's log is its operator's.
+    let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
+    module.add(Run::Inline, names, |_, _: (bool,)| Ok(()));
     for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {
-        registry.quick(name, 1, move |_, _| -> RpcResult<()> {
+        module.add(Run::Inline, name, move |_, _: (Ignored,)| -> RpcResult<()> {
             let text = format!("{name} is not supported when EIP-1559 is active");
             Err(RpcError::invalid_params(text))
         });
     }
-    for name in ["anvil_setChainId", "hardhat_setChainId"] {
-        registry.quick(name, 1, |api, args| match args.quantity(0)? {
-            id if id == api.spec().chain_id => Ok(()),
-            _ => Err(RpcError::invalid_params(
-                "the chain id is part of the genesis: start the node with --chain-id",
-            )),
-        });
-    }
-    for name in ["anvil_setRpcUrl", "hardhat_setRpcUrl"] {
-        registry.quick(name, 1, |_, _| -> RpcResult<()> { Err(fork_error()) });
-    }
+    let names = ["anvil_setChainId", "hardhat_setChainId"];
+    module.add(Run::Inline, names, |api, (Quantity(id),): (Quantity,)| {
+        let text = "the chain id is part of the genesis: start the node with --chain-id";
+        if id == api.spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
+    });
+    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
+    module.add(Run::Inline, names, |_, _: (Ignored,)| -> RpcResult<()> { Err(fork_error()) });
 }
 
 impl Api {
-    pub(crate) fn development(&self) -> RpcResult<&DevelopmentSource> {
+    pub(crate) fn development(&self) -> RpcResult<&dyn DevelopmentBackend> {
         let missing = || RpcError::new(INTERNAL, "this chain is not for development");
-        self.development.as_ref().ok_or_else(missing)
+        self.development.as_deref().ok_or_else(missing)
     }
 
     /// Has the cluster carry out a command; this node has applied it when this returns.
     async fn develop(&self, command: Command) -> RpcResult<Outcome> {
-        match (self.development()?.carry_out)(command).await {
+        match self.development()?.carry_out(command).await {
             Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason)),
             Ok(outcome) => Ok(outcome),
             Err(error) => Err(error.into()),
@@ -373,17 +321,10 @@ impl Api {
         }
     }
 
-    /// `evm_mine`: a time for the first block, or an object with that and a number of blocks.
-    async fn mine_with(&self, args: &Args) -> RpcResult<std::ops::Range<u64>> {
-        let (mut timestamp, mut blocks) = (None, None);
-        match args.optional::<Value>(0)? {
-            Some(Value::Object(_)) => {
-                let options: MineOptions = args.required(0)?;
-                (timestamp, blocks) = (quantity(options.timestamp)?, quantity(options.blocks)?);
-            }
-            Some(_) => timestamp = args.optional_quantity(0)?,
-            None => {}
-        }
+    async fn mine_with(
+        &self,
+        MineOptions { timestamp, blocks }: MineOptions,
+    ) -> RpcResult<std::ops::Range<u64>> {
         if let Some(timestamp) = timestamp.filter(|timestamp| *timestamp > 0) {
             self.set(Control::NextTimestamp(timestamp)).await?;
         }
@@ -399,13 +340,13 @@ impl Api {
 
     /// The chain's clock, seconds since 1970.
     fn chain_seconds(&self) -> RpcResult<u64> {
-        let now_ms = (self.development()?.clock)();
+        let now_ms = self.development()?.now_ms();
         Ok((self.store.development().controls.time_ms(now_ms) / 1000).max(0) as u64)
     }
 
     /// Whether a transaction of a development chain makes a block at once.
     pub(crate) fn makes_instant_blocks(&self) -> bool {
-        let pace = self.development.as_ref().map(|development| (development.pace)());
+        let pace = self.development.as_ref().map(|development| development.pace());
         pace.is_some_and(|pace| pace.block_time_ms == 0 && !pace.on_demand)
     }
 
@@ -415,28 +356,63 @@ impl Api {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
+/// The parameters of `anvil_mine` and `hardhat_mine`: a number of blocks, and the seconds between them.
+type MineParams = (Option<Quantity>, Option<Quantity>);
+
+/// The parameter of `evm_mine`: a time for the first block, or an object with that and a number of blocks.
 struct MineOptions {
-    timestamp: Option<Value>,
-    blocks: Option<Value>,
+    timestamp: Option<u64>,
+    blocks: Option<u64>,
 }
 
-fn quantity(value: Option<Value>) -> RpcResult<Option<u64>> {
-    value.map_or(Ok(None), |value| Args::of(vec![value]).optional_quantity(0))
+impl Param for MineOptions {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        #[derive(Deserialize)]
+        struct Fields {
+            timestamp: Option<Quantity>,
+            blocks: Option<Quantity>,
+        }
+        let Fields { timestamp, blocks } = match json.starts_with('{') {
+            true => Param::decode(index, json)?,
+            false => Fields { timestamp: Param::decode(index, json)?, blocks: None },
+        };
+        Ok(Self { timestamp: timestamp.map(u64::from), blocks: blocks.map(u64::from) })
+    }
 }
 
-/// One address or several.
-fn addresses(args: &Args, index: usize) -> RpcResult<Vec<Address>> {
-    match args.required::<Value>(index)? {
-        Value::Array(_) => args.required(index),
-        _ => Ok(vec![args.required(index)?]),
+/// One address, or an array of them.
+struct Addresses(Vec<Address>);
+
+impl Param for Addresses {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Ok(Self(match json.starts_with('[') {
+            true => Param::decode(index, json)?,
+            false => vec![Param::decode(index, json)?],
+        }))
+    }
+}
+
+/// The depth of a reorg, or an object with that and the transactions of the new blocks.
+struct ReorgOptions {
+    depth: u64,
+    transactions: Option<Value>,
+}
+
+impl Param for ReorgOptions {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        if !json.starts_with('{') {
+            return Ok(Self { depth: Quantity::decode(index, json)?.0, transactions: None });
+        }
+        let mut options = Value::decode(index, json)?;
+        let depth = Option::<Quantity>::decode(index, &options["depth"].to_string())?;
+        let transactions = options.get_mut("txBlockPairs").map(Value::take);
+        Ok(Self { depth: depth.map_or(1, u64::from), transactions })
     }
 }
 
 /// Goes back to block 0 by `command`, unless the argument asks for a fork.
-async fn reset(api: Arc<Api>, args: Args, command: Command) -> RpcResult<()> {
-    if asks_for_fork(&args.optional(0)?.unwrap_or_default()) {
+async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
+    if asks_for_fork(&options) {
         return Err(fork_error());
     }
     api.develop(command).await.map(drop)
@@ -444,14 +420,12 @@ async fn reset(api: Arc<Api>, args: Args, command: Command) -> RpcResult<()> {
 
 /// Takes the last blocks back and makes as many others: a number of blocks, and pairs of a transaction and the new block that it
 /// goes into, counted from 0.
-async fn reorganise(api: Arc<Api>, args: Args) -> RpcResult<()> {
-    let (depth, transactions) = match args.required::<Value>(0)? {
-        Value::Object(mut options) => {
-            let depth = quantity(options.remove("depth"))?.unwrap_or(1);
-            (depth, options.remove("txBlockPairs").unwrap_or(json!([])))
-        }
-        _ => (args.quantity(0)?, args.optional(1)?.unwrap_or(json!([]))),
-    };
+async fn reorganise(
+    api: Arc<Api>,
+    (options, transactions): (ReorgOptions, Option<Value>),
+) -> RpcResult<()> {
+    let (depth, transactions) =
+        (options.depth, options.transactions.or(transactions).unwrap_or(json!([])));
     let pairs: Vec<(Value, u64)> = serde_json::from_value(transactions)
         .map_err(|error| RpcError::invalid_argument(1, error))?;
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
@@ -466,12 +440,11 @@ async fn reorganise(api: Arc<Api>, args: Args) -> RpcResult<()> {
         api.set(Control::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, at)| *at == block) {
-                match transaction {
-                    Value::String(_) => {
-                        let raw = Args::of(vec![transaction.clone()]).required(0)?;
-                        api.submit(raw).await?;
-                    }
-                    request => drop(api.send(Args::of(vec![request.clone()]), true).await?),
+                let json = transaction.to_string();
+                if transaction.is_string() {
+                    api.submit(Param::decode(0, &json)?).await?;
+                } else {
+                    api.send(Param::decode(0, &json)?, true).await?;
                 }
             }
             if !pairs.is_empty() {
@@ -491,15 +464,21 @@ async fn reorganise(api: Arc<Api>, args: Args) -> RpcResult<()> {
 }
 
 /// Milliseconds between blocks. anvil's clients name seconds, Hardhat's milliseconds, which are never so few.
-fn interval_ms(value: Value) -> RpcResult<u64> {
-    const SECONDS_MAX: u64 = 1000;
-    if let Value::Array(range) = &value {
-        // Hardhat chooses a time between the two.
-        let longest = range.iter().filter_map(Value::as_u64).max();
-        return longest.ok_or_else(|| RpcError::invalid_argument(0, "not a range of numbers"));
+struct IntervalMs(u64);
+
+impl Param for IntervalMs {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        const SECONDS_MAX: u64 = 1000;
+        if json.starts_with('[') {
+            // Hardhat chooses a time between the two.
+            let longest = Vec::<Value>::decode(index, json)?.iter().filter_map(Value::as_u64).max();
+            return longest
+                .map(Self)
+                .ok_or_else(|| RpcError::invalid_argument(index, "not a range of numbers"));
+        }
+        let Quantity(interval) = Param::decode(index, json)?;
+        Ok(Self(if interval < SECONDS_MAX { interval * 1000 } else { interval }))
     }
-    let interval = quantity(Some(value))?.unwrap_or(0);
-    Ok(if interval < SECONDS_MAX { interval * 1000 } else { interval })
 }
 
 /// Whether the argument of a reset names another chain to go on from.
@@ -529,6 +508,7 @@ mod tests {
 
     #[test]
     fn intervals_are_seconds_or_milliseconds() {
+        let interval_ms = |value: Value| IntervalMs::decode(0, &value.to_string()).map(|ms| ms.0);
         let rows = [
             (json!(1), 1000),
             (json!("0x5"), 5000),

@@ -4,12 +4,11 @@
 mod arrivals;
 
 use crate::{
-    context::{api::Api, convert, members::ask_member, workers::CancelToken},
+    context::{api::Api, convert, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        args::Args,
         eth::logs::LogFilter,
-        registry::{Registry, raw_json},
+        module::{Module, Run, raw_json},
     },
 };
 use alloy_primitives::{B128, B256, U128};
@@ -23,8 +22,8 @@ use blockraft_primitives::{
     },
 };
 use parking_lot::Mutex;
-use serde::Serialize;
-use serde_json::value::RawValue;
+use serde::Deserialize;
+use serde_json::{json, value::RawValue};
 use std::{
     collections::{BTreeMap, VecDeque},
     mem::take,
@@ -41,58 +40,62 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// JSON of the pending transactions of one poll. Half an answer leaves room for the other calls of a batch.
 const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("eth_newFilter", 1, |api, args| {
-        api.install(Kind::Logs(Box::new(LogFilter::required(args, 0)?)))
-    });
-    registry.quick("eth_newBlockFilter", 0, |api, _| api.install(Kind::Blocks));
-    registry.quick("eth_newPendingTransactionFilter", 1, |api, args| {
-        let full = args.optional(0)?.unwrap_or(false);
-        api.install(Kind::Pending { position: 0, full })
-    });
-    registry.wait("eth_uninstallFilter", 1, |api, args| {
-        route_to_owner(api, args, "eth_uninstallFilter", |api, id, _| {
-            raw_json(&api.filters.installed.lock().remove(&id).is_some())
-        })
-    });
-    registry.wait("eth_getFilterChanges", 1, |api, args| {
-        route_to_owner(api, args, "eth_getFilterChanges", |api, id, cancel| {
-            raw_json(&changes(api, id, cancel)?)
-        })
-    });
-    registry.wait("eth_getFilterLogs", 1, |api, args| {
-        route_to_owner(api, args, "eth_getFilterLogs", |api, id, cancel| {
-            let filter = api.filter(id)?;
-            let filter = filter.lock();
-            let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-            raw_json(&api.logs(wanted, cancel)?)
-        })
-    });
-}
+/// Methods that a member forwards to the one that has the filter.
+pub(crate) const FORWARDED_METHODS: [&str; 3] =
+    ["eth_getFilterChanges", "eth_getFilterLogs", "eth_uninstallFilter"];
 
-/// Sweeps the filters regularly, for as long as it is polled.
-pub(crate) async fn keep_swept(api: Arc<Api>) {
-    loop {
-        sleep(SWEEP_INTERVAL).await;
-        api.filters.sweep(Instant::now());
+/// A method about one filter of this member.
+type FilterMethod = fn(&Filters, &Api, U128, &CancelToken) -> RpcResult<Box<RawValue>>;
+
+pub(crate) fn register(module: &mut Module, filters: &Arc<Filters>) {
+    let [logs, blocks, pending] = [(); 3].map(|()| filters.clone());
+    module.add(Run::Inline, "eth_newFilter", move |api, (filter,): (LogFilter,)| {
+        logs.install(api, Kind::Logs(Box::new(filter.checked()?)))
+    });
+    module.add(Run::Inline, "eth_newBlockFilter", move |api, ()| blocks.install(api, Kind::Blocks));
+    module.add(
+        Run::Inline,
+        "eth_newPendingTransactionFilter",
+        move |api, (full,): (Option<bool>,)| {
+            pending.install(api, Kind::Pending { position: 0, full: full.unwrap_or(false) })
+        },
+    );
+    let methods: [FilterMethod; 3] = [Filters::changes, Filters::logs, Filters::uninstall];
+    for (name, method) in FORWARDED_METHODS.into_iter().zip(methods) {
+        let filters = filters.clone();
+        module.add_async(name, move |api, (id,): (U128,)| {
+            route_to_owner(api, filters.clone(), id, name, method)
+        });
     }
 }
 
-/// Answers a call about a filter, or has the member answer it that has the filter.
+/// Runs a method on the member that has the filter.
 async fn route_to_owner(
     api: Arc<Api>,
-    args: Args,
-    method: &'static str,
-    answer: fn(&Api, U128, &CancelToken) -> RpcResult<Box<RawValue>>,
+    filters: Arc<Filters>,
+    id: U128,
+    name: &'static str,
+    method: FilterMethod,
 ) -> RpcResult<Box<RawValue>> {
-    let id: U128 = args.required(0)?;
     let member = (id & U128::from(u16::MAX)).to::<u64>();
     let is_other = member != own_bits(&api);
     if is_other && api.cluster.borrow().members.iter().any(|other| other.id == member) {
-        return ask_member(&api, member, method, &[id]).await.unwrap_or_else(|| Err(not_found()));
+        let request = json!({ "jsonrpc": "2.0", "id": 1, "method": name, "params": [id] });
+        let response = api.backend.forward(member, request.to_string()).await;
+        return match response.and_then(|response| serde_json::from_str(&response).ok()) {
+            Some(ForwardedResponse { result: Some(result), .. }) => Ok(result),
+            Some(ForwardedResponse { error: Some(error), .. }) => Err(error),
+            _ => Err(not_found()),
+        };
     }
     let reader = api.clone();
-    api.workers.long_read(move |cancel| answer(&reader, id, cancel)).await
+    api.workers.long_read(move |cancel| method(&filters, &reader, id, cancel)).await
+}
+
+#[derive(Deserialize)]
+struct ForwardedResponse {
+    result: Option<Box<RawValue>>,
+    error: Option<RpcError>,
 }
 
 /// This member's number, as far as ids have it.
@@ -109,6 +112,14 @@ pub(crate) struct Filters {
 }
 
 impl Filters {
+    /// Sweeps the filters regularly, for as long as it is polled.
+    pub(crate) async fn keep_swept(self: Arc<Self>) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            self.sweep(Instant::now());
+        }
+    }
+
     /// Removes idle filters, and the pending transactions that no filter has left to report.
     fn sweep(&self, now: Instant) {
         let idle = Duration::from_millis(RPC_FILTER_IDLE_MS);
@@ -148,28 +159,18 @@ enum Kind {
     },
 }
 
-/// The changes since a filter's last poll.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Changes {
-    Logs(Vec<Log>),
-    Hashes(Vec<B256>),
-    /// Hashes or whole transactions.
-    Pending(Vec<Box<RawValue>>),
-}
-
-impl Api {
-    fn install(&self, mut kind: Kind) -> RpcResult<U128> {
-        let unwind_count = self.store.unwind_count();
+impl Filters {
+    fn install(&self, api: &Api, mut kind: Kind) -> RpcResult<U128> {
+        let unwind_count = api.store.unwind_count();
         let mut progress = Progress { unwind_count, ..Progress::default() };
         if !matches!(kind, Kind::Pending { .. }) {
             // The chain so far counts as reported, so that blocks which replace its last ones are noticed.
-            progress.report(self, 0..=self.store.head_number(), &[])?;
+            progress.report(api, 0..=api.store.head_number(), &[])?;
         }
-        let mut filters = self.filters.installed.lock();
+        let mut filters = self.installed.lock();
         // Under that lock: a sweep before the filter is inserted would drop its transactions.
         if let Kind::Pending { position, .. } = &mut kind {
-            *position = self.filters.arrivals.lock().subscribe(&self.pending);
+            *position = self.arrivals.lock().subscribe(&api.pending);
         }
         let installed = InstalledFilter { kind, progress, used_at: Instant::now() };
         // Scripts forget theirs: the one that nothing has polled for longest gives way.
@@ -181,30 +182,43 @@ impl Api {
             }
         }
         let random = U128::from_be_bytes(B128::random().0);
-        let id = (random << MEMBER_BITS) | U128::from(own_bits(self));
+        let id = (random << MEMBER_BITS) | U128::from(own_bits(api));
         filters.insert(id, Arc::new(Mutex::new(installed)));
         Ok(id)
     }
 
     fn filter(&self, id: U128) -> RpcResult<Arc<Mutex<InstalledFilter>>> {
-        let filter = self.filters.installed.lock().get(&id).cloned().ok_or_else(not_found)?;
+        let filter = self.installed.lock().get(&id).cloned().ok_or_else(not_found)?;
         filter.lock().used_at = Instant::now();
         Ok(filter)
     }
-}
 
-fn changes(api: &Api, id: U128, cancel: &CancelToken) -> RpcResult<Changes> {
-    let filter = api.filter(id)?;
-    let mut filter = filter.lock();
-    let InstalledFilter { kind, progress, .. } = &mut *filter;
-    match kind {
-        Kind::Logs(wanted) => progress.logs(api, wanted, cancel).map(Changes::Logs),
-        Kind::Blocks => progress.blocks(api).map(Changes::Hashes),
-        Kind::Pending { position, full } => {
-            let unread = api.filters.arrivals.lock().unread(position);
-            let answer = pending_that_fit(&unread, *full)?;
-            *position += answer.len() as u64;
-            Ok(Changes::Pending(answer))
+    fn uninstall(&self, _: &Api, id: U128, _: &CancelToken) -> RpcResult<Box<RawValue>> {
+        raw_json(&self.installed.lock().remove(&id).is_some())
+    }
+
+    /// Returns all logs that match a filter.
+    fn logs(&self, api: &Api, id: U128, cancel: &CancelToken) -> RpcResult<Box<RawValue>> {
+        let filter = self.filter(id)?;
+        let filter = filter.lock();
+        let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
+        raw_json(&api.logs(wanted, cancel)?)
+    }
+
+    /// Returns the changes since a filter's last poll.
+    fn changes(&self, api: &Api, id: U128, cancel: &CancelToken) -> RpcResult<Box<RawValue>> {
+        let filter = self.filter(id)?;
+        let mut filter = filter.lock();
+        let InstalledFilter { kind, progress, .. } = &mut *filter;
+        match kind {
+            Kind::Logs(wanted) => raw_json(&progress.logs(api, wanted, cancel)?),
+            Kind::Blocks => raw_json(&progress.blocks(api)?),
+            Kind::Pending { position, full } => {
+                let unread = self.arrivals.lock().unread(position);
+                let transactions = pending_that_fit(&unread, *full)?;
+                *position += transactions.len() as u64;
+                raw_json(&transactions)
+            }
         }
     }
 }

@@ -1,72 +1,69 @@
-//! Which methods there are.
+//! The JSON-RPC methods, by namespace.
 
 pub(crate) mod activity;
 pub(crate) mod admin;
-pub(crate) mod args;
 pub(crate) mod bad_blocks;
+pub(crate) mod blockraft;
 pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;
-pub(crate) mod evidence;
 pub(crate) mod filters;
+pub(crate) mod module;
 pub(crate) mod net;
 pub(crate) mod ots;
+pub(crate) mod params;
 pub(crate) mod pubsub;
-pub(crate) mod registry;
-pub(crate) mod report;
 pub(crate) mod testing;
-pub(crate) mod timeline;
 pub(crate) mod trace;
 pub(crate) mod txpool;
 pub(crate) mod wallet;
 pub(crate) mod witness;
 
 use crate::context::api::Api;
-use registry::{Methods, Registry};
+use filters::Filters;
+use module::Module;
 use std::sync::Arc;
 
-/// Every method of the server; with those for makers of test cases, if it has them.
-pub(crate) fn register(api: Arc<Api>, testing: bool) -> Methods {
+/// Returns every method but those of the Engine API. `testing` adds the `testing` namespace.
+pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> Module {
     let is_for_development = api.development.is_some();
     let has_keys = !api.wallet.addresses().is_empty() || is_for_development;
-    let mut registry = Registry::new(api);
+    let mut module = Module::new(api);
     if has_keys {
-        wallet::register(&mut registry);
+        wallet::register(&mut module);
     }
-    wallet::register_filling(&mut registry);
+    wallet::register_filling(&mut module);
     if testing {
-        testing::register(&mut registry);
+        testing::register(&mut module);
     }
     if is_for_development {
-        development::register(&mut registry);
+        development::register(&mut module);
     }
-    admin::register(&mut registry);
-    bad_blocks::register(&mut registry);
-    eth::access_list::register(&mut registry);
-    eth::block_access_list::register(&mut registry);
-    eth::blocks::register(&mut registry);
-    eth::call::register(&mut registry);
-    eth::call_many::register(&mut registry);
-    eth::capabilities::register(&mut registry);
-    eth::chain::register(&mut registry);
-    eth::config::register(&mut registry);
-    eth::estimate::register(&mut registry);
-    eth::fees::register(&mut registry);
-    eth::logs::register(&mut registry);
-    eth::proof::register(&mut registry);
-    eth::simulate::register(&mut registry);
-    eth::state::register(&mut registry);
-    eth::submit::register(&mut registry);
-    eth::transactions::register(&mut registry);
-    filters::register(&mut registry);
-    net::register(&mut registry);
-    ots::register(&mut registry);
-    pubsub::register(&mut registry);
-    evidence::register(&mut registry);
-    report::register(&mut registry);
-    timeline::register(&mut registry);
-    trace::register(&mut registry);
-    txpool::register(&mut registry);
-    witness::register(&mut registry);
-    registry.into_methods()
+    admin::register(&mut module);
+    bad_blocks::register(&mut module);
+    blockraft::register(&mut module);
+    eth::access_list::register(&mut module);
+    eth::block_access_list::register(&mut module);
+    eth::blocks::register(&mut module);
+    eth::call::register(&mut module);
+    eth::call_many::register(&mut module);
+    eth::capabilities::register(&mut module);
+    eth::chain::register(&mut module);
+    eth::config::register(&mut module);
+    eth::estimate::register(&mut module);
+    eth::fees::register(&mut module);
+    eth::logs::register(&mut module);
+    eth::proof::register(&mut module);
+    eth::simulate::register(&mut module);
+    eth::state::register(&mut module);
+    eth::submit::register(&mut module);
+    eth::transactions::register(&mut module);
+    filters::register(&mut module, filters);
+    net::register(&mut module);
+    ots::register(&mut module);
+    pubsub::register(&mut module);
+    trace::register(&mut module);
+    txpool::register(&mut module);
+    witness::register(&mut module);
+    module
 }

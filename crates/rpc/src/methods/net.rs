@@ -1,6 +1,6 @@
-//! The `net`, `web3`, `rpc` and `blockraft` namespaces.
+//! The `net`, `web3` and `rpc` namespaces.
 
-use crate::{NodeStatus, context::api::Api, methods::registry::Registry};
+use crate::methods::module::{Module, Run};
 use alloy_primitives::{Bytes, U64, keccak256};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -23,34 +23,20 @@ const NAMESPACES: [&str; 11] = [
     "web3",
 ];
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("net_version", 0, |api, _| Ok(api.spec().chain_id.to_string()));
-    registry.quick("net_listening", 0, |_, _| Ok(true));
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "net_version", |api, ()| Ok(api.spec().chain_id.to_string()));
+    module.add(Run::Inline, "net_listening", |_, ()| Ok(true));
     // The other members of the cluster.
-    registry.quick("net_peerCount", 0, |api, _| {
+    module.add(Run::Inline, "net_peerCount", |api, ()| {
         Ok(U64::from(api.cluster.borrow().members.len().saturating_sub(1)))
     });
-    registry.quick("web3_clientVersion", 0, |api, _| Ok(api.client_version.clone()));
-    registry.quick("web3_sha3", 1, |_, args| Ok(keccak256(args.required::<Bytes>(0)?)));
-    registry.quick("rpc_modules", 0, |api, _| {
+    module.add(Run::Inline, "web3_clientVersion", |api, ()| Ok(api.client_version.clone()));
+    module.add(Run::Inline, "web3_sha3", |_, (data,): (Bytes,)| Ok(keccak256(data)));
+    module.add(Run::Inline, "rpc_modules", |api, ()| {
         let served = NAMESPACES.into_iter().filter(|name| api.serves(name));
         Ok(served.map(|name| (name, "1.0")).collect::<BTreeMap<_, _>>())
     });
-    registry.quick("rpc.discover", 0, |_, _| {
+    module.add(Run::Inline, "rpc.discover", |_, ()| {
         Ok(RawValue::from_string(OPENRPC.trim().to_owned()).expect("a test parses the document"))
     });
-    registry.quick("blockraft_status", 0, |api, _| Ok(status(api)));
-}
-
-fn status(api: &Api) -> NodeStatus {
-    let head = api.store.head();
-    let (pool_pending, pool_queued) = api.pool.read().status();
-    NodeStatus {
-        cluster: api.cluster(),
-        block_number: head.number,
-        block_hash: head.hash(),
-        pool_pending: pool_pending as u64,
-        pool_queued: pool_queued as u64,
-        client_version: api.client_version.clone(),
-    }
 }

@@ -8,9 +8,9 @@ use crate::{
     },
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        args::Args,
         eth::evm::RunError,
-        registry::Registry,
+        module::{Module, Run},
+        params::Param,
         trace::{calls_of_block, calls_of_transaction, rewards, run_again},
     },
 };
@@ -24,6 +24,7 @@ use alloy_rpc_types_trace::{
     },
     parity::{Action, CallType, CreationMethod, RewardType, TransactionTrace},
 };
+use blockraft_api::Quantity;
 use blockraft_primitives::{
     SealedBlock, StateReader,
     limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
@@ -40,52 +41,64 @@ const API_LEVEL: u64 = 8;
 /// The time after which a search returns a short page; the rest of a call's time is for the block that is running.
 const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("ots_getApiLevel", 0, |_, _| Ok(API_LEVEL));
-    registry.read("erigon_getHeaderByNumber", 1, header_by_number);
-    registry.read("ots_hasCode", 2, has_code);
-    registry.call("ots_getInternalOperations", 1, internal_operations);
-    registry.call("ots_getTransactionError", 1, transaction_error);
-    registry.call("ots_traceTransaction", 1, trace_transaction);
-    registry.read("ots_getBlockDetails", 1, |api, args| details(api, number_or_tag(args, 0)?));
-    registry.read("ots_getBlockDetailsByHash", 1, |api, args| {
-        details(api, args.required::<B256>(0)?.into())
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "ots_getApiLevel", |_, ()| Ok(API_LEVEL));
+    module.add(Run::Read, "erigon_getHeaderByNumber", header_by_number);
+    module.add(Run::Read, "ots_hasCode", has_code);
+    module.add_cancellable(Run::Call, "ots_getInternalOperations", internal_operations);
+    module.add_cancellable(Run::Call, "ots_getTransactionError", transaction_error);
+    module.add_cancellable(Run::Call, "ots_traceTransaction", trace_transaction);
+    module.add(Run::Read, "ots_getBlockDetails", |api, (block,): (NumberOrTag,)| {
+        details(api, block.0)
     });
-    registry.read("ots_getBlockTransactions", 3, block_transactions);
-    registry.call("ots_searchTransactionsBefore", 3, search_before);
-    registry.call("ots_searchTransactionsAfter", 3, search_after);
-    registry.read("ots_getTransactionBySenderAndNonce", 2, |api, args| {
-        let located = api.locate_by_nonce(args.required(0)?, args.quantity(1)?)?;
-        Ok(located.map(|(block, index)| *block.transactions[index].tx_hash()))
+    module.add(Run::Read, "ots_getBlockDetailsByHash", |api, (hash,): (B256,)| {
+        details(api, hash.into())
     });
-    registry.call("ots_getContractCreator", 1, contract_creator);
+    module.add(Run::Read, "ots_getBlockTransactions", block_transactions);
+    module.add_cancellable(Run::Call, "ots_searchTransactionsBefore", search_before);
+    module.add_cancellable(Run::Call, "ots_searchTransactionsAfter", search_after);
+    module.add(Run::Read, "ots_getTransactionBySenderAndNonce", by_sender_and_nonce);
+    module.add_cancellable(Run::Call, "ots_getContractCreator", contract_creator);
 }
 
-/// A block as the explorer names it: a plain number, or a tag.
-fn number_or_tag(args: &Args, index: usize) -> RpcResult<BlockId> {
-    match args.required::<BlockNumberOrTag>(index) {
-        Ok(tag) => Ok(tag.into()),
-        Err(error) => args.quantity(index).map(BlockId::from).map_err(|_| error),
+/// A block as the explorer names it: a decimal number, or a tag.
+struct NumberOrTag(BlockId);
+
+impl Param for NumberOrTag {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        match <BlockNumberOrTag as Param>::decode(index, json) {
+            Ok(tag) => Ok(Self(tag.into())),
+            Err(error) => {
+                Quantity::decode(index, json).map(|number| Self(number.0.into())).or(Err(error))
+            }
+        }
     }
 }
 
-fn header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Header>> {
-    Ok(api.header(number_or_tag(args, 0)?)?.map(|header| convert::header(&header)))
+fn by_sender_and_nonce(
+    api: &Api,
+    (sender, Quantity(nonce)): (Address, Quantity),
+) -> RpcResult<Option<B256>> {
+    let located = api.locate_by_nonce(sender, nonce)?;
+    Ok(located.map(|(block, index)| *block.transactions[index].tx_hash()))
 }
 
-fn has_code(api: &Api, args: &Args) -> RpcResult<bool> {
-    let address: Address = args.required(0)?;
-    let state = api.state(args.block(1)?)?;
+fn header_by_number(api: &Api, (NumberOrTag(id),): (NumberOrTag,)) -> RpcResult<Option<Header>> {
+    Ok(api.header(id)?.map(|header| convert::header(&header)))
+}
+
+fn has_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<bool> {
+    let state = api.state(block.unwrap_or_default())?;
     Ok(state.view.account(address)?.is_some_and(|account| account.has_code()))
 }
 
 /// Ether that moved below the top call, and contracts created and destroyed there.
 fn internal_operations(
     api: &Api,
-    args: &Args,
+    (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<InternalOperation>>> {
-    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
+    let calls = calls_of_transaction(api, &hash, cancel)?;
     Ok(calls.map(|calls| calls.iter().filter_map(|call| operation(&call.trace)).collect()))
 }
 
@@ -114,8 +127,12 @@ fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
 }
 
 /// What a reverted transaction returned; nothing of one that succeeded.
-fn transaction_error(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Option<Bytes>> {
-    let Some((block, index)) = api.locate(&args.required(0)?)? else { return Ok(None) };
+fn transaction_error(
+    api: &Api,
+    (hash,): (B256,),
+    cancel: &CancelToken,
+) -> RpcResult<Option<Bytes>> {
+    let Some((block, index)) = api.locate(&hash)? else { return Ok(None) };
     if block.receipts[index].status.coerce_status() {
         return Ok(Some(Bytes::new()));
     }
@@ -131,10 +148,10 @@ fn transaction_error(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<
 
 fn trace_transaction(
     api: &Api,
-    args: &Args,
+    (hash,): (B256,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceEntry>>> {
-    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?;
+    let calls = calls_of_transaction(api, &hash, cancel)?;
     Ok(calls.map(|calls| calls.into_iter().filter_map(|call| entry(call.trace)).collect()))
 }
 
@@ -192,9 +209,11 @@ struct BlockTransactionsPage {
 }
 
 /// A page of a block's transactions; page 0 has the last ones.
-fn block_transactions(api: &Api, args: &Args) -> RpcResult<Option<BlockTransactionsPage>> {
-    let (page, size) = (args.quantity(1)?, args.quantity(2)?);
-    let Some(block) = api.block(number_or_tag(args, 0)?)? else { return Ok(None) };
+fn block_transactions(
+    api: &Api,
+    (NumberOrTag(id), Quantity(page), Quantity(size)): (NumberOrTag, Quantity, Quantity),
+) -> RpcResult<Option<BlockTransactionsPage>> {
+    let Some(block) = api.block(id)? else { return Ok(None) };
     let count = block.transactions.len();
     let end =
         count.saturating_sub(usize::try_from(page.saturating_mul(size)).unwrap_or(usize::MAX));
@@ -232,9 +251,13 @@ struct FoundTransactions {
 }
 
 /// Those below a block; below none that is there, where it is 0.
-fn search_before(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
-    let (address, size) = (args.required(0)?, page_size(args)?);
-    let (below, next) = (args.quantity(1)?, api.store.head_number() + 1);
+fn search_before(
+    api: &Api,
+    (address, Quantity(below), size): (Address, Quantity, Quantity),
+    cancel: &CancelToken,
+) -> RpcResult<FoundTransactions> {
+    let size = page_size(size);
+    let next = api.store.head_number() + 1;
     let first_page = below == 0 || below >= next;
     let end = if first_page { next } else { below };
     let (found, all) = search(api, address, (1..end).rev(), size, cancel)?;
@@ -242,17 +265,19 @@ fn search_before(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Foun
 }
 
 /// Those above a block; all, where it is 0.
-fn search_after(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<FoundTransactions> {
-    let (address, size) = (args.required(0)?, page_size(args)?);
-    let above = args.quantity(1)?;
+fn search_after(
+    api: &Api,
+    (address, Quantity(above), size): (Address, Quantity, Quantity),
+    cancel: &CancelToken,
+) -> RpcResult<FoundTransactions> {
+    let size = page_size(size);
     let (mut found, all) = search(api, address, above + 1..=api.store.head_number(), size, cancel)?;
     found.reverse();
     page(api, found, (all, above == 0))
 }
 
-fn page_size(args: &Args) -> RpcResult<usize> {
-    let size = usize::try_from(args.quantity(2)?).unwrap_or(usize::MAX);
-    Ok(size.min(RPC_TRACE_FILTER_COUNT_MAX))
+fn page_size(Quantity(size): Quantity) -> usize {
+    usize::try_from(size).unwrap_or(usize::MAX).min(RPC_TRACE_FILTER_COUNT_MAX)
 }
 
 type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
@@ -315,10 +340,9 @@ fn page(
 /// The transaction that gave an account its code; `None` without code, and of a contract of the genesis file.
 fn contract_creator(
     api: &Api,
-    args: &Args,
+    (address,): (Address,),
     cancel: &CancelToken,
 ) -> RpcResult<Option<ContractCreator>> {
-    let address: Address = args.required(0)?;
     let has_code =
         |view: &StateView| Ok(view.account(address)?.is_some_and(|account| account.has_code()));
     let Some(number) = api.first_block(has_code)? else { return Ok(None) };

@@ -2,26 +2,26 @@
 //! buffered for.
 
 use crate::{
-    ClusterStatus, HeadChange,
-    context::{api::Api, convert},
+    context::{
+        api::Api,
+        convert,
+        session::{EndReason, Message, Subscriber},
+    },
     error::{METHOD_NOT_FOUND, RpcError, RpcResult},
     methods::{
-        args::Args,
-        eth::logs::LogFilter,
-        registry::{Answer, Method, Registry, json},
+        eth::{chain::SyncProgress, logs::LogFilter},
+        module::{Module, Responder},
+        params::{self, Ignored},
     },
-    pages::health::SyncProgress,
-    transport::Subscriber,
 };
 use alloy_eips::eip2718::Encodable2718;
+use alloy_primitives::U128;
 use alloy_rpc_types_eth::Log;
-use blockraft_primitives::{
-    Transaction,
-    limits::{RPC_MISSED_BLOCK_COUNT_MAX, RPC_RESPONSE_BYTES_MAX},
-};
+use blockraft_api::{ClusterStatus, HeadChange};
+use blockraft_primitives::{Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
 use futures::{FutureExt, future::BoxFuture};
+use jsonrpsee::{MethodCallback, types::Params};
 use serde::Serialize;
-use serde_json::value::RawValue;
 use std::{convert::Infallible, sync::Arc};
 use tokio::sync::{
     broadcast::{self, error::RecvError},
@@ -31,13 +31,33 @@ use tokio::sync::{
 /// More than the JSON of a header, or of a log or transaction without its data.
 const PLAIN_BYTES: usize = 2048;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.insert("eth_subscribe", Method::Subscribe);
-    registry.insert("eth_unsubscribe", Method::Unsubscribe);
+pub(crate) fn register(module: &mut Module) {
+    add_for_sockets(module, "eth_subscribe", |api, message, params| {
+        let kind = Kind::parse(params)?;
+        message.subscribe(|subscriber| follow(api.clone(), subscriber, kind))
+    });
+    add_for_sockets(module, "eth_unsubscribe", |_, message, params| {
+        params::parse(params).map(|(id,): (U128,)| message.unsubscribe(&id))
+    });
+}
+
+/// Adds a method that needs the WebSocket message of its call, and fails over HTTP.
+fn add_for_sockets<T: Serialize + 'static>(
+    module: &mut Module,
+    name: &'static str,
+    method: fn(&Arc<Api>, &Message, &Params<'_>) -> RpcResult<T>,
+) {
+    let api = module.api.clone();
+    let callback = MethodCallback::Sync(Arc::new(move |id, params, bytes_max, extensions| {
+        let message = extensions.get::<Arc<Message>>().ok_or_else(RpcError::no_notifications);
+        Responder::new(id, bytes_max)
+            .respond(message.and_then(|message| method(&api, message, &params)))
+    }));
+    module.insert(&[name], &callback);
 }
 
 /// The kinds of subscriptions.
-pub(crate) enum Kind {
+enum Kind {
     NewHeads,
     Logs(Box<LogFilter>),
     NewPendingTransactions { full: bool },
@@ -45,15 +65,18 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Reads the arguments of `eth_subscribe`.
-    pub(crate) fn parse(params: Option<&RawValue>) -> RpcResult<Self> {
-        let args = Args::parse(params, 2)?;
-        let name: String = args.required(0)?;
+    /// Decodes the parameters of `eth_subscribe`. The type of the second depends on the first.
+    fn parse(params: &Params<'_>) -> RpcResult<Self> {
+        let (name, _): (String, Ignored) = params::parse(params)?;
         match name.as_str() {
             "newHeads" => Ok(Self::NewHeads),
-            "logs" => Ok(Self::Logs(Box::new(LogFilter::argument(&args, 1)?.unwrap_or_default()))),
+            "logs" => {
+                let (_, filter): (Ignored, Option<LogFilter>) = params::parse(params)?;
+                Ok(Self::Logs(Box::new(filter.unwrap_or_default().checked()?)))
+            }
             "newPendingTransactions" => {
-                Ok(Self::NewPendingTransactions { full: args.optional(1)?.unwrap_or(false) })
+                let (_, full): (Ignored, Option<bool>) = params::parse(params)?;
+                Ok(Self::NewPendingTransactions { full: full.unwrap_or(false) })
             }
             "syncing" => Ok(Self::Syncing),
             _ => {
@@ -64,18 +87,8 @@ impl Kind {
     }
 }
 
-/// Why a subscription ended.
-pub(crate) enum EndReason {
-    /// The client left or unsubscribed.
-    Gone,
-    /// The client did not keep up.
-    TooSlow,
-    /// A snapshot brought more blocks than a subscriber is told of one by one.
-    Missed,
-}
-
 /// The task of a subscription. What happens from now on is not missed, even if the task begins later.
-pub(crate) fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
+fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
     let source = match kind {
         Kind::NewHeads => Source::Heads(api.heads.subscribe(), None),
         Kind::Logs(filter) => Source::Heads(api.heads.subscribe(), Some(filter)),
@@ -124,7 +137,7 @@ async fn follow_heads(
     loop {
         let change = next(subscriber, &mut heads).await?;
         let HeadChange::Jumped { from, to } = change else {
-            tell_of_head(subscriber, logs, &change).await?;
+            notify_head(subscriber, logs, &change).await?;
             continue;
         };
         if to - from > RPC_MISSED_BLOCK_COUNT_MAX {
@@ -134,13 +147,13 @@ async fn follow_heads(
             let reader = api.clone();
             let read = api.workers.read(move || Ok(reader.store.block(number)?)).await;
             let Ok(Some(block)) = read else { return Err(EndReason::Missed) };
-            tell_of_head(subscriber, logs, &HeadChange::Added(block)).await?;
+            notify_head(subscriber, logs, &HeadChange::Added(block)).await?;
         }
     }
 }
 
 /// Logs are made one at a time: a block has more of them than may wait for a client.
-async fn tell_of_head(
+async fn notify_head(
     subscriber: &Subscriber,
     logs: Option<&LogFilter>,
     change: &HeadChange,
@@ -151,7 +164,7 @@ async fn tell_of_head(
         }
         (Some(filter), HeadChange::Added(block)) => {
             for log in filter.matching_logs(block) {
-                tell_of_log(subscriber, &log).await?;
+                notify_log(subscriber, &log).await?;
             }
             Ok(())
         }
@@ -159,7 +172,7 @@ async fn tell_of_head(
         (Some(filter), HeadChange::Removed(block)) => {
             let removed: Vec<Log> = filter.matching_logs(block).collect();
             for log in removed.into_iter().rev() {
-                tell_of_log(subscriber, &Log { removed: true, ..log }).await?;
+                notify_log(subscriber, &Log { removed: true, ..log }).await?;
             }
             Ok(())
         }
@@ -167,7 +180,7 @@ async fn tell_of_head(
     }
 }
 
-async fn tell_of_log(subscriber: &Subscriber, log: &Log) -> Result<(), EndReason> {
+async fn notify_log(subscriber: &Subscriber, log: &Log) -> Result<(), EndReason> {
     subscriber.notify(PLAIN_BYTES + 2 * log.inner.data.data.len(), || text(log)).await
 }
 
@@ -234,6 +247,6 @@ async fn next<T: Clone>(
     }
 }
 
-fn text(value: &impl Serialize) -> Answer {
-    json(value, RPC_RESPONSE_BYTES_MAX)
+fn text(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("notifications have string keys")
 }

@@ -1,36 +1,43 @@
 //! `testing_buildBlockV1`: a block as its caller wants it, for makers of test cases. It goes into no chain.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::api::Api,
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        args::{Args, decode_transaction},
         engine::newest_answer,
-        registry::Registry,
+        module::{Module, Run},
+        params::decode_transaction,
     },
 };
 use alloy_consensus::{Block, BlockBody, Typed2718};
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_engine::PayloadAttributes;
+use blockraft_api::BuiltPayload;
 use blockraft_execution::{BlockAttributes, build_block, execute_block, next_header};
 use blockraft_primitives::Transaction;
 use serde_json::value::RawValue;
 
 /// Only on development nodes: every client that may call it can have blocks built.
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("testing_buildBlockV1", 4, build);
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Call, "testing_buildBlockV1", build);
 }
 
-fn build(api: &Api, args: &Args, _: &CancelToken) -> RpcResult<Box<RawValue>> {
-    let parent = api.state(args.required::<B256>(0)?.into())?;
-    let wanted: PayloadAttributes = args.required(1)?;
-    let given: Option<Vec<Bytes>> = args.optional(2)?;
+fn build(
+    api: &Api,
+    (parent, wanted, given, extra_data): (
+        B256,
+        PayloadAttributes,
+        Option<Vec<Bytes>>,
+        Option<Bytes>,
+    ),
+) -> RpcResult<Box<RawValue>> {
+    let parent = api.state(parent.into())?;
     let attributes = BlockAttributes {
         timestamp: wanted.timestamp,
         fee_recipient: wanted.suggested_fee_recipient,
         gas_limit: wanted.target_gas_limit.unwrap_or_else(|| api.block_gas_limit()),
         prev_randao: wanted.prev_randao,
-        extra_data: args.optional(3)?.unwrap_or_default(),
+        extra_data: extra_data.unwrap_or_default(),
         parent_beacon_block_root: wanted.parent_beacon_block_root,
         withdrawals: wanted.withdrawals.unwrap_or_default(),
         slot_number: wanted.slot_number,
@@ -53,11 +60,11 @@ fn build(api: &Api, args: &Args, _: &CancelToken) -> RpcResult<Box<RawValue>> {
             .map_err(|error| failed(&error))?;
         return Err(RpcError::server("not all transactions fit into one block"));
     }
-    built.header.state_root = (api.roots)(parent.header.number, &built.diff)?;
+    built.header.state_root = api.backend.state_root(parent.header.number, &built.diff)?;
     let transactions = built.transactions.iter().map(|tx| tx.inner().clone()).collect();
     let body =
         BlockBody { transactions, ommers: Vec::new(), withdrawals: built.withdrawals.clone() };
-    let payload = crate::BuiltPayload {
+    let payload = BuiltPayload {
         hash: built.header.hash_slow(),
         value: built.tips(),
         access_list: built.access_list,

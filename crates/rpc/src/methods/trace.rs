@@ -19,7 +19,7 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         eth::evm::{CallState, RunError, Simulation},
-        registry::Registry,
+        module::Module,
     },
 };
 use alloy_eips::BlockId;
@@ -41,11 +41,11 @@ use revm::{
 use revm_inspectors::tracing::{TraceLimitBehavior, TraceLimits, TracingInspector};
 use script::Scripts;
 
-pub(crate) fn register(registry: &mut Registry) {
-    blocks::register(registry);
-    geth::register(registry);
-    parity::register(registry);
-    ranges::register(registry);
+pub(crate) fn register(module: &mut Module) {
+    blocks::register(module);
+    geth::register(module);
+    parity::register(module);
+    ranges::register(module);
 }
 
 /// The state that a block's transactions began with, under the block's own rules.

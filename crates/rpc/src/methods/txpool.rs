@@ -1,6 +1,9 @@
 //! The `txpool` namespace: the replicated pool, the same on every node.
 
-use crate::{context::convert, methods::registry::Registry};
+use crate::{
+    context::convert,
+    methods::module::{Module, Run},
+};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U64};
 use blockraft_primitives::Transaction;
@@ -8,21 +11,21 @@ use blockraft_protocol::SenderContent;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("txpool_status", 0, |api, _| {
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "txpool_status", |api, ()| {
         let (pending, queued) = api.pool.read().status();
         Ok(TxPoolContent { pending: U64::from(pending), queued: U64::from(queued) })
     });
-    registry.read("txpool_content", 0, |api, _| {
+    module.add(Run::Read, "txpool_content", |api, ()| {
         let content = api.pool.read().content();
         Ok(WholePool { content, show: convert::pending_transaction })
     });
-    registry.read("txpool_inspect", 0, |api, _| {
+    module.add(Run::Read, "txpool_inspect", |api, ()| {
         let content = api.pool.read().content();
         Ok(WholePool { content, show: summary })
     });
-    registry.read("txpool_contentFrom", 1, |api, args| {
-        Ok(SenderTransactions(api.pool.read().content_from(args.required(0)?)))
+    module.add(Run::Read, "txpool_contentFrom", |api, (sender,): (Address,)| {
+        Ok(SenderTransactions(api.pool.read().content_from(sender)))
     });
 }
 

@@ -2,16 +2,15 @@
 //! Hardhat does.
 
 use crate::{
-    SubmitError,
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, wallet::signing_error, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        args::Args,
         eth::{
             estimate::estimate_gas,
             submit::{receipt_within, sync_timeout_ms},
         },
-        registry::Registry,
+        module::{Module, Run},
+        params::{FreeText, Ignored},
     },
 };
 use alloy_consensus::{SignableTransaction, TxEnvelope};
@@ -20,21 +19,23 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
-use alloy_signer_local::PrivateKeySigner;
+use blockraft_api::{Quantity, SubmitError};
 use blockraft_primitives::impersonated_signature;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use tokio::sync::Mutex;
 
 /// Needs no key, so every node has it.
-pub(crate) fn register_filling(registry: &mut Registry) {
-    registry.call("eth_fillTransaction", 1, fill_transaction);
+pub(crate) fn register_filling(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
 }
 
 /// A request with all that it leaves open, and its bytes for a signer: as in geth, those of a transaction whose signature is
 /// zero.
-fn fill_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
-    let request: TransactionRequest = args.required(0)?;
+fn fill_transaction(
+    api: &Api,
+    (request,): (TransactionRequest,),
+    cancel: &CancelToken,
+) -> RpcResult<Value> {
     let request = complete(api, request, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
@@ -42,66 +43,38 @@ fn fill_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<V
 }
 
 /// Only where there are keys: elsewhere these methods do not exist.
-pub(crate) fn register(registry: &mut Registry) {
-    registry.wait("eth_sendTransaction", 1, |api, args| async move { api.send(args, false).await });
-    registry.wait("eth_sendTransactionSync", 2, |api, args| async move {
-        let wait_ms = sync_timeout_ms(&args)?;
-        let hash = api.send(args, false).await?;
-        receipt_within(&api, hash, wait_ms).await
+pub(crate) fn register(module: &mut Module) {
+    module.add_async("eth_sendTransaction", |api, (request,): (TransactionRequest,)| async move {
+        api.send(request, false).await
     });
-    registry.wait("eth_signTransaction", 1, |api, args| async move {
-        let tx = sign_transaction(&api, args, false).await?;
+    module.add_async(
+        "eth_sendTransactionSync",
+        |api, (request, timeout): (TransactionRequest, Option<Quantity>)| async move {
+            let hash = api.send(request, false).await?;
+            receipt_within(&api, hash, sync_timeout_ms(timeout)).await
+        },
+    );
+    module.add_async("eth_signTransaction", |api, (request,): (TransactionRequest,)| async move {
+        let tx = sign_transaction(&api, request, false).await?;
         Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
     });
     // Browser wallets ask their user here; this node agrees at once.
-    registry.quick("eth_requestAccounts", 0, |api, _| Ok(api.accounts()));
-    registry.quick("eth_sign", 2, |api, args| {
-        api.wallet.sign_message(args.required(0)?, &args.required(1)?)
+    module.add(Run::Inline, "eth_requestAccounts", |api, ()| Ok(api.accounts()));
+    module.add(Run::Inline, "eth_sign", |api, (address, message): (Address, Bytes)| {
+        api.wallet.sign_message(address, &message)
     });
-    // The parameters in the other order, with a password that is ignored.
-    registry.quick("personal_sign", 3, |api, args| {
-        api.wallet.sign_message(args.required(1)?, &args.required(0)?)
+    // The third parameter is a password.
+    module.add(
+        Run::Inline,
+        "personal_sign",
+        |api, (message, address, _): (Bytes, Address, Ignored)| {
+            api.wallet.sign_message(address, &message)
+        },
+    );
+    let names = ["eth_signTypedData", "eth_signTypedData_v4"];
+    module.add(Run::Inline, names, |api, (address, data): (Address, FreeText<TypedData>)| {
+        api.wallet.sign_typed_data(address, &data.0)
     });
-    for name in ["eth_signTypedData", "eth_signTypedData_v4"] {
-        registry.quick(name, 2, |api, args| {
-            api.wallet.sign_typed_data(args.required(0)?, &args.free_text(1)?)
-        });
-    }
-}
-
-/// The keys that the node has.
-#[derive(Debug, Default)]
-pub(crate) struct Wallet {
-    signers: Vec<PrivateKeySigner>,
-    /// One transaction at a time: each gets the nonce after the one before.
-    turn: Mutex<()>,
-}
-
-impl Wallet {
-    pub(crate) fn new(signers: Vec<PrivateKeySigner>) -> Self {
-        Self { signers, turn: Mutex::default() }
-    }
-
-    pub(crate) fn addresses(&self) -> Vec<Address> {
-        self.signers.iter().map(PrivateKeySigner::address).collect()
-    }
-
-    fn signer(&self, address: Address) -> RpcResult<&PrivateKeySigner> {
-        let signer = self.signers.iter().find(|signer| signer.address() == address);
-        signer.ok_or_else(|| RpcError::server("unknown account"))
-    }
-
-    /// With the prefix that keeps a message from being a transaction (EIP-191).
-    fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
-        let signature = self.signer(address)?.sign_message_sync(message).map_err(signing_error)?;
-        Ok(signature.as_bytes().into())
-    }
-
-    /// What wallets show field by field (EIP-712).
-    fn sign_typed_data(&self, address: Address, data: &TypedData) -> RpcResult<Bytes> {
-        let signature = self.signer(address)?.sign_dynamic_typed_data_sync(data);
-        Ok(signature.map_err(signing_error)?.as_bytes().into())
-    }
 }
 
 impl Api {
@@ -117,9 +90,13 @@ impl Api {
     }
 
     /// Signs a transaction and sends it. One that is `unsigned` needs no key.
-    pub(crate) async fn send(self: &Arc<Self>, args: Args, unsigned: bool) -> RpcResult<B256> {
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        request: TransactionRequest,
+        unsigned: bool,
+    ) -> RpcResult<B256> {
         let turn = self.wallet.turn.lock().await;
-        let tx = sign_transaction(self, args, unsigned).await?;
+        let tx = sign_transaction(self, request, unsigned).await?;
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
         // The next one takes its nonce from this member's pool.
         self.wait_for_pool(&submitted).await;
@@ -133,11 +110,14 @@ impl Api {
 }
 
 /// Signs what a client asks for; what it leaves open is chosen as a wallet would.
-async fn sign_transaction(api: &Arc<Api>, args: Args, unsigned: bool) -> RpcResult<TxEnvelope> {
+async fn sign_transaction(
+    api: &Arc<Api>,
+    mut request: TransactionRequest,
+    unsigned: bool,
+) -> RpcResult<TxEnvelope> {
     let signing = api.clone();
     api.workers
         .call(move |cancel| {
-            let mut request: TransactionRequest = args.required(0)?;
             if signing.development.is_some() {
                 request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
             }
@@ -174,7 +154,7 @@ fn complete(
         return Err(RpcError::server(text));
     }
     if request.gas.is_none() {
-        request.gas = Some(estimate_gas(api, &Args::of(vec![json!(request)]), cancel)?.to());
+        request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
     }
     request.chain_id = Some(chain_id);
     request.to.get_or_insert(TxKind::Create);
@@ -193,8 +173,4 @@ fn complete(
         }
     }
     Ok(request)
-}
-
-fn signing_error(error: impl std::fmt::Display) -> RpcError {
-    RpcError::server(error.to_string())
 }

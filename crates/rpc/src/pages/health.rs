@@ -1,8 +1,8 @@
 //! Readiness: whether a balancer should send clients here, and why not. What `/readyz`, `eth_syncing` and
-//! `blockraft_status` say comes from one [`ClusterStatus`](crate::ClusterStatus).
+//! `blockraft_status` say comes from one [`ClusterStatus`](blockraft_api::ClusterStatus).
 
-use crate::{Role, context::api::Api};
-use alloy_primitives::U64;
+use crate::{context::api::Api, pages::drain::Probes};
+use blockraft_api::Role;
 use serde::Serialize;
 
 /// The answer of `GET /readyz`.
@@ -20,10 +20,10 @@ pub(crate) struct Health {
     block: u64,
 }
 
-pub(crate) fn check(api: &Api) -> Health {
+pub(crate) fn check(api: &Api, probes: &Probes) -> Health {
     let cluster = api.cluster();
     let mut reasons = cluster.unready_reasons();
-    if api.probes.is_stopping() {
+    if probes.is_stopping() {
         reasons.push("this node is stopping".to_owned());
     }
     Health {
@@ -35,26 +35,5 @@ pub(crate) fn check(api: &Api) -> Health {
         leader: cluster.leader,
         applied_lag: cluster.applied_lag(),
         block: api.store.head_number(),
-    }
-}
-
-/// What `eth_syncing` answers while this node may lack blocks.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct SyncProgress {
-    starting_block: U64,
-    current_block: U64,
-    highest_block: U64,
-}
-
-impl SyncProgress {
-    /// `None` where the node has what its leader has.
-    pub(crate) fn of(api: &Api) -> Option<Self> {
-        let current = api.store.head_number();
-        api.cluster().syncing.map(|syncing| Self {
-            starting_block: U64::from(syncing.starting_block),
-            current_block: U64::from(current),
-            highest_block: U64::from(syncing.highest_block.max(current)),
-        })
     }
 }

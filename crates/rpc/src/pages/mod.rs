@@ -2,4 +2,5 @@
 
 pub(crate) mod drain;
 pub(crate) mod health;
+pub(crate) mod response;
 pub(crate) mod ui;

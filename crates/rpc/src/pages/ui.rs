@@ -4,7 +4,7 @@
 
 use crate::{
     context::api::Api,
-    transport::{AnswerBody, HttpResponse, page},
+    pages::response::{HttpResponse, ResponseBody, page},
 };
 use alloy_primitives::{hex, keccak256};
 use blockraft_primitives::limits::UI_WATCHER_COUNT_MAX;
@@ -148,7 +148,7 @@ impl Ui {
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // nginx would collect them otherwise.
         response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-        response.map(|_| AnswerBody::events(events))
+        response.map(|_| ResponseBody::events(events))
     }
 }
 
@@ -167,7 +167,7 @@ impl Watcher {
         let pause = self.last_block.map_or(Duration::ZERO, |_| EVENT_INTERVAL);
         let next = async {
             tokio::time::sleep(pause).await;
-            (self.api.reports)().await
+            self.api.backend.cluster_report().await
         };
         let report = self.closing.run_until_cancelled(next).await?;
         let known = self.last_block.unwrap_or_default();

@@ -1,96 +1,14 @@
-//! Bodies of HTTP: requests as they arrive, and answers as clients take them.
+//! The body of an HTTP request, read within the limits of size, time and memory.
 
-use super::connections::{Connection, MemoryReservation};
+use crate::context::connections::{Connection, LONG_BYTES, MemoryReservation};
 use blockraft_primitives::limits::RPC_REQUEST_READ_MS;
-use futures::{Stream, StreamExt, stream::BoxStream};
-use http::{
-    HeaderValue, StatusCode,
-    header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE},
-};
+use http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
-use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use hyper::body::Incoming;
+use std::{sync::Arc, time::Duration};
 
 /// A request as hyper reads it.
 pub(crate) type HttpRequest = http::Request<Incoming>;
-/// An answer.
-pub(crate) type HttpResponse = http::Response<AnswerBody>;
-
-/// Content type of JSON-RPC.
-pub(crate) const JSON: &str = "application/json; charset=utf-8";
-/// Bytes from which on an answer or a request counts among those that wait in memory.
-pub(crate) const LONG_BYTES: usize = 64 * 1024;
-
-/// The body of an answer: text, or events for as long as they come. A long text is handed out in pieces, and waits in memory until the client has taken it.
-#[derive(Default)]
-pub(crate) struct AnswerBody {
-    rest: Bytes,
-    held: Option<MemoryReservation>,
-    events: Option<BoxStream<'static, Bytes>>,
-}
-
-impl AnswerBody {
-    pub(crate) fn short(text: impl Into<Bytes>) -> Self {
-        Self { rest: text.into(), ..Self::default() }
-    }
-
-    pub(crate) fn long(text: String, held: MemoryReservation) -> Self {
-        Self { rest: text.into(), held: Some(held), events: None }
-    }
-
-    pub(crate) fn events(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self { events: Some(events.boxed()), ..Self::default() }
-    }
-}
-
-impl Body for AnswerBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if let Some(events) = &mut self.events {
-            return events.poll_next_unpin(context).map(|event| Some(Ok(Frame::data(event?))));
-        }
-        if self.rest.is_empty() {
-            return Poll::Ready(None);
-        }
-        let piece = if self.held.is_some() { LONG_BYTES } else { usize::MAX };
-        let length = self.rest.len().min(piece);
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.events.is_none()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self.events {
-            Some(_) => SizeHint::default(),
-            None => SizeHint::with_exact(self.rest.len() as u64),
-        }
-    }
-}
-
-/// An answer with a body of one content type.
-pub(crate) fn page(
-    status: StatusCode,
-    content_type: &'static str,
-    body: impl Into<Bytes>,
-) -> HttpResponse {
-    let mut response = HttpResponse::new(AnswerBody::short(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
 
 /// The text of a request, which waits in memory until it is answered.
 pub(crate) struct RequestText {
@@ -152,10 +70,4 @@ impl RequestText {
         tokio::time::timeout(time, read).await.unwrap_or(Err(BodyError::TooSlow))?;
         Ok(text)
     }
-}
-
-/// The same answer, after which the connection closes.
-pub(crate) fn with_close(mut response: HttpResponse) -> HttpResponse {
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    response
 }

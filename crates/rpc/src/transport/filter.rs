@@ -3,8 +3,12 @@
 use crate::{
     config::MetricsSource,
     context::api::Api,
-    pages::{health, ui::Ui},
-    transport::{HttpResponse, page},
+    pages::{
+        drain::Probes,
+        health,
+        response::{HttpResponse, page},
+        ui::Ui,
+    },
 };
 use http::{
     HeaderName, HeaderValue, Method, StatusCode, Uri,
@@ -20,9 +24,10 @@ pub(crate) const BLOCK: HeaderName = HeaderName::from_static("x-blockraft-block"
 pub(crate) const TERM: HeaderName = HeaderName::from_static("x-blockraft-term");
 pub(crate) const ROLE: HeaderName = HeaderName::from_static("x-blockraft-role");
 
-/// The rules of the gate.
-pub(crate) struct Gate {
+/// The access rules and the pages of one port.
+pub(crate) struct HttpFilter {
     pub(crate) api: Arc<Api>,
+    pub(crate) probes: Arc<Probes>,
     pub(crate) hosts: Vec<String>,
     pub(crate) origins: Vec<String>,
     pub(crate) metrics: Option<Arc<MetricsSource>>,
@@ -30,10 +35,10 @@ pub(crate) struct Gate {
     pub(crate) ui: Option<Ui>,
 }
 
-impl Gate {
+impl HttpFilter {
     /// Whether the node has begun to stop.
     pub(crate) fn is_stopping(&self) -> bool {
-        self.api.probes.is_stopping()
+        self.probes.is_stopping()
     }
 
     /// The live page and its events, which end when `closing` is cancelled. A page of another member may follow them, as it
@@ -68,8 +73,8 @@ impl Gate {
             "/" if !is_upgrade_request(request) => Some(page(StatusCode::OK, "text/plain", "")),
             "/livez" => Some(page(StatusCode::OK, "application/json", r#"{"live":true}"#)),
             "/readyz" => {
-                self.api.probes.record_probe(Instant::now());
-                let health = health::check(&self.api);
+                self.probes.record_probe(Instant::now());
+                let health = health::check(&self.api, &self.probes);
                 let status = match health.ready {
                     true => StatusCode::OK,
                     false => StatusCode::SERVICE_UNAVAILABLE,
@@ -79,7 +84,8 @@ impl Gate {
             }
             "/metrics" => {
                 let render = self.metrics.as_ref()?;
-                metrics::gauge!("blockraft_ready").set(u8::from(health::check(&self.api).ready));
+                metrics::gauge!("blockraft_ready")
+                    .set(u8::from(health::check(&self.api, &self.probes).ready));
                 Some(page(StatusCode::OK, "text/plain; version=0.0.4", render()))
             }
             _ => None,

@@ -1,7 +1,8 @@
 //! WebSocket messages as they arrive (RFC 6455). soketto reads the headers of frames; payloads are read here, so that a
 //! frame takes memory for what has arrived, and not for what its header promises.
 
-use super::{body::RequestText, connections::Connection};
+use super::body::RequestText;
+use crate::context::connections::Connection;
 use bytes::{Buf, BytesMut};
 use soketto::{
     Parsing,
@@ -164,7 +165,8 @@ fn unmask(header: &Header, read: usize, piece: &mut [u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::connections::Connections, *};
+    use super::*;
+    use crate::context::connections::Connections;
     use tokio_util::sync::CancellationToken;
 
     /// A frame as a client sends it.

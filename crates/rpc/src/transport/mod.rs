@@ -1,37 +1,34 @@
 //! The server: one port for HTTP and WebSocket, and one for the Engine API.
 
+mod auth;
 mod body;
-pub(crate) mod connections;
-pub(crate) mod filter;
+mod filter;
 mod frames;
+mod freshness;
+mod jwt;
 mod port;
 mod stream;
 mod tls;
 mod websocket;
 
-pub(crate) use body::{AnswerBody, HttpResponse, page};
+pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{Certificate, CertificateError, CertificateSource};
-pub(crate) use websocket::{Message, Subscriber};
 
 use crate::{
     config::RpcConfig,
-    context::{
-        api::Api,
-        members::{CONSISTENCY, MIN_BLOCK, MemberCalls},
-        node::RpcContext,
+    context::{api::Api, connections::Connections},
+    dispatch::{Dispatcher, MemberCalls},
+    methods::{self, engine, filters::Filters, module::Module},
+    pages::{
+        drain::{Drain, Probes},
+        ui::Ui,
     },
-    dispatch::calls::Calls,
-    methods::{
-        self,
-        engine::{self, TokenCheck},
-        filters,
-        registry::Methods,
-    },
-    pages::{drain::Drain, ui::Ui},
-    transport::filter::{BLOCK, Gate, ROLE, TERM, admits},
 };
+use auth::TokenCheck;
+use blockraft_api::RpcContext;
 use blockraft_primitives::limits;
-use connections::Connections;
+use filter::{BLOCK, HttpFilter, ROLE, TERM, admits};
+use freshness::{CONSISTENCY, MIN_BLOCK};
 use futures::future::OptionFuture;
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
 use port::{Port, ShutdownTokens};
@@ -75,7 +72,7 @@ pub struct RpcServer;
 
 impl RpcServer {
     /// Listens and serves until the returned handle is stopped or dropped. Each connection is a task on the caller's
-    /// runtime; blocking work is done on the context's blocking threads.
+    /// runtime; blocking work is done on its blocking threads.
     pub async fn start(
         config: RpcConfig,
         context: RpcContext,
@@ -83,11 +80,13 @@ impl RpcServer {
         let cors = cors(&config.cors_origins)?;
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
         let api = Arc::new(Api::new(&config, context));
-        let methods = methods::register(api.clone(), config.testing);
+        let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
+        let mut module = methods::register(api.clone(), &filters, config.testing);
         let public = PortServer::start(PortConfig {
             listen: config.listen,
-            gate: Gate {
+            filter: HttpFilter {
                 api: api.clone(),
+                probes: probes.clone(),
                 hosts: config.hosts,
                 origins: config.cors_origins,
                 metrics: config.metrics,
@@ -96,23 +95,24 @@ impl RpcServer {
             cors: Some(cors),
             auth: None,
             tls,
-            methods: served_methods(&methods, &api),
+            module: module.served(),
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX,
-            answer_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
+            response_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
             connection_count_max: config.connection_count_max,
             holds_clients: config.holds_clients,
         });
         let public = public.await?;
-        public.tasks.spawn(public.stop.close_after(filters::keep_swept(api.clone())));
+        public.tasks.spawn(public.stop.close_after(filters.keep_swept()));
         let Some(config) = config.engine else {
-            return Ok(RunningRpc { api, public, engine: None });
+            return Ok(RunningRpc { api, probes, public, engine: None });
         };
-        let engine_methods = engine::register(api.clone(), &config);
+        engine::register(&mut module, &config);
         // A consensus client is one and trusted, and its blocks are large.
         let engine = PortServer::start(PortConfig {
             listen: config.listen,
-            gate: Gate {
+            filter: HttpFilter {
                 api: api.clone(),
+                probes: probes.clone(),
                 hosts: config.hosts,
                 origins: Vec::new(),
                 metrics: None,
@@ -121,40 +121,26 @@ impl RpcServer {
             cors: None,
             auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
             tls: None,
-            methods: methods.into_iter().chain(engine_methods).collect(),
+            module,
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
-            answer_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
+            response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
             holds_clients: false,
         });
-        Ok(RunningRpc { api, public, engine: Some(engine.await?) })
+        Ok(RunningRpc { api, probes, public, engine: Some(engine.await?) })
     }
-}
-
-/// The methods of the namespaces that this node serves.
-fn served_methods(methods: &Methods, api: &Api) -> Methods {
-    let there: BTreeSet<&str> = methods.keys().map(|name| namespace(name)).collect();
-    for unknown in api.namespaces.iter().filter(|name| !there.contains(name.as_str())) {
-        tracing::warn!(%unknown, ?there, "no methods in this namespace");
-    }
-    let served = methods.iter().filter(|(name, _)| api.serves(namespace(name)));
-    served.map(|(name, method)| (*name, method.clone())).collect()
-}
-
-fn namespace(method: &str) -> &str {
-    method.split(['_', '.']).next().unwrap_or_default()
 }
 
 /// A port as it is asked for.
 struct PortConfig {
     listen: SocketAddr,
-    gate: Gate,
+    filter: HttpFilter,
     cors: Option<CorsLayer>,
     auth: Option<TokenCheck>,
     tls: Option<Arc<Tls>>,
-    methods: Methods,
+    module: Module,
     request_bytes_max: u32,
-    answer_bytes_max: u32,
+    response_bytes_max: u32,
     connection_count_max: usize,
     holds_clients: bool,
 }
@@ -180,20 +166,17 @@ impl PortServer {
         };
         let listener = TcpListener::bind(addr).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
-        let method_names = config.methods.keys().copied().collect();
+        let method_names = config.module.methods.method_names().collect();
         let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
-        let calls = Arc::new(Calls::new(
-            config.gate.api.clone(),
-            config.methods,
-            config.answer_bytes_max as usize,
-        ));
-        let for_members = MemberCalls(Arc::downgrade(&calls));
+        let dispatcher =
+            Arc::new(Dispatcher::new(config.module, config.response_bytes_max as usize));
+        let for_members = MemberCalls::new(&dispatcher);
         let request_bytes_max = config.request_bytes_max as usize;
         let port = Arc::new(Port {
-            gate: config.gate,
+            filter: config.filter,
             auth: config.auth,
             tls: config.tls,
-            calls,
+            dispatcher,
             request_bytes_max,
             cors: config.cors,
             connections: Connections::new(config.connection_count_max, stop.connections.clone()),
@@ -223,6 +206,7 @@ impl Drop for PortServer {
 /// A server that runs. Dropping it stops it.
 pub struct RunningRpc {
     api: Arc<Api>,
+    probes: Arc<Probes>,
     public: PortServer,
     engine: Option<PortServer>,
 }
@@ -272,7 +256,7 @@ impl RunningRpc {
     /// Says on `/readyz` that the node is stopping, and returns when balancers have had the time to notice. All else
     /// goes on until then; then WebSockets end with code 1012, on which clients connect again, elsewhere.
     pub async fn drain(&self, drain: Drain) {
-        tokio::time::sleep(self.api.probes.begin_drain(drain, Instant::now())).await;
+        tokio::time::sleep(self.probes.begin_drain(drain, Instant::now())).await;
         self.public.stop.sockets.cancel();
     }
 

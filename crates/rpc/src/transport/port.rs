@@ -1,21 +1,19 @@
 //! One port: from a new connection to the answer of its last request.
 
 use super::{
-    body::{
-        AnswerBody, BodyError, HttpRequest, HttpResponse, JSON, LONG_BYTES, RequestText, page,
-        with_close,
-    },
-    connections::{Connection, ConnectionPermit, Connections},
+    auth::TokenCheck,
+    body::{BodyError, HttpRequest, RequestText},
+    filter::HttpFilter,
+    freshness::{Freshness, stale_state_error},
     stream::{Socket, Stream},
     tls::Tls,
     websocket,
 };
 use crate::{
-    context::members::{Freshness, stale_state_error},
-    dispatch::calls::{Calls, refusal},
+    context::connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
+    dispatch::{Dispatcher, error_response},
     error::{PARSE_ERROR, REQUEST_TOO_BIG, RpcError, UNAVAILABLE},
-    methods::engine::TokenCheck,
-    transport::filter::Gate,
+    pages::response::{HttpResponse, ResponseBody, page, with_close},
 };
 use blockraft_primitives::limits::RPC_IDLE_MS;
 use futures::{FutureExt, future::BoxFuture};
@@ -37,6 +35,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::{Layer, ServiceExt};
 use tower_http::cors::CorsLayer;
 
+/// Content type of JSON-RPC.
+const JSON: &str = "application/json; charset=utf-8";
 /// Pause after a connection that could not be accepted: the process may have too many files open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// What a client gets while every connection is busy.
@@ -45,10 +45,10 @@ const ALL_BUSY: &[u8] =
 
 /// A port and all that answers there.
 pub(crate) struct Port {
-    pub(super) gate: Gate,
+    pub(super) filter: HttpFilter,
     pub(super) auth: Option<TokenCheck>,
     pub(super) tls: Option<Arc<Tls>>,
-    pub(crate) calls: Arc<Calls>,
+    pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) request_bytes_max: usize,
     /// The rules for browsers.
     pub(super) cors: Option<CorsLayer>,
@@ -172,9 +172,9 @@ impl Port {
         connection.has_unread_body.store(!request.body().is_end_stream(), Relaxed);
         let refused = self.auth.as_ref().and_then(|auth| auth.refuse(&request));
         let other = refused
-            .or_else(|| self.gate.ui(&request, &self.stop.sockets))
-            .or_else(|| self.gate.page(&request))
-            .or_else(|| self.gate.refuse(&request));
+            .or_else(|| self.filter.ui(&request, &self.stop.sockets))
+            .or_else(|| self.filter.page(&request))
+            .or_else(|| self.filter.refuse(&request));
         let response = if let Some(other) = other {
             other
         } else {
@@ -184,10 +184,10 @@ impl Port {
                 Some(cors) => answer_browser(self, cors, request, connection).await,
                 None => answer_calls(self, request, connection).await,
             };
-            self.gate.name_state(&mut response);
+            self.filter.name_state(&mut response);
             response
         };
-        let is_last = connection.has_unread_body.load(Relaxed) || self.gate.is_stopping();
+        let is_last = connection.has_unread_body.load(Relaxed) || self.filter.is_stopping();
         let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if is_last && !is_upgrade { with_close(response) } else { response }
     }
@@ -210,15 +210,15 @@ async fn answer_calls(
     request: HttpRequest,
     connection: &Arc<Connection>,
 ) -> HttpResponse {
-    let Port { ref calls, request_bytes_max, .. } = *port;
+    let Port { ref dispatcher, request_bytes_max, .. } = *port;
     let freshness = match Freshness::from_headers(request.headers()) {
         Ok(freshness) => freshness,
         Err(text) => return page(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
     };
     if freshness != Freshness::default() {
         let _busy = connection.begin_call();
-        if let Err(reason) = Box::pin(freshness.reach(&calls.api)).await {
-            return failure(StatusCode::SERVICE_UNAVAILABLE, &stale_state_error(&reason));
+        if let Err(reason) = Box::pin(freshness.reach(&port.filter.api)).await {
+            return failure(StatusCode::SERVICE_UNAVAILABLE, stale_state_error(&reason));
         }
     }
     if is_upgrade_request(&request) {
@@ -242,16 +242,16 @@ async fn answer_calls(
     };
     connection.has_unread_body.store(false, Relaxed);
     if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
-        return failure(StatusCode::BAD_REQUEST, &RpcError::new(PARSE_ERROR, "parse error"));
+        return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let answer = calls.answer(&text.bytes, Some(connection), None).await.unwrap_or_default();
+    let answer = dispatcher.respond(&text.bytes, Some(connection), None).await.unwrap_or_default();
     drop(text);
     if answer.len() < LONG_BYTES {
         return page(StatusCode::OK, JSON, answer);
     }
     match Box::pin(connection.hold_answer(answer.len())).await {
-        Some(held) => page(StatusCode::OK, JSON, "").map(|_| AnswerBody::long(answer, held)),
+        Some(held) => page(StatusCode::OK, JSON, "").map(|_| ResponseBody::long(answer, held)),
         None => no_room(),
     }
 }
@@ -270,11 +270,11 @@ fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
         BodyError::TooLong => {
             let text = format!("request is too big: more than {bytes_max} bytes");
-            failure(StatusCode::PAYLOAD_TOO_LARGE, &RpcError::new(REQUEST_TOO_BIG, text))
+            failure(StatusCode::PAYLOAD_TOO_LARGE, RpcError::new(REQUEST_TOO_BIG, text))
         }
         BodyError::TooSlow => {
             let error = RpcError::new(UNAVAILABLE, "the request did not arrive in time");
-            failure(StatusCode::REQUEST_TIMEOUT, &error)
+            failure(StatusCode::REQUEST_TIMEOUT, error)
         }
         BodyError::NoRoom => no_room(),
         BodyError::Gone => page(StatusCode::BAD_REQUEST, "text/plain", ""),
@@ -283,9 +283,9 @@ fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
 
 fn no_room() -> HttpResponse {
     let text = "too much waits for slow clients: try again";
-    failure(StatusCode::SERVICE_UNAVAILABLE, &RpcError::new(UNAVAILABLE, text))
+    failure(StatusCode::SERVICE_UNAVAILABLE, RpcError::new(UNAVAILABLE, text))
 }
 
-fn failure(status: StatusCode, error: &RpcError) -> HttpResponse {
-    page(status, JSON, refusal("null", error))
+fn failure(status: StatusCode, error: RpcError) -> HttpResponse {
+    page(status, JSON, error_response(error))
 }

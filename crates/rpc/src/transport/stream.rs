@@ -1,7 +1,7 @@
 //! A client's socket, with or without TLS. It notes when bytes move, gives up on a client that takes nothing for too long,
 //! and gives one that is still sending the time to read the answer.
 
-use super::connections::Connection;
+use crate::context::connections::Connection;
 use blockraft_primitives::limits::RPC_STALL_MS;
 use std::{
     future::Future,

@@ -6,20 +6,20 @@ use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
+use blockraft_api::{
+    Backend, BadBlocks, BlockReport, BuildReport, ClusterReport, ClusterStatus, Disagreement,
+    DisagreementAnswer, ExecutionWitness, HeadChange, MemberReport, MemberStatus, NodeReport,
+    PartReport, ProofError, Role, RpcContext, StageTimes, Submission, SubmitError, TxTimeline,
+    async_trait,
+};
 use blockraft_execution::{BlockAttributes, build_block};
 use blockraft_primitives::{
-    Account, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis, SealedBlock, SlotProof,
-    StateReader, Transaction,
+    Account, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis, ClusterOptions,
+    SealedBlock, SlotProof, StateDiff, StateReader, Transaction,
 };
 use blockraft_protocol::{AdmissionRules, Pool, decode, hash_of};
-use blockraft_rpc::{
-    BlockReport, BuildReport, ClusterReport, ClusterStatus, Disagreement, DisagreementAnswer,
-    HeadChange, MemberReport, MemberStatus, NodeReport, PartReport, ProofError, Role, RpcConfig,
-    RpcContext, RpcServer, RpcServerError, RunningRpc, StageTimes, Submission, SubmitError,
-    TxTimeline,
-};
+use blockraft_rpc::{RpcConfig, RpcServer, RpcServerError, RunningRpc};
 use blockraft_storage::{AppliedStep, Identity, StorageError, Store, StoreOptions, init};
-use futures::{FutureExt, future::ready};
 use parking_lot::RwLock;
 use std::sync::Arc;
 use tokio::{
@@ -117,34 +117,8 @@ async fn start(
         heads: heads.clone(),
         pending: pending.clone(),
         cluster: watched,
-        timelines: Arc::new(timeline),
-        reports: Arc::new(|| ready(Arc::new(cluster_report())).boxed()),
-        all_timelines: Arc::new(|hash| {
-            ready(timeline(hash).expect("no store is read").into_iter().collect::<Vec<_>>()).boxed()
-        }),
-        evidence: Arc::new(|| vec![disagreement()]),
-        witnesses: Arc::new(|_| Ok(Default::default())),
-        bad_blocks: Arc::default(),
-        proofs: Arc::new(|block, address, slots| {
-            Ok(AccountProof {
-                account: Some(Account {
-                    nonce: block,
-                    balance: U256::from(7),
-                    ..Account::default()
-                }),
-                storage_root: B256::repeat_byte(2),
-                nodes: vec![Bytes::copy_from_slice(address.as_slice())],
-                slots: slots
-                    .into_iter()
-                    .map(|slot| SlotProof { slot, value: slot, nodes: Vec::new() })
-                    .collect(),
-            })
-        }),
-        roots: Arc::new(|block, _| Ok(B256::with_last_byte(block as u8))),
+        backend: Arc::new(Stub { store: store.clone(), bad_blocks: BadBlocks::default() }),
         development: None,
-        barrier: Arc::new(|| Box::pin(async { Ok(()) })),
-        members: Arc::new(|_, _| Box::pin(async { None })),
-        runtime: tokio::runtime::Handle::current(),
     };
     let mut config = RpcConfig::new("127.0.0.1:0".parse().expect("an address"));
     config.client_version = "blockraft/test".to_owned();
@@ -164,9 +138,75 @@ async fn start(
     }
 }
 
-/// Of every transaction but one.
-fn timeline(hash: B256) -> Result<Option<TxTimeline>, StorageError> {
-    Ok((hash != B256::ZERO).then(|| TxTimeline {
+/// A backend with fixed results.
+struct Stub {
+    store: Store,
+    bad_blocks: BadBlocks,
+}
+
+#[async_trait]
+impl Backend for Stub {
+    fn next_block_options(&self) -> ClusterOptions {
+        self.store.settings().at(self.store.head_number() + 1)
+    }
+
+    fn prove(
+        &self,
+        block: u64,
+        address: Address,
+        slots: &[U256],
+    ) -> Result<AccountProof, ProofError> {
+        Ok(AccountProof {
+            account: Some(Account { nonce: block, balance: U256::from(7), ..Account::default() }),
+            storage_root: B256::repeat_byte(2),
+            nodes: vec![Bytes::copy_from_slice(address.as_slice())],
+            slots: slots
+                .iter()
+                .map(|&slot| SlotProof { slot, value: slot, nodes: Vec::new() })
+                .collect(),
+        })
+    }
+
+    fn state_root(&self, block: u64, _: &StateDiff) -> Result<B256, ProofError> {
+        Ok(B256::with_last_byte(block as u8))
+    }
+
+    fn witness(&self, _: &SealedBlock) -> Result<ExecutionWitness, ProofError> {
+        Ok(ExecutionWitness::default())
+    }
+
+    fn timeline(&self, hash: B256) -> Result<Option<TxTimeline>, StorageError> {
+        Ok(timeline(hash))
+    }
+
+    fn bad_blocks(&self) -> &BadBlocks {
+        &self.bad_blocks
+    }
+
+    fn evidence(&self) -> Vec<Disagreement> {
+        vec![disagreement()]
+    }
+
+    async fn cluster_report(&self) -> Arc<ClusterReport> {
+        Arc::new(cluster_report())
+    }
+
+    async fn all_timelines(&self, hash: B256) -> Vec<TxTimeline> {
+        timeline(hash).into_iter().collect()
+    }
+
+    async fn read_barrier(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn forward(&self, _: u64, _: String) -> Option<String> {
+        None
+    }
+}
+
+/// Every transaction but that of hash zero has a timeline.
+fn timeline(hash: B256) -> Option<TxTimeline> {
+    (hash != B256::ZERO).then(|| TxTimeline {
         transaction_hash: hash,
         block_number: 3,
         block_hash: B256::repeat_byte(3),
@@ -176,7 +216,7 @@ fn timeline(hash: B256) -> Result<Option<TxTimeline>, StorageError> {
         executor_id: None,
         start_unix_micros: 1_700_000_000_000_000,
         stages: StageTimes { admitted: Some(0), applied: Some(250), ..StageTimes::default() },
-    }))
+    })
 }
 
 /// Two blocks, one of which was shared out.
@@ -211,22 +251,8 @@ pub(crate) async fn start_at(node: &Node, config: RpcConfig) -> RpcServerError {
         heads: node.heads.clone(),
         pending: node.pending.clone(),
         cluster: node.cluster.subscribe(),
-        timelines: Arc::new(timeline),
-        reports: Arc::new(|| ready(Arc::new(cluster_report())).boxed()),
-        all_timelines: Arc::new(|hash| {
-            ready(timeline(hash).expect("no store is read").into_iter().collect::<Vec<_>>()).boxed()
-        }),
-        evidence: Arc::new(|| vec![disagreement()]),
-        witnesses: Arc::new(|_| Ok(Default::default())),
-        bad_blocks: Arc::default(),
-        proofs: Arc::new(|block, _, _| {
-            Err(ProofError::TooOld { requested: block, oldest: block + 1 })
-        }),
-        roots: Arc::new(|block, _| Ok(B256::with_last_byte(block as u8))),
+        backend: Arc::new(Stub { store: node.store.clone(), bad_blocks: BadBlocks::default() }),
         development: None,
-        barrier: Arc::new(|| Box::pin(async { Ok(()) })),
-        members: Arc::new(|_, _| Box::pin(async { None })),
-        runtime: tokio::runtime::Handle::current(),
     };
     RpcServer::start(config, context).await.expect_err("does not start")
 }

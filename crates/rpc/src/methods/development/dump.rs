@@ -1,10 +1,12 @@
 //! The accounts, the height and the time of the chain in one piece, in anvil's format: JSON, compressed.
 
-use super::register_aliases;
 use crate::{
     context::api::Api,
     error::{INTERNAL, RpcError, RpcResult},
-    methods::registry::Registry,
+    methods::{
+        module::{Module, Run},
+        params::Ignored,
+    },
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
@@ -20,42 +22,36 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     io::{Read, Write},
+    sync::Arc,
 };
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 /// A slot and its value, roughly.
 const SLOT_BYTES: usize = 64;
 
-pub(super) fn register(registry: &mut Registry) {
-    register_aliases(registry, &["anvil_dumpState", "hardhat_dumpState"], 1, |api, _| async move {
-        let reader = api.clone();
-        api.workers.long_read(move |_| dump(&reader)).await
-    });
-    register_aliases(
-        registry,
-        &["anvil_loadState", "hardhat_loadState"],
-        1,
-        |api, args| async move {
-            let SavedState { block, accounts, best_block_number } = parse(&args.required(0)?)?;
-            if let Some(block) = block {
-                let number = best_block_number.unwrap_or(block.number);
-                advance(&api, SavedBlock { number, ..block }).await?;
-            }
-            let mut part = Vec::new();
-            let mut bytes = 0;
-            for edit in accounts.into_iter().map(edit_of) {
-                bytes += edit.code.as_ref().map_or(0, |code| code.len())
-                    + SLOT_BYTES * edit.storage.len();
-                part.push(edit);
-                if bytes > DEVELOPMENT_EDIT_BYTES {
-                    api.edit(std::mem::take(&mut part)).await?;
-                    bytes = 0;
-                }
-            }
-            api.edit(part).await?;
-            Ok(true)
-        },
-    );
+pub(super) fn register(module: &mut Module) {
+    module.add(Run::Scan, ["anvil_dumpState", "hardhat_dumpState"], |api, _: (Ignored,)| dump(api));
+    module.add_async(["anvil_loadState", "hardhat_loadState"], load);
+}
+
+async fn load(api: Arc<Api>, (state,): (Bytes,)) -> RpcResult<bool> {
+    let SavedState { block, accounts, best_block_number } = parse(&state)?;
+    if let Some(block) = block {
+        let number = best_block_number.unwrap_or(block.number);
+        advance(&api, SavedBlock { number, ..block }).await?;
+    }
+    let mut part = Vec::new();
+    let mut bytes = 0;
+    for edit in accounts.into_iter().map(edit_of) {
+        bytes += edit.code.as_ref().map_or(0, |code| code.len()) + SLOT_BYTES * edit.storage.len();
+        part.push(edit);
+        if bytes > DEVELOPMENT_EDIT_BYTES {
+            api.edit(std::mem::take(&mut part)).await?;
+            bytes = 0;
+        }
+    }
+    api.edit(part).await?;
+    Ok(true)
 }
 
 /// anvil's format, as it is written here.
@@ -155,7 +151,7 @@ async fn advance(api: &Api, saved: SavedBlock) -> RpcResult<()> {
         return Ok(());
     }
     // With a block time, each of these blocks would be a second later than its parent.
-    let block_time_ms = (api.development()?.pace)().block_time_ms;
+    let block_time_ms = api.development()?.pace().block_time_ms;
     if block_time_ms > 0 {
         api.set(Control::BlockTimeMs(0)).await?;
     }

@@ -1,10 +1,10 @@
 //! Balances and allowances of ERC-20 tokens. Where a token keeps them is found out by running it.
 
-use super::register_aliases;
+use super::Addresses;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
-    methods::{eth::evm::Simulation, registry::Registry},
+    methods::{eth::evm::Simulation, module::Module},
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::B256Map};
@@ -22,26 +22,27 @@ const BALANCE_OF: [u8; 4] = hex!("70a08231");
 /// `allowance(address,address)`.
 const ALLOWANCE: [u8; 4] = hex!("dd62ed3e");
 
-pub(super) fn register(registry: &mut Registry) {
-    let balance = &["anvil_dealERC20", "hardhat_dealERC20", "anvil_setERC20Balance"];
-    register_aliases(registry, balance, 3, |api, args| async move {
-        let (holder, token): (Address, _) = (args.required(0)?, args.required(1)?);
-        api.set_answer(token, call(BALANCE_OF, &[holder]), args.required(2)?).await
+pub(super) fn register(module: &mut Module) {
+    let names = ["anvil_dealERC20", "hardhat_dealERC20", "anvil_setERC20Balance"];
+    module.add_async(names, |api, (holder, token, amount): (Address, Address, U256)| async move {
+        api.set_answer(token, call(BALANCE_OF, &[holder]), amount).await
     });
-    // The token comes first, and there may be several holders.
-    registry.wait("tenderly_setErc20Balance", 3, |api, args| async move {
-        let (token, amount) = (args.required(0)?, args.required(2)?);
-        for holder in super::addresses(&args, 1)? {
-            api.set_answer(token, call(BALANCE_OF, &[holder]), amount).await?;
-        }
-        Ok(())
-    });
-    let allowance = &["anvil_setERC20Allowance", "hardhat_setERC20Allowance"];
-    register_aliases(registry, allowance, 4, |api, args| async move {
-        let (owner, spender): (Address, Address) = (args.required(0)?, args.required(1)?);
-        let (token, amount) = (args.required(2)?, args.required(3)?);
-        api.set_answer(token, call(ALLOWANCE, &[owner, spender]), amount).await
-    });
+    module.add_async(
+        "tenderly_setErc20Balance",
+        |api, (token, holders, amount): (Address, Addresses, U256)| async move {
+            for holder in holders.0 {
+                api.set_answer(token, call(BALANCE_OF, &[holder]), amount).await?;
+            }
+            Ok(())
+        },
+    );
+    let names = ["anvil_setERC20Allowance", "hardhat_setERC20Allowance"];
+    module.add_async(
+        names,
+        |api, (owner, spender, token, amount): (Address, Address, Address, U256)| async move {
+            api.set_answer(token, call(ALLOWANCE, &[owner, spender]), amount).await
+        },
+    );
 }
 
 fn call(selector: [u8; 4], addresses: &[Address]) -> Bytes {

@@ -1,6 +1,6 @@
 //! Blobs of the pool, for consensus clients that have only seen their hashes.
 
-use super::{EngineError, rules::Fork};
+use super::rules::Fork;
 use crate::{context::api::Api, error::RpcResult};
 use alloy_consensus::TxEnvelope;
 use alloy_eips::{
@@ -8,6 +8,7 @@ use alloy_eips::{
     eip7594::{BlobCellMask, BlobTransactionSidecarVariant},
 };
 use alloy_primitives::B256;
+use blockraft_api::EngineError;
 use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 
 /// `engine_getBlobsV1`: in the order asked for, `null` where the pool does not hold the blob. Blobs with the

@@ -1,10 +1,10 @@
 //! Bodies of blocks, for consensus clients that keep only headers' roots.
 
-use super::EngineError;
 use crate::{context::api::Api, error::RpcResult};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::B256;
 use alloy_rpc_types_engine::{ExecutionPayloadBodyV1, ExecutionPayloadBodyV2};
+use blockraft_api::EngineError;
 use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
 
 /// `engine_getPayloadBodiesByHash`: in the order asked for, `null` where there is no such block.

@@ -1,24 +1,26 @@
 //! The methods of the `engine` namespace.
 
 use super::{
-    EngineCall, EngineConfig, EngineError, blobs, bodies,
-    payload::PayloadParam,
+    blobs, bodies,
+    payload::{PayloadParam, encode_payload},
     rules::{Fork, PayloadExtras, check_attributes, check_get_payload, check_new_payload},
 };
 use crate::{
+    config::EngineConfig,
     context::api::Api,
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        args::Args,
-        registry::{Methods, RpcModule, add},
+        module::{Module, Run},
+        params::{Deferred, Ignored},
     },
 };
 use alloy_eips::eip7594::BlobCellMask;
-use alloy_primitives::{B128, B256};
+use alloy_primitives::{B128, B256, Bytes};
 use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadAttributes, PayloadId, PayloadStatus,
     PayloadStatusEnum,
 };
+use blockraft_api::{EngineCall, EngineError, EngineReply, Quantity};
 use blockraft_primitives::{PayloadRequest, SealedBlock, limits::ENGINE_ANSWER_WAIT_MS};
 use serde::Serialize;
 use serde_json::{json, value::RawValue};
@@ -56,134 +58,102 @@ const CAPABILITIES: [&str; 24] = [
     "engine_newPayloadV5",
 ];
 
-/// The services that the methods use.
-pub(crate) struct EngineApi {
-    api: Arc<Api>,
-    calls: mpsc::Sender<EngineCall>,
-    /// Of the source that the node was built from, `0x` and eight digits.
-    commit: String,
-}
+/// The channel to the node's engine task.
+#[derive(Clone)]
+struct Engine(mpsc::Sender<EngineCall>);
 
-/// The methods of the namespace.
-pub(crate) fn register(api: Arc<Api>, config: &EngineConfig) -> Methods {
-    let mut module = RpcModule::new(Arc::new(EngineApi {
-        api,
-        calls: config.calls.clone(),
-        commit: config.commit.clone(),
-    }));
-    add(&mut module, "engine_exchangeCapabilities", 1, |_, args| async move {
-        args.required::<Vec<String>>(0)?;
-        Ok(CAPABILITIES)
-    });
-    add(&mut module, "engine_getClientVersionV1", 1, |engine: Arc<EngineApi>, _| async move {
+/// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution requests.
+type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
+
+/// Adds the methods of the namespace.
+pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
+    module.add(Run::Inline, "engine_exchangeCapabilities", |_, _: (Vec<String>,)| Ok(CAPABILITIES));
+    let commit = config.commit.clone();
+    module.add(Run::Inline, "engine_getClientVersionV1", move |_, _: (Ignored,)| {
         // The specification asks for two letters that no other client has.
         Ok(json!([{
             "code": "BR",
             "name": "BlockRaFT",
             "version": concat!("v", env!("CARGO_PKG_VERSION")),
-            "commit": engine.commit,
+            "commit": commit,
         }]))
     });
-    for (version, name) in with_versions([
-        "engine_newPayloadV1",
-        "engine_newPayloadV2",
-        "engine_newPayloadV3",
-        "engine_newPayloadV4",
-        "engine_newPayloadV5",
-    ]) {
-        add(&mut module, name, 4, move |engine, args| new_payload(engine, args, version));
-    }
-    for (version, name) in with_versions([
-        "engine_forkchoiceUpdatedV1",
-        "engine_forkchoiceUpdatedV2",
-        "engine_forkchoiceUpdatedV3",
-        "engine_forkchoiceUpdatedV4",
-    ]) {
-        let count = if version < 4 { 2 } else { 3 };
-        add(&mut module, name, count, move |engine, args| {
-            forkchoice_updated(engine, args, version)
-        });
-    }
-    for (version, name) in with_versions([
-        "engine_getPayloadV1",
-        "engine_getPayloadV2",
-        "engine_getPayloadV3",
-        "engine_getPayloadV4",
-        "engine_getPayloadV5",
-        "engine_getPayloadV6",
-    ]) {
-        add(&mut module, name, 1, move |engine, args| get_payload(engine, args, version));
-    }
-    add(&mut module, "engine_getBlobsV1", 1, |engine, args| async move {
-        let hashes: Vec<B256> = args.required(0)?;
-        let api = engine.api.clone();
-        engine.api.workers.read(move || blobs::v1(&api, &hashes)).await
+    register_chain(module, &Engine(config.calls.clone()));
+    module.add(Run::Read, "engine_getBlobsV1", |api, (hashes,): (Vec<B256>,)| {
+        blobs::v1(api, &hashes)
     });
-    add(&mut module, "engine_getBlobsV2", 1, |engine, args| async move {
-        let hashes: Vec<B256> = args.required(0)?;
-        let api = engine.api.clone();
-        engine.api.workers.read(move || blobs::v2(&api, &hashes)).await
+    module.add(Run::Read, "engine_getBlobsV2", |api, (hashes,): (Vec<B256>,)| {
+        blobs::v2(api, &hashes)
     });
-    add(&mut module, "engine_getBlobsV3", 1, |engine, args| async move {
-        let hashes: Vec<B256> = args.required(0)?;
-        let api = engine.api.clone();
-        engine.api.workers.read(move || blobs::v3(&api, &hashes)).await
+    module.add(Run::Read, "engine_getBlobsV3", |api, (hashes,): (Vec<B256>,)| {
+        blobs::v3(api, &hashes)
     });
-    add(&mut module, "engine_getBlobsV4", 2, |engine, args| async move {
-        let (hashes, cells): (Vec<B256>, B128) = (args.required(0)?, args.required(1)?);
-        let api = engine.api.clone();
-        engine.api.workers.read(move || blobs::v4(&api, &hashes, BlobCellMask::new(cells))).await
+    module.add(Run::Read, "engine_getBlobsV4", |api, (hashes, cells): (Vec<B256>, B128)| {
+        blobs::v4(api, &hashes, BlobCellMask::new(cells))
     });
-    add_bodies(
-        &mut module,
-        ["engine_getPayloadBodiesByHashV1", "engine_getPayloadBodiesByRangeV1"],
-        bodies::v1,
-    );
-    add_bodies(
-        &mut module,
-        ["engine_getPayloadBodiesByHashV2", "engine_getPayloadBodiesByRangeV2"],
-        bodies::v2,
-    );
-    module.into_methods()
+    let names = ["engine_getPayloadBodiesByHashV1", "engine_getPayloadBodiesByRangeV1"];
+    register_bodies(module, names, bodies::v1);
+    let names = ["engine_getPayloadBodiesByHashV2", "engine_getPayloadBodiesByRangeV2"];
+    register_bodies(module, names, bodies::v2);
 }
 
-/// Adds both methods that give bodies in one form.
-fn add_bodies<T: Serialize + Clone + Send + Sync + 'static>(
-    module: &mut RpcModule<EngineApi>,
-    names: [&'static str; 2],
+/// Adds the methods that the node's engine task carries out.
+fn register_chain(module: &mut Module, engine: &Engine) {
+    for (version, name) in versions("engine_newPayloadV") {
+        let engine = engine.clone();
+        module
+            .add_async(name, move |api, params| new_payload(api, engine.clone(), version, params));
+    }
+    for (version, name) in versions("engine_forkchoiceUpdatedV") {
+        let engine = engine.clone();
+        let update = move |api, params| forkchoice_updated(api, engine.clone(), version, params);
+        if version < 4 {
+            module.add_async(name, update);
+        } else {
+            // This node keeps no columns of blobs, so the consensus client's custody changes nothing.
+            module.add_async(name, move |api, (state, attributes, _): (_, _, Option<B128>)| {
+                update(api, (state, attributes))
+            });
+        }
+    }
+    for (version, name) in versions("engine_getPayloadV") {
+        let engine = engine.clone();
+        module
+            .add_async(name, move |api, params| get_payload(api, engine.clone(), version, params));
+    }
+}
+
+/// Adds both methods that return bodies in one form.
+fn register_bodies<T: Serialize + 'static>(
+    module: &mut Module,
+    [by_hash, by_range]: [&'static str; 2],
     body: fn(&Api, &SealedBlock) -> RpcResult<T>,
 ) {
-    let [by_hash, by_range] = names;
-    add(module, by_hash, 1, move |engine: Arc<EngineApi>, args| async move {
-        let hashes: Vec<B256> = args.required(0)?;
-        let api = engine.api.clone();
-        engine.api.workers.read(move || bodies::by_hash(&api, &hashes, body)).await
+    module.add(Run::Read, by_hash, move |api, (hashes,): (Vec<B256>,)| {
+        bodies::by_hash(api, &hashes, body)
     });
-    add(module, by_range, 2, move |engine: Arc<EngineApi>, args| async move {
-        let (start, count) = (args.quantity(0)?, args.quantity(1)?);
-        let api = engine.api.clone();
-        engine.api.workers.read(move || bodies::by_range(&api, start, count, body)).await
+    module.add(Run::Read, by_range, move |api, (start, count): (Quantity, Quantity)| {
+        bodies::by_range(api, start.0, count.0, body)
     });
 }
 
-/// Method names with their versions, counted from 1.
-fn with_versions<const N: usize>(
-    names: [&'static str; N],
-) -> impl Iterator<Item = (u8, &'static str)> {
-    (1..).zip(names)
+/// Returns the versions of a method, counted from 1, with their names.
+fn versions(prefix: &'static str) -> impl Iterator<Item = (u8, &'static str)> {
+    (1..).zip(CAPABILITIES.into_iter().filter(move |name| name.starts_with(prefix)))
 }
 
-async fn new_payload(engine: Arc<EngineApi>, args: Args, version: u8) -> RpcResult<PayloadStatus> {
-    let api = engine.api.clone();
+async fn new_payload(
+    api: Arc<Api>,
+    engine: Engine,
+    version: u8,
+    params: Deferred<NewPayloadParams>,
+) -> RpcResult<PayloadStatus> {
+    let reader = api.clone();
     // Megabytes of transactions are decoded and hashed: not on the async threads.
-    let decoded = engine.api.workers.read(move || {
-        let payload: PayloadParam = args.required(0)?;
-        let beside = PayloadExtras {
-            versioned_hashes: args.optional(1)?,
-            beacon_root: args.optional(2)?,
-            requests: args.optional(3)?,
-        };
-        let fork = Fork::at(&api.spec(), payload.timestamp);
+    let decoded = api.workers.read(move || {
+        let (payload, versioned_hashes, beacon_root, requests) = params.parse()?;
+        let beside = PayloadExtras { versioned_hashes, beacon_root, requests };
+        let fork = Fork::at(&reader.spec(), payload.timestamp);
         check_new_payload(version, fork, &payload, &beside)?;
         let access_list = payload.decode_access_list();
         Ok(access_list.and_then(|list| Ok((payload.into_block(beside)?, list))))
@@ -201,17 +171,12 @@ async fn new_payload(engine: Arc<EngineApi>, args: Args, version: u8) -> RpcResu
 
 /// The head moves first: attributes that are wrong do not take that back.
 async fn forkchoice_updated(
-    engine: Arc<EngineApi>,
-    args: Args,
+    api: Arc<Api>,
+    engine: Engine,
     version: u8,
+    (state, attributes): (ForkchoiceState, Option<PayloadAttributes>),
 ) -> RpcResult<ForkchoiceUpdated> {
-    let state: ForkchoiceState = args.required(0)?;
-    let attributes: Option<PayloadAttributes> = args.optional(1)?;
-    if version >= 4 {
-        // This node keeps no columns of blobs: what the consensus client keeps changes nothing here.
-        args.optional::<B128>(2)?;
-    }
-    let spec = engine.api.spec();
+    let spec = api.spec();
     let checked = attributes.as_ref().map_or(Ok(()), |attributes| {
         check_attributes(version, Fork::at(&spec, attributes.timestamp), attributes)
     });
@@ -233,23 +198,28 @@ async fn forkchoice_updated(
     Ok(updated)
 }
 
-async fn get_payload(engine: Arc<EngineApi>, args: Args, version: u8) -> RpcResult<Box<RawValue>> {
-    let id: PayloadId = args.required(0)?;
+async fn get_payload(
+    api: Arc<Api>,
+    engine: Engine,
+    version: u8,
+    (id,): (PayloadId,),
+) -> RpcResult<Box<RawValue>> {
     let built = engine.ask(|reply| EngineCall::GetPayload { id, reply }).await?;
-    let fork = Fork::at(&engine.api.spec(), built.block.header.timestamp);
+    let fork = Fork::at(&api.spec(), built.block.header.timestamp);
     check_get_payload(version, fork)?;
-    built.answer(version, fork).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
+    encode_payload(&built, version, fork)
+        .map_err(|error| RpcError::new(INTERNAL, error.to_string()))
 }
 
-impl EngineApi {
+impl Engine {
     /// Hands a call to the node and waits for its answer. One that others hold up for too long is given up: the node does not
     /// begin it any more. Once begun, a payload may take as long as its execution does.
-    async fn ask<T>(&self, call: impl FnOnce(super::EngineReply<T>) -> EngineCall) -> RpcResult<T> {
+    async fn ask<T>(&self, call: impl FnOnce(EngineReply<T>) -> EngineCall) -> RpcResult<T> {
         let stopping = || EngineError::Unavailable("the node is shutting down".to_owned());
         let deadline = Instant::now() + Duration::from_millis(ENGINE_ANSWER_WAIT_MS);
-        let (reply, has_turn, answer) = super::EngineReply::new(deadline);
+        let (reply, has_turn, answer) = EngineReply::new(deadline);
         let turn = async {
-            self.calls.send(call(reply)).await.map_err(|_| stopping())?;
+            self.0.send(call(reply)).await.map_err(|_| stopping())?;
             has_turn.await.map_err(|_| stopping())
         };
         let late = || EngineError::Unavailable("earlier calls are not done yet".to_owned());

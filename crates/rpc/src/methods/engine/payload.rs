@@ -1,9 +1,6 @@
 //! Payloads to blocks and back.
 
-use super::{
-    BuiltPayload,
-    rules::{Fork, PayloadExtras},
-};
+use super::rules::{Fork, PayloadExtras};
 use alloy_consensus::{
     Block, BlockBody, EMPTY_OMMER_ROOT_HASH, Header, Transaction as _, TxEnvelope,
     proofs::{calculate_withdrawals_root, ordered_trie_root_encoded},
@@ -23,6 +20,7 @@ use alloy_rpc_types_engine::{
     ExecutionPayloadFieldV2, ExecutionPayloadV1, ExecutionPayloadV2, ExecutionPayloadV3,
     ExecutionPayloadV4,
 };
+use blockraft_api::BuiltPayload;
 use blockraft_primitives::ChainSpec;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -178,66 +176,68 @@ pub(crate) fn newest_answer(
         Fork::Osaka => 5,
         Fork::Amsterdam => 6,
     };
-    payload.answer(version, fork)
+    encode_payload(payload, version, fork)
 }
 
-impl BuiltPayload {
-    /// The answer of `engine_getPayloadV<version>`, which must be one for blocks of `fork`.
-    pub(super) fn answer(&self, version: u8, fork: Fork) -> serde_json::Result<Box<RawValue>> {
-        let (hash, block) = (self.hash, &self.block);
-        let v3 = || ExecutionPayloadEnvelopeV3 {
+/// The answer of `engine_getPayloadV<version>`, which must be one for blocks of `fork`.
+pub(super) fn encode_payload(
+    built: &BuiltPayload,
+    version: u8,
+    fork: Fork,
+) -> serde_json::Result<Box<RawValue>> {
+    let (hash, block) = (built.hash, &built.block);
+    let v3 = || ExecutionPayloadEnvelopeV3 {
+        execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
+        block_value: built.value,
+        blobs_bundle: blob_proofs(built),
+        should_override_builder: false,
+    };
+    match version {
+        1 => to_raw_value(&ExecutionPayloadV1::from_block_unchecked(hash, block)),
+        2 => to_raw_value(&ExecutionPayloadEnvelopeV2 {
+            execution_payload: if fork >= Fork::Shanghai {
+                let payload = ExecutionPayloadV2::from_block_unchecked(hash, block);
+                ExecutionPayloadFieldV2::V2(payload)
+            } else {
+                let payload = ExecutionPayloadV1::from_block_unchecked(hash, block);
+                ExecutionPayloadFieldV2::V1(payload)
+            },
+            block_value: built.value,
+        }),
+        3 => to_raw_value(&v3()),
+        4 => to_raw_value(&ExecutionPayloadEnvelopeV4 {
+            envelope_inner: v3(),
+            execution_requests: built.requests.clone(),
+        }),
+        5 => to_raw_value(&ExecutionPayloadEnvelopeV5 {
             execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
-            block_value: self.value,
-            blobs_bundle: self.blob_proofs(),
+            block_value: built.value,
+            blobs_bundle: cell_proofs(built),
             should_override_builder: false,
-        };
-        match version {
-            1 => to_raw_value(&ExecutionPayloadV1::from_block_unchecked(hash, block)),
-            2 => to_raw_value(&ExecutionPayloadEnvelopeV2 {
-                execution_payload: if fork >= Fork::Shanghai {
-                    let payload = ExecutionPayloadV2::from_block_unchecked(hash, block);
-                    ExecutionPayloadFieldV2::V2(payload)
-                } else {
-                    let payload = ExecutionPayloadV1::from_block_unchecked(hash, block);
-                    ExecutionPayloadFieldV2::V1(payload)
-                },
-                block_value: self.value,
-            }),
-            3 => to_raw_value(&v3()),
-            4 => to_raw_value(&ExecutionPayloadEnvelopeV4 {
-                envelope_inner: v3(),
-                execution_requests: self.requests.clone(),
-            }),
-            5 => to_raw_value(&ExecutionPayloadEnvelopeV5 {
-                execution_payload: ExecutionPayloadV3::from_block_unchecked(hash, block),
-                block_value: self.value,
-                blobs_bundle: self.cell_proofs(),
-                should_override_builder: false,
-                execution_requests: self.requests.clone(),
-            }),
-            _ => to_raw_value(&ExecutionPayloadEnvelopeV6 {
-                execution_payload: ExecutionPayloadV4 {
-                    payload_inner: ExecutionPayloadV3::from_block_unchecked(hash, block),
-                    block_access_list: self.access_list.clone().unwrap_or_default(),
-                    slot_number: block.header.slot_number.unwrap_or_default(),
-                },
-                block_value: self.value,
-                blobs_bundle: self.cell_proofs(),
-                should_override_builder: false,
-                execution_requests: self.requests.clone(),
-            }),
-        }
+            execution_requests: built.requests.clone(),
+        }),
+        _ => to_raw_value(&ExecutionPayloadEnvelopeV6 {
+            execution_payload: ExecutionPayloadV4 {
+                payload_inner: ExecutionPayloadV3::from_block_unchecked(hash, block),
+                block_access_list: built.access_list.clone().unwrap_or_default(),
+                slot_number: block.header.slot_number.unwrap_or_default(),
+            },
+            block_value: built.value,
+            blobs_bundle: cell_proofs(built),
+            should_override_builder: false,
+            execution_requests: built.requests.clone(),
+        }),
     }
+}
 
-    /// With one proof a blob (EIP-4844). The builder takes no other sidecars before Osaka.
-    fn blob_proofs(&self) -> BlobsBundleV1 {
-        let sidecars = self.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
-        BlobsBundleV1::new(sidecars.cloned())
-    }
+/// With one proof a blob (EIP-4844). The builder takes no other sidecars before Osaka.
+fn blob_proofs(built: &BuiltPayload) -> BlobsBundleV1 {
+    let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
+    BlobsBundleV1::new(sidecars.cloned())
+}
 
-    /// With a proof for each cell (EIP-7594). The builder takes no other sidecars from Osaka on.
-    fn cell_proofs(&self) -> BlobsBundleV2 {
-        let sidecars = self.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
-        BlobsBundleV2::new(sidecars.cloned())
-    }
+/// With a proof for each cell (EIP-7594). The builder takes no other sidecars from Osaka on.
+fn cell_proofs(built: &BuiltPayload) -> BlobsBundleV2 {
+    let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
+    BlobsBundleV2::new(sidecars.cloned())
 }

@@ -1,9 +1,10 @@
 //! Which version of a method takes which fork's blocks, and in which shape.
 
-use super::{EngineError, payload::PayloadParam};
+use super::payload::PayloadParam;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_engine::PayloadAttributes;
+use blockraft_api::EngineError;
 use blockraft_primitives::ChainSpec;
 use std::fmt;
 

@@ -4,16 +4,15 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::RpcResult,
     methods::{
-        args::Args,
         eth::{
             call::invalid_call,
-            evm::{RunError, Simulation, halt_text},
+            evm::{CallParams, RunError, Simulation, halt_text},
         },
-        registry::Registry,
+        module::{Module, Run},
     },
 };
 use alloy_primitives::U256;
-use alloy_rpc_types_eth::{AccessList, AccessListResult, TransactionRequest};
+use alloy_rpc_types_eth::{AccessList, AccessListResult};
 use blockraft_primitives::StateReader;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
@@ -21,15 +20,19 @@ use revm_inspectors::access_list::AccessListInspector;
 /// Runs that a list may take to settle; each adds what the one before made cheaper to reach.
 const ROUND_COUNT_MAX: usize = 16;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_createAccessList", 4, create_access_list);
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_createAccessList", create_access_list);
 }
 
 /// Runs the call with the list that the last run came to, until the list stays the same. A call that fails
 /// has a list too; the failure is named beside it.
-fn create_access_list(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<AccessListResult> {
-    let request: TransactionRequest = args.required(0)?;
-    let mut simulation = Simulation::prepare(api, args, cancel)?;
+fn create_access_list(
+    api: &Api,
+    (request, block, state_overrides, block_overrides): CallParams,
+    cancel: &CancelToken,
+) -> RpcResult<AccessListResult> {
+    let overrides = (state_overrides, block_overrides);
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let mut tx = simulation.transaction(request.clone())?;
     if request.nonce.is_none() {
         // The address of a contract to be created follows from it.

@@ -3,7 +3,7 @@
 use crate::{
     context::api::Api,
     error::{PRUNED_HISTORY, RESOURCE_NOT_FOUND, RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::module::{Module, Run},
 };
 use alloy_eips::{
     BlockId,
@@ -13,9 +13,9 @@ use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use alloy_rlp::Decodable;
 use serde::Serialize;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.read("eth_getBlockAccessList", 1, get);
-    registry.read("debug_getRawBlockAccessList", 1, get_raw);
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Read, "eth_getBlockAccessList", get);
+    module.add(Run::Read, "debug_getRawBlockAccessList", get_raw);
 }
 
 /// An account as `eth_getBlockAccessList` has it.
@@ -49,16 +49,15 @@ struct CodeChange {
     code: Bytes,
 }
 
-fn get(api: &Api, args: &Args) -> RpcResult<Option<Vec<AccountAccesses>>> {
-    let Some(bytes) = access_list_rlp(api, args.required(0)?)? else { return Ok(None) };
+fn get(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<AccountAccesses>>> {
+    let Some(bytes) = access_list_rlp(api, id)? else { return Ok(None) };
     let list = BlockAccessList::decode(&mut bytes.as_ref())
         .map_err(|error| RpcError::server(format!("stored block access list: {error}")))?;
     Ok(Some(list.into_iter().map(AccountAccesses::from).collect()))
 }
 
-fn get_raw(api: &Api, args: &Args) -> RpcResult<Bytes> {
-    access_list_rlp(api, args.required(0)?)?
-        .ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND, "block not found"))
+fn get_raw(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
+    access_list_rlp(api, id)?.ok_or_else(|| RpcError::new(RESOURCE_NOT_FOUND, "block not found"))
 }
 
 /// The list's RLP; `None` where there is no such block.

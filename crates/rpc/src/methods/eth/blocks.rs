@@ -4,8 +4,8 @@ use crate::{
     context::{api::Api, convert},
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        args::Args,
-        registry::{Registry, raw_json},
+        module::{Module, Run, raw_json},
+        params::{self},
     },
 };
 use alloy_consensus::{
@@ -14,31 +14,34 @@ use alloy_consensus::{
 use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718, eip4895::Withdrawals};
 use alloy_primitives::{B256, Bloom, Bytes, U64};
 use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionReceipt};
+use blockraft_api::Quantity;
 use blockraft_primitives::{SealedBlock, Transaction};
 use blockraft_protocol::SenderContent;
+use jsonrpsee::types::Params;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.block_read("eth_getBlockByNumber", 2, is_short, get_block_by_number);
-    registry.block_read("eth_getBlockByHash", 2, is_short, get_block_by_hash);
-    registry.block_read("eth_getHeaderByNumber", 1, is_short, get_header_by_number);
-    registry.block_read("eth_getHeaderByHash", 1, is_short, get_header_by_hash);
-    registry.block_read("eth_getBlockReceipts", 1, is_short, get_block_receipts);
-    registry.block_read("eth_getBlockTransactionCountByNumber", 1, is_short, transaction_count);
-    registry.block_read("eth_getBlockTransactionCountByHash", 1, is_short, transaction_count);
-    registry.read("eth_getUncleCountByBlockNumber", 1, uncle_count);
-    registry.read("eth_getUncleCountByBlockHash", 1, uncle_count);
-    registry.read("eth_getUncleByBlockNumberAndIndex", 2, get_uncle);
-    registry.read("eth_getUncleByBlockHashAndIndex", 2, get_uncle);
-    registry.read("debug_getRawHeader", 1, raw_header);
-    registry.read("debug_getRawBlock", 1, raw_block);
-    registry.read("debug_getRawReceipts", 1, raw_receipts);
+pub(crate) fn register(module: &mut Module) {
+    let short = Run::ShortReadIf(is_short);
+    module.add(short, "eth_getBlockByNumber", get_block_by_number);
+    module.add(short, "eth_getBlockByHash", get_block_by_hash);
+    module.add(short, "eth_getHeaderByNumber", get_header_by_number);
+    module.add(short, "eth_getHeaderByHash", get_header_by_hash);
+    module.add(short, "eth_getBlockReceipts", get_block_receipts);
+    let names = ["eth_getBlockTransactionCountByNumber", "eth_getBlockTransactionCountByHash"];
+    module.add(short, names, transaction_count);
+    let names = ["eth_getUncleCountByBlockNumber", "eth_getUncleCountByBlockHash"];
+    module.add(Run::Read, names, uncle_count);
+    let names = ["eth_getUncleByBlockNumberAndIndex", "eth_getUncleByBlockHashAndIndex"];
+    module.add(Run::Read, names, get_uncle);
+    module.add(Run::Read, "debug_getRawHeader", raw_header);
+    module.add(Run::Read, "debug_getRawBlock", raw_block);
+    module.add(Run::Read, "debug_getRawReceipts", raw_receipts);
 }
 
 /// Whether the block that the first argument names is read in microseconds.
-fn is_short(api: &Api, args: &Args) -> bool {
-    args.required(0).is_ok_and(|id| api.is_short(id))
+fn is_short(api: &Api, params: &Params<'_>) -> bool {
+    params::first(params).is_ok_and(|id| api.is_short(id))
 }
 
 #[derive(Serialize)]
@@ -50,18 +53,22 @@ enum BlockAnswer {
     Pending(Value),
 }
 
-fn get_block_by_number(api: &Api, args: &Args) -> RpcResult<Option<BlockAnswer>> {
-    let tag: BlockNumberOrTag = args.required(0)?;
-    let full = args.optional(1)?.unwrap_or(false);
+fn get_block_by_number(
+    api: &Api,
+    (tag, full): (BlockNumberOrTag, Option<bool>),
+) -> RpcResult<Option<BlockAnswer>> {
+    let full = full.unwrap_or(false);
     if tag == BlockNumberOrTag::Pending {
         return Ok(Some(BlockAnswer::Pending(pending_block(api, full)?)));
     }
     sealed_block(api, tag.into(), full)
 }
 
-fn get_block_by_hash(api: &Api, args: &Args) -> RpcResult<Option<BlockAnswer>> {
-    let hash: B256 = args.required(0)?;
-    sealed_block(api, hash.into(), args.optional(1)?.unwrap_or(false))
+fn get_block_by_hash(
+    api: &Api,
+    (hash, full): (B256, Option<bool>),
+) -> RpcResult<Option<BlockAnswer>> {
+    sealed_block(api, hash.into(), full.unwrap_or(false))
 }
 
 fn sealed_block(api: &Api, id: BlockId, full: bool) -> RpcResult<Option<BlockAnswer>> {
@@ -81,8 +88,7 @@ fn sealed_block(api: &Api, id: BlockId, full: bool) -> RpcResult<Option<BlockAns
     Ok(Some(BlockAnswer::WithHashes(json)))
 }
 
-fn get_header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
-    let tag: BlockNumberOrTag = args.required(0)?;
+fn get_header_by_number(api: &Api, (tag,): (BlockNumberOrTag,)) -> RpcResult<Option<Value>> {
     if tag == BlockNumberOrTag::Pending {
         let mut header = pending_block(api, false)?;
         if let Some(fields) = header.as_object_mut() {
@@ -96,38 +102,32 @@ fn get_header_by_number(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
 /// Fields that a block has and a header does not.
 const BODY_FIELDS: [&str; 4] = ["transactions", "uncles", "withdrawals", "size"];
 
-fn get_header_by_hash(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
-    let hash: B256 = args.required(0)?;
+fn get_header_by_hash(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Value>> {
     api.header(hash.into())?.map(|header| json(&convert::header(&header))).transpose()
 }
 
-fn get_block_receipts(api: &Api, args: &Args) -> RpcResult<Option<Vec<TransactionReceipt>>> {
-    let id: BlockId = args.required(0)?;
+fn get_block_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<TransactionReceipt>>> {
     if id == BlockId::pending() {
         return Ok(Some(Vec::new()));
     }
     Ok(api.block(id)?.map(|block| convert::receipts(&api.spec(), &block)))
 }
 
-fn transaction_count(api: &Api, args: &Args) -> RpcResult<Option<U64>> {
-    let id: BlockId = args.required(0)?;
+fn transaction_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
     if id == BlockId::pending() {
         return Ok(Some(U64::from(pending_transactions(api).len())));
     }
     Ok(api.block(id)?.map(|block| U64::from(block.transactions.len())))
 }
 
-fn uncle_count(api: &Api, args: &Args) -> RpcResult<Option<U64>> {
-    let id: BlockId = args.required(0)?;
+fn uncle_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
     if id == BlockId::pending() {
         return Ok(Some(U64::ZERO));
     }
     Ok(api.block(id)?.map(|block| U64::from(block.ommers.len())))
 }
 
-fn get_uncle(api: &Api, args: &Args) -> RpcResult<Option<Value>> {
-    let id: BlockId = args.required(0)?;
-    let index = args.quantity(1)?;
+fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult<Option<Value>> {
     if id == BlockId::pending() {
         return Ok(None);
     }
@@ -196,18 +196,18 @@ fn pending_transactions(api: &Api) -> Vec<Transaction> {
     taken
 }
 
-fn raw_header(api: &Api, args: &Args) -> RpcResult<Bytes> {
-    let header = api.header(args.required(0)?)?.ok_or_else(RpcError::header_not_found)?;
+fn raw_header(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
+    let header = api.header(id)?.ok_or_else(RpcError::header_not_found)?;
     Ok(alloy_rlp::encode(header.inner()).into())
 }
 
-fn raw_block(api: &Api, args: &Args) -> RpcResult<Bytes> {
-    let block = api.block(args.required(0)?)?.ok_or_else(|| RpcError::server("block not found"))?;
+fn raw_block(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
+    let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     Ok(block.rlp().into())
 }
 
-fn raw_receipts(api: &Api, args: &Args) -> RpcResult<Vec<Bytes>> {
-    let block = api.block(args.required(0)?)?.ok_or_else(|| RpcError::server("block not found"))?;
+fn raw_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Vec<Bytes>> {
+    let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let indices = 0..block.receipts.len();
     Ok(indices.map(|i| convert::consensus_receipt(&block, i).encoded_2718().into()).collect())
 }

@@ -5,25 +5,27 @@ use crate::{
     error::{RpcError, RpcResult},
     methods::{
         activity::ConsoleLogs,
-        args::Args,
-        eth::evm::{RunError, Simulation, halt_text},
-        registry::Registry,
+        eth::evm::{CallParams, RunError, Simulation, halt_text},
+        module::{Module, Run},
     },
 };
 use alloy_primitives::Bytes;
-use alloy_rpc_types_eth::TransactionRequest;
 use revm::context::{
     TxEnv,
     result::{ExecutionResult, InvalidTransaction},
 };
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_call", 4, call);
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_call", call);
 }
 
-fn call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Bytes> {
-    let request: TransactionRequest = args.required(0)?;
-    let mut simulation = Simulation::prepare(api, args, cancel)?;
+fn call(
+    api: &Api,
+    (request, block, state_overrides, block_overrides): CallParams,
+    cancel: &CancelToken,
+) -> RpcResult<Bytes> {
+    let overrides = (state_overrides, block_overrides);
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let tx = simulation.transaction(request)?;
     let mut watching = (ConsoleLogs::default(), simulation.stopper());
     let ran = match api.activity.is_some() {

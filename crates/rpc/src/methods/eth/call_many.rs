@@ -4,9 +4,9 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     methods::{
-        args::Args,
         eth::evm::{RunError, Simulation, halt_text},
-        registry::Registry,
+        module::{Module, Run},
+        params::Ignored,
         trace::state_inside_block,
     },
 };
@@ -20,8 +20,8 @@ use revm::{
     context::{TxEnv, result::ExecutionResult},
 };
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_callMany", 4, call_many);
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_callMany", call_many);
 }
 
 /// Bundles of calls, and the state that they begin with.
@@ -31,14 +31,14 @@ pub(crate) struct Bundles<'a> {
 }
 
 impl<'a> Bundles<'a> {
-    /// Arguments 0 (the bundles) and 1 (block, and the place in it; behind all its transactions where none is named).
+    /// `context` names the block and the position in it; the default is after its last transaction.
     pub(crate) fn prepare(
         api: &Api,
-        args: &Args,
+        bundles: Vec<Bundle>,
+        context: Option<StateContext>,
         overrides: (Option<StateOverride>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        let bundles: Vec<Bundle> = args.required(0)?;
         let count: usize = bundles.iter().map(|bundle| bundle.transactions.len()).sum();
         if count == 0 {
             return Err(RpcError::invalid_params("bundles are empty."));
@@ -47,7 +47,7 @@ impl<'a> Bundles<'a> {
             let text = format!("too many calls: {count} > {RPC_SIMULATED_CALL_COUNT_MAX}");
             return Err(RpcError::new(REQUEST_TOO_LARGE, text));
         }
-        let context: StateContext = args.optional(1)?.unwrap_or_default();
+        let context = context.unwrap_or_default();
         let block = context.block_number.unwrap_or_default();
         let simulation = match context.transaction_index {
             Some(TransactionIndex::Index(index)) => {
@@ -82,9 +82,17 @@ impl<'a> Bundles<'a> {
     }
 }
 
-fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<EthCallResponse>>> {
-    let overrides = (args.optional(2)?, None);
-    Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
+fn call_many(
+    api: &Api,
+    (bundles, context, overrides, _): (
+        Vec<Bundle>,
+        Option<StateContext>,
+        Option<StateOverride>,
+        Ignored,
+    ),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<Vec<EthCallResponse>>> {
+    Bundles::prepare(api, bundles, context, (overrides, None), cancel)?.run(|simulation, tx| {
         let mut stopper = simulation.stopper();
         let failed = |text| EthCallResponse { value: None, error: Some(text) };
         let ran = match simulation.run_with(tx.clone(), &mut stopper) {

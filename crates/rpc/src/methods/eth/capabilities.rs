@@ -1,11 +1,14 @@
 //! `eth_capabilities`: what a router may ask this node for.
 
-use crate::{context::api::Api, methods::registry::Registry};
+use crate::{
+    context::api::Api,
+    methods::module::{Module, Run},
+};
 use alloy_primitives::{B256, U64};
 use serde::Serialize;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("eth_capabilities", 0, |api, _| Ok(capabilities(api)));
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "eth_capabilities", |api, ()| Ok(capabilities(api)));
 }
 
 #[derive(Debug, Serialize)]

@@ -1,22 +1,49 @@
 //! What chain this is and how far it is.
 
-use crate::{methods::registry::Registry, pages::health::SyncProgress};
+use crate::{
+    context::api::Api,
+    methods::module::{Module, Run},
+};
 use alloy_primitives::U64;
+use serde::Serialize;
 use serde_json::json;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("eth_chainId", 0, |api, _| Ok(U64::from(api.spec().chain_id)));
-    registry.quick("eth_blockNumber", 0, |api, _| Ok(U64::from(api.store.settled_head_number())));
-    registry.quick("eth_syncing", 0, |api, _| {
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "eth_chainId", |api, ()| Ok(U64::from(api.spec().chain_id)));
+    module.add(Run::Inline, "eth_blockNumber", |api, ()| {
+        Ok(U64::from(api.store.settled_head_number()))
+    });
+    module.add(Run::Inline, "eth_syncing", |api, ()| {
         Ok(SyncProgress::of(api).map_or_else(|| json!(false), |progress| json!(progress)))
     });
     // Clients keep their keys, except for those of a development chain.
-    registry.quick("eth_accounts", 0, |api, _| Ok(api.accounts()));
-    registry.quick("eth_coinbase", 0, |api, _| Ok(api.next_options().fee_recipient));
+    module.add(Run::Inline, "eth_accounts", |api, ()| Ok(api.accounts()));
+    module.add(Run::Inline, "eth_coinbase", |api, ()| Ok(api.next_options().fee_recipient));
     // Libraries that read `false` never wait for a receipt.
-    registry.quick("eth_mining", 0, |api, _| {
+    module.add(Run::Inline, "eth_mining", |api, ()| {
         Ok(!api.store.genesis().options.engine && api.cluster.borrow().leader.is_some())
     });
     // eth/68, the last version of the wire protocol that has receipts and headers as here.
-    registry.quick("eth_protocolVersion", 0, |_, _| Ok(U64::from(68)));
+    module.add(Run::Inline, "eth_protocolVersion", |_, ()| Ok(U64::from(68)));
+}
+
+/// The result of `eth_syncing` while this node may lack blocks.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct SyncProgress {
+    starting_block: U64,
+    current_block: U64,
+    highest_block: U64,
+}
+
+impl SyncProgress {
+    /// `None` where the node has what its leader has.
+    pub(crate) fn of(api: &Api) -> Option<Self> {
+        let current = api.store.head_number();
+        api.cluster().syncing.map(|syncing| Self {
+            starting_block: U64::from(syncing.starting_block),
+            current_block: U64::from(current),
+            highest_block: U64::from(syncing.highest_block.max(current)),
+        })
+    }
 }

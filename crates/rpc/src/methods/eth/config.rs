@@ -1,6 +1,9 @@
 //! Which forks are in force and which one comes next (EIP-7910).
 
-use crate::{context::api::Api, methods::registry::Registry};
+use crate::{
+    context::api::Api,
+    methods::module::{Module, Run},
+};
 use alloy_consensus::Header;
 use alloy_eips::{eip2124::ForkHash, eip7910::SystemContract};
 use alloy_hardforks::{EthereumHardfork as Fork, EthereumHardforks, ForkCondition};
@@ -55,8 +58,8 @@ struct BlobSchedule {
     base_fee_update_fraction: u64,
 }
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("eth_config", 0, |api, _| Ok(config(api)));
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Inline, "eth_config", |api, ()| Ok(config(api)));
 }
 
 fn config(api: &Api) -> Config {

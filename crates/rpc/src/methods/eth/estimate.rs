@@ -4,9 +4,8 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        args::Args,
-        eth::evm::{RunError, Simulation, fee_cap, halt_text},
-        registry::Registry,
+        eth::evm::{CallParams, RunError, Simulation, fee_cap, halt_text},
+        module::{Module, Run},
     },
 };
 use alloy_eips::{BlockId, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
@@ -28,18 +27,21 @@ const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 /// Gas that a call with value hands on for free (EIP-150).
 const CALL_STIPEND: u64 = 2_300;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_estimateGas", 4, estimate_gas);
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_estimateGas", estimate_gas);
 }
 
-pub(crate) fn estimate_gas(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<U64> {
-    let request: TransactionRequest = args.required(0)?;
-    let block = match args.block(1)? {
+pub(crate) fn estimate_gas(
+    api: &Api,
+    (request, block, state_overrides, block_overrides): CallParams,
+    cancel: &CancelToken,
+) -> RpcResult<U64> {
+    let block = match block.unwrap_or_default() {
         // The transaction will be in the next block, whose time clients may have set.
         block if block == BlockId::latest() && api.development.is_some() => BlockId::pending(),
         block => block,
     };
-    let overrides = (args.optional(2)?, args.optional(3)?);
+    let overrides = (state_overrides, block_overrides);
     let mut simulation = Simulation::at(api, block, overrides, cancel)?;
     if block == BlockId::latest()
         && let Some(next) =

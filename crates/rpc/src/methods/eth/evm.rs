@@ -6,7 +6,6 @@ use crate::{
         workers::{CancelToken, timeout_error},
     },
     error::{INTERNAL, RpcError, RpcResult},
-    methods::args::Args,
 };
 use alloy_eips::BlockId;
 use alloy_evm::{
@@ -38,6 +37,10 @@ use revm::{
 /// The state that calls run on, with what they read cached.
 pub(crate) type CallState = CacheDB<StateDatabase<StateView>>;
 
+/// The parameters of `eth_call` and its kin: the call, its block, and overrides of the state and of the block.
+pub(crate) type CallParams =
+    (TransactionRequest, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
+
 /// A state, a block environment and the overrides of one request.
 pub(crate) struct Simulation<'a> {
     pub(crate) state: CallState,
@@ -56,11 +59,6 @@ pub(crate) enum RunError {
 }
 
 impl<'a> Simulation<'a> {
-    /// The state at the block named by argument 1, with the overrides of arguments 2 and 3.
-    pub(crate) fn prepare(api: &Api, args: &Args, cancel: &'a CancelToken) -> RpcResult<Self> {
-        Self::at(api, args.block(1)?, (args.optional(2)?, args.optional(3)?), cancel)
-    }
-
     /// The state at a block, with overrides of it and of the block.
     pub(crate) fn at(
         api: &Api,

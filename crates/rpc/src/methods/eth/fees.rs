@@ -3,12 +3,13 @@
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::module::{Module, Run},
 };
 use alloy_consensus::{Header, Transaction as _};
 use alloy_eips::{BlockNumberOrTag, eip1559::BaseFeeParams};
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::FeeHistory;
+use blockraft_api::Quantity;
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{SealedBlock, limits::RPC_FEE_HISTORY_BLOCK_COUNT_MAX};
 
@@ -23,15 +24,16 @@ const TIP_DEFAULT: u128 = 1;
 /// Percentiles of one `eth_feeHistory` (geth: 100).
 const PERCENTILE_COUNT_MAX: usize = 100;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.read("eth_gasPrice", 0, |api, _| {
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Read, "eth_gasPrice", |api, ()| {
         let base_fee = u128::from(api.next_base_fee().unwrap_or(0));
         Ok(U256::from(base_fee + api.suggested_tip()?))
     });
-    registry.read("eth_maxPriorityFeePerGas", 0, |api, _| Ok(U256::from(api.suggested_tip()?)));
-    registry.quick("eth_baseFee", 0, |api, _| Ok(api.next_base_fee().map(U256::from)));
-    registry.quick("eth_blobBaseFee", 0, |api, _| Ok(U256::from(api.blob_base_fee())));
-    registry.read("eth_feeHistory", 3, fee_history);
+    module
+        .add(Run::Read, "eth_maxPriorityFeePerGas", |api, ()| Ok(U256::from(api.suggested_tip()?)));
+    module.add(Run::Inline, "eth_baseFee", |api, ()| Ok(api.next_base_fee().map(U256::from)));
+    module.add(Run::Inline, "eth_blobBaseFee", |api, ()| Ok(U256::from(api.blob_base_fee())));
+    module.add(Run::Read, "eth_feeHistory", fee_history);
 }
 
 impl Api {
@@ -87,7 +89,7 @@ impl Api {
         let (head, options) = (self.store.head(), self.next_options());
         let controls = &self.store.development().controls;
         let timestamp = self.development.as_ref().map_or(head.timestamp, |development| {
-            controls.timestamp((development.clock)(), &head, head.timestamp)
+            controls.timestamp(development.now_ms(), &head, head.timestamp)
         });
         let attributes = BlockAttributes {
             timestamp,
@@ -114,10 +116,11 @@ fn tip(block: &SealedBlock, index: usize) -> Option<u128> {
     block.transactions[index].effective_tip_per_gas(block.header.base_fee_per_gas.unwrap_or(0))
 }
 
-fn fee_history(api: &Api, args: &Args) -> RpcResult<FeeHistory> {
-    let block_count = args.quantity(0)?;
-    let newest: BlockNumberOrTag = args.required(1)?;
-    let percentiles: Vec<f64> = args.optional(2)?.unwrap_or_default();
+fn fee_history(
+    api: &Api,
+    (Quantity(block_count), newest, percentiles): (Quantity, BlockNumberOrTag, Option<Vec<f64>>),
+) -> RpcResult<FeeHistory> {
+    let percentiles = percentiles.unwrap_or_default();
     check_percentiles(&percentiles)?;
     if block_count == 0 {
         return Ok(FeeHistory::default());

@@ -7,7 +7,7 @@ use crate::{
         workers::{CancelToken, read_timeout_error},
     },
     error::{RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::module::{Module, Run},
 };
 use alloy_primitives::{Address, B256};
 use alloy_rpc_types_eth::{Filter, FilterBlockOption, Log};
@@ -23,9 +23,9 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::ops::RangeInclusive;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.long_read("eth_getLogs", 1, |api, args, cancel| {
-        api.logs(&LogFilter::required(args, 0)?, cancel)
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
+        api.logs(&filter.checked()?, cancel)
     });
 }
 
@@ -47,10 +47,9 @@ impl<'de> Deserialize<'de> for LogFilter {
 }
 
 impl LogFilter {
-    /// The argument at `index`, checked for size and sense; `None` where it is absent.
-    pub(crate) fn argument(args: &Args, index: usize) -> RpcResult<Option<Self>> {
-        let wanted: Option<Self> = args.optional(index)?;
-        let Some(Self { filter, .. }) = &wanted else { return Ok(None) };
+    /// Returns the filter if it is within the limits and its range is in order.
+    pub(crate) fn checked(self) -> RpcResult<Self> {
+        let filter = &self.filter;
         let longest = filter.topics.iter().map(|topic| topic.len()).max().unwrap_or(0);
         if longest.max(filter.address.len()) > RPC_FILTER_ITEM_COUNT_MAX {
             let text = format!(
@@ -62,12 +61,7 @@ impl LogFilter {
         if range.is_some_and(|(from, to)| from > to) {
             return Err(reversed_range());
         }
-        Ok(wanted)
-    }
-
-    /// Likewise, where it must be there.
-    pub(crate) fn required(args: &Args, index: usize) -> RpcResult<Self> {
-        Self::argument(args, index)?.ok_or_else(|| RpcError::missing_argument(index))
+        Ok(self)
     }
 
     /// The blocks that it names.

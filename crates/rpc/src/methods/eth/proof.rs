@@ -3,27 +3,34 @@
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{args::Args, eth::state::parse_slot, registry::Registry},
+    methods::{
+        eth::state::parse_slot,
+        module::{Module, Run},
+        params::FreeText,
+    },
 };
+use alloy_eips::BlockId;
 use alloy_primitives::{Address, U256};
 use alloy_rpc_types_eth::{EIP1186AccountProofResponse, EIP1186StorageProof};
 use alloy_serde::JsonStorageKey;
 use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_getProof", 3, |api, args, _| get_proof(api, args));
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::Call, "eth_getProof", get_proof);
 }
 
-fn get_proof(api: &Api, args: &Args) -> RpcResult<EIP1186AccountProofResponse> {
-    let address: Address = args.required(0)?;
-    let texts: Vec<String> = args.free_text(1)?;
+fn get_proof(
+    api: &Api,
+    (address, FreeText(texts), block): (Address, FreeText<Vec<String>>, Option<BlockId>),
+) -> RpcResult<EIP1186AccountProofResponse> {
     if texts.len() > RPC_PROOF_KEY_COUNT_MAX {
         let text = format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})");
         return Err(RpcError::invalid_params(text));
     }
     let slots: Vec<U256> = texts.iter().map(|text| parse_slot(text)).collect::<RpcResult<_>>()?;
-    let block = api.header(args.block(2)?)?.ok_or_else(RpcError::header_not_found)?.number;
-    let proof = (api.proofs)(block, address, slots)?;
+    let block =
+        api.header(block.unwrap_or_default())?.ok_or_else(RpcError::header_not_found)?.number;
+    let proof = api.backend.prove(block, address, &slots)?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof
         .slots

@@ -10,9 +10,9 @@ mod simulator;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::module::{Module, Run},
 };
-use alloy_eips::eip4895::Withdrawals;
+use alloy_eips::{BlockId, eip4895::Withdrawals};
 use alloy_rpc_types_eth::{
     BlockOverrides, TransactionRequest, simulate::SimulatedBlock, state::StateOverride,
 };
@@ -24,8 +24,8 @@ use simulator::Simulator;
 
 pub(crate) use changes::changes;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.call("eth_simulateV1", 2, simulate);
+pub(crate) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_simulateV1", simulate);
 }
 
 /// The parameters of `eth_simulateV1`.
@@ -64,10 +64,14 @@ struct HeaderOverrides {
     withdrawals: Option<Withdrawals>,
 }
 
-fn simulate(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<SimulatedBlock>> {
-    let Payload { block_state_calls: blocks, options } = args.required(0)?;
+fn simulate(
+    api: &Api,
+    (payload, block): (Payload, Option<BlockId>),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<SimulatedBlock>> {
+    let Payload { block_state_calls: blocks, options } = payload;
     check_size(&blocks)?;
-    let base = api.state(args.block(1)?)?;
+    let base = api.state(block.unwrap_or_default())?;
     let blocks = plan::plan(&base.header, blocks)?;
     let mut simulator = Simulator::new(api, base, options, cancel);
     blocks.into_iter().map(|block| simulator.run(block)).collect()

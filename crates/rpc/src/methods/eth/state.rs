@@ -3,7 +3,10 @@
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::{
+        module::{Module, Run},
+        params::FreeText,
+    },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
@@ -15,25 +18,26 @@ use std::collections::BTreeMap;
 /// Slots of one `eth_getStorageValues` (geth: 1024).
 const STORAGE_VALUE_COUNT_MAX: usize = 1024;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.short_read("eth_getBalance", 2, get_balance);
-    registry.short_read("eth_getTransactionCount", 2, get_transaction_count);
-    registry.short_read("eth_getCode", 2, get_code);
-    registry.short_read("eth_getStorageAt", 3, get_storage_at);
-    registry.read("eth_getStorageValues", 2, get_storage_values);
-    registry.read("eth_getAccount", 2, get_account);
-    registry.read("eth_getAccountInfo", 2, get_account_info);
+pub(crate) fn register(module: &mut Module) {
+    module.add(Run::ShortRead, "eth_getBalance", get_balance);
+    module.add(Run::ShortRead, "eth_getTransactionCount", get_transaction_count);
+    module.add(Run::ShortRead, "eth_getCode", get_code);
+    module.add(Run::ShortRead, "eth_getStorageAt", get_storage_at);
+    module.add(Run::Read, "eth_getStorageValues", get_storage_values);
+    module.add(Run::Read, "eth_getAccount", get_account);
+    module.add(Run::Read, "eth_getAccountInfo", get_account_info);
 }
 
-fn get_balance(api: &Api, args: &Args) -> RpcResult<U256> {
-    let address: Address = args.required(0)?;
-    let state = api.state(args.block(1)?)?;
+fn get_balance(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<U256> {
+    let state = api.state(block.unwrap_or_default())?;
     Ok(state.view.account(address)?.unwrap_or_default().balance)
 }
 
-fn get_transaction_count(api: &Api, args: &Args) -> RpcResult<U64> {
-    let address: Address = args.required(0)?;
-    let block = args.block(1)?;
+fn get_transaction_count(
+    api: &Api,
+    (address, block): (Address, Option<BlockId>),
+) -> RpcResult<U64> {
+    let block = block.unwrap_or_default();
     if block == BlockId::pending() {
         return api.pending_nonce(address).map(U64::from);
     }
@@ -52,9 +56,8 @@ impl Api {
     }
 }
 
-fn get_code(api: &Api, args: &Args) -> RpcResult<Bytes> {
-    let address: Address = args.required(0)?;
-    let state = api.state(args.block(1)?)?;
+fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<Bytes> {
+    let state = api.state(block.unwrap_or_default())?;
     match state.view.account(address)? {
         Some(account) if account.has_code() => Ok(state.view.code(account.code_hash)?),
         _ => Ok(Bytes::new()),
@@ -62,14 +65,16 @@ fn get_code(api: &Api, args: &Args) -> RpcResult<Bytes> {
 }
 
 /// The account as the state trie holds it; `None` where there is none.
-fn get_account(api: &Api, args: &Args) -> RpcResult<Option<TrieAccount>> {
-    let address: Address = args.required(0)?;
-    let state = api.state(args.block(1)?)?;
+fn get_account(
+    api: &Api,
+    (address, block): (Address, Option<BlockId>),
+) -> RpcResult<Option<TrieAccount>> {
+    let state = api.state(block.unwrap_or_default())?;
     if state.view.account(address)?.is_none() {
         return Ok(None);
     }
     let AccountProof { account, storage_root, .. } =
-        (api.proofs)(state.header.number, address, Vec::new())?;
+        api.backend.prove(state.header.number, address, &[])?;
     let Account { nonce, balance, code_hash } = account.unwrap_or_default();
     Ok(Some(TrieAccount { nonce: U64::from(nonce), balance, code_hash, storage_root }))
 }
@@ -83,23 +88,29 @@ struct TrieAccount {
     code_hash: B256,
 }
 
-fn get_account_info(api: &Api, args: &Args) -> RpcResult<AccountInfo> {
-    let address: Address = args.required(0)?;
-    let state = api.state(args.block(1)?)?;
+fn get_account_info(
+    api: &Api,
+    (address, block): (Address, Option<BlockId>),
+) -> RpcResult<AccountInfo> {
+    let state = api.state(block.unwrap_or_default())?;
     let account = state.view.account(address)?.unwrap_or_default();
     let code = if account.has_code() { state.view.code(account.code_hash)? } else { Bytes::new() };
     Ok(AccountInfo { balance: account.balance, nonce: account.nonce, code })
 }
 
-fn get_storage_at(api: &Api, args: &Args) -> RpcResult<B256> {
-    let address: Address = args.required(0)?;
-    let slot = parse_slot(&args.free_text::<String>(1)?)?;
-    let state = api.state(args.block(2)?)?;
+fn get_storage_at(
+    api: &Api,
+    (address, FreeText(slot), block): (Address, FreeText<String>, Option<BlockId>),
+) -> RpcResult<B256> {
+    let slot = parse_slot(&slot)?;
+    let state = api.state(block.unwrap_or_default())?;
     Ok(state.view.storage(address, slot)?.into())
 }
 
-fn get_storage_values(api: &Api, args: &Args) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
-    let request: BTreeMap<Address, Vec<String>> = args.free_text(0)?;
+fn get_storage_values(
+    api: &Api,
+    (FreeText(request), block): (FreeText<BTreeMap<Address, Vec<String>>>, Option<BlockId>),
+) -> RpcResult<BTreeMap<Address, Vec<B256>>> {
     let slot_count: usize = request.values().map(Vec::len).sum();
     if slot_count == 0 {
         return Err(RpcError::invalid_params("empty request"));
@@ -108,7 +119,7 @@ fn get_storage_values(api: &Api, args: &Args) -> RpcResult<BTreeMap<Address, Vec
         let text = format!("too many slots (max {STORAGE_VALUE_COUNT_MAX})");
         return Err(RpcError::invalid_params(text));
     }
-    let state = api.state(args.block(1)?)?;
+    let state = api.state(block.unwrap_or_default())?;
     let mut values = BTreeMap::new();
     for (address, slots) in request {
         let read = |slot: &String| Ok(state.view.storage(address, parse_slot(slot)?)?.into());

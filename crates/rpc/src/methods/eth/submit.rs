@@ -1,14 +1,14 @@
 //! Sending transactions. An answer with a hash means: the transaction is in a committed log entry.
 
 use crate::{
-    HeadChange, Role, Submission, SubmitError, Verdict,
     context::api::Api,
     error::{RpcError, RpcResult, SYNC_NOT_READY, SYNC_TIMEOUT},
-    methods::{args::Args, registry::Registry},
+    methods::module::Module,
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes, map::B256Set};
 use alloy_rpc_types_eth::TransactionReceipt;
+use blockraft_api::{HeadChange, Quantity, Role, Submission, SubmitError, Verdict};
 use blockraft_primitives::limits::{RPC_SYNC_TIMEOUT_DEFAULT_MS, RPC_SYNC_TIMEOUT_MAX_MS};
 use blockraft_protocol::hash_of;
 use std::{sync::Arc, time::Duration};
@@ -18,11 +18,12 @@ use tokio::sync::{
     oneshot, watch,
 };
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.wait("eth_sendRawTransaction", 1, |api, args| async move {
-        Ok(api.submit(args.required(0)?).await?)
-    });
-    registry.wait("eth_sendRawTransactionSync", 2, send_sync);
+pub(crate) const SEND_RAW: &str = "eth_sendRawTransaction";
+pub(crate) const SEND_RAW_SYNC: &str = "eth_sendRawTransactionSync";
+
+pub(crate) fn register(module: &mut Module) {
+    module.add_async(SEND_RAW, |api, (raw,): (Bytes,)| async move { Ok(api.submit(raw).await?) });
+    module.add_async(SEND_RAW_SYNC, send_sync);
 }
 
 impl Api {
@@ -38,7 +39,7 @@ impl Api {
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         let verdicts = self.admit_all(raw).await;
         // A test suite that has turned mining off looks at the pool next.
-        if self.development.as_ref().is_some_and(|development| (development.pace)().on_demand) {
+        if self.development.as_ref().is_some_and(|development| development.pace().on_demand) {
             self.wait_for_pool(&verdicts).await;
         }
         self.wait_for_inclusion(verdicts).await
@@ -51,7 +52,7 @@ impl Api {
         if !is_leader && verdicts.iter().flatten().any(is_missing) {
             let timeout = Duration::from_millis(RPC_SYNC_TIMEOUT_DEFAULT_MS);
             // The transactions are committed even if this member stays behind.
-            let _ = tokio::time::timeout(timeout, (self.barrier)()).await;
+            let _ = tokio::time::timeout(timeout, self.backend.read_barrier()).await;
         }
     }
 
@@ -64,7 +65,7 @@ impl Api {
         if let Some(development) = self.development.as_ref().filter(|_| self.makes_instant_blocks())
         {
             let admitted = verdicts.iter().filter_map(|verdict| verdict.as_ref().ok().copied());
-            let wait = self.wait_for_blocks(admitted.collect(), development.progress.clone());
+            let wait = self.wait_for_blocks(admitted.collect(), development.progress());
             // What is not in a block by then is in the pool.
             let _ =
                 tokio::time::timeout(Duration::from_millis(RPC_SYNC_TIMEOUT_MAX_MS), wait).await;
@@ -122,9 +123,11 @@ impl Api {
 }
 
 /// EIP-7966. A change of leader does not end the wait, which only looks at blocks.
-async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
-    let raw: Bytes = args.required(0)?;
-    let wait_ms = sync_timeout_ms(&args)?;
+async fn send_sync(
+    api: Arc<Api>,
+    (raw, timeout): (Bytes, Option<Quantity>),
+) -> RpcResult<TransactionReceipt> {
+    let wait_ms = sync_timeout_ms(timeout);
     let raw_hash = hash_of(&raw);
     let hash = match api.submit(raw).await {
         Ok(hash) => hash,
@@ -136,10 +139,10 @@ async fn send_sync(api: Arc<Api>, args: Args) -> RpcResult<TransactionReceipt> {
     receipt_within(&api, hash, wait_ms).await
 }
 
-/// The second argument of the methods that answer with a receipt.
-pub(crate) fn sync_timeout_ms(args: &Args) -> RpcResult<u64> {
-    let asked_ms = args.optional_quantity(1)?.filter(|ms| *ms > 0);
-    Ok(asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS))
+/// Returns how long a method that responds with a receipt waits for it.
+pub(crate) fn sync_timeout_ms(asked: Option<Quantity>) -> u64 {
+    let asked_ms = asked.map(u64::from).filter(|ms| *ms > 0);
+    asked_ms.unwrap_or(RPC_SYNC_TIMEOUT_DEFAULT_MS).min(RPC_SYNC_TIMEOUT_MAX_MS)
 }
 
 /// The receipt of an admitted transaction, or EIP-7966's error if it is in no block after `wait_ms`.

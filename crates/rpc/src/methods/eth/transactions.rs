@@ -3,35 +3,40 @@
 use crate::{
     context::{api::Api, convert},
     error::RpcResult,
-    methods::{args::Args, registry::Registry},
+    methods::{
+        module::{Module, Run},
+        params::{self},
+    },
 };
 use alloy_consensus::Transaction as _;
 use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rpc_types_eth::{Transaction as RpcTransaction, TransactionReceipt};
+use blockraft_api::Quantity;
 use blockraft_primitives::SealedBlock;
+use jsonrpsee::types::Params;
 use std::sync::Arc;
 
-pub(crate) fn register(registry: &mut Registry) {
-    registry.block_read("eth_getTransactionByHash", 1, is_in_short_block, |api, args| {
-        api.transaction_by_hash(&args.required(0)?)
+pub(crate) fn register(module: &mut Module) {
+    let short = Run::ShortReadIf(is_in_short_block);
+    module.add(short, "eth_getTransactionByHash", |api, (hash,): (B256,)| {
+        api.transaction_by_hash(&hash)
     });
-    registry.read("eth_getTransactionByBlockHashAndIndex", 2, by_index);
-    registry.read("eth_getTransactionByBlockNumberAndIndex", 2, by_index);
-    registry.read("eth_getTransactionBySenderAndNonce", 2, by_sender_and_nonce);
-    registry.read("eth_pendingTransactions", 0, |api, _| Ok(pending_transactions(api)));
-    registry.block_read("eth_getTransactionReceipt", 1, is_in_short_block, |api, args| {
-        api.receipt(&args.required(0)?)
-    });
-    registry.read("eth_getRawTransactionByHash", 1, |api, args| raw(api, &args.required(0)?));
-    registry.read("eth_getRawTransactionByBlockHashAndIndex", 2, raw_at);
-    registry.read("eth_getRawTransactionByBlockNumberAndIndex", 2, raw_at);
-    registry.read("debug_getRawTransaction", 1, |api, args| raw(api, &args.required(0)?));
+    module.add(short, "eth_getTransactionReceipt", |api, (hash,): (B256,)| api.receipt(&hash));
+    let names =
+        ["eth_getTransactionByBlockHashAndIndex", "eth_getTransactionByBlockNumberAndIndex"];
+    module.add(Run::Read, names, by_index);
+    module.add(Run::Read, "eth_getTransactionBySenderAndNonce", by_sender_and_nonce);
+    module.add(Run::Read, "eth_pendingTransactions", |api, ()| Ok(pending_transactions(api)));
+    module.add(Run::Read, ["eth_getRawTransactionByHash", "debug_getRawTransaction"], raw);
+    let names =
+        ["eth_getRawTransactionByBlockHashAndIndex", "eth_getRawTransactionByBlockNumberAndIndex"];
+    module.add(Run::Read, names, raw_at);
 }
 
 /// Whether the block of the transaction that the first argument names is short, or there is none.
-fn is_in_short_block(api: &Api, args: &Args) -> bool {
-    let location = args.required(0).and_then(|hash| Ok(api.store.transaction(&hash)?));
+fn is_in_short_block(api: &Api, params: &Params<'_>) -> bool {
+    let location = params::first(params).and_then(|hash| Ok(api.store.transaction(&hash)?));
     location.is_ok_and(|location| location.is_none_or(|at| api.is_short(at.block.into())))
 }
 
@@ -60,21 +65,24 @@ impl Api {
     }
 }
 
-/// Block number or hash, and index.
-fn at(api: &Api, args: &Args) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
-    let block: BlockId = args.required(0)?;
-    let index = args.quantity(1)?;
+/// Returns the block and the index, if the block has a transaction there.
+fn at(
+    api: &Api,
+    (block, Quantity(index)): (BlockId, Quantity),
+) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
     let Some(block) = api.block(block)? else { return Ok(None) };
     let index = usize::try_from(index).ok().filter(|i| *i < block.transactions.len());
     Ok(index.map(|index| (block, index)))
 }
 
-fn by_index(api: &Api, args: &Args) -> RpcResult<Option<RpcTransaction>> {
-    Ok(at(api, args)?.map(|(block, index)| convert::transaction(&block, index)))
+fn by_index(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<RpcTransaction>> {
+    Ok(at(api, position)?.map(|(block, index)| convert::transaction(&block, index)))
 }
 
-fn by_sender_and_nonce(api: &Api, args: &Args) -> RpcResult<Option<RpcTransaction>> {
-    let (sender, nonce): (Address, _) = (args.required(0)?, args.quantity(1)?);
+fn by_sender_and_nonce(
+    api: &Api,
+    (sender, Quantity(nonce)): (Address, Quantity),
+) -> RpcResult<Option<RpcTransaction>> {
     let content = api.pool.read().content_from(sender);
     if let Some((block, index)) = api.locate_by_nonce(sender, nonce)? {
         return Ok(Some(convert::transaction(&block, index)));
@@ -90,14 +98,14 @@ fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
     executable.map(convert::pending_transaction).collect()
 }
 
-fn raw(api: &Api, hash: &B256) -> RpcResult<Option<Bytes>> {
-    let pooled = api.pool.read().by_hash(hash).map(|(_, tx)| tx.encoded_2718().into());
-    match api.locate(hash)? {
+fn raw(api: &Api, (hash,): (B256,)) -> RpcResult<Option<Bytes>> {
+    let pooled = api.pool.read().by_hash(&hash).map(|(_, tx)| tx.encoded_2718().into());
+    match api.locate(&hash)? {
         Some((block, index)) => Ok(Some(block.transactions[index].encoded_2718().into())),
         None => Ok(pooled),
     }
 }
 
-fn raw_at(api: &Api, args: &Args) -> RpcResult<Option<Bytes>> {
-    Ok(at(api, args)?.map(|(block, index)| block.transactions[index].encoded_2718().into()))
+fn raw_at(api: &Api, position: (BlockId, Quantity)) -> RpcResult<Option<Bytes>> {
+    Ok(at(api, position)?.map(|(block, index)| block.transactions[index].encoded_2718().into()))
 }

@@ -12,29 +12,38 @@ use crate::{
         workers::{CancelToken, timeout_error},
     },
     error::{RpcError, RpcResult},
-    methods::{args::Args, eth::simulate::changes, registry::Registry},
+    methods::{
+        eth::simulate::changes,
+        module::{Module, Run},
+        params::Ignored,
+    },
 };
 use alloy_consensus::{Block, Sealable, TxEnvelope};
 use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::Decodable;
+use alloy_rpc_types_trace::geth::GethDebugTracingOptions;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{SealedBlock, limits::RPC_TRACE_FILTER_COUNT_MAX};
 use revm::DatabaseCommit;
-use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, de::Error as _};
+use serde_json::Value;
 use std::{collections::BTreeSet, sync::Arc};
 
-pub(super) fn register(registry: &mut Registry) {
-    registry.call("debug_traceBlock", 2, trace_given_block);
-    registry.call("debug_intermediateRoots", 2, intermediate_roots);
-    registry.call("debug_getModifiedAccountsByNumber", 2, modified_accounts);
-    registry.call("debug_getModifiedAccountsByHash", 2, modified_accounts);
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "debug_traceBlock", trace_given_block);
+    module.add_cancellable(Run::Call, "debug_intermediateRoots", intermediate_roots);
+    let names = ["debug_getModifiedAccountsByNumber", "debug_getModifiedAccountsByHash"];
+    module.add_cancellable(Run::Call, names, modified_accounts);
 }
 
 /// A block's RLP; its parent must be in the chain.
-fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
-    let raw: Bytes = args.required(0)?;
+fn trace_given_block(
+    api: &Api,
+    (raw, options): (Bytes, Option<GethDebugTracingOptions>),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<NamedTrace>> {
     let invalid = |error: &dyn std::fmt::Display| {
         RpcError::server(format!("could not decode block: {error}"))
     };
@@ -53,12 +62,15 @@ fn trace_given_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<
         ommers: block.body.ommers,
         withdrawals: block.body.withdrawals,
     };
-    trace_transactions(api, &Arc::new(block), args.optional(1)?.unwrap_or_default(), cancel)
+    trace_transactions(api, &Arc::new(block), options.unwrap_or_default(), cancel)
 }
 
 /// The state root after each transaction.
-fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<B256>> {
-    let hash: B256 = args.required(0)?;
+fn intermediate_roots(
+    api: &Api,
+    (hash, _): (B256, Ignored),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<B256>> {
     let block = api.block(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
     if block.number() == 0 {
@@ -74,24 +86,40 @@ fn intermediate_roots(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult
         if cancel.is_set() {
             return Err(timeout_error());
         }
-        roots.push((api.roots)(block.number() - 1, &changes(&simulation.state, keeps_empty))?);
+        roots.push(
+            api.backend.state_root(block.number() - 1, &changes(&simulation.state, keeps_empty))?,
+        );
     }
     Ok(roots)
 }
 
+/// A block id, or a decimal number, which geth accepts here.
+struct NumberOrId(BlockId);
+
+impl<'de> Deserialize<'de> for NumberOrId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(deserializer)?;
+        let id = value
+            .as_u64()
+            .map_or_else(|| BlockId::deserialize(value.clone()), |number| Ok(number.into()));
+        id.map(Self).map_err(D::Error::custom)
+    }
+}
+
 /// Accounts that changed after the first block up to the second; those of the first block alone where there is no
 /// second.
-fn modified_accounts(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<BTreeSet<Address>> {
-    let number = |index: usize| {
-        // geth takes plain numbers here.
-        let id =
-            args.required::<u64>(index).map(BlockId::from).or_else(|_| args.required(index))?;
+fn modified_accounts(
+    api: &Api,
+    (first, last): (NumberOrId, Option<NumberOrId>),
+    cancel: &CancelToken,
+) -> RpcResult<BTreeSet<Address>> {
+    let number = |index: usize, NumberOrId(id)| {
         let number = api.known_number(id)?;
         number.ok_or_else(|| RpcError::server(format!("block {index} not found")))
     };
-    let first = number(0)?;
-    let (from, to) = match args.optional::<IgnoredAny>(1)? {
-        Some(_) => (first + 1, number(1)?),
+    let first = number(0, first)?;
+    let (from, to) = match last {
+        Some(last) => (first + 1, number(1, last)?),
         None => (first, first),
     };
     if from > to {

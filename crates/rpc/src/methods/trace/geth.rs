@@ -11,14 +11,13 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        args::Args,
         eth::{call_many::Bundles, evm::Simulation},
-        registry::{Registry, raw_json},
+        module::{Module, Run, raw_json},
     },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::B256;
-use alloy_rpc_types_eth::TransactionRequest;
+use alloy_rpc_types_eth::{Bundle, StateContext, TransactionRequest};
 use alloy_rpc_types_trace::geth::{
     FlatCallConfig, GethDebugBuiltInTracerType as BuiltIn, GethDebugTracerType,
     GethDebugTracingCallOptions, GethDebugTracingOptions, GethTrace,
@@ -37,12 +36,15 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use std::{collections::BTreeMap, sync::Arc};
 
-pub(super) fn register(registry: &mut Registry) {
-    registry.call("debug_traceTransaction", 2, trace_transaction);
-    registry.call("debug_traceBlockByNumber", 2, trace_block);
-    registry.call("debug_traceBlockByHash", 2, trace_block);
-    registry.call("debug_traceCall", 3, trace_call);
-    registry.call("debug_traceCallMany", 3, trace_call_many);
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "debug_traceTransaction", trace_transaction);
+    module.add_cancellable(
+        Run::Call,
+        ["debug_traceBlockByNumber", "debug_traceBlockByHash"],
+        trace_block,
+    );
+    module.add_cancellable(Run::Call, "debug_traceCall", trace_call);
+    module.add_cancellable(Run::Call, "debug_traceCallMany", trace_call_many);
 }
 
 /// A trace as its client gets it.
@@ -56,20 +58,27 @@ pub(super) struct NamedTrace {
     result: Trace,
 }
 
-fn trace_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
-    let located = api.locate(&args.required(0)?)?;
+fn trace_transaction(
+    api: &Api,
+    (hash, options): (B256, Option<GethDebugTracingOptions>),
+    cancel: &CancelToken,
+) -> RpcResult<Trace> {
+    let located = api.locate(&hash)?;
     let (block, index) = located.ok_or_else(|| RpcError::server("transaction not found"))?;
-    let options = args.optional(1)?.unwrap_or_default();
+    let options = options.unwrap_or_default();
     let mut simulation = state_before_transaction(api, &block, index, cancel)?;
     let position = TxPosition::new(&block, index, block.first_log_index(index));
     let tx = env_of(&block.transactions[index]);
     Ok(trace(&mut simulation, tx, position, options, &mut TraceBudget::with_scripts(api))?.0)
 }
 
-fn trace_block(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<NamedTrace>> {
-    let id: BlockId = args.required(0)?;
+fn trace_block(
+    api: &Api,
+    (id, options): (BlockId, Option<GethDebugTracingOptions>),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<NamedTrace>> {
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    trace_transactions(api, &block, args.optional(1)?.unwrap_or_default(), cancel)
+    trace_transactions(api, &block, options.unwrap_or_default(), cancel)
 }
 
 /// A trace for each transaction of a block, which need not be in the chain: its parent is.
@@ -94,11 +103,18 @@ pub(super) fn trace_transactions(
     Ok(traces)
 }
 
-fn trace_call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> {
-    let request: TransactionRequest = args.required(0)?;
-    let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
+fn trace_call(
+    api: &Api,
+    (request, block, options): (
+        TransactionRequest,
+        Option<BlockId>,
+        Option<GethDebugTracingCallOptions>,
+    ),
+    cancel: &CancelToken,
+) -> RpcResult<Trace> {
+    let options = options.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
-    let block = args.block(1)?;
+    let block = block.unwrap_or_default();
     let mut simulation = match options.tx_index {
         Some(index) => state_inside_block(api, block, index as usize, overrides, cancel)?,
         None => Simulation::at(api, block, overrides, cancel)?,
@@ -116,11 +132,19 @@ fn trace_call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Trace> 
 }
 
 /// Each call finds what those before it left; one list of traces for each bundle.
-fn trace_call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Vec<Trace>>> {
-    let options: GethDebugTracingCallOptions = args.optional(2)?.unwrap_or_default();
+fn trace_call_many(
+    api: &Api,
+    (bundles, context, options): (
+        Vec<Bundle>,
+        Option<StateContext>,
+        Option<GethDebugTracingCallOptions>,
+    ),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<Vec<Trace>>> {
+    let options = options.unwrap_or_default();
     let overrides = (options.state_overrides, options.block_overrides);
     let mut room = TraceBudget::with_scripts(api);
-    Bundles::prepare(api, args, overrides, cancel)?.run(|simulation, tx| {
+    Bundles::prepare(api, bundles, context, overrides, cancel)?.run(|simulation, tx| {
         let options = options.tracing_options.clone();
         let (trace, ran) = trace(simulation, tx, TxPosition::default(), options, &mut room)?;
         simulation.state.commit(ran.state);

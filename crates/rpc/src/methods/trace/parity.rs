@@ -8,15 +8,15 @@ use crate::{
     },
     error::{RpcError, RpcResult},
     methods::{
-        args::{Args, decode_transaction},
         eth::{evm::Simulation, logs::check_range},
-        registry::Registry,
+        module::{Module, Run},
+        params::decode_transaction,
     },
 };
-use alloy_eips::{BlockNumHash, BlockNumberOrTag};
+use alloy_eips::{BlockId, BlockNumHash, BlockNumberOrTag};
 use alloy_evm::block::calc::{base_block_reward, block_reward, ommer_reward};
-use alloy_primitives::{Address, B256, U256, map::HashSet};
-use alloy_rpc_types_eth::{Index, TransactionRequest};
+use alloy_primitives::{Address, B256, Bytes, U256, map::HashSet};
+use alloy_rpc_types_eth::{BlockOverrides, Index, TransactionRequest, state::StateOverride};
 use alloy_rpc_types_trace::{
     filter::TraceFilter,
     parity::{
@@ -31,21 +31,21 @@ use serde::Deserialize;
 
 type Types = HashSet<TraceType>;
 
-pub(super) fn register(registry: &mut Registry) {
-    registry.call("trace_transaction", 1, |api, args, cancel| {
-        calls_of_transaction(api, &args.required(0)?, cancel)
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "trace_transaction", |api, (hash,): (B256,), cancel| {
+        calls_of_transaction(api, &hash, cancel)
     });
-    registry.call("trace_get", 2, get);
-    registry.call("trace_block", 1, |api, args, cancel| {
-        let block = api.block(args.required(0)?)?;
+    module.add_cancellable(Run::Call, "trace_get", get);
+    module.add_cancellable(Run::Call, "trace_block", |api, (id,): (BlockId,), cancel| {
+        let block = api.block(id)?;
         block.map(|block| calls_of_block(api, &block, cancel)).transpose()
     });
-    registry.call("trace_filter", 1, filter);
-    registry.call("trace_replayTransaction", 2, replay_transaction);
-    registry.call("trace_replayBlockTransactions", 2, replay_block);
-    registry.call("trace_call", 5, call);
-    registry.call("trace_callMany", 2, call_many);
-    registry.call("trace_rawTransaction", 3, raw_transaction);
+    module.add_cancellable(Run::Call, "trace_filter", filter);
+    module.add_cancellable(Run::Call, "trace_replayTransaction", replay_transaction);
+    module.add_cancellable(Run::Call, "trace_replayBlockTransactions", replay_block);
+    module.add_cancellable(Run::Call, "trace_call", call);
+    module.add_cancellable(Run::Call, "trace_callMany", call_many);
+    module.add_cancellable(Run::Call, "trace_rawTransaction", raw_transaction);
 }
 
 /// The calls of a transaction; `None` if no block includes it.
@@ -62,12 +62,11 @@ pub(crate) fn calls_of_transaction(
 /// One call of a transaction, by its place among the calls of each that is above it.
 fn get(
     api: &Api,
-    args: &Args,
+    (hash, place): (B256, Vec<Index>),
     cancel: &CancelToken,
 ) -> RpcResult<Option<LocalizedTransactionTrace>> {
-    let place: Vec<Index> = args.required(1)?;
     let place: Vec<usize> = place.into_iter().map(usize::from).collect();
-    let calls = calls_of_transaction(api, &args.required(0)?, cancel)?.unwrap_or_default();
+    let calls = calls_of_transaction(api, &hash, cancel)?.unwrap_or_default();
     Ok(calls.into_iter().find(|call| call.trace.trace_address == place))
 }
 
@@ -100,10 +99,10 @@ fn number(api: &Api, block: Option<NumberOrTag>, head: u64) -> u64 {
 /// Looks through the blocks until there are enough calls or the time of a call is over.
 fn filter(
     api: &Api,
-    args: &Args,
+    (filter,): (Filter,),
     cancel: &CancelToken,
 ) -> RpcResult<Vec<LocalizedTransactionTrace>> {
-    let Filter { from_block, to_block, rest: filter } = args.required(0)?;
+    let Filter { from_block, to_block, rest: filter } = filter;
     let head = api.store.head_number();
     let (from, to) = (number(api, from_block, head), number(api, to_block, head));
     check_range(from, to, head)?;
@@ -135,10 +134,9 @@ fn filter(
 
 fn replay_transaction(
     api: &Api,
-    args: &Args,
+    (transaction_hash, types): (B256, Types),
     cancel: &CancelToken,
 ) -> RpcResult<Option<TraceResultsWithTransactionHash>> {
-    let (transaction_hash, types) = (args.required(0)?, args.required(1)?);
     let Some((block, index)) = api.locate(&transaction_hash)? else { return Ok(None) };
     let full_trace = replay_one(api, &block, index, &types, cancel)?;
     Ok(Some(TraceResultsWithTransactionHash { full_trace, transaction_hash }))
@@ -146,11 +144,10 @@ fn replay_transaction(
 
 fn replay_block(
     api: &Api,
-    args: &Args,
+    (id, types): (BlockId, Types),
     cancel: &CancelToken,
 ) -> RpcResult<Option<Vec<TraceResultsWithTransactionHash>>> {
-    let types = args.required(1)?;
-    let Some(block) = api.block(args.required(0)?)? else { return Ok(None) };
+    let Some(block) = api.block(id)? else { return Ok(None) };
     let results = replay(api, &block, &types, cancel)?;
     let hashes = block.transactions.iter().map(|tx| *tx.tx_hash());
     let named = results.into_iter().zip(hashes).map(|(full_trace, transaction_hash)| {
@@ -159,18 +156,30 @@ fn replay_block(
     Ok(Some(named.collect()))
 }
 
-fn call(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
-    let (request, types): (TransactionRequest, Types) = (args.required(0)?, args.required(1)?);
-    let overrides = (args.optional(3)?, args.optional(4)?);
-    let mut simulation = Simulation::at(api, args.block(2)?, overrides, cancel)?;
+fn call(
+    api: &Api,
+    (request, types, block, state_overrides, block_overrides): (
+        TransactionRequest,
+        Types,
+        Option<BlockId>,
+        Option<StateOverride>,
+        Option<BlockOverrides>,
+    ),
+    cancel: &CancelToken,
+) -> RpcResult<TraceResults> {
+    let overrides = (state_overrides, block_overrides);
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
     let tx = simulation.transaction(request)?;
     Ok(trace(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
 /// Each call finds what those before it left.
-fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<TraceResults>> {
-    let calls: Vec<(TransactionRequest, Types)> = args.required(0)?;
-    let mut simulation = Simulation::at(api, args.block(1)?, (None, None), cancel)?;
+fn call_many(
+    api: &Api,
+    (calls, block): (Vec<(TransactionRequest, Types)>, Option<BlockId>),
+    cancel: &CancelToken,
+) -> RpcResult<Vec<TraceResults>> {
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
     let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
     let env = simulation.env.clone();
     for (request, types) in calls {
@@ -185,10 +194,14 @@ fn call_many(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Vec<Trac
 }
 
 /// A signed transaction that is not sent.
-fn raw_transaction(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<TraceResults> {
-    let tx = decode_transaction(&args.required(0)?)?;
-    let mut simulation = Simulation::at(api, args.block(2)?, (None, None), cancel)?;
-    Ok(trace(&mut simulation, &env_of(&tx), &args.required(1)?, &mut TraceBudget::default())?.0)
+fn raw_transaction(
+    api: &Api,
+    (raw, types, block): (Bytes, Types, Option<BlockId>),
+    cancel: &CancelToken,
+) -> RpcResult<TraceResults> {
+    let tx = decode_transaction(&raw)?;
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), (None, None), cancel)?;
+    Ok(trace(&mut simulation, &env_of(&tx), &types, &mut TraceBudget::default())?.0)
 }
 
 /// All calls of a block, and the rewards for it.

@@ -7,11 +7,15 @@ use crate::{
         workers::{CancelToken, timeout_error},
     },
     error::{RpcError, RpcResult},
-    methods::{args::Args, registry::Registry},
+    methods::{
+        module::{Module, Run},
+        params::Ignored,
+    },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
 use base64::{Engine, engine::general_purpose::STANDARD};
+use blockraft_api::Quantity;
 use blockraft_primitives::{StateReader, limits::RPC_STATE_RANGE_COUNT_MAX};
 use blockraft_storage::NamedSlot;
 use revm::database::AccountState;
@@ -22,11 +26,12 @@ use std::collections::BTreeMap;
 /// Accounts of one `debug_accountRange` (geth: 256).
 const ACCOUNT_COUNT_MAX: usize = 256;
 
-pub(super) fn register(registry: &mut Registry) {
-    registry.call("debug_storageRangeAt", 5, storage_range_at);
-    registry.call("debug_accountRange", 6, account_range);
-    registry
-        .read("debug_codeByHash", 2, |api, args| Ok(api.store.code(&args.required::<B256>(0)?)?));
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "debug_storageRangeAt", storage_range_at);
+    module.add_cancellable(Run::Call, "debug_accountRange", account_range);
+    module.add(Run::Read, "debug_codeByHash", |api, (hash, _): (B256, Ignored)| {
+        Ok(api.store.code(&hash)?)
+    });
 }
 
 #[derive(Debug, Serialize)]
@@ -45,11 +50,20 @@ struct Slot {
 }
 
 /// A contract's slots before one of a block's transactions.
-fn storage_range_at(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<StorageRange> {
-    let (hash, address): (B256, Address) = (args.required(0)?, args.required(2)?);
-    let index = usize::try_from(args.quantity(1)?).unwrap_or(usize::MAX);
-    let from = first_key(&args.required(3)?);
-    let most = (args.quantity(4)? as usize).min(RPC_STATE_RANGE_COUNT_MAX);
+fn storage_range_at(
+    api: &Api,
+    (hash, Quantity(index), address, start, Quantity(most)): (
+        B256,
+        Quantity,
+        Address,
+        Bytes,
+        Quantity,
+    ),
+    cancel: &CancelToken,
+) -> RpcResult<StorageRange> {
+    let index = usize::try_from(index).unwrap_or(usize::MAX);
+    let from = first_key(&start);
+    let most = (most as usize).min(RPC_STATE_RANGE_COUNT_MAX);
     let block = api.header(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
     let simulation = state_inside_block(api, hash.into(), index, (None, None), cancel)?;
@@ -79,17 +93,23 @@ fn storage_range_at(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<S
     Ok(StorageRange { storage: slots.into_iter().take(most).map(slot).collect(), next_key })
 }
 
+/// Block, first key, count, whether to omit code, whether to omit storage, and geth's `incompletes`.
+type AccountRangeParams =
+    (BlockId, Option<Bytes>, Option<Quantity>, Option<bool>, Option<bool>, Ignored);
+
 /// Accounts after a block, in geth's form: balances in decimal digits, roots and stored values without `0x`.
-fn account_range(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Value> {
-    let id: BlockId = args.required(0)?;
+fn account_range(
+    api: &Api,
+    (id, start, most, no_code, no_storage, _): AccountRangeParams,
+    cancel: &CancelToken,
+) -> RpcResult<Value> {
     let header = api.header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    let from = first_key(&args.optional(1)?.unwrap_or_default());
-    let most = match args.optional_quantity(2)? {
+    let from = first_key(&start.unwrap_or_default());
+    let most = match most.map(u64::from) {
         None | Some(0) => ACCOUNT_COUNT_MAX,
         Some(most) => (most as usize).min(ACCOUNT_COUNT_MAX),
     };
-    let without = |index| args.optional::<bool>(index).map(Option::unwrap_or_default);
-    let (no_code, no_storage) = (without(3)?, without(4)?);
+    let (no_code, no_storage) = (no_code.unwrap_or(false), no_storage.unwrap_or(false));
     let number = persist_through(api, header.number)?;
     let view = api.state(id)?.view;
     let found = api.store.accounts_at(&from, number, most + 1)?;
@@ -100,7 +120,7 @@ fn account_range(api: &Api, args: &Args, cancel: &CancelToken) -> RpcResult<Valu
             return Err(timeout_error());
         }
         let (address, account) = (found.address, found.account);
-        let root = (api.proofs)(number, address, Vec::new())?.storage_root;
+        let root = api.backend.prove(number, address, &[])?.storage_root;
         let mut shown = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,

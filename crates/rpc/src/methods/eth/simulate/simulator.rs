@@ -180,7 +180,7 @@ impl<'a> Simulator<'a> {
     fn state_root(&self, number: u64) -> RpcResult<B256> {
         let keeps_empty = !self.api.spec().is_spurious_dragon_active_at_block(number);
         let changes = changes(&self.simulation.state, keeps_empty);
-        Ok((self.api.roots)(self.base, &changes)?)
+        Ok(self.api.backend.state_root(self.base, &changes)?)
     }
 
     fn call(

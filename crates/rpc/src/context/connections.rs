@@ -1,6 +1,5 @@
 //! The connections of one port: how many there are, the bytes that wait in memory for each, and which of them give way.
 
-use super::body::LONG_BYTES;
 use blockraft_primitives::limits::{RPC_CONNECTION_BYTES_MAX, RPC_WAITING_BYTES_MAX};
 use hyper::upgrade::OnUpgrade;
 use metrics::{counter, gauge};
@@ -16,6 +15,8 @@ use std::{
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
+/// Size from which a request or response counts against the memory budget, bytes.
+pub(crate) const LONG_BYTES: usize = 64 * 1024;
 /// A client that leaves what waits for it untouched for this long gives way when memory is needed.
 const STALLED: Duration = Duration::from_secs(2);
 /// How long an answer may wait for memory. Stalled clients have given way by then.

@@ -1,12 +1,11 @@
 //! The whole cluster at work, as one node sees it and as its members tell (`blockraft_clusterReport`, `blockraft_txTimelines`):
 //! what the live page and `blockraft top` show.
 
-use crate::{NodeStatus, TxTimeline, context::api::Api, methods::registry::Registry};
+use crate::NodeStatus;
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
-use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 /// The answer of `blockraft_clusterReport`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -203,20 +202,4 @@ impl ClusterReport {
             ..*self
         }
     }
-}
-
-/// The cluster now.
-pub type ReportSource = dyn Fn() -> BoxFuture<'static, Arc<ClusterReport>> + Send + Sync;
-
-/// A transaction's hash to what each member saw of it.
-pub type AllTimelinesSource = dyn Fn(B256) -> BoxFuture<'static, Vec<TxTimeline>> + Send + Sync;
-
-pub(crate) fn register(registry: &mut Registry) {
-    registry.wait("blockraft_clusterReport", 1, |api: Arc<Api>, args| async move {
-        let sequence = args.optional_quantity(0)?.unwrap_or_default();
-        Ok((api.reports)().await.with_blocks_after(sequence))
-    });
-    registry.wait("blockraft_txTimelines", 1, |api: Arc<Api>, args| async move {
-        Ok((api.all_timelines)(args.required(0)?).await)
-    });
 }

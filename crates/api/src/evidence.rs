@@ -1,6 +1,5 @@
 //! Members that contradicted each other (`blockraft_evidence`).
 
-use crate::methods::registry::Registry;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -31,11 +30,4 @@ pub struct DisagreementAnswer {
     pub node: NodeId,
     /// The outcomes as it encoded them.
     pub outcomes: Bytes,
-}
-
-/// The disagreements that this node has found as leader since it started, the latest last.
-pub type EvidenceSource = dyn Fn() -> Vec<Disagreement> + Send + Sync;
-
-pub(crate) fn register(registry: &mut Registry) {
-    registry.quick("blockraft_evidence", 0, |api, _| Ok((api.evidence)()));
 }

@@ -1,13 +1,7 @@
 //! When a transaction passed the stages of its way (`blockraft_txTimeline`).
 
-use crate::{
-    context::api::Api,
-    error::RpcResult,
-    methods::{args::Args, registry::Registry},
-};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
-use blockraft_storage::StorageError;
 use serde::{Deserialize, Serialize};
 
 /// Microseconds after the first stage that the node saw; `None` where it did not look on.
@@ -57,15 +51,4 @@ pub struct TxTimeline {
     pub start_unix_micros: u64,
     /// The stages.
     pub stages: StageTimes,
-}
-
-/// A transaction's hash to what the node saw of it.
-pub type TimelineSource = dyn Fn(B256) -> Result<Option<TxTimeline>, StorageError> + Send + Sync;
-
-pub(crate) fn register(registry: &mut Registry) {
-    registry.read("blockraft_txTimeline", 1, timeline);
-}
-
-fn timeline(api: &Api, args: &Args) -> RpcResult<Option<TxTimeline>> {
-    Ok((api.timelines)(args.required::<B256>(0)?)?)
 }

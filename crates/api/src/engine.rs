@@ -1,6 +1,5 @@
-//! What the Engine API asks of the node.
+//! Calls of the Engine API, from the RPC server to the node's engine task.
 
-use super::EngineError;
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::{
     eip7594::BlobTransactionSidecarVariant, eip7685::Requests, eip7928::BlockAccessList,
@@ -23,8 +22,8 @@ pub struct EngineReply<T> {
 }
 
 impl<T> EngineReply<T> {
-    /// With what tells the client that the call has its turn, and what brings the answer.
-    pub(super) fn new(
+    /// Creates a reply with two receivers: one is notified when the call begins, the other gets its result.
+    pub fn new(
         deadline: Instant,
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
         let ((turn, has_turn), (answer, answered)) = (oneshot::channel(), oneshot::channel());
@@ -85,4 +84,36 @@ pub struct BuiltPayload {
     pub value: U256,
     /// RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
+}
+
+/// Why a call of the Engine API has no answer. Invalid payloads are an answer, not an error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EngineError {
+    /// No build process has this id.
+    #[error("Unknown payload")]
+    UnknownPayload,
+    /// Safe or final blocks that are not on the head's branch.
+    #[error("Invalid forkchoice state")]
+    InvalidForkchoice(String),
+    /// Attributes that no block on the head can have.
+    #[error("Invalid payload attributes")]
+    InvalidAttributes(String),
+    /// More bodies than one call may ask for, or a payload that the log cannot carry.
+    #[error("Too large request")]
+    TooLarge(String),
+    /// The method is not for blocks of this fork.
+    #[error("Unsupported fork")]
+    UnsupportedFork(String),
+    /// The branch forks off too far below the head.
+    #[error("Too deep reorg")]
+    TooDeepReorg(String),
+    /// Arguments that do not have the shape that this version of the method has.
+    #[error("Invalid parameters")]
+    InvalidParams(String),
+    /// The cluster has no leader now, or lost it: the call may be sent again.
+    #[error("Server error")]
+    Unavailable(String),
+    /// The node's own fault.
+    #[error("Internal error")]
+    Internal(String),
 }

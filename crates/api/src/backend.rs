@@ -1,0 +1,137 @@
+//! The node as its RPC server sees it.
+
+use crate::{
+    BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement, Submission,
+    TxTimeline, async_trait,
+};
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_primitives::{
+    AccountProof, ClusterOptions, SealedBlock, StateDiff, StateError, Transaction,
+};
+use blockraft_protocol::Pool;
+use blockraft_storage::{StorageError, Store};
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, fmt, sync::Arc};
+use tokio::sync::{broadcast, mpsc, watch};
+
+/// The shared state and channels of a node, and its [`Backend`] for everything that needs the node's own code.
+#[derive(Clone)]
+pub struct RpcContext {
+    /// Visible blocks and state.
+    pub store: Store,
+    /// The replicated pool; the node is its only writer.
+    pub pool: Arc<RwLock<Pool>>,
+    /// Takes raw transactions; the node's gateway task holds the receiver.
+    pub submissions: mpsc::Sender<Submission>,
+    /// One message for each block that became visible or was unwound, in order.
+    pub heads: broadcast::Sender<HeadChange>,
+    /// Transactions that became executable, one message for each applied `Admit` entry.
+    pub pending: broadcast::Sender<Arc<[Transaction]>>,
+    /// This node's view of the cluster.
+    pub cluster: watch::Receiver<ClusterStatus>,
+    /// Proofs, reports and calls to other members.
+    pub backend: Arc<dyn Backend>,
+    /// `None` unless this is a development chain.
+    pub development: Option<Arc<dyn DevelopmentBackend>>,
+}
+
+impl fmt::Debug for RpcContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RpcContext").finish_non_exhaustive()
+    }
+}
+
+/// Services of the node that RPC methods call. Methods that are documented as blocking are called on worker threads.
+#[async_trait]
+pub trait Backend: Send + Sync {
+    /// Returns the options of the next block, as this node would build it.
+    fn next_block_options(&self) -> ClusterOptions;
+
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking.
+    fn prove(
+        &self,
+        block: u64,
+        address: Address,
+        slots: &[U256],
+    ) -> Result<AccountProof, ProofError>;
+
+    /// Returns the state root that `changes` would give on top of a block's state. Blocking.
+    fn state_root(&self, block: u64, changes: &StateDiff) -> Result<B256, ProofError>;
+
+    /// Returns the execution witness of a block other than the genesis. Blocking.
+    fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, ProofError>;
+
+    /// Returns the stage times that this node recorded for a transaction. Blocking.
+    fn timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;
+
+    /// Returns the payloads that this node found invalid.
+    fn bad_blocks(&self) -> &BadBlocks;
+
+    /// Returns the disagreements that this node found as leader since it started, oldest first.
+    fn evidence(&self) -> Vec<Disagreement>;
+
+    /// Collects the reports of all members.
+    async fn cluster_report(&self) -> Arc<ClusterReport>;
+
+    /// Collects the stage times that each member recorded for a transaction.
+    async fn all_timelines(&self, transaction: B256) -> Vec<TxTimeline>;
+
+    /// Waits until this node has applied everything that was committed before the call. The error is a text for the client.
+    async fn read_barrier(&self) -> Result<(), String>;
+
+    /// Forwards a JSON-RPC request to the member with this number; `None` if it does not respond.
+    async fn forward(&self, member: u64, request: String) -> Option<String>;
+}
+
+/// The receiving side of [`Backend::forward`], which the RPC server implements.
+#[async_trait]
+pub trait ForwardedCalls: fmt::Debug + Send + Sync {
+    /// Returns the response to a JSON-RPC request; `None` if members do not forward its method.
+    async fn answer(&self, request: &str) -> Option<String>;
+}
+
+/// A change of the chain's head.
+#[derive(Clone, Debug)]
+pub enum HeadChange {
+    /// A block became visible.
+    Added(Arc<SealedBlock>),
+    /// The last block was unwound, by a consensus client or a test method.
+    Removed(Arc<SealedBlock>),
+    /// A snapshot brought several blocks at once, all of which can be read.
+    Jumped {
+        /// The last block that was visible before.
+        from: u64,
+        /// The last block that came with it.
+        to: u64,
+    },
+}
+
+/// Why there is no proof.
+#[derive(Debug, thiserror::Error)]
+pub enum ProofError {
+    /// The block lies too far back for the trie to be unwound to it.
+    #[error("proofs of block {requested} are not available, the oldest is {oldest}")]
+    TooOld {
+        /// The block asked for.
+        requested: u64,
+        /// The oldest block that can be proven now.
+        oldest: u64,
+    },
+    /// The state could not be read.
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
+/// The part of the parent's state and of the chain that a block needs, in reth's form.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecutionWitness {
+    /// RLP of nodes of the account trie and of storage tries.
+    pub state: BTreeSet<Bytes>,
+    /// The code that the block reads.
+    pub codes: BTreeSet<Bytes>,
+    /// The addresses that it reads, each followed by its slots; not hashed.
+    pub keys: Vec<Bytes>,
+    /// RLP of the headers from the oldest one that `BLOCKHASH` asks for up to the parent.
+    pub headers: Vec<Bytes>,
+}

@@ -1,0 +1,25 @@
+//! Payloads that a member checked and found invalid.
+
+use alloy_consensus::{Block, TxEnvelope};
+use blockraft_primitives::limits::RPC_BAD_BLOCK_COUNT_MAX;
+use parking_lot::Mutex;
+use std::{collections::VecDeque, sync::Arc};
+
+/// The last invalid blocks since the node started, newest first. The Engine API's task writes it, the RPC server reads it.
+#[derive(Debug, Default)]
+pub struct BadBlocks(Mutex<VecDeque<Arc<Block<TxEnvelope>>>>);
+
+impl BadBlocks {
+    /// Adds a block, and evicts the oldest one beyond the limit.
+    pub fn insert(&self, block: Block<TxEnvelope>) {
+        let mut blocks = self.0.lock();
+        blocks.retain(|known| known.header != block.header);
+        blocks.push_front(Arc::new(block));
+        blocks.truncate(RPC_BAD_BLOCK_COUNT_MAX);
+    }
+
+    /// Returns the blocks, newest first.
+    pub fn list(&self) -> Vec<Arc<Block<TxEnvelope>>> {
+        self.0.lock().iter().cloned().collect()
+    }
+}

@@ -1,0 +1,29 @@
+//! The `blockraft` namespace.
+
+use crate::{ClusterReport, Disagreement, NodeStatus, Quantity, TxTimeline};
+use alloy_primitives::B256;
+use jsonrpsee::{core::RpcResult, proc_macros::rpc};
+
+/// Methods that describe a node and its cluster.
+#[rpc(server, client, namespace = "blockraft")]
+pub trait BlockraftApi {
+    /// Returns this node's view of the cluster, its head and the size of its pool.
+    #[method(name = "status")]
+    fn status(&self) -> RpcResult<NodeStatus>;
+
+    /// Returns the reports of all members, with the recent blocks whose sequence number is above `after`.
+    #[method(name = "clusterReport")]
+    async fn cluster_report(&self, after: Option<Quantity>) -> RpcResult<ClusterReport>;
+
+    /// Returns the stage times that this node recorded for a transaction.
+    #[method(name = "txTimeline")]
+    async fn tx_timeline(&self, hash: B256) -> RpcResult<Option<TxTimeline>>;
+
+    /// Returns the stage times that each member recorded for a transaction.
+    #[method(name = "txTimelines")]
+    async fn tx_timelines(&self, hash: B256) -> RpcResult<Vec<TxTimeline>>;
+
+    /// Returns the disagreements between members that this node found as leader.
+    #[method(name = "evidence")]
+    fn evidence(&self) -> RpcResult<Vec<Disagreement>>;
+}

@@ -1,0 +1,38 @@
+//! The interface between a node and its RPC server: the types that both use, and the traits that the node implements.
+//!
+//! **Door**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server calls it. Programs that query a node
+//! use [`BlockraftApiClient`].
+//!
+//! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the other's internals. The JSON
+//! of its types is a public format: fields are added, never renamed.
+
+mod backend;
+mod bad_blocks;
+mod blockraft;
+mod development;
+mod engine;
+mod evidence;
+mod quantity;
+mod report;
+mod status;
+mod submit;
+mod timeline;
+
+pub use alloy_rpc_types_engine::{
+    ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
+};
+pub use backend::{Backend, ExecutionWitness, ForwardedCalls, HeadChange, ProofError, RpcContext};
+pub use bad_blocks::BadBlocks;
+pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
+pub use development::{DevelopmentBackend, DevelopmentError};
+pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineReply};
+pub use evidence::{Disagreement, DisagreementAnswer};
+pub use jsonrpsee::core::async_trait;
+pub use quantity::Quantity;
+pub use report::{
+    BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
+    PartReport, QueueReport, StageReport,
+};
+pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange};
+pub use submit::{Submission, SubmitError, Verdict};
+pub use timeline::{StageTimes, TxTimeline};

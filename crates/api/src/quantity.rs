@@ -1,0 +1,47 @@
+//! Counts and indices as JSON-RPC parameters.
+
+use serde::{Deserialize, Deserializer, Serialize, de::Error};
+use serde_json::Value;
+
+/// A count or index: a hex quantity, or a decimal number or string, which geth also accepts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Quantity(pub u64);
+
+impl From<Quantity> for u64 {
+    fn from(quantity: Quantity) -> Self {
+        quantity.0
+    }
+}
+
+impl<'de> Deserialize<'de> for Quantity {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let number = match Value::deserialize(deserializer)? {
+            Value::Number(number) => number.as_u64(),
+            Value::String(text) => match text.strip_prefix("0x") {
+                Some(digits) => u64::from_str_radix(digits, 16).ok(),
+                None => text.parse().ok(),
+            },
+            _ => None,
+        };
+        number.map(Self).ok_or_else(|| D::Error::custom("not a 64-bit quantity"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantities_are_hex_or_decimal() {
+        let rows = [
+            (r#""0x1f""#, Some(31)),
+            ("31", Some(31)),
+            (r#""31""#, Some(31)),
+            (r#""0xzz""#, None),
+            ("-1", None),
+        ];
+        for (json, expected) in rows {
+            assert_eq!(serde_json::from_str(json).ok(), expected.map(Quantity), "{json}");
+        }
+    }
+}

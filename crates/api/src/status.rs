@@ -1,0 +1,150 @@
+//! A node's view of itself and its cluster, as `blockraft_status` and `/readyz` report it.
+
+use alloy_primitives::B256;
+use blockraft_primitives::NodeId;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use tokio::time::Instant;
+
+/// Which part a node plays in Raft now.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Takes writes.
+    Leader,
+    /// Follows and votes.
+    #[default]
+    Follower,
+    /// Seeks votes.
+    Candidate,
+    /// Follows without a vote.
+    Learner,
+}
+
+impl Role {
+    /// The name in output and headers.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Learner => "learner",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// One node's view of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterStatus {
+    /// The node that says this.
+    pub node_id: NodeId,
+    /// Its role.
+    pub role: Role,
+    /// Its Raft term.
+    pub term: u64,
+    /// The leader: this node, if a majority has confirmed it lately, or another one that has told this node so.
+    pub leader: Option<NodeId>,
+    /// Last entry in its log.
+    pub last_log_index: u64,
+    /// Last entry that it knows to be committed.
+    pub committed_index: u64,
+    /// Last entry that it has applied.
+    pub applied_index: u64,
+    /// All members, by id.
+    pub members: Vec<MemberStatus>,
+    /// What is wrong with this node itself, if anything is: it then does not lead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// The blocks that this node may lack; `None` while it has what its leader has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub syncing: Option<SyncRange>,
+    /// When the leader's last word is too old: from then on no leader is known, and blocks may be missing.
+    #[serde(skip)]
+    pub valid_until: Option<Instant>,
+}
+
+/// A node on its way to its leader's head.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SyncRange {
+    /// The block that it was at when it began.
+    pub starting_block: u64,
+    /// The last block that it has heard of.
+    pub highest_block: u64,
+}
+
+impl ClusterStatus {
+    /// Committed entries that this node has not applied yet.
+    pub fn applied_lag(&self) -> u64 {
+        self.committed_index.saturating_sub(self.applied_index)
+    }
+
+    /// What still holds of it at `now`, on a node whose head is `block`. A process that was paused wakes up with what it
+    /// had last published.
+    pub fn at(&self, now: Instant, block: u64) -> Self {
+        let mut status = self.clone();
+        if self.valid_until.is_some_and(|until| until < now) {
+            status.leader = None;
+            status.syncing.get_or_insert(SyncRange { starting_block: block, highest_block: block });
+        }
+        status
+    }
+
+    /// Why a balancer should not send clients here; empty when the node is ready (`GET /readyz`).
+    pub fn unready_reasons(&self) -> Vec<String> {
+        let mut reasons: Vec<String> = self.fault.iter().cloned().collect();
+        if self.leader.is_none() {
+            reasons.push("no leader is known".to_owned());
+        }
+        if let Some(SyncRange { highest_block, .. }) = self.syncing {
+            reasons.push(format!(
+                "blocks may be missing here: the last one heard of is {highest_block}"
+            ));
+        }
+        reasons
+    }
+}
+
+/// A member as another one sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberStatus {
+    /// Its id.
+    pub id: NodeId,
+    /// Where it takes Raft traffic.
+    pub raft_addr: String,
+    /// Where it serves JSON-RPC.
+    pub rpc_addr: String,
+    /// Whether it votes.
+    pub voter: bool,
+    /// How far its log agrees with the leader's; only the leader knows.
+    pub matched: Option<u64>,
+    /// Whether it has answered the leader of late; only the leader knows.
+    pub answers: Option<bool>,
+}
+
+/// The answer of `blockraft_status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeStatus {
+    /// Raft's side.
+    #[serde(flatten)]
+    pub cluster: ClusterStatus,
+    /// Number of the last visible block.
+    pub block_number: u64,
+    /// Its hash.
+    pub block_hash: B256,
+    /// Transactions in the pool that could go into the next block.
+    pub pool_pending: u64,
+    /// Transactions in the pool that wait for an earlier nonce.
+    pub pool_queued: u64,
+    /// What `web3_clientVersion` says.
+    pub client_version: String,
+}

@@ -1,0 +1,53 @@
+//! Raw transactions from the RPC server to the node's gateway, and the verdicts that come back.
+
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::NodeId;
+use blockraft_protocol::PoolError;
+use tokio::sync::oneshot;
+
+/// Raw transactions on their way to the gateway: those of one request, in its order.
+#[derive(Debug)]
+pub struct Submission {
+    /// As the client sent them: EIP-2718 envelopes, for blobs with the sidecar.
+    pub raw: Vec<Bytes>,
+    /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be gone.
+    pub reply: oneshot::Sender<Vec<Verdict>>,
+}
+
+/// The result of a submitted transaction.
+pub type Verdict = Result<B256, SubmitError>;
+
+/// Why a transaction was not acknowledged.
+#[derive(Debug, thiserror::Error)]
+pub enum SubmitError {
+    /// Not a transaction of this chain, or the pool refuses it. A transaction that the pool has already
+    /// is no refusal: it is answered with its hash.
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    /// No leader within the time that a write waits for one. Nothing was written.
+    #[error("no leader")]
+    NoLeader {
+        /// The term that this node knows.
+        term: u64,
+        /// The last known leader.
+        last_leader: Option<NodeId>,
+        /// When another attempt makes sense.
+        retry_after_ms: u64,
+    },
+    /// The leader was lost, or lost its majority, after the transaction had gone to it: it may or may not be in the log.
+    /// Sending it again is safe.
+    #[error("outcome unknown: the leader did not answer in time; send the transaction again")]
+    OutcomeUnknown {
+        /// The transaction.
+        hash: B256,
+    },
+    /// The node serves a chain that no cluster made.
+    #[error("this chain was imported and is served for reading alone: transactions are not taken")]
+    ReadOnly,
+    /// The node's queue of submissions is full.
+    #[error("too many transactions wait for admission")]
+    Busy,
+    /// The node is going down.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}

@@ -1,0 +1,145 @@
+//! The node's side of the interface to its RPC server.
+
+use super::tasks::Tasks;
+use crate::{
+    admin::reporter::Reporter,
+    chain::{BlockBuilder, Chain},
+    development::DevelopmentService,
+    error::NodeError,
+    peers::Peers,
+};
+use alloy_primitives::{Address, B256, U256};
+use blockraft_api::{
+    Backend, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError, Disagreement,
+    ExecutionWitness, ProofError, RpcContext, TxTimeline, async_trait,
+};
+use blockraft_primitives::{
+    AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, SealedBlock, StateDiff,
+    StateError, node_number,
+};
+use blockraft_protocol::Pace;
+use blockraft_storage::StorageError;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::watch, time::Instant};
+
+/// How long a linearizable read waits for the read barrier: about one election.
+const BARRIER_WAIT: Duration = Duration::from_secs(2);
+
+/// Returns everything that the RPC server needs of this node.
+pub(super) fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
+    let chain = &builder.chain;
+    let development = |service| -> Arc<dyn DevelopmentBackend> {
+        Arc::new(Development { chain: chain.clone(), service })
+    };
+    RpcContext {
+        store: chain.store.clone(),
+        pool: chain.pool.clone(),
+        submissions: tasks.submissions.clone(),
+        heads: chain.heads.clone(),
+        pending: chain.pending.clone(),
+        cluster: tasks.cluster.clone(),
+        backend: Arc::new(NodeBackend {
+            chain: chain.clone(),
+            builder: builder.clone(),
+            reporter: tasks.reporter.clone(),
+            peers: tasks.peers.clone(),
+        }),
+        development: tasks.development.clone().map(development),
+    }
+}
+
+struct NodeBackend {
+    chain: Arc<Chain>,
+    builder: Arc<BlockBuilder>,
+    reporter: Arc<Reporter>,
+    peers: Peers,
+}
+
+#[async_trait]
+impl Backend for NodeBackend {
+    fn next_block_options(&self) -> ClusterOptions {
+        self.chain.next_block().options
+    }
+
+    fn prove(
+        &self,
+        block: u64,
+        address: Address,
+        slots: &[U256],
+    ) -> Result<AccountProof, ProofError> {
+        self.chain.prove(block, address, slots).map_err(proof_error)
+    }
+
+    fn state_root(&self, block: u64, changes: &StateDiff) -> Result<B256, ProofError> {
+        self.chain.simulated_root(block, changes).map_err(proof_error)
+    }
+
+    fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, ProofError> {
+        self.chain.witness(block).map_err(proof_error)
+    }
+
+    fn timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError> {
+        self.chain.timeline(transaction, node_number(self.chain.store.identity().node_id))
+    }
+
+    fn bad_blocks(&self) -> &BadBlocks {
+        &self.chain.bad_blocks
+    }
+
+    fn evidence(&self) -> Vec<Disagreement> {
+        self.builder.evidence()
+    }
+
+    async fn cluster_report(&self) -> Arc<ClusterReport> {
+        self.reporter.report().await
+    }
+
+    async fn all_timelines(&self, transaction: B256) -> Vec<TxTimeline> {
+        self.reporter.timelines(transaction).await
+    }
+
+    async fn read_barrier(&self) -> Result<(), String> {
+        self.peers
+            .read_barrier(Instant::now() + BARRIER_WAIT)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    async fn forward(&self, member: u64, request: String) -> Option<String> {
+        self.peers.call(member, request).await
+    }
+}
+
+struct Development {
+    chain: Arc<Chain>,
+    service: DevelopmentService,
+}
+
+#[async_trait]
+impl DevelopmentBackend for Development {
+    async fn carry_out(
+        &self,
+        command: DevelopmentCommand,
+    ) -> Result<DevelopmentOutcome, DevelopmentError> {
+        self.service.clone().carry_out(command).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.service.clock.now().unix_ms
+    }
+
+    fn pace(&self) -> Pace {
+        self.chain.pace()
+    }
+
+    fn progress(&self) -> watch::Receiver<u64> {
+        self.service.peers.progress.clone()
+    }
+}
+
+fn proof_error(error: NodeError) -> ProofError {
+    ProofError::State(match error {
+        NodeError::State(error) => error,
+        other => StateError::Database(other.to_string()),
+    })
+}

@@ -1,0 +1,190 @@
+//! The state of one WebSocket that its calls and subscriptions share.
+
+use super::connections::{Connection, MemoryReservation};
+use crate::error::{RpcError, RpcResult, TOO_MANY_SUBSCRIPTIONS};
+use alloy_primitives::{B128, U128};
+use blockraft_primitives::limits::{RPC_SOCKET_READ_COUNT_MAX, RPC_SUBSCRIPTION_COUNT_MAX};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use tokio::{
+    sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc},
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+/// Pause between two checks of whether a client has read its responses.
+pub(crate) const ROOM_RETRY: Duration = Duration::from_millis(10);
+/// How long a notification waits for a client to read the ones before it.
+const NOTIFICATION_WAIT: Duration = Duration::from_secs(5);
+
+/// A frame that is queued for a client.
+pub(crate) enum ServerMessage {
+    Text(String, MemoryReservation),
+    Ping,
+    Pong(Vec<u8>),
+    /// The last frame, with its code.
+    Close(Vec<u8>),
+}
+
+/// One WebSocket.
+pub(crate) struct Session {
+    pub(crate) connection: Arc<Connection>,
+    /// The connection's task holds the receiver, and writes the frames.
+    pub(crate) queue: mpsc::Sender<ServerMessage>,
+    /// One permit for each message that may read at a time. A message keeps it until its response is queued.
+    turns: Arc<Semaphore>,
+    subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
+}
+
+/// One message of a client while it is handled. Its calls carry it in their extensions.
+pub(crate) struct Message {
+    session: Arc<Session>,
+    turn: OnceCell<OwnedSemaphorePermit>,
+    /// Tasks of new subscriptions. They start after the response, so that the client knows their ids.
+    accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
+}
+
+/// The sending side of a subscription.
+pub(crate) struct Subscriber {
+    session: Arc<Session>,
+    id: U128,
+    ended: CancellationToken,
+}
+
+/// Why a subscription ended.
+pub(crate) enum EndReason {
+    /// The client left or unsubscribed.
+    Gone,
+    /// The client did not keep up.
+    TooSlow,
+    /// A snapshot brought too many blocks to notify one by one.
+    Missed,
+}
+
+impl Session {
+    pub(crate) fn new(connection: Arc<Connection>, queue: mpsc::Sender<ServerMessage>) -> Self {
+        let turns = Arc::new(Semaphore::new(RPC_SOCKET_READ_COUNT_MAX));
+        Self { connection, queue, turns, subscriptions: Mutex::default() }
+    }
+
+    /// Queues a response. Without memory for it the connection is closed, or the client would wait for ever.
+    pub(crate) async fn send(&self, text: String) {
+        match self.connection.hold_answer(text.len()).await {
+            // The client may be gone.
+            Some(held) => drop(self.queue.send(ServerMessage::Text(text, held)).await),
+            None => self.connection.cut.cancel(),
+        }
+    }
+}
+
+impl Message {
+    pub(crate) fn new(session: Arc<Session>) -> Self {
+        Self { session, turn: OnceCell::new(), accepted: Mutex::default() }
+    }
+
+    /// Waits for a permit to read, and until the client has read enough of its earlier responses.
+    pub(crate) async fn take_turn(&self) {
+        let turn = async {
+            let turn = self.session.turns.clone().acquire_owned().await;
+            while !self.session.connection.has_room() {
+                sleep(ROOM_RETRY).await;
+            }
+            turn.expect("the semaphore is never closed")
+        };
+        self.turn.get_or_init(|| turn).await;
+    }
+
+    /// Adds a subscription with the task that `follow` makes, and returns its id.
+    pub(crate) fn subscribe(
+        &self,
+        follow: impl FnOnce(Subscriber) -> BoxFuture<'static, ()>,
+    ) -> RpcResult<U128> {
+        let (id, ended) = (U128::from_be_bytes(B128::random().0), CancellationToken::new());
+        let mut subscriptions = self.session.subscriptions.lock();
+        if subscriptions.len() >= RPC_SUBSCRIPTION_COUNT_MAX {
+            let text = "too many subscriptions on the connection";
+            return Err(RpcError::new(TOO_MANY_SUBSCRIPTIONS, text));
+        }
+        subscriptions.insert(id, ended.clone());
+        self.session.connection.set_has_subscriptions(true);
+        self.accepted.lock().push(follow(Subscriber { session: self.session.clone(), id, ended }));
+        Ok(id)
+    }
+
+    /// Ends a subscription; returns whether it existed.
+    pub(crate) fn unsubscribe(&self, id: &U128) -> bool {
+        let ended = self.session.subscriptions.lock().remove(id);
+        ended.inspect(CancellationToken::cancel).is_some()
+    }
+
+    /// Returns the tasks of the subscriptions that this message added.
+    pub(crate) fn take_subscriptions(&self) -> Vec<BoxFuture<'static, ()>> {
+        take(&mut self.accepted.lock())
+    }
+}
+
+impl Subscriber {
+    /// Completes when the client has unsubscribed or left.
+    pub(crate) async fn wait_for_close(&self) {
+        tokio::select! {
+            () = self.ended.cancelled() => {}
+            () = self.session.queue.closed() => {}
+        }
+    }
+
+    /// Sends a notification. `result` encodes it once its estimated `bytes` are reserved.
+    pub(crate) async fn notify(
+        &self,
+        bytes: usize,
+        result: impl FnOnce() -> String,
+    ) -> Result<(), EndReason> {
+        let connection = &self.session.connection;
+        let room = async {
+            loop {
+                if connection.has_room()
+                    && let Some(held) = connection.hold(bytes)
+                {
+                    return held;
+                }
+                sleep(ROOM_RETRY).await;
+            }
+        };
+        let held = timeout(NOTIFICATION_WAIT, room).await.map_err(|_| EndReason::TooSlow)?;
+        self.send(held, "result", &result()).await
+    }
+
+    /// Sends a last notification with the reason why the subscription ends.
+    pub(crate) async fn end(self, reason: &str) {
+        if let Some(held) = self.session.connection.hold(reason.len()) {
+            let _gone = self.send(held, "error", &format!("{reason:?}")).await;
+        }
+    }
+
+    async fn send(
+        &self,
+        mut held: MemoryReservation,
+        field: &str,
+        value: &str,
+    ) -> Result<(), EndReason> {
+        let text = format!(
+            r#"{{"jsonrpc":"2.0","method":"eth_subscription","params":{{"subscription":"{:#x}","{field}":{value}}}}}"#,
+            self.id
+        );
+        held.shrink_to(text.len());
+        let sent =
+            self.session.queue.send_timeout(ServerMessage::Text(text, held), NOTIFICATION_WAIT);
+        sent.await.map_err(|error| match error {
+            mpsc::error::SendTimeoutError::Timeout(_) => EndReason::TooSlow,
+            mpsc::error::SendTimeoutError::Closed(_) => EndReason::Gone,
+        })
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        let mut subscriptions = self.session.subscriptions.lock();
+        subscriptions.remove(&self.id);
+        self.session.connection.set_has_subscriptions(!subscriptions.is_empty());
+    }
+}

@@ -1,0 +1,205 @@
+//! Middleware that runs a batch in its order, within its limits of time and size.
+
+use super::{Entry, Service, as_call, ids::into_text, reject};
+use crate::{
+    context::{
+        connections::{Connection, MemoryReservation},
+        workers::read_timeout_error,
+    },
+    error::RpcError,
+    methods::eth::submit::{SEND_RAW, SEND_RAW_SYNC},
+};
+use blockraft_primitives::limits::RPC_BATCH_TIMEOUT_MS;
+use futures::{StreamExt, stream};
+use jsonrpsee::{
+    MethodResponse,
+    core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
+    types::{ErrorObjectOwned, Id, Request},
+};
+use std::{iter, sync::Arc, time::Duration};
+use tokio::time::timeout;
+
+/// Reads of one batch that run at the same time. More would only hold more responses in memory.
+const READ_WIDTH: usize = 4;
+
+/// The outermost layer.
+pub(super) struct Batches<S> {
+    inner: S,
+    response_bytes_max: usize,
+}
+
+impl<S> Batches<S> {
+    pub(super) fn new(inner: S, response_bytes_max: usize) -> Self {
+        Self { inner, response_bytes_max }
+    }
+}
+
+impl<S: Service> RpcServiceT for Batches<S> {
+    type MethodResponse = MethodResponse;
+    type NotificationResponse = ();
+    /// `None` for a batch of notifications.
+    type BatchResponse = Option<String>;
+
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+        self.inner.call(request)
+    }
+
+    fn notification<'a>(
+        &self,
+        notification: Notification<'a>,
+    ) -> impl Future<Output = ()> + Send + 'a {
+        self.inner.notification(notification)
+    }
+
+    /// When the response is full or the time is over, the remaining calls are not run, and each gets an error.
+    fn batch<'a>(&self, mut batch: Batch<'a>) -> impl Future<Output = Option<String>> + Send + 'a {
+        let connection = batch.extensions().get::<Arc<Connection>>().cloned();
+        let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
+        let mut responses = Responses::new(ids, self.response_bytes_max, connection);
+        let inner = self.inner.clone();
+        async move {
+            let time = Duration::from_millis(RPC_BATCH_TIMEOUT_MS);
+            let error = match timeout(time, run(&inner, entries, &mut responses)).await {
+                Ok(_) => RpcError::response_too_large(),
+                Err(_) => read_timeout_error(),
+            };
+            responses.finish(&error.into())
+        }
+    }
+}
+
+/// Returns an entry with the id of its response; `None` for a notification.
+fn with_response_id(entry: Entry<'_>) -> (Option<Id<'_>>, Entry<'_>) {
+    match entry {
+        Ok(BatchEntry::Call(call)) => (Some(call.id()), Ok(BatchEntry::Call(call))),
+        Ok(notification) => (None, Ok(notification)),
+        Err(invalid) => {
+            let (error, id) = invalid.into_parts();
+            (Some(id.clone()), Err(BatchEntryErr::new(id, error)))
+        }
+    }
+}
+
+/// Runs entries; `None` if the response is full before the last one. Neighbouring writes run together, so that a batch of
+/// transactions is one admission. A read after a write sees its effect.
+async fn run(
+    inner: &impl Service,
+    entries: Vec<Entry<'_>>,
+    responses: &mut Responses<'_>,
+) -> Option<()> {
+    let mut entries = entries.into_iter().peekable();
+    while let Some(writes) = entries.peek().map(is_write) {
+        let group: Vec<_> =
+            iter::from_fn(|| entries.next_if(|entry| is_write(entry) == writes)).collect();
+        if group.iter().all(|entry| method(entry) == SEND_RAW) {
+            for response in inner.batch(Batch::from(group)).await {
+                responses.push(response)?;
+            }
+            continue;
+        }
+        let width = if writes { group.len() } else { READ_WIDTH };
+        let calls: Vec<_> = group.into_iter().map(|entry| run_entry(inner, entry)).collect();
+        let mut calls = stream::iter(calls).buffered(width);
+        while let Some(response) = calls.next().await {
+            responses.push(response)?;
+        }
+    }
+    Some(())
+}
+
+/// Runs one entry. A notification has a response too, which is not sent.
+pub(super) async fn run_entry(service: &impl Service, entry: Entry<'_>) -> MethodResponse {
+    let request = match entry {
+        Ok(BatchEntry::Call(request)) => request,
+        Ok(BatchEntry::Notification(notification)) => as_call(notification),
+        Err(invalid) => return reject(invalid),
+    };
+    service.call(request).await
+}
+
+/// Returns the method of an entry; empty for an invalid one.
+pub(super) fn method<'a>(entry: &'a Entry<'_>) -> &'a str {
+    entry.as_ref().map_or("", BatchEntry::method_name)
+}
+
+fn is_write(entry: &Entry<'_>) -> bool {
+    matches!(method(entry), SEND_RAW | SEND_RAW_SYNC)
+}
+
+/// The text of a batch's response while it grows.
+struct Responses<'a> {
+    text: String,
+    /// Ids of the entries that have no response yet; `None` for a notification.
+    ids: std::vec::IntoIter<Option<Id<'a>>>,
+    bytes_max: usize,
+    /// Is charged for the text.
+    connection: Option<Arc<Connection>>,
+    held: Option<MemoryReservation>,
+}
+
+impl<'a> Responses<'a> {
+    fn new(
+        ids: Vec<Option<Id<'a>>>,
+        bytes_max: usize,
+        connection: Option<Arc<Connection>>,
+    ) -> Self {
+        Self { text: String::new(), ids: ids.into_iter(), bytes_max, connection, held: None }
+    }
+
+    /// Adds the response to the next entry; `None` if there is no room. The first response has only its method's limit.
+    fn push(&mut self, response: MethodResponse) -> Option<()> {
+        if matches!(self.ids.as_slice(), [Some(_), ..]) {
+            let bytes = self.text.len() + response.as_json().get().len() + 2;
+            let fits = self.text.is_empty() || bytes <= self.bytes_max;
+            let hold =
+                |connection: &Arc<Connection>| connection.hold_growing(&mut self.held, bytes);
+            if !fits || !self.connection.as_ref().is_none_or(hold) {
+                return None;
+            }
+            self.append(response);
+        }
+        self.ids.next();
+        Some(())
+    }
+
+    fn append(&mut self, response: MethodResponse) {
+        self.text.push(if self.text.is_empty() { '[' } else { ',' });
+        self.text += &into_text(response);
+    }
+
+    /// Gives `error` to the calls that have no response, and returns the text; `None` if it is empty.
+    fn finish(mut self, error: &ErrorObjectOwned) -> Option<String> {
+        for id in std::mem::take(&mut self.ids).flatten() {
+            self.append(MethodResponse::error(id, error.borrow()));
+        }
+        (!self.text.is_empty()).then(|| self.text + "]")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::context::connections::Connections;
+    use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
+    use jsonrpsee::ResponsePayload;
+
+    #[test]
+    fn unfinished_batches_share_the_memory_of_their_port() {
+        const MIB: usize = 1 << 20;
+        let client = Connections::new(1, Default::default()).open().unwrap();
+        let _others = client.0.hold(RPC_WAITING_BYTES_MAX - 3 * MIB).unwrap();
+        let [mut first, mut second] =
+            [(); 2].map(|()| Responses::new(vec![Some(Id::Null)], 9 * MIB, Some(client.0.clone())));
+        let response = || {
+            MethodResponse::response(
+                Id::Null,
+                ResponsePayload::success("0".repeat(2 * MIB)),
+                9 * MIB,
+            )
+        };
+        assert!(first.push(response()).is_some());
+        assert!(second.push(response()).is_none());
+        drop(first);
+        assert!(second.push(response()).is_some());
+    }
+}

@@ -1,0 +1,59 @@
+//! Request ids, which are echoed byte for byte.
+//!
+//! jsonrpsee's [`Id`] is null, a `u64` or a string, but clients also send negative and fractional numbers. Such an id travels as
+//! a string of its JSON behind a marker, and is restored in the text of the response. Strings with escapes travel in the same
+//! way, so no client's id can be mistaken for a marked one.
+
+use jsonrpsee::{MethodResponse, types::Id};
+use serde_json::Deserializer;
+
+const MARKER: char = '\0';
+/// The start of every response, up to its id.
+const HEAD: &str = r#"{"jsonrpc":"2.0","id":"#;
+/// The start of a marked id in JSON.
+const MARKED: &str = r#""\u0000"#;
+
+/// Returns the id with this JSON; `None` for an object or array.
+pub(super) fn parse(json: &str) -> Option<Id<'_>> {
+    if let Ok(number) = json.parse() {
+        return Some(Id::Number(number));
+    }
+    match json.as_bytes() {
+        [b'{' | b'[', ..] => None,
+        b"null" => Some(Id::Null),
+        [b'"', text @ .., b'"'] if !text.contains(&b'\\') => {
+            Some(Id::Str(json[1..=text.len()].into()))
+        }
+        _ => Some(Id::Str(format!("{MARKER}{json}").into())),
+    }
+}
+
+/// Returns the text of a response, with its id as the client wrote it.
+pub(super) fn into_text(response: MethodResponse) -> String {
+    let mut text = Box::<str>::from(response.into_json()).into_string();
+    if let Some(rest) = text.strip_prefix(HEAD).filter(|rest| rest.starts_with(MARKED)) {
+        let mut values = Deserializer::from_str(rest).into_iter::<String>();
+        let id = values.next().and_then(Result::ok).expect("jsonrpsee wrote a JSON string");
+        let end = HEAD.len() + values.byte_offset();
+        text.replace_range(HEAD.len()..end, &id[MARKER.len_utf8()..]);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jsonrpsee::ResponsePayload;
+
+    #[test]
+    fn every_id_is_echoed_as_it_was_written() {
+        let numbers = ["0", "18446744073709551615", "18446744073709551616", "-1", "1.50", "1e3"];
+        let others = ["null", "true", r#""""#, r#""é""#, r#""\u00e9\"""#, r#""\u0000-1""#];
+        for json in numbers.into_iter().chain(others) {
+            let response =
+                MethodResponse::response(parse(json).unwrap(), ResponsePayload::success(7), 999);
+            assert_eq!(into_text(response), format!(r#"{HEAD}{json},"result":7}}"#));
+        }
+        assert_eq!((parse("{}"), parse("[1]")), (None, None));
+    }
+}

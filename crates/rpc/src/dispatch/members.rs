@@ -1,0 +1,59 @@
+//! Calls that do not come through a port: from other members, and from the program that runs the node.
+
+use super::Dispatcher;
+use crate::methods::filters::FORWARDED_METHODS;
+use blockraft_api::{ForwardedCalls, async_trait};
+use jsonrpsee::{
+    core::middleware::RpcServiceT,
+    types::{Id, Request, Response, ResponsePayload},
+};
+use serde_json::{Value, value::to_raw_value};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
+
+/// A handle to the public port's methods that does not keep the server alive.
+#[derive(Clone)]
+pub struct MemberCalls(Weak<Dispatcher>);
+
+impl fmt::Debug for MemberCalls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberCalls").finish_non_exhaustive()
+    }
+}
+
+impl MemberCalls {
+    pub(crate) fn new(dispatcher: &Arc<Dispatcher>) -> Self {
+        Self(Arc::downgrade(dispatcher))
+    }
+
+    /// Returns the response to a request that another member forwarded; `None` if members do not forward its method.
+    pub async fn answer(&self, request: &str) -> Option<String> {
+        let call: Request<'_> = serde_json::from_str(request).ok()?;
+        if !FORWARDED_METHODS.contains(&call.method_name()) {
+            return None;
+        }
+        self.0.upgrade()?.respond(request.as_bytes(), None, None).await
+    }
+
+    /// Calls any method in this process. The error is the method's message.
+    pub async fn call(&self, method: &str, params: Value) -> Result<Value, String> {
+        let dispatcher = self.0.upgrade().ok_or("the node is shutting down")?;
+        let params = to_raw_value(&params).map_err(|error| error.to_string())?;
+        let response = dispatcher.0.call(Request::borrowed(method, Some(&params), Id::Null)).await;
+        let response: Response<'_, Value> =
+            serde_json::from_str(response.as_ref()).map_err(|error| error.to_string())?;
+        match response.payload {
+            ResponsePayload::Success(result) => Ok(result.into_owned()),
+            ResponsePayload::Error(error) => Err(error.message().to_owned()),
+        }
+    }
+}
+
+#[async_trait]
+impl ForwardedCalls for MemberCalls {
+    async fn answer(&self, request: &str) -> Option<String> {
+        Self::answer(self, request).await
+    }
+}

@@ -1,0 +1,107 @@
+//! Middleware that counts and times calls by method.
+
+use super::{Service, as_call};
+use alloy_primitives::map::HashMap;
+use futures::FutureExt;
+use jsonrpsee::{
+    MethodResponse, Methods,
+    core::middleware::{Batch, Notification, RpcServiceT},
+    types::Request,
+};
+use metrics::{Counter, Histogram, counter, histogram};
+use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
+
+#[derive(Clone)]
+pub(super) struct Metrics<S> {
+    inner: S,
+    /// A method's series are registered at its first call, so that unused methods stay off the metrics page.
+    methods: Arc<HashMap<&'static str, OnceLock<Arc<Series>>>>,
+}
+
+/// The metrics of one method.
+struct Series {
+    method: &'static str,
+    started: Counter,
+    successful: Counter,
+    duration: Histogram,
+}
+
+impl<S> Metrics<S> {
+    pub(super) fn new(inner: S, methods: &Methods) -> Self {
+        let methods = methods.method_names().map(|name| (name, OnceLock::new())).collect();
+        Self { inner, methods: Arc::new(methods) }
+    }
+
+    /// Counts the start of a call; `None` for a method that is not served.
+    fn start(&self, method: &str) -> Option<Arc<Series>> {
+        let Some((&method, series)) = self.methods.get_key_value(method) else {
+            counter!("blockraft_rpc_server_calls_unknown_total").increment(1);
+            return None;
+        };
+        let series = series.get_or_init(|| Arc::new(Series::new(method)));
+        series.started.increment(1);
+        Some(series.clone())
+    }
+}
+
+impl Series {
+    fn new(method: &'static str) -> Self {
+        Self {
+            method,
+            started: counter!("blockraft_rpc_server_calls_started_total", "method" => method),
+            successful: counter!("blockraft_rpc_server_calls_successful_total", "method" => method),
+            duration: histogram!("blockraft_rpc_server_call_duration_seconds", "method" => method),
+        }
+    }
+
+    fn end(&self, response: &MethodResponse, seconds: f64) {
+        self.duration.record(seconds);
+        if response.is_success() {
+            self.successful.increment(1);
+        } else {
+            counter!("blockraft_rpc_server_calls_failed_total", "method" => self.method)
+                .increment(1);
+        }
+    }
+}
+
+impl<S: Service> Service for Metrics<S> {}
+
+impl<S: Service> RpcServiceT for Metrics<S> {
+    type MethodResponse = MethodResponse;
+    type NotificationResponse = ();
+    type BatchResponse = Vec<MethodResponse>;
+
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+        let (series, started) = (self.start(&request.method), Instant::now());
+        self.inner.call(request).map(move |response| {
+            if let Some(series) = series {
+                series.end(&response, started.elapsed().as_secs_f64());
+            }
+            response
+        })
+    }
+
+    fn notification<'a>(
+        &self,
+        notification: Notification<'a>,
+    ) -> impl Future<Output = ()> + Send + 'a {
+        self.call(as_call(notification)).map(drop)
+    }
+
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+        let series: Vec<_> =
+            batch.iter().map(|entry| self.start(entry.as_ref().ok()?.method_name())).collect();
+        let started = Instant::now();
+        self.inner.batch(batch).map(move |responses| {
+            let seconds = started.elapsed().as_secs_f64();
+            for (series, response) in series.into_iter().zip(&responses) {
+                if let Some(series) = series {
+                    series.end(response, seconds);
+                }
+            }
+            responses
+        })
+    }
+}

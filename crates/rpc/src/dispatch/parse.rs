@@ -1,0 +1,138 @@
+//! Reads the text of a request into jsonrpsee's types. Unlike the library's parser, it stops at the limit of a batch and has
+//! geth's errors.
+
+use super::{Entry, ids};
+use crate::{
+    context::session::Message,
+    error::{INVALID_REQUEST, PARSE_ERROR, RpcError},
+};
+use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
+use jsonrpsee::{
+    core::middleware::{BatchEntry, BatchEntryErr, Notification},
+    types::{Extensions, Id, Request, TwoPointZero},
+};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, IgnoredAny, SeqAccess, Visitor},
+};
+use serde_json::value::RawValue;
+use std::{borrow::Cow, fmt, sync::Arc};
+
+/// A request.
+pub(super) enum Parsed<'a> {
+    /// One entry, or a text that is refused as a whole.
+    Single(Entry<'a>),
+    Batch(Vec<Entry<'a>>),
+    /// As in geth, the response is an array of one error with the id of the first call.
+    BatchTooLarge(BatchEntryErr<'a>),
+}
+
+/// Parses a request. Its calls carry `message` in their extensions.
+pub(super) fn parse<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Parsed<'a> {
+    let text = text.trim_ascii_start();
+    if text.first() != Some(&b'[') {
+        return Parsed::Single(entry(text, message));
+    }
+    let mut elements = Elements::default();
+    let read = elements.read(text);
+    let count = elements.0.len();
+    let mut entries =
+        elements.0.into_iter().map(|element| entry(element.get().as_bytes(), message));
+    if count > RPC_BATCH_LEN_MAX as usize {
+        let id = entries.find_map(|entry| match entry {
+            Ok(BatchEntry::Call(call)) => Some(call.id),
+            _ => None,
+        });
+        return Parsed::BatchTooLarge(invalid(id, "batch too large"));
+    }
+    match read {
+        Err(_) => Parsed::Single(Err(parse_error())),
+        Ok(()) if count == 0 => Parsed::Single(Err(invalid(None, "empty batch"))),
+        Ok(()) => Parsed::Batch(entries.collect()),
+    }
+}
+
+#[derive(Deserialize)]
+struct Fields<'a> {
+    #[serde(borrow)]
+    jsonrpc: Cow<'a, str>,
+    #[serde(borrow, default, deserialize_with = "deserialize_some")]
+    id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    method: Cow<'a, str>,
+    #[serde(borrow, default)]
+    params: Option<&'a RawValue>,
+}
+
+#[derive(Deserialize)]
+struct IdField<'a> {
+    #[serde(borrow)]
+    id: &'a RawValue,
+}
+
+fn entry<'a>(text: &'a [u8], message: Option<&Arc<Message>>) -> Entry<'a> {
+    let fields = serde_json::from_slice::<Fields<'_>>(text).ok();
+    let Some(Fields { id, method, params, .. }) = fields.filter(|fields| fields.jsonrpc == "2.0")
+    else {
+        let id = serde_json::from_slice::<IdField<'_>>(text).ok();
+        if id.is_none() && serde_json::from_slice::<IgnoredAny>(text).is_err() {
+            return Err(parse_error());
+        }
+        return Err(invalid(id.and_then(|field| ids::parse(field.id.get())), "invalid request"));
+    };
+    let (jsonrpc, params) = (TwoPointZero, params.map(Cow::Borrowed));
+    let mut extensions = Extensions::new();
+    if let Some(message) = message {
+        extensions.insert(message.clone());
+    }
+    match id.map(|id| ids::parse(id.get())) {
+        Some(Some(id)) => Ok(BatchEntry::Call(Request { jsonrpc, id, method, params, extensions })),
+        Some(None) => Err(invalid(None, "invalid request")),
+        None => Ok(BatchEntry::Notification(Notification { jsonrpc, method, params, extensions })),
+    }
+}
+
+fn invalid<'a>(id: Option<Id<'a>>, text: &str) -> BatchEntryErr<'a> {
+    BatchEntryErr::new(id.unwrap_or(Id::Null), RpcError::new(INVALID_REQUEST, text).into())
+}
+
+fn parse_error<'a>() -> BatchEntryErr<'a> {
+    BatchEntryErr::new(Id::Null, RpcError::new(PARSE_ERROR, "parse error").into())
+}
+
+/// Keeps `"id": null` distinct from a missing id.
+fn deserialize_some<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<&'de RawValue>, D::Error> {
+    <&RawValue>::deserialize(deserializer).map(Some)
+}
+
+/// The elements of a batch. Reading stops at the first one beyond the limit.
+#[derive(Default)]
+struct Elements<'a>(Vec<&'a RawValue>);
+
+impl<'a> Elements<'a> {
+    fn read(&mut self, text: &'a [u8]) -> serde_json::Result<()> {
+        let mut deserializer = serde_json::Deserializer::from_slice(text);
+        deserializer.deserialize_seq(self)?;
+        deserializer.end()
+    }
+}
+
+impl<'de> Visitor<'de> for &mut Elements<'de> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a batch")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
+        while let Some(element) = elements.next_element()? {
+            self.0.push(element);
+            if self.0.len() > RPC_BATCH_LEN_MAX as usize {
+                return Err(A::Error::custom("batch too large"));
+            }
+        }
+        Ok(())
+    }
+}

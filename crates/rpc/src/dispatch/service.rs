@@ -1,0 +1,104 @@
+//! The innermost service, which calls the registered methods. jsonrpsee's own has a private constructor.
+
+use super::{
+    Service, as_call,
+    batches::{method, run_entry},
+};
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+    methods::{eth::submit::SEND_RAW, module::Responder, params},
+};
+use alloy_primitives::Bytes;
+use blockraft_api::SubmitError;
+use futures::{
+    FutureExt,
+    future::{Either, join_all, ready},
+};
+use jsonrpsee::{
+    ConnectionId, MethodCallback, MethodResponse, Methods,
+    core::middleware::{Batch, BatchEntry, Notification, RpcServiceT},
+    types::{Params, Request},
+};
+use std::sync::Arc;
+
+#[derive(Clone)]
+pub(super) struct MethodService {
+    api: Arc<Api>,
+    methods: Methods,
+    response_bytes_max: usize,
+}
+
+impl MethodService {
+    pub(super) fn new(api: Arc<Api>, methods: Methods, response_bytes_max: usize) -> Self {
+        Self { api, methods, response_bytes_max }
+    }
+
+    /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the response that it would get alone.
+    async fn send_all(&self, batch: Batch<'_>) -> Vec<MethodResponse> {
+        let mut raw = Vec::with_capacity(batch.len());
+        let mut calls = Vec::with_capacity(batch.len());
+        for entry in batch.into_iter().flatten() {
+            let request = match entry {
+                BatchEntry::Call(request) => request,
+                BatchEntry::Notification(notification) => as_call(notification),
+            };
+            let parsed = params::parse(&request.params()).map(|(bytes,): (Bytes,)| raw.push(bytes));
+            calls.push((Responder::new(request.id, self.response_bytes_max), parsed));
+        }
+        // A node that is stopping may have no verdict on the last ones.
+        let mut verdicts = self.api.submit_all(raw).await.into_iter();
+        let mut verdict =
+            || -> RpcResult<_> { Ok(verdicts.next().unwrap_or(Err(SubmitError::ShuttingDown))?) };
+        calls
+            .into_iter()
+            .map(|(responder, parsed)| responder.respond(parsed.and_then(|()| verdict())))
+            .collect()
+    }
+}
+
+impl Service for MethodService {}
+
+impl RpcServiceT for MethodService {
+    type MethodResponse = MethodResponse;
+    type NotificationResponse = ();
+    type BatchResponse = Vec<MethodResponse>;
+
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+        let Request { id, method, params, extensions, .. } = request;
+        let params = Params::new(params.as_deref().map(|params| params.get()));
+        let bytes_max = self.response_bytes_max;
+        match self.methods.method(&method) {
+            Some(MethodCallback::Sync(call)) => {
+                Either::Left(ready(call(id, params, bytes_max, extensions)))
+            }
+            Some(MethodCallback::Async(call)) => {
+                let (id, params) = (id.into_owned(), params.into_owned());
+                Either::Right(call(id, params, ConnectionId::default(), bytes_max, extensions))
+            }
+            // Subscriptions are ordinary methods here: jsonrpsee's sink cannot carry a memory reservation.
+            Some(MethodCallback::Subscription(_) | MethodCallback::Unsubscription(_)) | None => {
+                Either::Left(ready(MethodResponse::error(id, RpcError::method_not_found(&method))))
+            }
+        }
+    }
+
+    fn notification<'a>(
+        &self,
+        notification: Notification<'a>,
+    ) -> impl Future<Output = ()> + Send + 'a {
+        self.call(as_call(notification)).map(drop)
+    }
+
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+        let service = self.clone();
+        async move {
+            let are_sends = batch.iter().all(|entry| method(entry) == SEND_RAW);
+            if are_sends && service.methods.method(SEND_RAW).is_some() {
+                return service.send_all(batch).await;
+            }
+            let calls: Vec<_> = batch.into_iter().map(|entry| run_entry(&service, entry)).collect();
+            join_all(calls).await
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Middleware that makes reads over a WebSocket wait for a turn. A client can send many calls without reading a response; turns
+//! bound the memory that it holds.
+
+use super::{Service, as_call};
+use crate::context::session::Message;
+use futures::{FutureExt, future::Either};
+use jsonrpsee::{
+    MethodResponse,
+    core::middleware::{Batch, Notification, RpcServiceT},
+    types::Request,
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+#[derive(Clone)]
+pub(super) struct Turns<S> {
+    inner: S,
+    /// Methods whose responses may be long.
+    reads: Arc<BTreeSet<&'static str>>,
+}
+
+impl<S> Turns<S> {
+    pub(super) fn new(inner: S, reads: BTreeSet<&'static str>) -> Self {
+        Self { inner, reads: Arc::new(reads) }
+    }
+}
+
+impl<S: Service> Service for Turns<S> {}
+
+impl<S: Service> RpcServiceT for Turns<S> {
+    type MethodResponse = MethodResponse;
+    type NotificationResponse = ();
+    type BatchResponse = Vec<MethodResponse>;
+
+    fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
+        let message = request.extensions.get::<Arc<Message>>();
+        let Some(message) = message.filter(|_| self.reads.contains(&*request.method)).cloned()
+        else {
+            return Either::Left(self.inner.call(request));
+        };
+        let inner = self.inner.clone();
+        Either::Right(Box::pin(async move {
+            message.take_turn().await;
+            inner.call(request).await
+        }))
+    }
+
+    fn notification<'a>(
+        &self,
+        notification: Notification<'a>,
+    ) -> impl Future<Output = ()> + Send + 'a {
+        self.call(as_call(notification)).map(drop)
+    }
+
+    /// Only writes are grouped, and they need no turn.
+    fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
+        self.inner.batch(batch)
+    }
+}

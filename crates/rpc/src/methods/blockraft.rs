@@ -1,0 +1,97 @@
+//! The server of the `blockraft` namespace.
+
+use super::{
+    module::Module,
+    params::{self, FromParams},
+};
+use crate::{context::api::Api, error::RpcResult};
+use alloy_primitives::B256;
+use blockraft_api::{
+    BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxTimeline, async_trait,
+};
+use futures::{FutureExt, future::ready};
+use jsonrpsee::{
+    MethodCallback, MethodResponse, Methods,
+    types::{ErrorObjectOwned, Params},
+};
+use std::sync::Arc;
+
+/// The generated server accepts surplus parameters and does not name a wrong one, so geth's checks come first.
+pub(crate) fn register(module: &mut Module) {
+    let server = Blockraft(module.api.clone()).into_rpc().into();
+    add_checked(module, &server, "blockraft_status", check::<()>);
+    add_checked(module, &server, "blockraft_clusterReport", check::<(Option<Quantity>,)>);
+    add_checked(module, &server, "blockraft_txTimeline", check::<(B256,)>);
+    add_checked(module, &server, "blockraft_txTimelines", check::<(B256,)>);
+    add_checked(module, &server, "blockraft_evidence", check::<()>);
+}
+
+fn check<P: FromParams>(params: &Params<'_>) -> RpcResult<()> {
+    params::parse::<P>(params).map(drop)
+}
+
+fn add_checked(
+    module: &mut Module,
+    server: &Methods,
+    name: &'static str,
+    check: fn(&Params<'_>) -> RpcResult<()>,
+) {
+    let method = server.method(name).expect("the trait has this method").clone();
+    let checked =
+        MethodCallback::Async(Arc::new(move |id, params, connection, bytes_max, extensions| {
+            // The generated decoding takes `[ ]` for a malformed parameter.
+            let is_empty =
+                params.as_str().is_some_and(|json| json.trim_matches(['[', ']']).trim().is_empty());
+            match (check(&params), &method) {
+                (Err(error), _) => ready(MethodResponse::error(id, error)).boxed(),
+                (Ok(()), MethodCallback::Sync(call)) => {
+                    ready(call(id, params, bytes_max, extensions)).boxed()
+                }
+                (Ok(()), MethodCallback::Async(call)) => {
+                    let params = if is_empty { Params::new(None) } else { params };
+                    call(id, params, connection, bytes_max, extensions)
+                }
+                (Ok(()), _) => unreachable!("the trait has no subscriptions"),
+            }
+        }));
+    module.insert(&[name], &checked);
+}
+
+struct Blockraft(Arc<Api>);
+
+#[async_trait]
+impl BlockraftApiServer for Blockraft {
+    fn status(&self) -> Result<NodeStatus, ErrorObjectOwned> {
+        let head = self.0.store.head();
+        let (pool_pending, pool_queued) = self.0.pool.read().status();
+        Ok(NodeStatus {
+            cluster: self.0.cluster(),
+            block_number: head.number,
+            block_hash: head.hash(),
+            pool_pending: pool_pending as u64,
+            pool_queued: pool_queued as u64,
+            client_version: self.0.client_version.clone(),
+        })
+    }
+
+    async fn cluster_report(
+        &self,
+        after: Option<Quantity>,
+    ) -> Result<ClusterReport, ErrorObjectOwned> {
+        Ok(self.0.backend.cluster_report().await.with_blocks_after(after.unwrap_or_default().0))
+    }
+
+    async fn tx_timeline(&self, hash: B256) -> Result<Option<TxTimeline>, ErrorObjectOwned> {
+        let api = self.0.clone();
+        let read = move || Ok(api.store.read_stable(|| api.backend.timeline(hash))?);
+        Ok(self.0.workers.read(read).await?)
+    }
+
+    async fn tx_timelines(&self, hash: B256) -> Result<Vec<TxTimeline>, ErrorObjectOwned> {
+        Ok(self.0.backend.all_timelines(hash).await)
+    }
+
+    fn evidence(&self) -> Result<Vec<Disagreement>, ErrorObjectOwned> {
+        Ok(self.0.backend.evidence())
+    }
+}

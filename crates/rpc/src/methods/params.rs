@@ -1,0 +1,234 @@
+//! Positional parameters as typed tuples, with geth's error texts.
+//!
+//! The tuple's length is the method's arity. An `Option` may be absent or `null`; any other type is required.
+
+use crate::error::{RpcError, RpcResult};
+use alloy_consensus::{
+    TxEnvelope,
+    transaction::{Recovered, SignerRecoverable},
+};
+use alloy_eips::eip2718::Decodable2718;
+use alloy_primitives::Bytes;
+use blockraft_primitives::Transaction;
+use jsonrpsee::types::Params;
+use serde::{
+    Deserializer as _,
+    de::{DeserializeOwned, SeqAccess, Visitor},
+};
+use serde_json::{Map, Value, value::RawValue};
+use std::{fmt, marker::PhantomData, sync::Arc};
+
+/// The longest tuple of parameters.
+const COUNT_MAX: usize = 6;
+
+/// Decodes the parameters of a call.
+pub(crate) fn parse<P: FromParams>(params: &Params<'_>) -> RpcResult<P> {
+    P::from_params(params)
+}
+
+/// Decodes only the first parameter.
+pub(crate) fn first<T: Param>(params: &Params<'_>) -> RpcResult<T> {
+    T::decode(0, split(params, COUNT_MAX)?[0])
+}
+
+/// The parameters of a method: a tuple of [`Param`]s.
+pub(crate) trait FromParams: Sized {
+    fn from_params(params: &Params<'_>) -> RpcResult<Self>;
+}
+
+/// One parameter.
+pub(crate) trait Param: Sized {
+    /// Decodes the parameter at `index`. `json` is `null` for one that is absent.
+    fn decode(index: usize, json: &str) -> RpcResult<Self>;
+}
+
+/// A parameter whose strings may look like bytes without `0x`. Storage slots are such, as in geth.
+pub(crate) struct FreeText<T>(pub(crate) T);
+
+/// An optional parameter that has no effect.
+pub(crate) struct Ignored;
+
+/// Parameters that an asynchronous method decodes on a worker thread, because they are large.
+pub(crate) struct Deferred<P>(Params<'static>, PhantomData<fn() -> P>);
+
+impl<T: DeserializeOwned> Param for T {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        if lacks_prefix(json) {
+            return Err(RpcError::invalid_argument(index, "hex string without 0x prefix"));
+        }
+        Ok(FreeText::<T>::decode(index, json)?.0)
+    }
+}
+
+impl<T: DeserializeOwned> Param for FreeText<T> {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        match serde_json::from_str(json) {
+            Ok(value) => Ok(Self(value)),
+            Err(error) => Err(decode_error(index, json, &error)),
+        }
+    }
+}
+
+impl Param for Ignored {
+    fn decode(_: usize, _: &str) -> RpcResult<Self> {
+        Ok(Self)
+    }
+}
+
+impl<P> FromParams for Deferred<P> {
+    fn from_params(params: &Params<'_>) -> RpcResult<Self> {
+        Ok(Self(params.clone().into_owned(), PhantomData))
+    }
+}
+
+impl<P: FromParams> Deferred<P> {
+    pub(crate) fn parse(&self) -> RpcResult<P> {
+        parse(&self.0)
+    }
+}
+
+impl FromParams for () {
+    fn from_params(params: &Params<'_>) -> RpcResult<Self> {
+        split(params, 0).map(drop)
+    }
+}
+
+macro_rules! tuples {
+    ($($count:literal: $($index:literal $type:ident),+;)+) => {$(
+        impl<$($type: Param),+> FromParams for ($($type,)+) {
+            fn from_params(params: &Params<'_>) -> RpcResult<Self> {
+                let values = split(params, $count)?;
+                Ok(($($type::decode($index, values[$index])?,)+))
+            }
+        }
+    )+};
+}
+
+tuples! {
+    1: 0 A;
+    2: 0 A, 1 B;
+    3: 0 A, 1 B, 2 C;
+    4: 0 A, 1 B, 2 C, 3 D;
+    5: 0 A, 1 B, 2 C, 3 D, 4 E;
+    6: 0 A, 1 B, 2 C, 3 D, 4 E, 5 F;
+}
+
+/// Returns the JSON of each parameter, `null` for those that are absent. More than `count_max` are refused.
+fn split<'a>(params: &'a Params<'_>, count_max: usize) -> RpcResult<[&'a str; COUNT_MAX]> {
+    let mut values = ["null"; COUNT_MAX];
+    let Some(json) = params.as_str() else { return Ok(values) };
+    match serde_json::Deserializer::from_str(json).deserialize_seq(Split(&mut values)) {
+        Ok(count) if count <= count_max => Ok(values),
+        Ok(_) => {
+            Err(RpcError::invalid_params(format!("too many arguments, want at most {count_max}")))
+        }
+        Err(_) => Err(RpcError::invalid_params("non-array args")),
+    }
+}
+
+/// Keeps the first elements of an array, and counts all.
+struct Split<'s, 'a>(&'s mut [&'a str]);
+
+impl<'a> Visitor<'a> for Split<'_, 'a> {
+    type Value = usize;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array")
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, mut elements: A) -> Result<usize, A::Error> {
+        let mut count = 0;
+        while let Some(element) = elements.next_element::<&RawValue>()? {
+            if let Some(value) = self.0.get_mut(count) {
+                *value = element.get();
+            }
+            count += 1;
+        }
+        Ok(count)
+    }
+}
+
+/// A signed transaction as it is sent (EIP-2718), with its sender.
+pub(crate) fn decode_transaction(raw: &Bytes) -> RpcResult<Transaction> {
+    let invalid = |error: &dyn std::fmt::Display| RpcError::invalid_params(error.to_string());
+    let tx = TxEnvelope::decode_2718_exact(raw).map_err(|error| invalid(&error))?;
+    let sender = tx.recover_signer().map_err(|error| invalid(&error))?;
+    Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
+}
+
+/// Whether an address, a hash or other bytes of an argument have no `0x` in front. A tracer's settings are free text.
+fn lacks_prefix(json: &str) -> bool {
+    // Only an argument that would be refused is parsed twice.
+    has_bare_bytes(json)
+        && serde_json::from_str(json).map_or(true, |mut fields: Map<String, Value>| {
+            fields.remove("tracerConfig");
+            has_bare_bytes(&Value::Object(fields).to_string())
+        })
+}
+
+/// Whether a string in `json` is bytes in hex without `0x`. Decimal numbers need none.
+fn has_bare_bytes(json: &str) -> bool {
+    let are_bytes = |text: &str| {
+        let is_number = !matches!(text.len(), 40 | 64) && text.bytes().all(|c| c.is_ascii_digit());
+        let is_hex = text.len() >= 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
+        is_hex && text.len().is_multiple_of(2) && !is_number
+    };
+    json.split('"').any(are_bytes)
+}
+
+/// Drops the position from serde_json's text: it refers to a fragment that the client never sent alone.
+fn decode_error(index: usize, json: &str, error: &serde_json::Error) -> RpcError {
+    if json == "null" {
+        return RpcError::missing_argument(index);
+    }
+    let text = error.to_string();
+    RpcError::invalid_argument(
+        index,
+        text.rsplit_once(" at line ").map_or(&*text, |(text, _)| text),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::{Address, B256};
+
+    fn error<P: FromParams>(json: &str) -> String {
+        let error = parse::<P>(&Params::new(Some(json))).err().expect(json);
+        assert_eq!(error.parts().0, -32602);
+        error.to_string()
+    }
+
+    #[test]
+    fn parameters_that_do_not_fit_have_geths_texts() {
+        let rows = [
+            ("[1,2,3,4,5,6,7]", "too many arguments, want at most 2"),
+            (r#"{"a":1}"#, "non-array args"),
+            ("[]", "missing value for required argument 0"),
+            ("[null,true]", "missing value for required argument 0"),
+            ("[1,2]", "invalid argument 1: invalid type: integer `2`, expected a boolean"),
+        ];
+        for (json, expected) in rows {
+            assert_eq!(error::<(u8, Option<bool>)>(json), expected);
+        }
+        for json in ["[1]", "[ 1 , null ]"] {
+            assert_eq!(parse(&Params::new(Some(json))).ok(), Some((1, None::<Address>)));
+        }
+    }
+
+    #[test]
+    fn bytes_need_their_prefix_and_free_text_does_not() {
+        let hash = "1122334455667788112233445566778811223344556677881122334455667788";
+        let json = format!(r#"["{hash}", {{"to": "0x{hash}", "value": "1000000000000000000"}}]"#);
+        assert_eq!(
+            error::<(B256, Value)>(&json),
+            "invalid argument 0: hex string without 0x prefix"
+        );
+        let (FreeText(text), _): (FreeText<String>, Value) =
+            parse(&Params::new(Some(&json))).unwrap();
+        assert_eq!(text, hash);
+        assert!(
+            lacks_prefix(r#"{"data": "a9059cbb00"}"#) && !lacks_prefix(r#"["latest", "0xa9"]"#)
+        );
+    }
+}

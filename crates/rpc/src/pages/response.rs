@@ -1,0 +1,87 @@
+//! HTTP responses.
+
+use crate::context::connections::{LONG_BYTES, MemoryReservation};
+use futures::{Stream, StreamExt, stream::BoxStream};
+use http::{
+    HeaderValue, StatusCode,
+    header::{CONNECTION, CONTENT_TYPE},
+};
+use hyper::body::{Body, Bytes, Frame, SizeHint};
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+pub(crate) type HttpResponse = http::Response<ResponseBody>;
+
+/// A text, or a stream of events. A long text is handed out in pieces, and keeps its memory reservation until the client has read it.
+#[derive(Default)]
+pub(crate) struct ResponseBody {
+    rest: Bytes,
+    held: Option<MemoryReservation>,
+    events: Option<BoxStream<'static, Bytes>>,
+}
+
+impl ResponseBody {
+    pub(crate) fn short(text: impl Into<Bytes>) -> Self {
+        Self { rest: text.into(), ..Self::default() }
+    }
+
+    pub(crate) fn long(text: String, held: MemoryReservation) -> Self {
+        Self { rest: text.into(), held: Some(held), events: None }
+    }
+
+    pub(crate) fn events(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+        Self { events: Some(events.boxed()), ..Self::default() }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if let Some(events) = &mut self.events {
+            return events.poll_next_unpin(context).map(|event| Some(Ok(Frame::data(event?))));
+        }
+        if self.rest.is_empty() {
+            return Poll::Ready(None);
+        }
+        let piece = if self.held.is_some() { LONG_BYTES } else { usize::MAX };
+        let length = self.rest.len().min(piece);
+        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.events.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.events {
+            Some(_) => SizeHint::default(),
+            None => SizeHint::with_exact(self.rest.len() as u64),
+        }
+    }
+}
+
+/// Creates a response with a body of one content type.
+pub(crate) fn page(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> HttpResponse {
+    let mut response = HttpResponse::new(ResponseBody::short(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Marks a response as the last one of its connection.
+pub(crate) fn with_close(mut response: HttpResponse) -> HttpResponse {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+}

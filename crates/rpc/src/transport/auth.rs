@@ -1,0 +1,35 @@
+//! Authentication of the Engine API: every HTTP request, and the upgrade to a WebSocket, carries a token.
+
+use super::jwt::JwtSecret;
+use crate::{
+    config::UnixClock,
+    pages::response::{HttpResponse, page},
+};
+use http::{
+    HeaderValue, StatusCode,
+    header::{AUTHORIZATION, X_CONTENT_TYPE_OPTIONS},
+};
+use std::sync::Arc;
+
+/// The check of a request's token.
+pub(crate) struct TokenCheck {
+    pub(crate) secret: JwtSecret,
+    pub(crate) clock: Arc<UnixClock>,
+}
+
+impl TokenCheck {
+    /// The refusal of a request without a good token.
+    pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
+        let authorization = request.headers().get(AUTHORIZATION);
+        let authorization = authorization.and_then(|value| value.to_str().ok());
+        self.secret.admits(authorization, (self.clock)()).err().map(unauthorized)
+    }
+}
+
+/// A response in the form of Go's `http.Error`.
+fn unauthorized(text: &str) -> HttpResponse {
+    let text = format!("{text}\n");
+    let mut response = page(StatusCode::UNAUTHORIZED, "text/plain; charset=utf-8", text);
+    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}

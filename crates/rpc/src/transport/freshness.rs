@@ -1,0 +1,78 @@
+//! Request headers that ask for a state of a certain age.
+
+use crate::{
+    context::api::Api,
+    error::{RpcError, UNAVAILABLE},
+};
+use blockraft_primitives::limits::RPC_BLOCK_WAIT_MS;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use std::time::Duration;
+
+/// How new the state has to be that answers a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Freshness {
+    /// `x-blockraft-min-block`: the state of this block, or a later one.
+    min_block: Option<u64>,
+    /// `x-blockraft-consistency: linearizable`: everything that was committed before the request.
+    linearizable: bool,
+}
+
+/// The headers of a [`Freshness`].
+pub(crate) const MIN_BLOCK: HeaderName = HeaderName::from_static("x-blockraft-min-block");
+pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("x-blockraft-consistency");
+
+impl Freshness {
+    /// What a request asks for; the error names a header that cannot be read.
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, String> {
+        let text = |value: &HeaderValue| value.to_str().unwrap_or("?").trim().to_owned();
+        let min_block = match headers.get(MIN_BLOCK).map(text) {
+            None => None,
+            Some(text) => Some(
+                number(&text).ok_or_else(|| format!("{MIN_BLOCK}: `{text}` is no block number"))?,
+            ),
+        };
+        let linearizable = match headers.get(CONSISTENCY).map(text).as_deref() {
+            None | Some("local") => false,
+            Some("linearizable") => true,
+            Some(other) => {
+                return Err(format!(
+                    "{CONSISTENCY}: `{other}` is neither `linearizable` nor `local`"
+                ));
+            }
+        };
+        Ok(Self { min_block, linearizable })
+    }
+
+    /// Completes when this member's state is new enough; the error says why it is not.
+    pub(crate) async fn reach(self, api: &Api) -> Result<(), String> {
+        let reached = async {
+            if self.linearizable {
+                api.backend.read_barrier().await?;
+            }
+            if let Some(number) = self.min_block {
+                let mut heads = api.heads.subscribe();
+                while api.store.head_number() < number {
+                    // Messages that were missed are no less a reason to look again.
+                    let _ = heads.recv().await;
+                }
+            }
+            Ok(())
+        };
+        match tokio::time::timeout(Duration::from_millis(RPC_BLOCK_WAIT_MS), reached).await {
+            Ok(reached) => reached,
+            Err(_) => Err(format!("this node is still at block {}", api.store.head_number())),
+        }
+    }
+}
+
+fn number(text: &str) -> Option<u64> {
+    match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    }
+}
+
+/// The answer to a request that asks for a newer state than there is here.
+pub(crate) fn stale_state_error(reason: &str) -> RpcError {
+    RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
+}
