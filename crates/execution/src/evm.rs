@@ -5,6 +5,7 @@ pub(crate) mod balances;
 pub(crate) mod codes;
 pub(crate) mod collision;
 pub(crate) mod constantinople;
+mod crypto;
 pub(crate) mod database;
 pub(crate) mod env;
 pub(crate) mod error;

@@ -4,8 +4,8 @@
 //! [`execute_share`] runs a part of a block for another member. [`execute_block`] and [`build_block`] use one thread,
 //! [`execute_listed`] a block access list. [`evm_env`] and [`StateDatabase`] serve calls that change nothing (`eth_call`).
 //!
-//! **Invariants**: pure: no clock, no randomness, no file, no await. The same parent state, attributes and candidates give the
-//! same block, bit for bit, on any number of threads and members. [`execute_block`] takes no shortcut and is the oracle. A
+//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the same parent state, attributes and
+//! candidates give the same block, bit for bit, on any number of threads and members. [`execute_block`] takes no shortcut and is the oracle. A
 //! reverting transaction is a receipt, never an error; only a state that cannot be read, or a block that breaks a rule, is an
 //! `Err`.
 //!
@@ -40,7 +40,7 @@ pub use evm::{
     input::{BlockInput, BuildInput, ExecutionOptions},
     plain::{PlainBlock, PlainState},
     system::{after_transactions, before_transactions, request_contracts},
-    watchdog::Watchdog,
+    watchdog::{Deadline, Watchdog},
 };
 pub use parallel::worker::execute_share;
 pub use reference::{execute_block, execute_block_with_roots, execute_transaction};

@@ -34,6 +34,7 @@ const KIND_FORKCHOICE: u8 = 4;
 const KIND_SETTINGS: u8 = 5;
 const KIND_MAKE_ROOM: u8 = 6;
 const KIND_DEVELOPMENT: u8 = 7;
+const KIND_EXPIRE: u8 = 8;
 const KIND_NAMED_PAYLOAD: u8 = 16;
 const KIND_NEW_HEAD: u8 = 17;
 
@@ -58,6 +59,11 @@ pub enum LogEntry {
     MakeRoom {
         /// Blocks that are applied later were cut when the leader's pool had applied this log index at least.
         pool_index: u64,
+    },
+    /// Old transactions behind nonce gaps leave the pool. Written from cluster version 2 on.
+    Expire {
+        /// Transactions with lower ids have had their lifetime.
+        below: AdmissionId,
     },
     /// A consensus client has named a payload, which may become the head.
     NamedPayload(Box<NamedPayload>),
@@ -168,6 +174,7 @@ impl LogEntry {
                 [&[ENTRY_VERSION, KIND_SETTINGS], &json[..]].concat().into()
             }
             Self::MakeRoom { pool_index } => frame(ENTRY_VERSION, KIND_MAKE_ROOM, pool_index),
+            Self::Expire { below } => frame(ENTRY_VERSION, KIND_EXPIRE, below),
             Self::NamedPayload(payload) => frame(ENTRY_VERSION, KIND_NAMED_PAYLOAD, &**payload),
             Self::NewHead(head) => frame(ENTRY_VERSION, KIND_NEW_HEAD, &WireNewHead::from(&**head)),
             Self::Development(entry) => {
@@ -203,6 +210,9 @@ impl LogEntry {
             }
             (ENTRY_VERSION, KIND_MAKE_ROOM) => {
                 Self::MakeRoom { pool_index: u64::decode(&mut payload)? }
+            }
+            (ENTRY_VERSION, KIND_EXPIRE) => {
+                Self::Expire { below: AdmissionId::decode(&mut payload)? }
             }
             (ENTRY_VERSION, KIND_NAMED_PAYLOAD) => {
                 Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?))
@@ -425,6 +435,9 @@ mod tests {
         let room = LogEntry::MakeRoom { pool_index: 0x102 };
         assert_eq!(room.encode(), [4, KIND_MAKE_ROOM, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&room.encode()), Ok(room));
+        let expire = LogEntry::Expire { below: AdmissionId(0x102) };
+        assert_eq!(expire.encode(), [4, KIND_EXPIRE, 0x82, 1, 2][..]);
+        assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
         for (bytes, error) in [
             (&[][..], EntryError::Empty),
             (&[4], EntryError::Empty),

@@ -27,6 +27,7 @@ mod proof;
 mod settings;
 mod state;
 mod text;
+mod version;
 
 pub use account::Account;
 pub use block::{
@@ -64,3 +65,4 @@ pub use settings::{
 };
 pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
 pub use text::{TextError, decode_text};
+pub use version::ClusterVersion;

@@ -19,8 +19,14 @@ pub const POOL_TX_PER_SENDER_MAX: usize = 16_384;
 pub const POOL_BLOB_TX_PER_SENDER_MAX: usize = 16;
 /// Transactions behind nonce gaps in the pool. When there are more, the oldest give way.
 pub const POOL_GAPPED_TX_COUNT_MAX: usize = POOL_TX_COUNT_MAX / 4;
-/// Largest distance of a nonce from the sender's next one.
-pub const POOL_NONCE_GAP_MAX: u64 = 64;
+/// How long a transaction may wait behind a nonce gap, from its admission, milliseconds (geth: 3 hours).
+pub const POOL_GAPPED_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
+/// Transactions that left the pool without a receipt and whose reason a member remembers.
+pub const POOL_DEPARTURE_COUNT_MAX: usize = 65_536;
+/// Transactions of the pool that the state of `pending` has applied.
+pub const PENDING_TX_COUNT_MAX: usize = 1_024;
+/// Time after which no further one is applied, milliseconds.
+pub const PENDING_RUN_MS_MAX: u64 = 500;
 /// Least rise of the fee with which a transaction replaces another, percent (geth: PriceBump).
 pub const POOL_PRICE_BUMP_PERCENT: u128 = 10;
 /// The same for transactions with blobs, percent (geth: blobpool's PriceBump).
@@ -43,6 +49,10 @@ pub const PAYLOAD_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
 /// Longest run of a transaction in a block that is built, seconds; up to one more may pass. Gas limits it to far less, unless the
 /// executor is at fault.
 pub const TX_RUN_SECONDS_MAX: u32 = 20;
+/// Time after which a leader adds no transaction to a block, milliseconds: the block time, but at least this.
+pub const BLOCK_RUN_MS_MIN: u64 = 500;
+/// The most that this time is, however long the block time, milliseconds.
+pub const BLOCK_RUN_MS_MAX: u64 = 2_000;
 /// Topics and data of the logs of one block, bytes. A compressed entry cannot decode to more.
 pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Most blocks that a leader has proposed and not applied yet.
@@ -310,6 +320,8 @@ pub const ENGINE_NAMED_BYTES_MAX: usize = 256 * 1024 * 1024;
 pub const ENGINE_ANSWER_WAIT_MS: u64 = 7_000;
 /// How long a member looks for a block that it was asked for and does not know, milliseconds: the specification gives 1 s.
 pub const ENGINE_BUILD_WAIT_MS: u64 = 700;
+/// Time after which no transaction is added to a payload that is built, milliseconds.
+pub const ENGINE_BUILD_RUN_MS_MAX: u64 = 500;
 /// Hashes of invalid payloads that are remembered.
 pub const ENGINE_INVALID_COUNT_MAX: usize = 512;
 /// Blocks that are being built for a consensus client.

@@ -18,6 +18,9 @@ pub struct PoolRecord {
     pub replaced_at: Option<u64>,
     /// The transaction.
     pub transaction: Transaction,
+    /// The place in the order of blocks that a replacement has inherited, from cluster version 2 on. Without it the
+    /// place is `id`.
+    pub place: Option<AdmissionId>,
 }
 
 /// A change of the stored pool by an applied entry.
@@ -30,12 +33,15 @@ pub enum PoolChange {
 }
 
 #[derive(RlpEncodable, RlpDecodable)]
+#[rlp(trailing)]
 struct WireRecord {
     id: AdmissionId,
     admitted_at: u64,
     /// Zero stands for none: log index 0 is never an `Admit` entry (it holds the first membership).
     replaced_at: u64,
     transaction: WireTransaction,
+    /// The place plus one: RLP cannot tell a trailing zero from none.
+    place: Option<u64>,
 }
 
 impl PoolRecord {
@@ -46,6 +52,7 @@ impl PoolRecord {
             admitted_at: self.admitted_at,
             replaced_at: self.replaced_at.unwrap_or(0),
             transaction: WireTransaction::from(&self.transaction),
+            place: self.place.map(|place| place.0 + 1),
         })
     }
 
@@ -57,6 +64,7 @@ impl PoolRecord {
             admitted_at: wire.admitted_at,
             replaced_at: (wire.replaced_at != 0).then_some(wire.replaced_at),
             transaction: decode_transaction(wire.transaction)?,
+            place: wire.place.and_then(|place| place.checked_sub(1)).map(AdmissionId),
         })
     }
 }

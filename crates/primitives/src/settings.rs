@@ -7,7 +7,9 @@
 //! **Invariant**: whether an entry counts depends on the entry and the chain alone, never on what a release knows. The
 //! leader has checked the rest on the settings that the entry names, and it counts on those only.
 
-use crate::{ChainSpec, ClusterGenesis, ClusterOptions, GenesisError, chain_spec, limits};
+use crate::{
+    ChainSpec, ClusterGenesis, ClusterOptions, ClusterVersion, GenesisError, chain_spec, limits,
+};
 use alloy_consensus::Header;
 use alloy_primitives::Address;
 use serde::{Deserialize, Serialize};
@@ -23,7 +25,7 @@ pub struct SettingsEntry {
     pub content: SettingsContent,
 }
 
-/// The two kinds of settings entries.
+/// The kinds of settings entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingsContent {
@@ -31,6 +33,8 @@ pub enum SettingsContent {
     Genesis(ClusterOptions),
     /// Values that an operator set.
     Change(SettingsChange),
+    /// A version that every member's program has.
+    Version(ClusterVersion),
 }
 
 /// Values that hold from a block on. What is absent stays as it is.
@@ -96,6 +100,9 @@ pub struct SettingsRecord {
     pub genesis: Option<ClusterOptions>,
     /// Later changes, in the order in which they take effect. Each has its first block.
     pub changes: Vec<SettingsChange>,
+    /// The highest version that an entry named.
+    #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
+    pub version: ClusterVersion,
 }
 
 /// The settings in force, with the rules that follow from them.
@@ -280,6 +287,11 @@ impl Settings {
         &self.record
     }
 
+    /// Returns the version of the rules by which members apply the log.
+    pub fn version(&self) -> ClusterVersion {
+        self.record.version
+    }
+
     /// Whether the members have agreed on a chain for development.
     pub fn is_for_development(&self) -> bool {
         self.record.genesis.as_ref().is_some_and(|agreed| agreed.development)
@@ -400,6 +412,7 @@ impl Settings {
         let mut record = SettingsRecord { index, ..self.record.clone() };
         match &entry.content {
             SettingsContent::Genesis(options) => record.genesis = Some(options.clone()),
+            SettingsContent::Version(version) => record.version = record.version.max(*version),
             SettingsContent::Change(change) => {
                 let next = head.number + 1;
                 let from_block = change.from_block.unwrap_or(next);

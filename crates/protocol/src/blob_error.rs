@@ -9,7 +9,7 @@ pub enum BlobError {
     /// The transaction as blocks hold it, without its blobs.
     #[error("missing sidecar in blob transaction")]
     MissingSidecar,
-    /// Proofs of another fork: of blobs (version 0), or from Osaka on of cells (version 1, EIP-7594).
+    /// Proofs of cells (version 1, EIP-7594) before Osaka.
     #[error("unexpected sidecar version, want: {want}, got: {got}")]
     SidecarVersion {
         /// What the fork asks for.

@@ -7,6 +7,7 @@ mod blobs;
 mod wide;
 
 pub(crate) use blobs::blob_cost;
+pub use blobs::load_trusted_setup;
 pub use wide::{UnpayableTransaction, check_unpayable};
 
 use crate::{
@@ -27,7 +28,7 @@ use alloy_eips::{
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
-    ChainSpec, ClusterOptions, Exemptions, Transaction, impersonated_sender, limits,
+    ChainSpec, ClusterOptions, ClusterVersion, Exemptions, Transaction, impersonated_sender, limits,
 };
 use std::sync::Arc;
 
@@ -53,6 +54,8 @@ pub struct AdmissionRules {
     pub base_fee: Option<u64>,
     /// The rules that a development chain waives.
     pub exemptions: Exemptions,
+    /// The version of the pool's rules: the latest, until the caller sets the cluster's.
+    pub version: ClusterVersion,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
     /// Bytes of code that a new contract may have, where a setting replaces the fork's limit.
@@ -109,6 +112,7 @@ impl AdmissionRules {
             min_priority_fee: options.min_priority_fee.into(),
             base_fee: None,
             exemptions: spec.exemptions(),
+            version: ClusterVersion::LATEST,
             has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
             code_size_limit: spec.code_size_limit(number),
             forks: Forks {
@@ -197,9 +201,12 @@ pub fn with_sender(
     if rules.forks.amsterdam {
         check_amsterdam_gas(&tx, recipient_of(&tx, sender))?;
     }
-    if let TxEnvelope::Eip4844(signed) = &tx {
-        blobs::check(signed.tx(), rules.forks.osaka)?;
-    }
+    let tx = match tx {
+        TxEnvelope::Eip4844(signed) => {
+            TxEnvelope::Eip4844(blobs::verified(signed, rules.forks.osaka)?)
+        }
+        tx => tx,
+    };
     // Computed here once, on the caller's thread, and kept in the envelope.
     tx.tx_hash();
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))

@@ -115,7 +115,7 @@ pub enum PoolError {
         /// The transaction's.
         nonce: u64,
     },
-    /// Too far beyond the first nonce that the pool does not have.
+    /// Too far beyond the first nonce that the pool does not have; only in cluster version 1.
     #[error("nonce too high: tx nonce {nonce}, gapped nonce {gapped}")]
     NonceTooHigh {
         /// The transaction's.
@@ -234,6 +234,9 @@ pub enum PoolError {
         /// Wei a gas.
         base_fee: u64,
     },
+    /// The sender's own authorization (EIP-7702) has the nonce of one of its pooled transactions.
+    #[error("authority already reserved")]
+    AuthorityReserved,
 }
 
 impl PoolError {

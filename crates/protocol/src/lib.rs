@@ -31,8 +31,8 @@ mod units;
 
 pub use blob_error::BlobError;
 pub use checks::{
-    AdmissionRules, SubmissionRules, UnpayableTransaction, check_unpayable, decode, hash_of, parse,
-    recover, unsigned_sender, with_sender,
+    AdmissionRules, SubmissionRules, UnpayableTransaction, check_unpayable, decode, hash_of,
+    load_trusted_setup, parse, recover, unsigned_sender, with_sender,
 };
 pub use clocks::{ClockVerdict, is_clock_confirmed, judge_clock};
 pub use error::{PoolError, Refusal};
@@ -57,8 +57,8 @@ pub use plan::{
     WriteSet, main_account,
 };
 pub use pool::{
-    AdmitResult, IncludeError, IncludeResult, PendingNonces, Pool, PrecheckedBatch, Priority,
-    SenderContent,
+    AdmissionTimes, AdmitResult, Departure, IncludeError, IncludeResult, PendingNonces, Pool,
+    PrecheckedBatch, Priority, SenderContent,
 };
 pub use recovery::{RecoveryBalancer, RecoveryPolicy, signed_hash};
 pub use units::{

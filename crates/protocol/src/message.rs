@@ -197,6 +197,7 @@ impl Request {
                 | LogEntry::Block(_)
                 | LogEntry::Settings(_)
                 | LogEntry::MakeRoom { .. }
+                | LogEntry::Expire { .. }
                 | LogEntry::Development(_) => Err(WireError::Entry),
             },
             (KIND_EXECUTE, payload) => {

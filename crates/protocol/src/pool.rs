@@ -9,13 +9,19 @@
 //! longer pay for it. A retired transaction keeps its id as long as a block that was cut earlier can still be applied
 //! (`BlockEntry::pool_index`), because such a block may contain it.
 //!
+//! Members of two releases must reach the same pool from the same log, so a changed rule of admission holds only from the
+//! cluster version that brought it ([`AdmissionRules::version`](crate::AdmissionRules::version)).
+//!
 //! **Invariants**: one live transaction a sender and nonce; live nonces are never below the state's;
 //! what is offered has no nonce gap; counts and bytes never pass the limits.
 
 mod admit;
+mod departures;
 mod development;
 mod eviction;
 mod include;
+mod lifetime;
+mod nonces;
 mod offer;
 mod payload;
 mod sender;
@@ -23,7 +29,9 @@ mod sender;
 mod tests;
 
 pub use admit::{AdmitResult, PrecheckedBatch};
+pub use departures::Departure;
 pub use include::{IncludeError, IncludeResult};
+pub use lifetime::AdmissionTimes;
 pub use offer::{PendingNonces, Priority};
 
 use alloy_consensus::Transaction as _;
@@ -33,6 +41,7 @@ use alloy_primitives::{
     map::{AddressMap, B256Map},
 };
 use blockraft_primitives::{Account, AdmissionId, PoolChange, PoolRecord, Transaction};
+use departures::Departures;
 use offer::Offers;
 use sender::{Sender, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +59,9 @@ pub struct Pool {
     retired: BTreeSet<(u64, AdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders`.
     offers: Offers,
+    /// Authority, nonce and carrier of each authorization in a live transaction, derived from `senders`.
+    authorizations: BTreeSet<(Address, u64, AdmissionId)>,
+    departures: Departures,
     executable: usize,
     bytes: usize,
     /// Size of the retired transactions.
@@ -91,7 +103,7 @@ impl Pool {
                 let sender = record.transaction.signer();
                 let nonce = pool.senders.get(&sender).map(|s| s.nonce);
                 let nonce = nonce.unwrap_or_else(|| account_of(sender).nonce);
-                pool.put_live(record.id, &record.transaction, nonce);
+                pool.put_live(&record, nonce);
             }
             pool.put_record(record);
         }
@@ -109,8 +121,14 @@ impl Pool {
         self.records.get(&id).map(|held| &held.record.transaction)
     }
 
-    /// The nonce of the sender's next transaction: the first that is neither used in the state nor executable here.
-    /// `None` if the sender has nothing in the pool; then the state's nonce is the next one.
+    /// Returns why the transaction last left the pool without being included, if this process saw that not long ago. A block
+    /// that was cut earlier may include it all the same, so callers look in the chain first.
+    pub fn departure(&self, hash: &B256) -> Option<Departure> {
+        self.departures.get(hash)
+    }
+
+    /// Returns the first nonce that is neither used in the state nor executable here; `None` if the sender has nothing in the
+    /// pool. Clients get [`Self::pending_nonce`].
     pub fn next_nonce(&self, sender: Address) -> Option<u64> {
         self.senders.get(&sender).map(|s| s.next)
     }
@@ -178,8 +196,9 @@ impl Pool {
 
     /// Marks a record whose slot was taken out of its sender's queue. `at` is the index of the entry
     /// that is being applied.
-    fn retire_record(&mut self, id: AdmissionId, at: u64) -> PoolChange {
+    fn retire_record(&mut self, id: AdmissionId, at: u64, departure: Departure) -> PoolChange {
         let held = self.records.get_mut(&id).expect("a live transaction has a record");
+        self.departures.record(*held.record.transaction.tx_hash(), departure);
         held.record.replaced_at = Some(at);
         self.retired_bytes += held.bytes;
         self.retired.insert((at, id));
@@ -187,18 +206,27 @@ impl Pool {
     }
 
     /// Inserts the transaction into its sender's queue and returns the one that it replaces.
-    fn put_live(&mut self, id: AdmissionId, tx: &Transaction, state_nonce: u64) -> Option<Slot> {
-        let slot = Slot::new(id, tx.clone());
-        self.by_hash.insert(*tx.tx_hash(), id);
+    fn put_live(&mut self, record: &PoolRecord, state_nonce: u64) -> Option<Slot> {
+        let (slot, tx) = (Slot::new(record), &record.transaction);
+        self.by_hash.insert(*tx.tx_hash(), slot.id);
+        self.authorizations.extend(slot.authorizations());
         let sender = self.senders.entry(tx.signer()).or_insert_with(|| Sender::new(state_nonce));
         let before = sender.summary();
         let replaced = sender.insert(tx.nonce(), slot);
         self.offers.update(tx.signer(), before, sender.summary());
         self.executable = self.executable + sender.executable() - before.executable;
         if let Some(slot) = &replaced {
-            self.by_hash.remove(slot.transaction.tx_hash());
+            self.unindex(slot);
         }
         replaced
+    }
+
+    /// Removes a slot that has left its sender's queue from the indexes by hash and by authority.
+    fn unindex(&mut self, slot: &Slot) {
+        self.by_hash.remove(slot.transaction.tx_hash());
+        for authorization in slot.authorizations() {
+            self.authorizations.remove(&authorization);
+        }
     }
 
     /// Applies `edit` to a sender's queue and updates the indexes. `edit` returns the slots that it removed; the caller
@@ -217,7 +245,7 @@ impl Pool {
             self.senders.remove(&address);
         }
         for slot in &removed {
-            self.by_hash.remove(slot.transaction.tx_hash());
+            self.unindex(slot);
         }
         removed
     }

@@ -9,10 +9,10 @@ use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block, next_header};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis,
-    CommittedBlock, DiffIndex, DiffLayer, DropReason, DroppedTransaction, LayeredState, LogEntry,
-    MemoryState, NodeId, PoolChange, PoolRecord, SealedBlock, Settings, SettingsChange,
-    SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff, Transaction,
-    limits::BLOCK_TX_COUNT_MAX,
+    ClusterVersion, CommittedBlock, DiffIndex, DiffLayer, DropReason, DroppedTransaction,
+    LayeredState, LogEntry, MemoryState, NodeId, PoolChange, PoolRecord, SealedBlock, Settings,
+    SettingsChange, SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff,
+    Transaction, limits::BLOCK_TX_COUNT_MAX,
 };
 use blockraft_protocol::{
     AdmissionRules, Head, PendingNonces, Pool, PoolError, PrecheckedBatch, Priority,
@@ -229,7 +229,9 @@ impl Chain {
 
     pub(crate) fn rules(&self) -> AdmissionRules {
         let next = self.settings.at(self.header().number + 1);
-        AdmissionRules::at(self.settings.spec(), self.header(), &next)
+        let mut rules = AdmissionRules::at(self.settings.spec(), self.header(), &next);
+        rules.version = self.settings.version();
+        rules
     }
 
     pub(crate) fn is_known(&self, hash: &B256) -> bool {
@@ -272,6 +274,12 @@ impl Chain {
                 self.record(None, changes, None);
                 Ok(ApplyResult::Admitted { verdicts: Vec::new(), replaced })
             }
+            LogEntry::Expire { below } => {
+                let changes = self.pool.expire(self.position.0, below);
+                let replaced = retired_hashes(&changes);
+                self.record(None, changes, None);
+                Ok(ApplyResult::Admitted { verdicts: Vec::new(), replaced })
+            }
             LogEntry::Settings(entry) => Ok(self.apply_settings(&entry)),
             LogEntry::Payload(_)
             | LogEntry::Forkchoice(_)
@@ -304,12 +312,14 @@ impl Chain {
         ApplyResult::Settings
     }
 
-    /// The next settings entry that a leader proposes: the options of its own genesis where there are none yet, then
-    /// another fee recipient every ten blocks.
+    /// The next settings entry that a leader proposes: the options of its own genesis where there are none yet, the
+    /// latest cluster version after five blocks, and another fee recipient every ten blocks.
     pub(crate) fn next_settings(&self) -> Option<Bytes> {
         let (record, number) = (self.settings.record(), self.header().number);
         let content = if record.genesis.is_none() {
             SettingsContent::Genesis(self.genesis.agreed_options())
+        } else if number >= 5 && record.version < ClusterVersion::LATEST {
+            SettingsContent::Version(ClusterVersion::LATEST)
         } else if number / 10 > record.changes.len() as u64 {
             SettingsContent::Change(SettingsChange {
                 from_block: Some(number + 3),

@@ -12,6 +12,7 @@ use crate::{
         input::{BuildInput, ExecutionOptions},
         prefetch::Prefetch,
         refusal::Refusal,
+        watchdog::Deadline,
     },
     rules::gas::tx_gas_min,
     state::selection::Selection,
@@ -104,7 +105,7 @@ pub fn build_block(
 ) -> Result<BuiltBlock, ExecutionError> {
     let input = BuildInput { spec, parent, attributes, candidates };
     let options = RunnerOptions::fast(candidates.len(), &ExecutionOptions::default());
-    run(&input, state, options)
+    run(&input, state, options, None)
 }
 
 /// Builds a block on this thread.
@@ -112,10 +113,11 @@ pub(crate) fn run(
     input: &BuildInput<'_>,
     state: &dyn StateReader,
     options: RunnerOptions,
+    deadline: Option<&Deadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
     let mut count = input.candidates.len();
     loop {
-        match try_to_run(input, count, state, options.clone()) {
+        match try_to_run(input, count, state, options.clone(), deadline.cloned()) {
             // The access list is too long for the block's gas limit: try again with half of the candidates.
             Err(ExecutionError::AccessListSize { .. }) if count > 0 => count /= 2,
             result => return result,
@@ -129,6 +131,7 @@ fn try_to_run(
     count: usize,
     state: &dyn StateReader,
     options: RunnerOptions,
+    deadline: Option<Deadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
     let BuildInput { spec, parent, attributes, candidates } = *input;
     check_attributes(parent, attributes)?;
@@ -138,14 +141,14 @@ fn try_to_run(
         candidates.len().min((header.gas_limit / tx_gas_min(spec, header.timestamp)) as usize);
     let options = RunnerOptions { tx_count: expected, ..options };
     let mut runner = Runner::begin(spec, env, state, &header, options)?;
-    let mut selection = Selection::new(spec, &header, attributes, expected);
+    let mut selection = Selection::new(spec, &header, attributes, expected, deadline);
     let prefetch = Prefetch::new(candidates.iter());
     for (index, tx) in candidates.iter().enumerate() {
-        prefetch.prepare(index);
         if index >= count || !selection.admits(runner.gas_left(), runner.blob_gas_used(), tx) {
             selection.skip(index, tx.signer());
             continue;
         }
+        prefetch.prepare(index);
         match runner.run(tx) {
             Ok(()) => selection.include(index, tx),
             Err(Refusal::State(error)) => return Err(ExecutionError::State(error)),

@@ -71,7 +71,8 @@ pub fn build(
         ommers: &[],
         withdrawals: &attributes.withdrawals,
     };
-    let selection = Selection::new(spec, &header, attributes, candidates.len());
+    let deadline = options.deadline.clone();
+    let selection = Selection::new(spec, &header, attributes, candidates.len(), deadline.clone());
     let run = match run(&block, state, Some(selection), options) {
         // Building serially tries again with fewer candidates.
         Err(ExecutionError::AccessListSize { .. }) => None,
@@ -84,7 +85,7 @@ pub fn build(
             Ok(BlockResult { block, remote_outcomes_kept, executed_again })
         }
         None => {
-            let block = build::run(input, state, runner_options)?;
+            let block = build::run(input, state, runner_options, deadline.as_ref())?;
             Ok(BlockResult { block, remote_outcomes_kept: 0, executed_again: 0 })
         }
     }
@@ -112,7 +113,7 @@ fn run(
     if !PARALLEL_FORKS.contains(&env.cfg_env.spec) || is_faster_serially(transactions, &options) {
         return Ok(None);
     }
-    let ExecutionOptions { threads, remote_outcomes, watchdog, code_cache } = options;
+    let ExecutionOptions { threads, remote_outcomes, watchdog, code_cache, .. } = options;
     let parent = ParentState { state, block: ParentBlock::of(header), code_cache };
     // A transaction writes two accounts on average, and the system calls a few.
     let account_count = 2 * transactions.len() + SYSTEM_ACCOUNTS;

@@ -1,6 +1,6 @@
 //! Environments of blocks and transactions, and the header of the next block.
 
-use super::constantinople;
+use super::{constantinople, crypto};
 use alloy_consensus::{Header, Sealed, Transaction as _, TxEnvelope, Typed2718};
 use alloy_eips::{
     eip1559::{BaseFeeParams, INITIAL_BASE_FEE, calculate_block_gas_limit},
@@ -43,6 +43,8 @@ pub struct BlockAttributes {
 
 /// The environment of the block with this header: calls, traces and re-execution.
 pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
+    // Every EVM begins with an environment from here.
+    crypto::install();
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
     if constantinople::is_in_force(spec, header.number) {

@@ -1,6 +1,10 @@
 //! What a block is run from, and how.
 
-use super::{codes::CodeCache, env::BlockAttributes, watchdog::Watchdog};
+use super::{
+    codes::CodeCache,
+    env::BlockAttributes,
+    watchdog::{Deadline, Watchdog},
+};
 use crate::rwset::outcome::Outcome;
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::eip4895::Withdrawal;
@@ -40,7 +44,7 @@ pub struct BuildInput<'a> {
     pub candidates: &'a [Transaction],
 }
 
-/// How to run a block. The result does not depend on it.
+/// How to run a block. The result depends only on its limits of time.
 #[derive(Default)]
 pub struct ExecutionOptions {
     /// Threads of the current rayon pool to use.
@@ -50,6 +54,8 @@ pub struct ExecutionOptions {
     pub remote_outcomes: Vec<(usize, Outcome)>,
     /// Ends transactions that run for too long.
     pub watchdog: Option<Watchdog>,
+    /// Ends a block that is built.
+    pub deadline: Option<Deadline>,
     /// Analysed codes of earlier blocks.
     pub code_cache: Option<CodeCache>,
 }

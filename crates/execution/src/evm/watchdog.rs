@@ -1,9 +1,34 @@
-//! Ends transactions that run for too long.
+//! Ends transactions and blocks that run for too long.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
 };
+
+/// Ends a block that is built, by the caller's clock: once it has passed, the remaining candidates are skipped. It is checked
+/// between transactions, and never before the block has one.
+#[derive(Clone)]
+pub struct Deadline(Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl Deadline {
+    /// Creates one that has passed when `has_passed` returns `true`.
+    pub fn new(has_passed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(has_passed))
+    }
+
+    pub(crate) fn has_passed(&self) -> bool {
+        self.0()
+    }
+}
+
+impl fmt::Debug for Deadline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Deadline").finish_non_exhaustive()
+    }
+}
 
 /// Ends transactions that run for too long, by the caller's clock. Clones share the clock.
 ///

@@ -12,6 +12,9 @@ use std::collections::VecDeque;
 /// The most transactions that a worker takes at once.
 const BATCH_LEN_MAX: usize = 32;
 
+/// Sum of gas limits from which a batch takes no further transaction. A worker finishes its batch even if the block has ended.
+const BATCH_GAS: u64 = 30_000_000;
+
 /// Transactions whose input is prefetched: memory takes about as long to answer as it takes to assign that many.
 const PREFETCHED: usize = 8;
 
@@ -84,11 +87,13 @@ impl<'a> Assigner<'a> {
         // Small batches at the start, when it is not known what conflicts, and at the end, when other workers would wait.
         let from_an_end = self.next.min(self.indices.len() - self.next);
         let len = (from_an_end / 8).clamp(1, BATCH_LEN_MAX);
-        while batch.len() < len {
+        let mut gas = 0_u64;
+        while batch.len() < len && gas < BATCH_GAS {
             if let Some(index) = self.queues[worker].pop_front() {
                 if self.is_hot(index) {
                     hot.push(index)
                 } else {
+                    gas = gas.saturating_add(self.transactions[index].gas_limit());
                     batch.push(index)
                 }
                 continue;

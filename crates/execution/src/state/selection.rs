@@ -1,7 +1,7 @@
 //! Which candidates go into a block that is built.
 
 use crate::{
-    evm::{env::BlockAttributes, refusal::Refusal},
+    evm::{env::BlockAttributes, refusal::Refusal, watchdog::Deadline},
     rules::gas::tx_gas_min,
 };
 use alloy_consensus::{Header, Transaction as _};
@@ -14,6 +14,13 @@ use revm::context_interface::result::InvalidTransaction;
 /// Bytes of transactions in a block from Osaka on: EIP-7934 allows 8 MiB of RLP for the whole block; the
 /// rest is for the header and the withdrawals.
 const BLOCK_TX_BYTES_MAX: usize = 8 * 1024 * 1024 - 64 * 1024;
+
+/// Gas between two checks of the deadline: some tens of milliseconds of the slowest code.
+const DEADLINE_CHECK_GAS: u64 = 500_000;
+
+/// Candidates that ask for more gas than is left, after which a block counts as full. Workers would otherwise run the whole
+/// pool in search of one that fits.
+const MISFIT_COUNT_MAX: usize = 256;
 
 /// The candidates that are in the block so far, and those that are not.
 #[derive(Debug)]
@@ -30,6 +37,12 @@ pub(crate) struct Selection {
     tx_gas_min: u64,
     /// The largest gas limit that a later block may have.
     gas_limit_max: u64,
+    misfits: usize,
+    deadline: Option<Deadline>,
+    /// Gas that was left when the deadline was last checked.
+    checked_at_gas: u64,
+    /// The block takes no further candidate.
+    is_closed: bool,
 }
 
 impl Selection {
@@ -39,6 +52,7 @@ impl Selection {
         header: &Header,
         attributes: &BlockAttributes,
         expected: usize,
+        deadline: Option<Deadline>,
     ) -> Self {
         let time = header.timestamp;
         let blobs = spec.blob_params(time).map_or(0, |params| params.max_blob_count);
@@ -54,6 +68,10 @@ impl Selection {
             blob_gas_max: blobs * DATA_GAS_PER_BLOB,
             tx_gas_min: tx_gas_min(spec, time),
             gas_limit_max: header.gas_limit.max(attributes.gas_limit),
+            misfits: 0,
+            deadline,
+            checked_at_gas: header.gas_limit,
+            is_closed: false,
         }
     }
 
@@ -63,9 +81,14 @@ impl Selection {
     }
 
     /// Whether the block may have room for the transaction.
-    pub(crate) fn admits(&self, gas_left: u64, blob_gas_used: u64, tx: &Transaction) -> bool {
+    pub(crate) fn admits(&mut self, gas_left: u64, blob_gas_used: u64, tx: &Transaction) -> bool {
+        if self.checked_at_gas - gas_left >= DEADLINE_CHECK_GAS {
+            self.checked_at_gas = gas_left;
+            self.is_closed |= self.deadline.as_ref().is_some_and(Deadline::has_passed);
+        }
+        self.is_closed |= gas_left < self.tx_gas_min;
         let blob_gas = tx.blob_gas_used().unwrap_or_default();
-        gas_left >= self.tx_gas_min
+        !self.is_closed
             && self.transactions.len() < BLOCK_TX_COUNT_MAX
             && (self.waiting.is_empty() || !self.waiting.contains(&tx.signer()))
             && (blob_gas == 0 || blob_gas_used + blob_gas <= self.blob_gas_max)
@@ -83,6 +106,10 @@ impl Selection {
 
     /// Skips a refused transaction, or drops it if it can never run.
     pub(crate) fn leave_out(&mut self, index: usize, tx: &Transaction, refusal: Refusal) {
+        if matches!(refusal, Refusal::Gas { .. }) && !self.transactions.is_empty() {
+            self.misfits += 1;
+            self.is_closed |= self.misfits >= MISFIT_COUNT_MAX;
+        }
         match self.verdict(refusal, tx) {
             Some(reason) => self.dropped.push((index, reason)),
             None => self.skip(index, tx.signer()),
@@ -92,7 +119,9 @@ impl Selection {
     /// Skips a transaction, and with it all later ones of its sender.
     pub(crate) fn skip(&mut self, index: usize, sender: Address) {
         self.skipped.push(index);
-        self.waiting.insert(sender);
+        if !self.is_closed {
+            self.waiting.insert(sender);
+        }
     }
 
     /// Why to drop a refused transaction; `None` where it may run later.

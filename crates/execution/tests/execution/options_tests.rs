@@ -9,7 +9,7 @@ use crate::{
 use alloy_consensus::TxEip1559;
 use alloy_primitives::{Address, B256, Bytes, U256, address, bytes};
 use blockraft_execution::{
-    BuildInput, ExecutionError, ExecutionOptions, Watchdog, build, build_block, execute,
+    BuildInput, Deadline, ExecutionError, ExecutionOptions, Watchdog, build, build_block, execute,
 };
 use blockraft_primitives::{
     Account, DropReason, MemoryState, StateError, StateReader, Transaction,
@@ -203,4 +203,33 @@ fn values_that_members_read_from_the_parent_state_are_not_read_again() {
     let result = execute(&input, &state, with_outcomes(2, outcomes)).unwrap();
     assert_eq!((result.block.diff, result.remote_outcomes_kept), (block.diff.clone(), 40));
     assert_eq!(state.slot_reads.into_inner(), 0);
+}
+
+/// Builds on one thread and on four, and returns the number of included candidates, which are the first.
+fn included_count(chain: &Chain, candidates: &[Transaction], deadline: Option<&Deadline>) -> usize {
+    let attributes = chain.attributes();
+    let (spec, parent) = (&chain.spec, &chain.head);
+    let input = BuildInput { spec, parent, attributes: &attributes, candidates };
+    let [serial, parallel] = [1, 4].map(|threads| {
+        let deadline = deadline.cloned();
+        let options = ExecutionOptions { deadline, ..ExecutionOptions::threads(threads) };
+        build(&input, &chain.state, options).unwrap().block
+    });
+    assert_eq!(serial, parallel);
+    let count = serial.included.len();
+    assert_eq!(serial.skipped, (count..candidates.len()).collect::<Vec<_>>());
+    let plain = build_block(spec, &chain.state, parent, &attributes, &candidates[..count]).unwrap();
+    assert_eq!(serial.header, plain.header);
+    count
+}
+
+#[test]
+fn a_block_ends_at_its_deadline_with_the_transactions_so_far() {
+    let mut chain = Chain::new(osaka());
+    deploy(&mut chain);
+    let count = |n| from(user(n), TxEip1559 { input: bytes!("01"), ..call(0, COUNTER, 0) });
+    let candidates: Vec<_> = (1..40).map(count).collect();
+    assert_eq!(included_count(&chain, &candidates, Some(&Deadline::new(|| false))), 39);
+    let in_time = included_count(&chain, &candidates, Some(&Deadline::new(|| true)));
+    assert!((1..39).contains(&in_time), "{in_time}");
 }

@@ -3,3 +3,4 @@
 pub(crate) mod executor;
 pub(crate) mod gateway;
 pub(crate) mod producer;
+pub(crate) mod trusted_setup;

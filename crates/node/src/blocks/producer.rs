@@ -8,10 +8,12 @@ use crate::{
 };
 use alloy_consensus::{Header, Sealed};
 use blockraft_primitives::{
-    LogEntry, NodeId, Tick, Transaction, limits::SUBMISSION_QUEUE_LEN_MAX, node_number,
+    ClusterVersion, LogEntry, NodeId, Tick, Transaction,
+    limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN, SUBMISSION_QUEUE_LEN_MAX},
+    node_number,
 };
 use blockraft_protocol::{
-    AdmitId, BuildId, Command, Event, Head, Leader, Pace, PendingNonces, PoolError,
+    AdmissionTimes, AdmitId, BuildId, Command, Event, Head, Leader, Pace, PendingNonces, PoolError,
     PrecheckedBatch, ProposalFailure, Refusal, Response, Ticket,
 };
 use blockraft_raft::{ApplyResponse, BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
@@ -113,6 +115,7 @@ pub(crate) struct Producer {
     /// chain gets a block of that fork.
     fork_time: Option<u64>,
     handover: Option<JoinHandle<()>>,
+    admission_times: AdmissionTimes,
 }
 
 /// Proposed blocks that are not applied, oldest first.
@@ -199,6 +202,7 @@ impl Producer {
             owed: 0,
             fork_time: None,
             handover: None,
+            admission_times: AdmissionTimes::default(),
         }
     }
 
@@ -237,6 +241,7 @@ impl Producer {
                 _ = fork_checks.tick() => {
                     self.fork_time = self.chain.fork_begun(started_ms, self.clock.now().unix_ms);
                     self.follow_chain().await;
+                    self.expire().await;
                 }
                 Some(input) = queue.queue.recv() => {
                     metrics::gauge!("blockraft_queue_length", "queue" => "producer")
@@ -261,7 +266,7 @@ impl Producer {
         match input {
             Input::Submit { transactions, reply } => self.submitted(transactions, reply).await,
             Input::Built { build, proposal: Some(proposal) } => {
-                let (head, empty) = (head_at(&proposal.block.header), proposal.block.is_empty());
+                let (head, empty) = (head_at(&proposal.block.header), proposal.is_empty);
                 self.built = Some((build, proposal));
                 self.step(Event::BlockBuilt { build, head, empty }).await;
             }
@@ -321,6 +326,19 @@ impl Producer {
             self.step(Event::PoolReady).await;
         }
         self.look_for_room().await;
+    }
+
+    /// Proposes that transactions leave the pool which have waited behind a nonce gap for their lifetime.
+    async fn expire(&mut self) {
+        let next_id = self.chain.pool.read().next_id();
+        if let Some(below) = self.admission_times.advance(self.clock.now().tick, next_id)
+            && self.leader.leading_term().is_some()
+            && self.chain.store.settings().version() >= ClusterVersion::V2
+            && self.chain.pool.read().has_expired(below)
+        {
+            // If the entry is lost, the next sample brings another.
+            drop(self.raft.propose_ff(LogEntry::Expire { below }.encode().into()).await);
+        }
     }
 
     async fn look_for_room(&mut self) {
@@ -476,6 +494,10 @@ impl Producer {
             proposer: node_number(self.node_id),
             unapplied: self.proposed.list(),
             in_flight: self.proposed.in_flight.clone(),
+            // A client that asks for a block expects it to take all that fits.
+            time_max: self.pace.filter(|pace| !pace.on_demand && self.owed == 0).map(|pace| {
+                Duration::from_millis(pace.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX))
+            }),
         };
         let guard = self.spawner.guard("building of a block");
         tracker.spawn_blocking(move || {

@@ -20,18 +20,21 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
-use alloy_eips::eip4895::Withdrawal;
+use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip4895::Withdrawal};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_execution::{
-    BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, ExecutedBlock,
-    ExecutionError, ExecutionOptions, Outcome, Watchdog, build, execute, execute_share,
-    next_header,
+    BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, Deadline,
+    ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, Watchdog, build, execute,
+    execute_share, next_header,
 };
 use blockraft_primitives::{
     AdmissionId, BlockEntry, ChainSpec, DropReason, DroppedTransaction, NodeId, Receipt, Settings,
     StateReader, Transaction,
-    limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, TX_RUN_SECONDS_MAX},
+    limits::{
+        BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_RUN_MS_MAX,
+        TX_RUN_SECONDS_MAX,
+    },
     without_sidecar,
 };
 use blockraft_protocol::{
@@ -43,6 +46,7 @@ use rayon::ThreadPool;
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 /// Options of this node for building blocks.
@@ -90,6 +94,8 @@ pub(crate) struct BuildOrder {
     pub(crate) unapplied: Vec<Arc<UnappliedBlock>>,
     /// Their transactions.
     pub(crate) in_flight: Arc<PendingNonces>,
+    /// Time after which no further candidate runs; `None` where the block takes all that fit.
+    pub(crate) time_max: Option<Duration>,
 }
 
 /// A block that this node built as leader, ready to be proposed.
@@ -102,6 +108,8 @@ pub(crate) struct Proposal {
     pub(crate) content: Box<BlockEntry>,
     /// When it was made.
     pub(crate) stages: BuildStages,
+    /// The block neither takes a transaction nor helps one that waits.
+    pub(crate) is_empty: bool,
 }
 
 /// Which members have the state of a payload's parent.
@@ -112,6 +120,9 @@ pub(crate) enum ParentAccess {
     /// Only this node: the parent is a payload that is not in the chain.
     OnlyHere,
 }
+
+/// Returns what other members must know to run parts of a block's first candidates, given their number.
+type SourceOf<'a> = &'a dyn Fn(usize) -> BlockSource;
 
 /// The transactions that a block takes from the pool.
 #[derive(Clone, Copy, Debug)]
@@ -133,6 +144,8 @@ struct Plan {
     candidates: Vec<Transaction>,
     /// What the pool holds that a fork forbids from this block on.
     outdated: Vec<(AdmissionId, Transaction)>,
+    /// A transaction of the pool waits for a lower base fee.
+    waits_for_base_fee: bool,
     /// Index of the last log entry that the pool had applied when they were taken from it.
     pool_index: u64,
     stages: BuildStages,
@@ -215,13 +228,13 @@ impl BlockBuilder {
         self.workers.current_num_threads()
     }
 
-    /// Whether the pool may hold a transaction for a block after `unapplied`.
+    /// Whether the pool may hold a transaction for a block after `unapplied`, or one that empty blocks would let in.
     pub(crate) fn has_executable(&self, unapplied: &[Arc<UnappliedBlock>]) -> bool {
         let head = self.chain.store.head();
         let base_fee = self.next_base_fee(unapplied.last().map_or(&head, |block| &block.header));
         let taken: usize = unapplied.iter().map(|block| block.transactions.len()).sum();
         let pool = self.chain.pool.read();
-        pool.status().0 > taken && pool.has_executable(base_fee)
+        pool.status().0 > taken && pool.has_executable(base_fee.min(MIN_PROTOCOL_BASE_FEE.into()))
     }
 
     /// Builds a block from the pool, with its state root and its log entry.
@@ -256,22 +269,19 @@ impl BlockBuilder {
         let state = state_after(self.chain.store.view(head)?, unapplied);
         let Plan { settings, parent, attributes, ids, candidates, pool_index, developed, .. } =
             &plan;
-        let source = || {
+        let source = |count: usize| {
             BlockSource::Pool(PoolBlock {
                 term: order.term,
                 timestamp: attributes.timestamp,
                 fee_recipient: attributes.fee_recipient,
                 gas_limit: attributes.gas_limit,
                 pool_index: *pool_index,
-                ids: ids.clone(),
+                ids: ids[..count].to_vec(),
             })
         };
         let input = BuildInput { spec: settings.spec(), parent, attributes, candidates };
-        let source: Option<&dyn Fn() -> BlockSource> = match developed.is_plain() {
-            true => Some(&source),
-            false => None,
-        };
-        let mut built = self.run_candidates(&input, source, &state)?;
+        let source = developed.is_plain().then_some(&source as _);
+        let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
         built.diff = developed.changes(built.diff);
         if let Cut::Without(id) = cut
             && let Some(tx) = self.chain.pool.read().by_id(id)
@@ -281,8 +291,6 @@ impl BlockBuilder {
         }
         plan.drop_outdated(&mut built);
         report_dropped(&built, &plan.candidates);
-        let gas_limits = built.transactions.iter().map(|tx| tx.gas_limit()).sum();
-        self.gas_ratio.record(gas_limits, built.gas_used);
         self.seal(order, plan, built)
     }
 
@@ -308,14 +316,14 @@ impl BlockBuilder {
         let mut attributes = self.attributes(&settings, &parent, (timestamp, term, proposer));
         developed.shape(&mut attributes);
         let base_fee = base_fee(&settings, &parent, &attributes);
-        let gas_max = self.gas_ratio.limit_for(attributes.gas_limit);
+        let gas_max = attributes.gas_limit.max(parent.gas_limit);
         let count_max = match cut {
             Cut::First(count) => count,
             Cut::Without(_) => 0,
         };
-        let priority =
-            if developed.controls().orders_by_tip { Priority::Tip } else { Priority::Age };
+        let priority = Priority::of(settings.spec(), developed.controls());
         let candidates = pool.candidates_after(in_flight, priority, base_fee, count_max, gas_max);
+        let waits_for_base_fee = pool.waits_for_base_fee(in_flight, base_fee);
         let new_fork = AdmissionRules::of_new_fork(settings.spec(), &parent, timestamp);
         let outdated = new_fork.map_or_else(Vec::new, |rules| pool.outdated(in_flight, &rules));
         drop(pool);
@@ -330,6 +338,7 @@ impl BlockBuilder {
             ids,
             candidates,
             outdated,
+            waits_for_base_fee,
             pool_index,
             stages,
         };
@@ -361,12 +370,15 @@ impl BlockBuilder {
     ) -> Result<BuiltBlock, ExecutionError> {
         let spec = &*self.payload_spec();
         let input = BuildInput { spec, parent, attributes, candidates };
-        let source = || BlockSource::Payload(Arc::new(next_header(spec, parent, attributes)));
-        let source: Option<&dyn Fn() -> BlockSource> = match access {
-            ParentAccess::Everywhere => Some(&source),
-            ParentAccess::OnlyHere => None,
-        };
-        self.run_candidates(&input, source, state)
+        let source =
+            |_: usize| BlockSource::Payload(Arc::new(next_header(spec, parent, attributes)));
+        let source = (access == ParentAccess::Everywhere).then_some(&source as _);
+        self.run_candidates(
+            &input,
+            source,
+            Some(Duration::from_millis(ENGINE_BUILD_RUN_MS_MAX)),
+            state,
+        )
     }
 
     /// Executes a payload that a consensus client named on its parent's state, and checks its header.
@@ -379,11 +391,8 @@ impl BlockBuilder {
     ) -> Result<ExecutedBlock, ExecutionError> {
         let spec = &*self.payload_spec();
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
-        let source = || BlockSource::Payload(Arc::new(header.clone()));
-        let source: Option<&dyn Fn() -> BlockSource> = match access {
-            ParentAccess::Everywhere => Some(&source),
-            ParentAccess::OnlyHere => None,
-        };
+        let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
+        let source = (access == ParentAccess::Everywhere).then_some(&source as _);
         let (remote_outcomes, samples) = self.run_remotely(&input, source, state);
         let threads = self.threads();
         let options = ExecutionOptions { threads, remote_outcomes, ..self.code_options() };
@@ -395,26 +404,37 @@ impl BlockBuilder {
         Ok(result.block)
     }
 
-    /// Runs the candidates for a new block on the parent's state. `source` says what other members must know to run a part of
-    /// them; without it, this node runs all.
+    /// Runs candidates on the parent's state until the block is full or `time_max` has passed. Without a `source`, this node
+    /// runs all.
     fn run_candidates(
         &self,
         input: &BuildInput<'_>,
-        source: Option<&dyn Fn() -> BlockSource>,
+        source: Option<SourceOf<'_>>,
+        time_max: Option<Duration>,
         state: &impl StateReader,
     ) -> Result<BuiltBlock, ExecutionError> {
         let BuildInput { spec, parent, attributes, candidates: transactions } = *input;
         let header = &next_header(spec, parent, attributes);
-        let block = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
+        let stopwatch = Stopwatch::start();
+        let shared = &transactions[..self.gas_ratio.fitting_count(transactions, header.gas_limit)];
+        let block =
+            BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
         let (remote_outcomes, samples) = self.run_remotely(&block, source, state);
         let watchdog = Some(self.watchdog.clone());
         let threads = self.threads();
-        let options =
-            ExecutionOptions { threads, remote_outcomes, watchdog, ..self.code_options() };
+        // The time begins here, so that outcomes which other members have computed are not thrown away.
         let running = Stopwatch::start();
+        let deadline = time_max.map(|time| Deadline::new(move || running.elapsed() >= time));
+        let options = ExecutionOptions {
+            threads,
+            remote_outcomes,
+            watchdog,
+            deadline,
+            ..self.code_options()
+        };
         let result = match transactions {
-            // Waking a worker takes longer than the system calls of an empty block.
-            [] => build(input, state, options),
+            // A single transaction needs no second thread, and waking one takes longer than most.
+            [] | [_] => build(input, state, options),
             _ => self.workers.install(|| build(input, state, options)),
         }?;
         let BlockResult { block, remote_outcomes_kept, executed_again } = result;
@@ -422,6 +442,16 @@ impl BlockBuilder {
         let gas_used = gas_used_of(&block.receipts);
         let gas_used: Vec<_> = block.included.iter().copied().zip(gas_used).collect();
         self.learn(transactions, &gas_used, samples, running.elapsed_ns());
+        let gas_limits =
+            block.transactions.iter().map(|tx| tx.gas_limit()).fold(0, u64::saturating_add);
+        self.gas_ratio.record(gas_limits, block.gas_used);
+        if let Some(time_max) = time_max.filter(|time_max| stopwatch.elapsed() > *time_max) {
+            self.gas_ratio.record_overdue(
+                (gas_limits, header.gas_limit),
+                stopwatch.elapsed(),
+                time_max,
+            );
+        }
         Ok(block)
     }
 
@@ -429,7 +459,7 @@ impl BlockBuilder {
     fn run_remotely(
         &self,
         input: &BlockInput<'_>,
-        source: Option<&dyn Fn() -> BlockSource>,
+        source: Option<SourceOf<'_>>,
         state: &impl StateReader,
     ) -> (Vec<(usize, Outcome)>, CostSamples) {
         let (Some(distributor), Some(source)) = (self.distributor.get(), source) else {
@@ -438,7 +468,7 @@ impl BlockBuilder {
         let work = || BlockWork {
             height: input.header.number,
             parent: input.header.parent_hash,
-            source: source(),
+            source: source(input.transactions.len()),
             transactions: input.transactions.to_vec(),
         };
         let run_own = |indices: &[usize]| execute_share(input, state, indices, self.code_options());
@@ -475,6 +505,8 @@ impl BlockBuilder {
         plan: Plan,
         built: BuiltBlock,
     ) -> Result<Proposal, NodeError> {
+        let is_empty = built.transactions.is_empty() && built.dropped.is_empty();
+        let is_empty = is_empty && !self.helps_waiting(&plan, &built.header);
         let Plan { ids, candidates, pool_index, mut stages, .. } = plan;
         stages.executed = self.chain.timelines.now();
         let BuiltBlock {
@@ -514,7 +546,27 @@ impl BlockBuilder {
         let header = Sealed::new_unchecked(content.header.clone(), hash);
         let dropped = dropped.iter().map(|(i, _)| candidates[*i].clone()).collect();
         let block = Arc::new(UnappliedBlock::new(header, transactions, dropped, diff));
-        Ok(Proposal { block, entry, content, stages })
+        Ok(Proposal { block, entry, content, stages, is_empty })
+    }
+
+    /// Returns whether an empty block brings a waiting transaction nearer to a block. Fees and the gas limit move only with
+    /// blocks, so a chain that makes none without transactions would keep it waiting for ever. anvil does.
+    fn helps_waiting(&self, plan: &Plan, header: &Header) -> bool {
+        let spec = plan.settings.spec();
+        if spec.dialect().is_anvil() {
+            return false;
+        }
+        let parent = Sealed::new_unchecked(header.clone(), B256::ZERO);
+        let next = next_header(spec, &parent, &plan.attributes);
+        let base_fee_falls = next.base_fee_per_gas < header.base_fee_per_gas;
+        let blob_fee = spec.blob_params(header.timestamp).and_then(|blobs| header.blob_fee(blobs));
+        // A high base fee keeps the blob fee from falling (EIP-7918).
+        let blob_fee_falls = next.excess_blob_gas < header.excess_blob_gas || base_fee_falls;
+        let is_helped = |tx: &Transaction| {
+            (blob_fee_falls && tx.max_fee_per_blob_gas().is_some_and(|cap| Some(cap) < blob_fee))
+                || (next.gas_limit > header.gas_limit && tx.gas_limit() > header.gas_limit)
+        };
+        (base_fee_falls && plan.waits_for_base_fee) || plan.candidates.iter().any(is_helped)
     }
 
     /// The attributes of a cluster's own block: prevRandao is keccak256(parent hash, number), and the extra data holds term and

@@ -1,14 +1,20 @@
-//! The ratio of gas limits to gas used. A block is full by the gas that its transactions use, but candidates are taken from the
-//! pool by their gas limits: with limits twice as high as the use, blocks would be half full.
+//! An estimate of how many candidates a block will take. The leader runs candidates until the block is full, but other members get
+//! their share before the first has run.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use alloy_consensus::Transaction as _;
+use blockraft_primitives::Transaction;
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 /// A ratio of one.
 const ONE: u64 = 1024;
 /// Greatest ratio. With a higher one, candidates that do not fit in the end would have run for nothing.
 const RATIO_MAX: u64 = 2;
 
-/// The ratio in the last block. A wrong one only makes a block too small or runs candidates in vain.
+/// The ratio of the gas limits that fitted the last block to its gas. A wrong one only shares too few candidates, or runs some in
+/// vain.
 #[derive(Debug)]
 pub(super) struct GasRatio(AtomicU64);
 
@@ -19,8 +25,28 @@ impl Default for GasRatio {
 }
 
 impl GasRatio {
+    /// Returns how many of the first candidates a block with this gas limit will probably take.
+    pub(super) fn fitting_count(&self, candidates: &[Transaction], gas: u64) -> usize {
+        let take = |left: &mut u64, tx: &Transaction| {
+            left.checked_sub(tx.gas_limit()).map(|rest| *left = rest)
+        };
+        candidates.iter().scan(self.limit_for(gas), take).count()
+    }
+
+    /// Records a block that ran for longer than it may: gas limits of `limits` took `took`, in a block of `gas`.
+    pub(super) fn record_overdue(
+        &self,
+        (limits, gas): (u64, u64),
+        took: Duration,
+        time_max: Duration,
+    ) {
+        let in_time = u128::from(limits) * time_max.as_micros() / took.as_micros().max(1);
+        let ratio = in_time * u128::from(ONE) / u128::from(gas.max(1));
+        self.0.fetch_min(ratio.try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
     /// The sum of gas limits of candidates that will probably use `gas`.
-    pub(super) fn limit_for(&self, gas: u64) -> u64 {
+    fn limit_for(&self, gas: u64) -> u64 {
         let limit = u128::from(gas) * u128::from(self.0.load(Ordering::Relaxed));
         u64::try_from(limit / u128::from(ONE)).unwrap_or(u64::MAX)
     }
@@ -53,5 +79,7 @@ mod tests {
         assert_eq!(ratio.limit_for(u64::MAX), u64::MAX);
         ratio.record(21_000, 21_000);
         assert_eq!(ratio.limit_for(1_000), 1_000);
+        ratio.record_overdue((500, 1_000), Duration::from_secs(2), Duration::from_secs(1));
+        assert_eq!(ratio.limit_for(1_000), 250, "half of those would have run in time");
     }
 }

@@ -141,6 +141,11 @@ impl Chain {
             LogEntry::MakeRoom { pool_index } => {
                 Ok(self.apply_make_room(applied, index, pool_index))
             }
+            LogEntry::Expire { below } => {
+                let pool = self.pool.write().expire(index, below);
+                self.store.apply(AppliedStep { pool, ..AppliedStep::blank(applied) });
+                Ok(Outcome::Block { accepted: true })
+            }
             LogEntry::NamedPayload(payload) => Ok(self.apply_named(applied, *payload)),
             LogEntry::NewHead(entry) => self.apply_new_head(applied, index, *entry),
             LogEntry::Development(entry) => {

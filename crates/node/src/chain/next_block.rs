@@ -25,7 +25,9 @@ pub(crate) struct NextBlockContext {
 impl NextBlockContext {
     /// The rules that a transaction must meet to enter the block.
     pub(crate) fn rules(&self) -> AdmissionRules {
-        AdmissionRules::at(self.settings.spec(), &self.parent, &self.options)
+        let mut rules = AdmissionRules::at(self.settings.spec(), &self.parent, &self.options);
+        rules.version = self.settings.version();
+        rules
     }
 
     /// The time between the blocks that this node builds.

@@ -44,6 +44,7 @@ impl Chain {
                 }
             }
             SettingsContent::Genesis(_) => self.report_settings(),
+            SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
         }
         Outcome::Block { accepted: true }
     }

@@ -288,6 +288,7 @@ fn order_on(chain: &Chain, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> B
         proposer: seconds,
         unapplied: unapplied.to_vec(),
         in_flight: Arc::new(in_flight),
+        time_max: None,
     }
 }
 

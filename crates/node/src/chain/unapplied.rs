@@ -29,11 +29,6 @@ impl UnappliedBlock {
         Self { header, transactions, dropped, diff, index: OnceLock::new() }
     }
 
-    /// Whether the block would change nothing but the height.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.transactions.is_empty() && self.dropped.is_empty()
-    }
-
     fn layer(&self) -> DiffLayer {
         let diff = self.index.get_or_init(|| Arc::new(DiffIndex::new(&self.diff))).clone();
         DiffLayer { diff, block: (self.header.number, self.header.hash()) }

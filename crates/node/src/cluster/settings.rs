@@ -7,8 +7,8 @@ use crate::{
 };
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    ClusterOptions, LogEntry, NodeId, SettingsChange, SettingsContent, SettingsEntry, fork_keys,
-    limits::LEADER_WAIT_MS, node_number, runs_fork,
+    ClusterOptions, ClusterVersion, LogEntry, NodeId, SettingsChange, SettingsContent,
+    SettingsEntry, fork_keys, limits::LEADER_WAIT_MS, node_number, runs_fork,
 };
 use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
 use bytes::Bytes;
@@ -98,6 +98,8 @@ enum Request {
     Forks,
     /// Put this into the log, if you lead. Answered with a [`Reply`].
     Set(SettingsChange),
+    /// Asks whether the member's program has this version. One that has not cannot read the request.
+    HasVersion(ClusterVersion),
 }
 
 /// Asks a member for the keys of the forks that it can run.
@@ -116,6 +118,23 @@ impl PeerRequest for KnownForks {
     }
 
     fn decode_response(bytes: Bytes) -> Result<Vec<String>, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+impl PeerRequest for ClusterVersion {
+    const KIND: Kind = Kind::Settings;
+    type Response = bool;
+
+    fn timeout(&self) -> Duration {
+        RELEASE_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(&Request::HasVersion(*self))
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<bool, Malformed> {
         wire::from_json(&bytes)
     }
 }
@@ -189,22 +208,30 @@ impl SettingsService {
         Ok(match wire::from_json(request)? {
             Request::Forks => wire::to_json(&own_forks()),
             Request::Set(change) => wire::to_json(&self.set(&change).await),
+            Request::HasVersion(version) => wire::to_json(&(version <= ClusterVersion::LATEST)),
         })
     }
 
-    /// While this node leads a chain that has no settings in its log, writes down what its genesis file says, once all
-    /// members can read that. Returns when there are some.
+    /// While this node leads, raises the cluster version and writes down what its genesis file says, each once all members can
+    /// read it. Returns when the log has both.
     pub(crate) async fn keep_genesis(self) {
         let store = &self.chain.store;
         let mut status = self.peers.raft.status();
         let mut pause = RETRY_PAUSE;
         let lacks_development = |agreed: &ClusterOptions| self.development && !agreed.development;
-        while store.settings().record().genesis.as_ref().is_none_or(lacks_development) {
+        let lacks_genesis =
+            || store.settings().record().genesis.as_ref().is_none_or(lacks_development);
+        let lacks_version = || store.settings().version() < ClusterVersion::LATEST;
+        while lacks_genesis() || lacks_version() {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
-            let members = self.members().await;
-            if members.iter().all(|member| member.release == Release::Current) {
+            if lacks_version() && self.all_have(ClusterVersion::LATEST).await {
+                // Refused or lost: the next turn tells.
+                let _ = self.propose(SettingsContent::Version(ClusterVersion::LATEST)).await;
+            }
+            let is_current = |member: &MemberRelease| member.release == Release::Current;
+            if lacks_genesis() && self.members().await.iter().all(is_current) {
                 let agreed = store.settings().record().genesis.clone();
                 let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
                 options.development |= self.development;
@@ -249,6 +276,14 @@ impl SettingsService {
                     .to_owned(),
             ),
         }
+    }
+
+    /// Returns whether every member, learners included, says that its program has this version.
+    async fn all_have(&self, version: ClusterVersion) -> bool {
+        let status = self.peers.raft.status().borrow().clone();
+        let others = status.members.iter().filter(|member| member.id != status.id);
+        let answers = others.map(|member| self.peers.ask(member.id, &version));
+        futures::future::join_all(answers).await.iter().all(|answer| matches!(answer, Ok(true)))
     }
 
     /// Whether the entry counts.

@@ -16,6 +16,7 @@ use crate::{
         executor::{Executor, ExecutorHandle},
         gateway::Gateway,
         producer::{Producer, ProducerHandle},
+        trusted_setup,
     },
     chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
     cluster::{
@@ -269,6 +270,8 @@ impl Launcher<'_> {
             submission: options.submission,
             recovery: Arc::new(recovery),
         };
+        let preload = trusted_setup::preload(self.chain.clone());
+        spawn_guarded(self.spawner, "loading of the trusted setup", preload);
         self.spawner.spawn_critical("gateway", gateway.run(submitted));
         submissions
     }

@@ -206,6 +206,7 @@ fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff
         | LogEntry::Settings(_)
         | LogEntry::NamedPayload(_)
         | LogEntry::Development(_)
+        | LogEntry::Expire { .. }
         | LogEntry::MakeRoom { .. } => Vec::new(),
     })
 }

@@ -1,12 +1,12 @@
 //! Blobs that travel beside a transaction (EIP-4844): versioned hashes, commitments and proofs.
 //!
-//! From Osaka on the proofs are of cells (EIP-7594), before they are of blobs; the fork at the head decides
-//! which are taken.
+//! From Osaka on the proofs are of cells (EIP-7594), before they are of blobs; the fork at the head decides which the pool
+//! holds. Proofs of blobs that come after Osaka are converted, as geth does.
 
 use crate::BlobError;
-use alloy_consensus::{Transaction as _, TxEip4844Variant};
+use alloy_consensus::{Signed, Transaction as _, TxEip4844Variant, TxEip4844WithSidecar};
 use alloy_eips::{
-    eip4844::{DATA_GAS_PER_BLOB, env_settings::EnvKzgSettings, kzg_to_versioned_hash},
+    eip4844::{DATA_GAS_PER_BLOB, env_settings::KzgSettings, kzg_to_versioned_hash},
     eip7594::{BlobTransactionSidecarVariant, CELLS_PER_EXT_BLOB},
 };
 use alloy_primitives::{B256, U256};
@@ -15,12 +15,33 @@ use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
 /// No blob gas is cheaper (EIP-4844), wei.
 const BLOB_FEE_MIN: u128 = 1;
 
+/// Loads the trusted setup of KZG, which takes seconds the first time. The first check of a blob does that otherwise.
+pub fn load_trusted_setup() -> &'static KzgSettings {
+    // Without the tables that speed up the making of proofs: they take 96 MiB, and half as long again to load.
+    c_kzg::ethereum_kzg_settings(0)
+}
+
+/// Checks the blobs of a transaction, and returns it with the proofs of the fork. Its hash stays the same.
+pub(super) fn verified(
+    signed: Signed<TxEip4844Variant>,
+    osaka: bool,
+) -> Result<Signed<TxEip4844Variant>, BlobError> {
+    check(signed.tx(), osaka)?;
+    let (mut tx, signature, hash) = signed.into_parts();
+    if osaka && let TxEip4844Variant::TxEip4844WithSidecar(with_blobs) = tx {
+        let sidecar =
+            with_blobs.sidecar.try_convert_into_eip7594_with_settings(load_trusted_setup());
+        let sidecar = sidecar.map_err(|error| BlobError::Kzg(error.to_string()))?;
+        tx = TxEip4844WithSidecar { tx: with_blobs.tx, sidecar }.into();
+    }
+    Ok(Signed::new_unchecked(tx, signature, hash))
+}
+
 /// Checks the blobs of a transaction, in geth's order: what is cheap first, the proofs last.
-pub(super) fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
+fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
     let sidecar = tx.sidecar().ok_or(BlobError::MissingSidecar)?;
-    let (want, got) = (u8::from(osaka), u8::from(sidecar.is_eip7594()));
-    if want != got {
-        return Err(BlobError::SidecarVersion { want, got });
+    if sidecar.is_eip7594() && !osaka {
+        return Err(BlobError::SidecarVersion { want: 0, got: 1 });
     }
     let fee_cap = tx.max_fee_per_blob_gas().unwrap_or_default();
     if fee_cap < BLOB_FEE_MIN {
@@ -30,7 +51,7 @@ pub(super) fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError>
     check_counts(sidecar, hashes.len() as u64)?;
     check_hashes(sidecar, hashes)?;
     sidecar
-        .validate(hashes, EnvKzgSettings::Default.get())
+        .validate(hashes, load_trusted_setup())
         .map_err(|error| BlobError::Kzg(error.to_string()))
 }
 

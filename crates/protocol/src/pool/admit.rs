@@ -1,7 +1,8 @@
 //! How a transaction enters the pool.
 
 use super::{
-    Pool,
+    Departure, Pool,
+    nonces::{authorized_nonces, nonce_after},
     sender::{Sender, cost_of},
 };
 use crate::{
@@ -12,8 +13,11 @@ use alloy_consensus::Transaction as _;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
 use blockraft_primitives::{
-    Account, AdmissionId, AdmitBatch, PoolChange, PoolRecord, Transaction, limits,
+    Account, AdmissionId, AdmitBatch, ClusterVersion, PoolChange, PoolRecord, Transaction, limits,
 };
+
+/// Largest distance of a nonce from the sender's next one in cluster version 1.
+const NONCE_GAP_MAX_V1: u64 = 64;
 
 /// The result of applying an `Admit` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -71,14 +75,13 @@ impl Pool {
     ) -> Result<(), PoolError> {
         let pooled = self.senders.get(&tx.signer());
         self.check_basics(tx, account, rules)?;
-        let gapped = pooled.map_or(account.nonce, |s| s.next);
-        // Blobs are too large to wait behind a gap.
-        let gap_max = if tx.is_eip4844() { 0 } else { limits::POOL_NONCE_GAP_MAX };
-        if tx.nonce() > gapped.saturating_add(gap_max) {
-            return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped });
+        if rules.version < ClusterVersion::V2 {
+            check_gap(tx, pooled.map_or(account.nonce, |s| s.next))?;
+        } else if let Some(sender) = pooled {
+            check_own_authorizations(tx, sender)?;
         }
         if let Some(sender) = pooled {
-            check_against_pooled(tx, account.balance, sender)?;
+            check_against_pooled(tx, account.balance, sender, rules)?;
         }
         self.check_capacity(tx)
     }
@@ -144,7 +147,8 @@ impl Pool {
             let sender = tx.signer();
             let account = *accounts.entry(sender).or_insert_with(|| account_of(sender));
             let verdict = self.check(tx, account, rules);
-            let entered = verdict.map(|()| self.enter(index, tx, account.nonce, &mut changes));
+            let entered =
+                verdict.map(|()| self.enter(index, tx, account.nonce, rules, &mut changes));
             if let Ok((_, replaces)) = entered {
                 readied.extend(self.senders[&sender].promotions_by(tx.nonce(), replaces).cloned());
             }
@@ -159,14 +163,21 @@ impl Pool {
         index: u64,
         tx: &Transaction,
         state_nonce: u64,
+        rules: &AdmissionRules,
         changes: &mut Vec<PoolChange>,
     ) -> (AdmissionId, bool) {
         let id = self.next_id;
-        let record =
-            PoolRecord { id, admitted_at: index, replaced_at: None, transaction: tx.clone() };
-        let replaced = self.put_live(id, tx, state_nonce);
+        let old = self.senders.get(&tx.signer()).and_then(|s| s.by_nonce.get(&tx.nonce()));
+        let place = old.filter(|_| rules.version >= ClusterVersion::V2).map(|old| old.place);
+        let transaction = tx.clone();
+        let record = PoolRecord { id, admitted_at: index, replaced_at: None, transaction, place };
+        let replaced = self.put_live(&record, state_nonce);
         if let Some(old) = &replaced {
-            changes.push(self.retire_record(old.id, index));
+            changes.push(self.retire_record(
+                old.id,
+                index,
+                Departure::Replaced { by: *tx.tx_hash() },
+            ));
         }
         changes.push(PoolChange::Put(record.clone()));
         self.put_record(record);
@@ -202,8 +213,40 @@ impl Pool {
     }
 }
 
-fn check_against_pooled(tx: &Transaction, balance: U256, sender: &Sender) -> Result<(), PoolError> {
-    let (cost, queued) = (cost_of(tx), sender.executable_cost());
+/// The rule of cluster version 1: a transaction is near the sender's next nonce, `gapped`.
+fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
+    let gap_max = if tx.is_eip4844() { 0 } else { NONCE_GAP_MAX_V1 };
+    if tx.nonce() > gapped.saturating_add(gap_max) {
+        return Err(PoolError::NonceTooHigh { nonce: tx.nonce(), gapped });
+    }
+    Ok(())
+}
+
+/// Refuses a transaction that shares a nonce with another of its sender through an authorization (EIP-7702). Only one of the
+/// two could run.
+fn check_own_authorizations(tx: &Transaction, sender: &Sender) -> Result<(), PoolError> {
+    let nonce = tx.nonce();
+    if let Some((_, before)) = sender.by_nonce.range(..nonce).next_back()
+        && before.nonce_after > nonce
+    {
+        return Err(PoolError::NonceTooLow { next: before.nonce_after, nonce });
+    }
+    if tx.is_eip7702()
+        && let Some((later, _)) = sender.by_nonce.range(nonce.saturating_add(1)..).next()
+        && *later < nonce_after(tx, &authorized_nonces(tx))
+    {
+        return Err(PoolError::AuthorityReserved);
+    }
+    Ok(())
+}
+
+fn check_against_pooled(
+    tx: &Transaction,
+    balance: U256,
+    sender: &Sender,
+    rules: &AdmissionRules,
+) -> Result<(), PoolError> {
+    let (cost, queued) = (cost_of(tx), sender.executable_cost);
     let blobs = tx.is_eip4844();
     if sender.by_nonce.values().next().is_some_and(|slot| slot.transaction.is_eip4844() != blobs) {
         return Err(PoolError::AddressReserved);
@@ -228,19 +271,33 @@ fn check_against_pooled(tx: &Transaction, balance: U256, sender: &Sender) -> Res
         } else {
             limits::POOL_TX_PER_SENDER_MAX
         };
-        if pooled >= max {
+        // Transactions behind a gap must not keep out the one that closes it.
+        let closes_gap = rules.version >= ClusterVersion::V2
+            && tx.nonce() == sender.next
+            && sender.executable() < max;
+        if pooled >= max && !closes_gap {
             return Err(PoolError::AccountLimit { pooled: pooled as u64 });
         }
         return Ok(());
     };
+    match outbids_pooled(tx, &old.transaction, rules) {
+        true => Ok(()),
+        false => Err(PoolError::ReplacementUnderpriced),
+    }
+}
+
+/// Returns whether `tx` pays enough to replace `old`.
+fn outbids_pooled(tx: &Transaction, old: &Transaction, rules: &AdmissionRules) -> bool {
+    if rules.exemptions.dialect.is_anvil() {
+        return tx.max_fee_per_gas() > old.max_fee_per_gas();
+    }
+    let blobs = tx.is_eip4844();
     let percent =
         if blobs { limits::POOL_BLOB_PRICE_BUMP_PERCENT } else { limits::POOL_PRICE_BUMP_PERCENT };
-    let old = &old.transaction;
     let blob_fee = |tx: &Transaction| tx.max_fee_per_blob_gas().unwrap_or_default();
-    let pays_more = outbids(tx.max_fee_per_gas(), old.max_fee_per_gas(), percent)
+    outbids(tx.max_fee_per_gas(), old.max_fee_per_gas(), percent)
         && outbids(tip_cap(tx), tip_cap(old), percent)
-        && (!blobs || outbids(blob_fee(tx), blob_fee(old), percent));
-    if pays_more { Ok(()) } else { Err(PoolError::ReplacementUnderpriced) }
+        && (!blobs || outbids(blob_fee(tx), blob_fee(old), percent))
 }
 
 fn tip_cap(tx: &Transaction) -> u128 {

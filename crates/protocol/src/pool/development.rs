@@ -1,6 +1,6 @@
 //! Changes to the pool by clients of a development chain. Blocks that were cut before such a change are not applied.
 
-use super::Pool;
+use super::{Departure, Pool};
 use crate::AdmissionRules;
 use alloy_primitives::{Address, B256};
 use blockraft_primitives::{Account, AdmissionId, AdmitBatch, PoolChange, Transaction};
@@ -22,7 +22,7 @@ impl Pool {
         let wanted = self.live_transactions().filter(|(_, tx)| is_wanted(tx));
         let wanted: Vec<(AdmissionId, B256)> = wanted.map(|(id, tx)| (id, *tx.tx_hash())).collect();
         for (id, _) in &wanted {
-            self.drop_one(*id, &mut changes);
+            self.drop_one(*id, Departure::Removed, &mut changes);
         }
         (wanted.into_iter().map(|(_, hash)| hash).collect(), changes)
     }
@@ -38,7 +38,9 @@ impl Pool {
     ) -> Vec<PoolChange> {
         let mut changes: Vec<PoolChange> =
             self.records.keys().map(|id| PoolChange::Remove(*id)).collect();
-        *self = Self { next_id: self.next_id, ..Self::default() };
+        let mut departures = std::mem::take(&mut self.departures);
+        self.transactions().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
+        *self = Self { next_id: self.next_id, departures, ..Self::default() };
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
         changes

@@ -4,7 +4,7 @@
 //! oldest first: they had the most time to have their gap closed. Then go the highest nonces of the sender whose next
 //! transaction pays least, because they would wait longest.
 
-use super::Pool;
+use super::{Departure, Pool};
 use crate::PoolError;
 use alloy_consensus::Transaction as _;
 use blockraft_primitives::{AdmissionId, PoolChange, Transaction, limits};
@@ -55,38 +55,42 @@ impl Pool {
     ) -> Vec<PoolChange> {
         let mut changes = Vec::new();
         self.forget_retired(pool_index, &mut changes);
-        let gapped = self.records.iter().filter(|(_, held)| {
-            let (tx, is_live) = (&held.record.transaction, held.record.replaced_at.is_none());
-            is_live && self.senders.get(&tx.signer()).is_some_and(|s| tx.nonce() > s.next)
-        });
-        for id in gapped.map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in self.gapped().collect::<Vec<_>>() {
             if self.gapped_count() <= capacity.gapped && !self.exceeds(capacity) {
                 break;
             }
-            self.evict(id, index, &mut changes);
+            self.evict(id, index, Departure::Evicted, &mut changes);
         }
         while self.exceeds(capacity)
             && let Some(id) = self.last_of_cheapest()
         {
-            self.evict(id, index, &mut changes);
+            self.evict(id, index, Departure::Evicted, &mut changes);
         }
         changes
     }
 
     /// Refuses a transaction that would be the next one evicted.
     pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let Some((least, _)) =
-            self.offers.by_fee.first().filter(|_| self.exceeds(&Capacity::LOW_WATERMARK))
+        let Some(((least, _), _)) =
+            self.offers.by_fee.first_key_value().filter(|_| self.exceeds(&Capacity::LOW_WATERMARK))
         else {
             return Ok(());
         };
         let sender = self.senders.get(&tx.signer()).filter(|sender| tx.nonce() > sender.nonce);
         let head = sender.and_then(|sender| sender.summary().head);
-        let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |(_, fee_cap)| fee_cap);
+        let fee_cap = head.map_or_else(|| tx.max_fee_per_gas(), |head| head.fee_cap);
         if fee_cap > *least { Ok(()) } else { Err(PoolError::PoolFull) }
     }
 
-    /// Live transactions behind nonce gaps.
+    /// Returns the live transactions behind nonce gaps, oldest first.
+    pub(super) fn gapped(&self) -> impl Iterator<Item = AdmissionId> {
+        let is_gapped =
+            |tx: &Transaction| self.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() > next);
+        let live = self.records().filter(|record| record.replaced_at.is_none());
+        let gapped = live.filter(move |record| is_gapped(&record.transaction));
+        gapped.map(|record| record.id).take(self.gapped_count())
+    }
+
     fn gapped_count(&self) -> usize {
         self.by_hash.len() - self.executable
     }
@@ -97,15 +101,20 @@ impl Pool {
     }
 
     fn last_of_cheapest(&self) -> Option<AdmissionId> {
-        let (_, head) = self.offers.by_fee.first()?;
-        let sender = self.senders.get(&self.offers.by_age.get(head)?.sender)?;
+        let sender = self.senders.get(self.offers.by_fee.values().next()?)?;
         sender.by_nonce.values().next_back().map(|slot| slot.id)
     }
 
     /// Retires a transaction. Its record stays, because a proposed block may contain it.
-    fn evict(&mut self, id: AdmissionId, index: u64, changes: &mut Vec<PoolChange>) {
+    pub(super) fn evict(
+        &mut self,
+        id: AdmissionId,
+        index: u64,
+        departure: Departure,
+        changes: &mut Vec<PoolChange>,
+    ) {
         let tx = self.by_id(id).expect("it was found in the pool").clone();
         self.edit_sender(tx.signer(), |sender| sender.remove(tx.nonce()).into_iter().collect());
-        changes.push(self.retire_record(id, index));
+        changes.push(self.retire_record(id, index, departure));
     }
 }

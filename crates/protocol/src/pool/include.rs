@@ -1,6 +1,6 @@
 //! How transactions leave the pool.
 
-use super::Pool;
+use super::{Departure, Pool};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
 use blockraft_primitives::{
@@ -54,7 +54,7 @@ impl Pool {
             changes.push(PoolChange::Remove(id));
         }
         for dropped in &entry.dropped {
-            self.drop_one(dropped.id, &mut changes);
+            self.drop_one(dropped.id, Departure::Dropped(dropped.reason), &mut changes);
         }
         self.update_senders(index, &entry.diff, &mut changes);
         self.forget_retired(entry.pool_index, &mut changes);
@@ -94,10 +94,16 @@ impl Pool {
     }
 
     /// Removes a transaction. An unknown id was already removed as stale.
-    pub(super) fn drop_one(&mut self, id: AdmissionId, changes: &mut Vec<PoolChange>) {
+    pub(super) fn drop_one(
+        &mut self,
+        id: AdmissionId,
+        departure: Departure,
+        changes: &mut Vec<PoolChange>,
+    ) {
         let Some(record) = self.remove_record(id) else { return };
         changes.push(PoolChange::Remove(id));
         if record.replaced_at.is_none() {
+            self.departures.record(*record.transaction.tx_hash(), departure);
             let nonce = record.transaction.nonce();
             self.edit_sender(record.transaction.signer(), |sender| {
                 sender.remove(nonce).into_iter().collect()
@@ -124,8 +130,9 @@ impl Pool {
         });
         for (at, slot) in removed.into_iter().enumerate() {
             if at >= stale_count {
-                changes.push(self.retire_record(slot.id, index));
+                changes.push(self.retire_record(slot.id, index, Departure::Unaffordable));
             } else if self.remove_record(slot.id).is_some() {
+                self.departures.record(*slot.transaction.tx_hash(), Departure::NonceUsed);
                 changes.push(PoolChange::Remove(slot.id));
             }
         }

@@ -2,36 +2,31 @@
 
 use super::{
     Pool,
-    sender::{Sender, SenderSummary, Slot},
+    sender::{Sender, SenderHead, SenderSummary, Slot},
 };
 use crate::AdmissionRules;
 use alloy_consensus::Transaction as _;
+use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
 use alloy_primitives::{
     Address,
     map::{AddressMap, AddressSet},
 };
-use blockraft_primitives::{AdmissionId, Transaction};
+use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction};
 use std::{
     cmp::Ordering,
-    collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map},
+    collections::{BTreeMap, BinaryHeap, btree_map},
 };
 
-/// No transaction is cheaper: a block with less gas left is full.
-const TX_GAS_MIN: u64 = 12_000;
-/// Transactions that are skipped for lack of gas before a block counts as full.
-const MISFIT_COUNT_MAX: usize = 256;
+/// Gas that a candidate counts with, unless it asks for less: that of a transfer. What it uses is known only once it has run.
+const CANDIDATE_GAS: u64 = 21_000;
 
 /// Each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Offers {
-    pub(super) by_age: BTreeMap<AdmissionId, SenderHead>,
-    pub(super) by_fee: BTreeSet<(u128, AdmissionId)>,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SenderHead {
-    pub(super) sender: Address,
-    fee_cap: u128,
+    /// Sender and fee cap, by place.
+    by_age: BTreeMap<AdmissionId, (Address, u128)>,
+    /// Sender, by fee cap and id.
+    pub(super) by_fee: BTreeMap<(u128, AdmissionId), Address>,
 }
 
 impl Offers {
@@ -39,13 +34,13 @@ impl Offers {
         if before.head == after.head {
             return;
         }
-        if let Some((id, fee_cap)) = before.head {
-            self.by_age.remove(&id);
+        if let Some(SenderHead { id, place, fee_cap }) = before.head {
+            self.by_age.remove(&place);
             self.by_fee.remove(&(fee_cap, id));
         }
-        if let Some((id, fee_cap)) = after.head {
-            self.by_age.insert(id, SenderHead { sender, fee_cap });
-            self.by_fee.insert((fee_cap, id));
+        if let Some(SenderHead { id, place, fee_cap }) = after.head {
+            self.by_age.insert(place, (sender, fee_cap));
+            self.by_fee.insert((fee_cap, id), sender);
         }
     }
 }
@@ -53,10 +48,23 @@ impl Offers {
 /// Which of the executable transactions go first into a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// Those that were admitted first.
+    /// Those that were admitted first. A replacement has the place of the transaction that it replaced.
     Age,
     /// Those with the highest tip, and of these the oldest. For development chains: the cost grows with the number of senders.
     Tip,
+    /// Those with the highest fee cap, and of these the oldest: anvil's order. It costs as much as `Tip`.
+    FeeCap,
+}
+
+impl Priority {
+    /// Returns the order of a chain with these rules and these controls of a development chain.
+    pub fn of(spec: &ChainSpec, controls: &Controls) -> Self {
+        match controls.orders_by_tip {
+            false => Self::Age,
+            true if spec.dialect().is_anvil() => Self::FeeCap,
+            true => Self::Tip,
+        }
+    }
 }
 
 /// Each sender's next nonce after the blocks that are proposed and not applied yet. The pool stays as it is until such a
@@ -97,7 +105,14 @@ impl PendingNonces {
 impl Pool {
     /// Whether a block with this base fee would have anything to run.
     pub fn has_executable(&self, base_fee: u128) -> bool {
-        self.offers.by_fee.last().is_some_and(|(fee_cap, _)| *fee_cap >= base_fee)
+        self.offers.by_fee.keys().next_back().is_some_and(|(fee_cap, _)| *fee_cap >= base_fee)
+    }
+
+    /// Returns whether a sender waits for nothing but a base fee below `base_fee`, and empty blocks can take it that low.
+    pub fn waits_for_base_fee(&self, in_flight: &PendingNonces, base_fee: u128) -> bool {
+        let reachable = self.offers.by_fee.range((MIN_PROTOCOL_BASE_FEE.into(), AdmissionId(0))..);
+        let mut waiting = reachable.take_while(|((fee_cap, _), _)| *fee_cap < base_fee);
+        waiting.any(|(_, sender)| in_flight.next_nonce(*sender).is_none())
     }
 
     /// The transactions that the `rules` of a new fork forbid, executable or not. The fork's first block drops them.
@@ -129,10 +144,10 @@ impl Pool {
         )
     }
 
-    /// Executable transactions in the order of their `priority`, each sender's in nonce order without a gap, up to
-    /// `count_max` of them and `gas_max` of their gas limits. A sender whose next one does not pay `base_fee`, or does not
-    /// fit into the gas left, is passed over. A transaction that asks for more than `gas_max` by itself is returned without
-    /// counting its gas: the engine refuses it, and the block lists it as dropped.
+    /// Returns executable transactions in the order of their `priority`, each sender's in nonce order without a gap: up to
+    /// `count_max`, and as many as a block of `gas_max` holds if each uses as little as a transfer. Gas limits say little about
+    /// gas used, so execution decides where the block is full. A sender whose next transaction does not pay `base_fee` is
+    /// passed over.
     ///
     /// By age, the cost grows with the transactions returned and the senders skipped, not with the size of the pool.
     pub fn candidates_after(
@@ -147,39 +162,36 @@ impl Pool {
         let mut runs = BinaryHeap::<(u128, Run<'_>)>::new();
         let tip = |run: &Run<'_>| match priority {
             Priority::Age => 0,
+            Priority::FeeCap => run.slot.transaction.max_fee_per_gas(),
             Priority::Tip => {
                 run.slot.transaction.effective_tip_per_gas(base_fee as u64).unwrap_or(0)
             }
         };
         let mut chosen = Vec::new();
-        let (mut gas_left, mut misfits) = (gas_max, 0);
-        while chosen.len() < count_max && gas_left >= TX_GAS_MIN && misfits < MISFIT_COUNT_MAX {
+        let mut gas_left = gas_max;
+        while chosen.len() < count_max {
             // By age, a sender joins the heap only once its first transaction is older than the top.
-            while let Some(&(id, head)) = heads.peek()
-                && (priority == Priority::Tip
-                    || runs.peek().is_none_or(|(_, run)| *id < run.slot.id))
+            while let Some(&(place, (sender, fee_cap))) = heads.peek()
+                && (priority != Priority::Age
+                    || runs.peek().is_none_or(|(_, run)| *place < run.slot.place))
             {
                 heads.next();
-                if in_flight.held.contains(&head.sender) {
+                if in_flight.held.contains(sender) {
                     continue;
                 }
-                let nonce = in_flight.next_nonce(head.sender);
-                if nonce.is_some() || head.fee_cap >= base_fee {
-                    let run = self.senders.get(&head.sender).and_then(|s| Run::new(s, nonce));
+                let nonce = in_flight.next_nonce(*sender);
+                if nonce.is_some() || *fee_cap >= base_fee {
+                    let run = self.senders.get(sender).and_then(|s| Run::new(s, nonce));
                     runs.extend(run.map(|run| (tip(&run), run)));
                 }
             }
             let Some((_, run)) = runs.pop() else { break };
             let tx = &run.slot.transaction;
-            let gas = if tx.gas_limit() > gas_max { 0 } else { tx.gas_limit() };
             if tx.max_fee_per_gas() < base_fee {
                 continue;
             }
-            if gas > gas_left {
-                misfits += 1;
-                continue;
-            }
-            gas_left -= gas;
+            let Some(left) = gas_left.checked_sub(tx.gas_limit().min(CANDIDATE_GAS)) else { break };
+            gas_left = left;
             chosen.push((run.slot.id, tx.clone()));
             runs.extend(run.advance().map(|run| (tip(&run), run)));
         }
@@ -187,9 +199,8 @@ impl Pool {
     }
 }
 
-/// A sender's executable transactions from one nonce on; the greatest is the one that was admitted first.
+/// A sender's executable transactions from one nonce on; the greatest is the one with the earliest place.
 struct Run<'a> {
-    nonce: u64,
     slot: &'a Slot,
     later: btree_map::Range<'a, u64, Slot>,
 }
@@ -201,18 +212,18 @@ impl<'a> Run<'a> {
     }
 
     fn advance(self) -> Option<Self> {
-        Self::from_range(self.nonce + 1, self.later)
+        Self::from_range(self.slot.nonce_after, self.later)
     }
 
     fn from_range(nonce: u64, mut later: btree_map::Range<'a, u64, Slot>) -> Option<Self> {
-        let (found, slot) = later.next()?;
-        (*found == nonce).then_some(Self { nonce, slot, later })
+        let (found, slot) = later.find(|(found, _)| **found >= nonce)?;
+        (*found == nonce).then_some(Self { slot, later })
     }
 }
 
 impl Ord for Run<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        other.slot.id.cmp(&self.slot.id)
+        other.slot.place.cmp(&self.slot.place)
     }
 }
 
@@ -224,7 +235,7 @@ impl PartialOrd for Run<'_> {
 
 impl PartialEq for Run<'_> {
     fn eq(&self, other: &Self) -> bool {
-        self.slot.id == other.slot.id
+        self.slot.place == other.slot.place
     }
 }
 

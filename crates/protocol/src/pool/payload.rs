@@ -30,7 +30,8 @@ impl Pool {
         let mut changes = Vec::new();
         self.forget_retired(index, &mut changes);
         let kept = self.records().cloned().collect();
-        *self = Self::restore(kept, self.next_id(), &mut account_of);
+        let departures = std::mem::take(&mut self.departures);
+        *self = Self { departures, ..Self::restore(kept, self.next_id(), &mut account_of) };
         let transactions = transactions.into_iter().filter(|tx| !tx.is_eip4844()).collect();
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);

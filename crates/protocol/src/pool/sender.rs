@@ -1,21 +1,30 @@
 //! One sender's live transactions.
 
-use super::SenderContent;
+use super::{
+    SenderContent,
+    nonces::{authorized_nonces, nonce_after},
+};
 use crate::checks::blob_cost;
 use alloy_consensus::Transaction as _;
-use alloy_primitives::U256;
-use blockraft_primitives::{AdmissionId, Transaction};
+use alloy_primitives::{Address, U256};
+use blockraft_primitives::{AdmissionId, PoolRecord, Transaction};
 use std::collections::BTreeMap;
 
 /// A live transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Slot {
     pub(super) id: AdmissionId,
+    /// Its place in the order of blocks: its id, or the place of the transaction that it replaced.
+    pub(super) place: AdmissionId,
     pub(super) transaction: Transaction,
     pub(super) cost: U256,
+    /// The sender's nonce once the transaction has run.
+    pub(super) nonce_after: u64,
+    /// Authority and nonce of its authorizations.
+    authorized: Box<[(Address, u64)]>,
 }
 
-/// A sender's queue. `next` and `cost` are derived from `by_nonce`.
+/// A sender's queue. `next` and the costs are derived from `by_nonce`.
 #[derive(Clone, Debug)]
 pub(super) struct Sender {
     /// The account's nonce in the state.
@@ -23,8 +32,8 @@ pub(super) struct Sender {
     /// The first nonce, from `nonce` on, that is not here.
     pub(super) next: u64,
     pub(super) by_nonce: BTreeMap<u64, Slot>,
-    /// Total cost of all slots, wei. It cannot overflow: each slot cost at most the balance at its admission.
-    cost: U256,
+    /// Total cost of the executable slots, wei, modulo 2^256. Those behind a gap may never run.
+    pub(super) executable_cost: U256,
     /// Upper bound on the cost of a slot. It only saves a scan, so it is not lowered when a slot is removed.
     cost_bound: U256,
 }
@@ -32,9 +41,16 @@ pub(super) struct Sender {
 /// The values of a sender that the pool's indexes depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderSummary {
-    /// Id and fee cap of the transaction with the state nonce.
-    pub(super) head: Option<(AdmissionId, u128)>,
+    pub(super) head: Option<SenderHead>,
     pub(super) executable: usize,
+}
+
+/// A sender's transaction with the state nonce.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SenderHead {
+    pub(super) id: AdmissionId,
+    pub(super) place: AdmissionId,
+    pub(super) fee_cap: u128,
 }
 
 /// Gas limit times fee cap, the same for blob gas, and the value, wei; saturates on overflow.
@@ -46,9 +62,22 @@ pub(super) fn cost_of(tx: &Transaction) -> U256 {
 }
 
 impl Slot {
-    pub(super) fn new(id: AdmissionId, transaction: Transaction) -> Self {
-        let cost = cost_of(&transaction);
-        Self { id, transaction, cost }
+    pub(super) fn new(record: &PoolRecord) -> Self {
+        let transaction = record.transaction.clone();
+        let authorized = authorized_nonces(&transaction);
+        Self {
+            id: record.id,
+            place: record.place.unwrap_or(record.id),
+            cost: cost_of(&transaction),
+            nonce_after: nonce_after(&transaction, &authorized),
+            authorized: authorized.into(),
+            transaction,
+        }
+    }
+
+    /// Returns its keys in the pool's index of authorizations.
+    pub(super) fn authorizations(&self) -> impl Iterator<Item = (Address, u64, AdmissionId)> {
+        self.authorized.iter().map(|(authority, nonce)| (*authority, *nonce, self.id))
     }
 }
 
@@ -58,7 +87,7 @@ impl Sender {
             nonce,
             next: nonce,
             by_nonce: BTreeMap::new(),
-            cost: U256::ZERO,
+            executable_cost: U256::ZERO,
             cost_bound: U256::ZERO,
         }
     }
@@ -71,26 +100,22 @@ impl Sender {
         (self.next - self.nonce) as usize
     }
 
-    /// Total cost of the executable slots, wei. Those behind a gap may never run.
-    pub(super) fn executable_cost(&self) -> U256 {
-        if self.executable() == self.by_nonce.len() {
-            return self.cost;
-        }
-        self.by_nonce.range(self.nonce..self.next).map(|(_, slot)| slot.cost).sum()
-    }
-
     pub(super) fn summary(&self) -> SenderSummary {
         let head = self.by_nonce.get(&self.nonce);
-        let head = head.map(|slot| (slot.id, slot.transaction.max_fee_per_gas()));
+        let head = head.map(|Slot { id, place, transaction, .. }| SenderHead {
+            id: *id,
+            place: *place,
+            fee_cap: transaction.max_fee_per_gas(),
+        });
         SenderSummary { head, executable: self.executable() }
     }
 
     pub(super) fn insert(&mut self, nonce: u64, slot: Slot) -> Option<Slot> {
-        self.cost += slot.cost;
-        self.cost_bound = self.cost_bound.max(slot.cost);
+        let cost = slot.cost;
+        self.cost_bound = self.cost_bound.max(cost);
         let replaced = self.by_nonce.insert(nonce, slot);
-        if let Some(old) = &replaced {
-            self.cost -= old.cost;
+        if let Some(old) = replaced.as_ref().filter(|_| nonce < self.next) {
+            self.executable_cost = self.executable_cost - old.cost + cost;
         }
         self.advance();
         replaced
@@ -109,8 +134,11 @@ impl Sender {
 
     pub(super) fn remove(&mut self, nonce: u64) -> Option<Slot> {
         let slot = self.by_nonce.remove(&nonce)?;
-        self.cost -= slot.cost;
-        self.next = self.next.min(nonce);
+        if nonce < self.next {
+            let behind = self.by_nonce.range(nonce..self.next).map(|(_, slot)| slot.cost);
+            self.executable_cost -= slot.cost + behind.sum::<U256>();
+            self.next = nonce;
+        }
         Some(slot)
     }
 
@@ -119,9 +147,12 @@ impl Sender {
         let kept = self.by_nonce.split_off(&nonce);
         let stale = std::mem::replace(&mut self.by_nonce, kept);
         let stale: Vec<Slot> = stale.into_values().collect();
-        self.cost -= stale.iter().map(|slot| slot.cost).sum::<U256>();
         // A nonce can fall too: an account that was destroyed and funded again starts at zero.
-        self.next = if nonce < self.nonce { nonce } else { self.next.max(nonce) };
+        if (self.nonce..self.next).contains(&nonce) {
+            self.executable_cost -= stale.iter().map(|slot| slot.cost).sum::<U256>();
+        } else {
+            (self.next, self.executable_cost) = (nonce, U256::ZERO);
+        }
         self.nonce = nonce;
         self.advance();
         stale
@@ -152,10 +183,11 @@ impl Sender {
         if !self.by_nonce.contains_key(&self.next) {
             return;
         }
-        for nonce in self.by_nonce.range(self.next..).map(|(nonce, _)| *nonce) {
-            if nonce != self.next {
+        for (nonce, slot) in self.by_nonce.range(self.next..) {
+            if *nonce != self.next {
                 break;
             }
+            self.executable_cost += slot.cost;
             self.next += 1;
         }
     }

@@ -8,11 +8,12 @@ use alloy_consensus::{
 };
 use alloy_primitives::U256;
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AdmitBatch, BlockEntry, DropReason, DroppedTransaction, StateDiff,
-    limits,
+    AccountChange, AccountDiff, AdmitBatch, BlockEntry, ClusterVersion, DropReason,
+    DroppedTransaction, StateDiff, limits,
 };
 
 mod model;
+mod wallets;
 
 const RICH: u64 = 1_000_000_000_000;
 
@@ -26,12 +27,13 @@ struct Fixture {
     pool: Pool,
     accounts: BTreeMap<Address, Account>,
     index: u64,
+    version: ClusterVersion,
 }
 
 impl Fixture {
     fn new(balances: &[(u64, u64)]) -> Self {
         let accounts = balances.iter().map(|(s, b)| (sender(*s), account(0, *b))).collect();
-        Self { accounts, ..Self::default() }
+        Self { accounts, version: ClusterVersion::LATEST, ..Self::default() }
     }
 
     fn admit(&mut self, transactions: &[Transaction]) -> Vec<Result<AdmissionId, PoolError>> {
@@ -43,7 +45,9 @@ impl Fixture {
         let batch = AdmitBatch { transactions: transactions.to_vec() };
         let accounts = &self.accounts;
         let account_of = |a| accounts.get(&a).copied().unwrap_or_default();
-        self.pool.admit(self.index, &batch, account_of, &rules())
+        let mut rules = rules();
+        rules.version = self.version;
+        self.pool.admit(self.index, &batch, account_of, &rules)
     }
 
     fn admit_one(&mut self, tx: &Transaction) -> Result<AdmissionId, PoolError> {
@@ -130,6 +134,7 @@ fn an_admitted_transaction_is_found_and_offered() {
 fn refusals_name_what_is_wrong() {
     let cost = U256::from(210_000);
     let mut fixture = Fixture::new(&[(0, 210_000 * 3), (1, 210_000 - 1)]);
+    fixture.version = ClusterVersion::V1;
     fixture.accounts.insert(sender(2), account(5, RICH));
     let gas = TxEip1559 { chain_id: CHAIN_ID, gas_limit: BLOCK_GAS + 1, ..TxEip1559::default() };
     let verdicts = fixture.admit(&[
@@ -253,8 +258,8 @@ fn a_sender_has_blobs_in_the_pool_or_none() {
 }
 
 #[test]
-fn blobs_wait_behind_no_gap_and_are_few() {
-    let mut fixture = Fixture::new(&[(0, RICH)]);
+fn blobs_are_few_and_in_version_1_wait_behind_no_gap() {
+    let mut fixture = Fixture { version: ClusterVersion::V1, ..Fixture::new(&[(0, RICH)]) };
     let gap = PoolError::NonceTooHigh { nonce: 1, gapped: 0 };
     assert_eq!(fixture.admit_one(&blob(0, 1, 10, 1)), Err(gap));
     for nonce in 0..16 {
@@ -336,7 +341,7 @@ fn a_replaced_transaction_is_kept_by_id_until_no_block_can_name_it() {
     assert_eq!(fixture.admit_one(&new), Ok(id(2)));
     assert_eq!(fixture.pool.by_hash(old.tx_hash()), None);
     assert_eq!(fixture.pool.by_id(id(0)), Some(&old));
-    assert_eq!(fixture.candidate_ids(1, 9), [1, 2]);
+    assert_eq!(fixture.candidate_ids(1, 9), [2, 1]);
     assert_eq!(fixture.pool.status(), (2, 0));
 
     let included = fixture.include(&cut_before).unwrap();
@@ -374,6 +379,7 @@ fn changes_tell_storage_of_every_record() {
         admitted_at: 7,
         replaced_at,
         transaction: batch.transactions[i as usize].clone(),
+        place: (i == 1).then_some(id(0)),
     };
     let expected = [
         PoolChange::Put(record(0, None)),
@@ -417,7 +423,7 @@ fn a_sender_that_pays_too_little_is_passed_over_with_all_that_follows() {
 }
 
 #[test]
-fn offers_stay_within_the_gas_and_pass_over_what_does_not_fit() {
+fn offers_are_as_many_as_could_fit_whatever_gas_they_ask_for() {
     let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
     let big = |from, gas_limit| {
         unsigned_transaction(
@@ -427,12 +433,9 @@ fn offers_stay_within_the_gas_and_pass_over_what_does_not_fit() {
     };
     fixture.admit(&[big(0, 60_000), big(1, 50_000), big(2, 21_000)]);
     let offered = |gas| ids_of(&fixture.pool.candidates(0, 9, gas));
-    assert_eq!(offered(131_000), [0, 1, 2]);
-    assert_eq!(offered(100_000), [0, 2]);
-    // Less than any transaction takes in any fork.
-    assert_eq!(offered(11_999), [0u64; 0]);
-    // More than a whole block: offered, so that the engine refuses it on record.
-    assert_eq!(offered(55_000), [0, 1]);
+    assert_eq!(offered(63_000), [0, 1, 2]);
+    assert_eq!(offered(62_999), [0, 1]);
+    assert_eq!(offered(20_999), [0u64; 0]);
 }
 
 #[test]
@@ -482,6 +485,7 @@ fn what_a_sender_cannot_pay_for_any_more_is_retired() {
         admitted_at: 1,
         replaced_at: Some(2),
         transaction: transfer(0, 2, 10),
+        place: None,
     };
     assert_eq!(included.changes, [PoolChange::Remove(id(0)), PoolChange::Put(retired)]);
     assert_eq!(fixture.candidate_ids(1, 9), [1]);
@@ -579,7 +583,7 @@ fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
 
 #[test]
 fn transactions_behind_gaps_do_not_close_the_pool() {
-    let per_sender = limits::POOL_NONCE_GAP_MAX;
+    let per_sender = 64;
     let senders = (limits::POOL_TX_COUNT_MAX as u64 + 10_000).div_ceil(per_sender);
     let balances: Vec<_> = (0..=senders).map(|s| (s, RICH)).collect();
     let mut fixture = Fixture::new(&balances);

@@ -342,9 +342,14 @@ fn log_entries_keep_their_bytes() {
 
 #[test]
 fn pool_records_keep_their_bytes() {
-    for (name, replaced_at) in [("pool_record", None), ("pool_record_replaced", Some(9))] {
+    for (name, replaced_at, place) in [
+        ("pool_record", None, None),
+        ("pool_record_replaced", Some(9), None),
+        ("pool_record_with_place", None, Some(AdmissionId(0))),
+    ] {
         let transaction = transactions().remove(0);
-        let record = PoolRecord { id: AdmissionId(3), admitted_at: 8, replaced_at, transaction };
+        let record =
+            PoolRecord { id: AdmissionId(3), admitted_at: 8, replaced_at, transaction, place };
         let bytes = record.encode();
         golden(name, &bytes);
         assert_eq!(PoolRecord::decode(&bytes), Ok(record), "{name}");

@@ -188,7 +188,7 @@ async fn the_config_has_a_fork_that_was_scheduled() {
     let node = node().await;
     let forks = [("amsterdamTime".to_owned(), Some(900))].into();
     let changes = vec![SettingsChange { from_block: Some(1), forks, ..Default::default() }];
-    let settings = Some(SettingsRecord { index: 2, genesis: None, changes }.into());
+    let settings = Some(SettingsRecord { index: 2, changes, ..Default::default() }.into());
     node.store.apply(AppliedStep { settings, ..AppliedStep::blank(node.store.applied()) });
     let config = node.client.result("debug_chainConfig", json!([])).await;
     assert_eq!(json!([config["osakaTime"], config["amsterdamTime"]]), json!([0, 900]));

@@ -101,6 +101,7 @@ fn steps_without_a_block_move_the_position_and_the_pool() {
     let store = Store::open_with(dir.path(), options(8)).unwrap();
     assert_eq!(store.applied(), AppliedPosition::default());
     let record = |chain: &mut Chain, id| PoolRecord {
+        place: None,
         id: AdmissionId(id),
         admitted_at: 1,
         replaced_at: None,

@@ -24,7 +24,7 @@ fn settings_are_kept_and_go_with_a_snapshot() {
     assert_eq!(store.settings().record(), &SettingsRecord::default(), "as in earlier releases");
     let change =
         SettingsChange { from_block: Some(4), gas_limit: Some(50_000_000), ..Default::default() };
-    let record = SettingsRecord { index: 25, genesis: None, changes: vec![change] };
+    let record = SettingsRecord { index: 25, changes: vec![change], ..Default::default() };
     let mut step = AppliedStep { block: None, pool: Vec::new(), ..chain.steps[1].clone() };
     step.applied.position = Some(LogPosition { term: 3, leader: 1, index: 25 });
     step.settings = Some(Arc::new(record.clone()));

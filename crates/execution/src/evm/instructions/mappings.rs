@@ -2,7 +2,8 @@
 //!
 //! Solidity finds an entry of a mapping by hashing 64 bytes: the key and the mapping's number. Contracts read the same entry
 //! several times, and neighbours in a block call the same contracts. Each thread caches the last of these hashes, and some that
-//! are [predicted](crate::evm::prefetch): few enough to stay in the processor's innermost cache.
+//! are [predicted](crate::evm::prefetch): few enough to stay in the processor's innermost cache. A larger cache behind it
+//! serves calls with the same input, which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
 
 use super::{BlockDatabase, Context};
 use crate::rwset::SPREAD;
@@ -23,17 +24,22 @@ pub(crate) type EntryKey = [u8; 64];
 /// Hashes in a thread's cache, a power of two.
 const CACHE_LEN: usize = 64;
 
+/// Hashes in the cache behind it, a power of two: 384 KiB, which fit into the processor's second level.
+const RECENT_LEN: usize = 4096;
+
 /// Misses that a thread remembers until [`drain_misses`].
 const MISSES_MAX: usize = 16;
 
 struct HashCache {
     hashes: Box<[(EntryKey, B256)]>,
+    recent: Box<[(EntryKey, B256)]>,
     misses: Vec<EntryKey>,
 }
 
 thread_local! {
     static CACHE: RefCell<HashCache> = RefCell::new(HashCache {
-        hashes: vec![([0; _], hash_one([0; size_of::<EntryKey>()])); CACHE_LEN].into(),
+        hashes: empty_cache(CACHE_LEN),
+        recent: empty_cache(RECENT_LEN),
         misses: Vec::with_capacity(MISSES_MAX),
     });
 }
@@ -41,7 +47,7 @@ thread_local! {
 /// Adds hashes that will be asked for.
 pub(crate) fn cache_hashes<'a>(hashes: impl Iterator<Item = (&'a EntryKey, B256)>) {
     CACHE.with_borrow_mut(|cache| {
-        hashes.for_each(|(key, hash)| cache.hashes[position(key)] = (*key, hash));
+        hashes.for_each(|(key, hash)| cache.hashes[position(key) % CACHE_LEN] = (*key, hash));
     });
 }
 
@@ -81,9 +87,14 @@ pub(crate) fn keccak<DB: BlockDatabase>(context: Context<'_, DB>) -> Instruction
 /// The hash of a key, from the cache if it is there.
 pub(crate) fn hash_of(key: &EntryKey) -> B256 {
     CACHE.with_borrow_mut(|cache| {
-        let (known, hash) = &mut cache.hashes[position(key)];
+        let position = position(key);
+        let (known, hash) = &mut cache.hashes[position % CACHE_LEN];
         if known != key {
-            (*known, *hash) = (*key, hash_one(key));
+            let recent = &mut cache.recent[position % RECENT_LEN];
+            if recent.0 != *key {
+                *recent = (*key, hash_one(key));
+            }
+            (*known, *hash) = *recent;
             if cache.misses.len() < MISSES_MAX {
                 cache.misses.push(*key);
             }
@@ -92,9 +103,14 @@ pub(crate) fn hash_of(key: &EntryKey) -> B256 {
     })
 }
 
-/// The position of a key in the cache. Most keys differ in an address or in a small number.
+/// Returns a cache that holds only the key of zeros.
+fn empty_cache(len: usize) -> Box<[(EntryKey, B256)]> {
+    vec![([0; _], hash_one([0; size_of::<EntryKey>()])); len].into()
+}
+
+/// Returns the position of a key, modulo the length of a cache. Most keys differ in an address or in a small number.
 fn position(key: &EntryKey) -> usize {
     let words = key.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word));
     let mixed = words.fold(0_u64, |mixed, word| mixed.rotate_left(9) ^ word);
-    (mixed.wrapping_mul(SPREAD) >> 40) as usize % CACHE_LEN
+    (mixed.wrapping_mul(SPREAD) >> 40) as usize
 }

@@ -3,7 +3,7 @@
 use super::*;
 use alloy_consensus::{TxEip4844, TxEip4844WithSidecar};
 use alloy_eips::{
-    eip4844::{Blob, BlobTransactionSidecar, env_settings::EnvKzgSettings},
+    eip4844::{Blob, BlobTransactionSidecar},
     eip7594::{BlobTransactionSidecarEip7594, BlobTransactionSidecarVariant},
 };
 
@@ -17,14 +17,15 @@ fn prague() -> AdmissionRules {
 fn cells() -> BlobTransactionSidecarVariant {
     let blobs = vec![Blob::repeat_byte(1)];
     BlobTransactionSidecarVariant::Eip7594(
-        BlobTransactionSidecarEip7594::try_from_blobs(blobs).unwrap(),
+        BlobTransactionSidecarEip7594::try_from_blobs_with_settings(blobs, load_trusted_setup())
+            .unwrap(),
     )
 }
 
 /// The same blob with one proof (EIP-4844).
 fn blob_proofs() -> BlobTransactionSidecarVariant {
     let blobs = vec![Blob::repeat_byte(1)];
-    let settings = EnvKzgSettings::Default.get();
+    let settings = load_trusted_setup();
     let sidecar = BlobTransactionSidecar::try_from_blobs_with_settings(blobs, settings);
     BlobTransactionSidecarVariant::Eip4844(sidecar.unwrap())
 }
@@ -62,7 +63,8 @@ fn blobs_come_with_the_proofs_of_their_fork() {
     assert_eq!(hash_of(&bare.encoded_2718()), *bare.tx_hash());
 
     assert_eq!(verdict(with_whole.clone(), &prague()), Ok(()));
-    assert_refusal(with_whole, "unexpected sidecar version, want: 1, got: 0");
+    let converted = decode(&with_whole.encoded_2718(), &rules()).unwrap();
+    assert_eq!(converted.encoded_2718(), raw, "from Osaka on one proof a blob is converted");
     let text = verdict(with_cells.clone(), &prague()).unwrap_err().to_string();
     assert_eq!(text, "unexpected sidecar version, want: 0, got: 1");
     assert_refusal(bare, "missing sidecar in blob transaction");
@@ -119,9 +121,9 @@ fn blobs_are_those_that_were_committed_to() {
         edit_blobs(|tx| tx.tx.blob_versioned_hashes[0] = named),
         &format!("blob 0: computed hash {computed} mismatches transaction one {named}"),
     );
-    for wrong in [cells(), blob_proofs()] {
+    for (wrong, rules) in [(cells(), rules()), (blob_proofs(), prague()), (blob_proofs(), rules())]
+    {
         let mut tx = blob_transaction(wrong);
-        let rules = if tx.sidecar.is_eip7594() { rules() } else { prague() };
         match &mut tx.sidecar {
             BlobTransactionSidecarVariant::Eip4844(sidecar) => sidecar.blobs[0][31] ^= 1,
             BlobTransactionSidecarVariant::Eip7594(sidecar) => sidecar.blobs[0][31] ^= 1,

@@ -42,6 +42,8 @@ struct Model {
     leader: Fixture,
     follower: Pool,
     proposed: std::collections::VecDeque<ProposedBlock>,
+    /// Hashes of the transactions that were admitted and are in no block.
+    owed: BTreeSet<B256>,
 }
 
 impl Model {
@@ -51,6 +53,7 @@ impl Model {
             leader: Fixture::new(&balances),
             follower: Pool::new(),
             proposed: Default::default(),
+            owed: BTreeSet::new(),
         }
     }
 
@@ -70,7 +73,9 @@ impl Model {
         };
         let transactions: Vec<_> = offers.iter().map(tx).collect();
         let accounts = self.leader.accounts.clone();
-        self.leader.admit(&transactions);
+        let verdicts = transactions.iter().zip(self.leader.admit(&transactions));
+        self.owed
+            .extend(verdicts.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| *tx.tx_hash()));
         self.follower.admit(
             self.leader.index,
             &AdmitBatch { transactions },
@@ -153,12 +158,16 @@ impl Model {
         };
         let included = self.leader.include(&entry).expect("what is on its way can be resolved");
         let index = self.leader.index;
+        self.owed.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
         assert_eq!(self.follower.include(index, &entry), Ok(included));
     }
 
     fn check(&self) {
         let Fixture { pool, accounts, .. } = &self.leader;
         assert_eq!(pool, &self.follower, "same entries, same pool");
+        for hash in &self.owed {
+            assert!(pool.by_hash(hash).is_some() || pool.departure(hash).is_some(), "it vanished");
+        }
         let records = pool.records().cloned().collect();
         let restored = Pool::restore(records, pool.next_id(), |a| accounts[&a]);
         assert_eq!(pool, &restored, "same records, same pool");
@@ -175,6 +184,8 @@ impl Model {
             let next = pool.next_nonce(address).expect("a sender with content");
             assert_eq!(nonces, (nonce..next).collect::<Vec<_>>());
             assert!(live.queued.iter().all(|tx| tx.nonce() > next));
+            let costs = live.executable.iter().map(super::super::sender::cost_of);
+            assert_eq!(pool.senders[&address].executable_cost, costs.sum::<U256>());
             for tx in live.executable.iter().chain(&live.queued) {
                 assert!(super::super::sender::cost_of(tx) <= accounts[&address].balance);
                 assert_eq!(pool.by_hash(tx.tx_hash()).map(|(_, found)| found), Some(tx));

@@ -165,8 +165,13 @@ impl Chain {
             let id = AdmissionId(self.next_admission);
             self.next_admission += 1;
             let transaction = self.random_transaction();
-            let record =
-                PoolRecord { id, admitted_at: 10 * number - 1, replaced_at: None, transaction };
+            let record = PoolRecord {
+                id,
+                admitted_at: 10 * number - 1,
+                replaced_at: None,
+                transaction,
+                place: None,
+            };
             self.pool.insert(id, record.clone());
             changes.push(PoolChange::Put(record));
         }

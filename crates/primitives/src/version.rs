@@ -1,0 +1,25 @@
+//! The cluster version: the newest behaviour that all members have.
+
+use serde::{Deserialize, Serialize};
+
+/// Selects the rules by which members apply the log. A `Settings` entry raises it once every member's program has the new
+/// version, and it never falls. So members of two releases stay equal, and an old log replays to the same result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClusterVersion {
+    /// The version of a log that names none.
+    #[default]
+    V1,
+    /// The pool takes nonces at any distance, knows the nonces of a sender's own authorizations, keeps a replacement in its
+    /// place, and lets transactions behind a gap expire.
+    V2,
+}
+
+impl ClusterVersion {
+    /// The newest version that this program has.
+    pub const LATEST: Self = Self::V2;
+
+    /// Returns whether it is the version that is stored by leaving it out.
+    pub(crate) fn is_first(&self) -> bool {
+        *self == Self::V1
+    }
+}

@@ -1,0 +1,152 @@
+//! Transactions as people send them: out of order, sped up, behind authorizations.
+
+use super::*;
+use alloy_consensus::TxEip7702;
+use alloy_eips::eip7702::Authorization;
+use alloy_primitives::Signature;
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
+use std::sync::Arc;
+
+fn authority() -> PrivateKeySigner {
+    PrivateKeySigner::from_bytes(&B256::repeat_byte(7)).unwrap()
+}
+
+fn from_authority(nonce: u64) -> Transaction {
+    Arc::new(Recovered::new_unchecked(
+        transfer(9, nonce, 10).inner().clone(),
+        authority().address(),
+    ))
+}
+
+/// A transaction of `from` that carries an authorization of [`authority`] for a chain and a nonce.
+fn delegation(
+    from: Address,
+    nonce: u64,
+    fee: u128,
+    (chain_id, authorized): (u64, u64),
+) -> Transaction {
+    let authorization =
+        Authorization { chain_id: U256::from(chain_id), address: sender(8), nonce: authorized };
+    let signature = authority().sign_hash_sync(&authorization.signature_hash()).unwrap();
+    let tx = TxEip7702 {
+        chain_id: CHAIN_ID,
+        nonce,
+        gas_limit: 50_000,
+        max_fee_per_gas: fee,
+        max_priority_fee_per_gas: fee,
+        authorization_list: vec![authorization.into_signed(signature)],
+        ..TxEip7702::default()
+    };
+    let envelope = tx.into_signed(Signature::test_signature()).into();
+    Arc::new(Recovered::new_unchecked(envelope, from))
+}
+
+fn with_authority() -> (Fixture, Address) {
+    let mut fixture = Fixture::new(&[(0, RICH)]);
+    fixture.accounts.insert(authority().address(), account(0, RICH));
+    (fixture, authority().address())
+}
+
+#[test]
+fn nonces_come_in_any_order() {
+    let mut fixture = Fixture::new(&[(0, u64::MAX), (1, RICH)]);
+    let most = limits::POOL_TX_PER_SENDER_MAX as u64;
+    let backwards: Vec<_> = (1..=most).rev().map(|nonce| transfer(0, nonce, 10)).collect();
+    assert!(fixture.admit(&backwards).iter().all(Result::is_ok));
+    let full = PoolError::AccountLimit { pooled: most };
+    assert_eq!(fixture.admit_one(&transfer(0, most + 1, 10)), Err(full));
+    fixture.admit_one(&transfer(0, 0, 10)).expect("it closes the gap");
+    assert_eq!(fixture.pool.status(), (most as usize + 1, 0));
+    assert!(fixture.admit(&[blob(1, 1, 10, 1), blob(1, 0, 10, 1)]).iter().all(Result::is_ok));
+    assert_eq!(fixture.pool.next_nonce(sender(1)), Some(2));
+}
+
+#[test]
+fn a_replacement_keeps_its_place_from_version_2_on_and_after_a_restart() {
+    for (version, order) in [(ClusterVersion::V1, [1, 2, 4]), (ClusterVersion::V2, [4, 1, 2])] {
+        let mut fixture = Fixture { version, ..Fixture::new(&[(0, RICH), (1, RICH)]) };
+        fixture.admit(&[transfer(0, 0, 10), transfer(1, 0, 10), transfer(1, 1, 10)]);
+        fixture.admit(&[transfer(0, 0, 20), transfer(0, 0, 30)]);
+        assert_eq!(fixture.candidate_ids(1, 9), order);
+        let stored = fixture.pool.records().map(|r| PoolRecord::decode(&r.encode()).unwrap());
+        let restored = Pool::restore(stored.collect(), id(5), |_| account(0, RICH));
+        assert_eq!(ids_of(&restored.candidates(1, 9, BLOCK_GAS)), order);
+    }
+}
+
+#[test]
+fn an_own_authorization_uses_a_nonce() {
+    let (mut fixture, me) = with_authority();
+    fixture.admit_one(&delegation(me, 0, 10, (CHAIN_ID, 1))).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 2);
+    let used = PoolError::NonceTooLow { next: 2, nonce: 1 };
+    assert_eq!(fixture.admit_one(&from_authority(1)), Err(used));
+    fixture.admit_one(&from_authority(2)).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 3);
+    assert!(!fixture.pool.is_behind_gap(&from_authority(2), 1));
+    assert_eq!(fixture.candidate_ids(1, 9), [0, 1], "both go into one block");
+
+    // For another chain it uses none.
+    fixture.admit_one(&delegation(me, 0, 20, (CHAIN_ID + 1, 1))).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 1);
+    fixture.admit_one(&from_authority(1)).unwrap();
+    let again = delegation(me, 0, 30, (0, 1));
+    assert_eq!(fixture.admit_one(&again), Err(PoolError::AuthorityReserved));
+}
+
+#[test]
+fn a_sponsored_authorization_counts_while_its_transaction_can_run() {
+    let (mut fixture, me) = with_authority();
+    fixture.admit_one(&delegation(sender(0), 1, 10, (0, 0))).unwrap();
+    assert_eq!(fixture.pool.pending_nonce(me, 0, 1), 0, "the sponsor's is behind a gap");
+    fixture.admit_one(&transfer(0, 0, 10)).unwrap();
+    assert_eq!([10, 11].map(|base_fee| fixture.pool.pending_nonce(me, 0, base_fee)), [1, 0]);
+    fixture.admit_one(&transfer(0, 1, 20)).unwrap();
+    assert_eq!((fixture.pool.pending_nonce(me, 0, 1), fixture.pool.authorizations.len()), (0, 0));
+}
+
+#[test]
+fn every_departure_has_its_reason() {
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH), (3, RICH), (4, RICH)]);
+    let sent = [
+        transfer(0, 0, 10),
+        transfer(0, 0, 20),
+        transfer(1, 0, 10),
+        transfer(2, 0, 10),
+        transfer(3, 0, 10),
+        transfer(4, 1, 10),
+        transfer(4, 2, 10),
+    ];
+    fixture.admit(&sent);
+    fixture.accounts.insert(sender(3), account(1, RICH));
+    fixture.include(&fixture.entry(&[1], &[2], &[(2, 0), (3, RICH)])).unwrap();
+    assert_eq!([5, 6].map(|below| fixture.pool.has_expired(id(below))), [false, true]);
+    fixture.pool.expire(3, id(6));
+    let expected = [
+        Some(Departure::Replaced { by: *sent[1].tx_hash() }),
+        None,
+        Some(Departure::Dropped(DropReason::Poison)),
+        Some(Departure::Unaffordable),
+        Some(Departure::NonceUsed),
+        Some(Departure::Expired),
+        None,
+    ];
+    assert_eq!(sent.map(|tx| fixture.pool.departure(tx.tx_hash())), expected);
+    assert_eq!(fixture.pool.status(), (0, 1));
+}
+
+#[test]
+fn a_sender_waits_for_the_base_fee_only_if_it_can_fall_that_far() {
+    for (fee_cap, base_fee, waits) in
+        [(6, 100, false), (7, 8, true), (99, 100, true), (100, 100, false), (7, 0, false)]
+    {
+        let mut fixture = Fixture::new(&[(0, RICH)]);
+        let tx = transfer(0, 0, fee_cap);
+        fixture.admit_one(&tx).unwrap();
+        let mut in_flight = PendingNonces::new();
+        assert_eq!(fixture.pool.waits_for_base_fee(&in_flight, base_fee), waits, "{fee_cap}");
+        in_flight.add([&tx]);
+        assert!(!fixture.pool.waits_for_base_fee(&in_flight, base_fee));
+    }
+}
