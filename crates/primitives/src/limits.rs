@@ -146,8 +146,20 @@ pub const OVERLAY_BLOCK_COUNT_MAX: usize = 256;
 pub const OVERLAY_KEY_COUNT_MAX: usize = 2_000_000;
 /// Blocks whose state can be read back, unless the configuration says otherwise.
 pub const HISTORY_BLOCK_COUNT_DEFAULT: u64 = 100_000;
-/// Blocks whose access lists are kept: 3,533 epochs (EIP-7928).
-pub const ACCESS_LIST_BLOCK_COUNT: u64 = 3_533 * 32;
+/// Blocks whose access lists are kept: 14,299 epochs (EIP-7928).
+pub const ACCESS_LIST_BLOCK_COUNT: u64 = 14_299 * 32;
+/// A segment ends with the first block that brings it to this size before compression, bytes.
+pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+/// Blocks in one segment.
+pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
+/// Decoded blocks that a store keeps for further reads; likewise decompressed frames of segments.
+pub const BLOCK_CACHE_COUNT_MAX: usize = 64;
+/// Memory of each of these two caches, bytes.
+pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Damaged blocks that a store remembers until they are healed; the scrub finds the others again.
+pub const DAMAGED_BLOCK_COUNT_MAX: usize = 65_536;
+/// Blocks in one response to a member that heals or completes its chain, bytes; a larger block comes alone.
+pub const BLOCK_FETCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Address space of one MDBX environment, and so its largest size, bytes: MDBX's limit at our page size.
 pub const MDBX_MAP_BYTES_MAX: usize = 8 * 1024 * 1024 * 1024 * 1024;
 /// Address space of an environment whose disk is smaller than this, bytes.
