@@ -220,8 +220,10 @@ pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = HISTORY_BLOCK_COUNT_DEFAULT
 
 /// Body of a request, bytes (geth: 5 MiB).
 pub const RPC_REQUEST_BYTES_MAX: u32 = 5 * 1024 * 1024;
-/// Body of an answer, bytes (geth: 25 MB a batch).
+/// Body of a response, bytes (geth: 25 MB a batch).
 pub const RPC_RESPONSE_BYTES_MAX: u32 = 25 * 1024 * 1024;
+/// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB).
+pub const RPC_BLOCK_RESPONSE_BYTES_MAX: usize = 224 * 1024 * 1024;
 /// Calls in a batch (geth: 1000).
 pub const RPC_BATCH_LEN_MAX: u32 = 1000;
 /// Time for a batch as a whole, milliseconds.
@@ -232,15 +234,15 @@ pub const RPC_CONNECTION_COUNT_MAX: usize = 2_000;
 pub const RPC_IDLE_MS: u64 = 120_000;
 /// Time for a request's body to arrive, milliseconds (geth: 30 s).
 pub const RPC_REQUEST_READ_MS: u64 = 30_000;
-/// How long a client may take nothing of what waits for it, milliseconds.
+/// How long a client may leave its responses unread, milliseconds.
 pub const RPC_STALL_MS: u64 = 30_000;
-/// Bytes of requests and answers that wait in memory for all clients of a port. Those that do not read give way.
+/// Buffered requests and responses of all clients of a port, bytes. At the limit, clients that do not read are disconnected.
 pub const RPC_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bytes that wait for one client, from which on nothing more is done for it.
+/// Unread bytes at which a connection is paused.
 pub const RPC_CONNECTION_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Messages of one WebSocket that are answered at a time; also answers and notifications that wait there.
+/// Concurrent requests on one WebSocket; also its queued responses and notifications.
 pub const RPC_SOCKET_MESSAGE_COUNT_MAX: usize = 1024;
-/// Those of them that read at a time: their answers may be long.
+/// Concurrent read calls on one WebSocket.
 pub const RPC_SOCKET_READ_COUNT_MAX: usize = 8;
 /// Subscriptions of one connection.
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
