@@ -1,15 +1,15 @@
 //! Every table on disk: its name, key, value, and why it is there.
 //!
 //! Numbers in keys are big-endian, so that key order is number order. `hashed` means keccak256.
-//! A change of any of these bytes changes [`FORMAT_VERSION`].
+//! A change of any of these bytes changes the directory's format, see `log/format.rs`.
 //!
 //! | environment | files | durability |
 //! |---|---|---|
-//! | log | `log/` | every write is synced: this is what an acknowledgement rests on |
+//! | log | `log/mdbx.dat` | holds only the directory's format; the log is in files beside it, see `log/frame.rs` |
 //! | chain | `chain/` | synced by `persist`, after the shards |
 //! | state shards | `state-00/` .. | written unsynced, synced before the chain is |
 
-/// Version of all of the bytes below, checked when a directory is opened.
+/// The version in the chain's `state` record and in each shard's marker, which snapshots carry too.
 pub(crate) const FORMAT_VERSION: u32 = 3;
 
 /// A table of one of the environments.
@@ -21,11 +21,11 @@ pub(crate) struct Table {
     pub(crate) slot: usize,
 }
 
-// The Raft log.
+// The environment in the log's folder.
 
-/// `index (8)` -> `crc32c of index and entry (4), entry`. The log itself.
+/// `index (8)` -> `crc32c of index and entry (4), entry`. The log of format 3; empty after the migration.
 pub(crate) const LOG_ENTRIES: Table = Table { name: "entries", slot: 0 };
-/// `vote`, `committed`, `purged` -> opaque bytes of the raft crate; `version` -> `FORMAT_VERSION (4)`.
+/// `version` -> the directory's format (4). In format 3 also the log's marks: `vote`, `committed`, `purged`, `needed`.
 pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
 
 /// Tables of the log environment.

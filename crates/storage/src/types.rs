@@ -26,6 +26,9 @@ pub struct StoreOptions {
     /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its disk has, but for
     /// small disks.
     pub map_bytes_max: usize,
+    /// Whether writes to the log wait for the disk. Without it the directory outlives a killed process, but not a machine
+    /// that stops: for a chain that ends with its process.
+    pub is_durable: bool,
 }
 
 impl Default for StoreOptions {
@@ -33,6 +36,7 @@ impl Default for StoreOptions {
         Self {
             history_blocks: limits::HISTORY_BLOCK_COUNT_DEFAULT,
             map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
+            is_durable: true,
         }
     }
 }

@@ -76,6 +76,11 @@ impl LogCache {
         self.evict();
     }
 
+    /// The index of the first entry that is not on disk.
+    pub(super) fn durable_next(&self) -> u64 {
+        self.durable_next
+    }
+
     /// Entries below `next` are on disk.
     pub(super) fn set_durable(&mut self, next: u64) {
         self.durable_next = self.durable_next.max(next);

@@ -23,6 +23,23 @@ pub trait LogDevice: Send + Sync + 'static {
     /// answers. An index beyond the last record empties the log, which goes on after it.
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError>;
 
+    /// Frees the space of purged records. It runs beside the other calls, and may take long.
+    fn remove_purged(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Whether writes wait for a disk. Those that do not are made without a change of thread.
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    /// Bytes of all records.
+    fn size_bytes(&self) -> u64;
+
+    /// The lowest index from which the records to the end take at most `bytes`: the one behind the last record if that
+    /// alone takes more. `None` for an empty log.
+    fn start_of_last(&self, bytes: u64) -> Option<u64>;
+
     /// The mark of the last purge.
     fn purged(&self) -> Option<Vec<u8>>;
 
@@ -64,6 +81,22 @@ impl LogDevice for RaftLog {
 
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
         self.purge_to(index, mark)
+    }
+
+    fn remove_purged(&self) -> Result<(), StorageError> {
+        self.remove_purged()
+    }
+
+    fn is_durable(&self) -> bool {
+        self.is_durable()
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes()
+    }
+
+    fn start_of_last(&self, bytes: u64) -> Option<u64> {
+        self.start_of_last(bytes)
     }
 
     fn purged(&self) -> Option<Vec<u8>> {

@@ -10,6 +10,7 @@ use crate::{
     Spawner,
     codec::{CodecError, decode, decode_entry, encode, encode_entry},
     config::LOG_WRITE_QUEUE_LEN_MAX,
+    metric,
     node::Failure,
     runtime,
     types::{Entry, LogId, TypeConfig, Vote},
@@ -20,15 +21,27 @@ use openraft::{
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::Mutex;
-use std::{io, sync::Arc};
+use std::{fmt, io, sync::Arc, time::Duration};
 use tokio::sync::{mpsc, oneshot};
 
+/// Bytes of an append that the core may write itself, see [`LogStore::write_at_once`].
+const DIRECT_WRITE_BYTES_MAX: usize = 64 * 1024;
+
 /// The log of one member. Dropping it ends its writer.
-#[derive(Debug)]
 pub(crate) struct LogStore {
     reader: LogReader,
     cache: Arc<Mutex<LogCache>>,
     jobs: mpsc::Sender<Job>,
+    device: Arc<dyn LogDevice>,
+    spawner: Spawner,
+    /// The commit mark that the next append takes to the disk.
+    unsaved_committed: Option<LogId>,
+}
+
+impl fmt::Debug for LogStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogStore").finish_non_exhaustive()
+    }
 }
 
 impl LogStore {
@@ -44,8 +57,25 @@ impl LogStore {
         let writer =
             Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, stop };
         runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| writer.step(first, jobs));
-        let reader = LogReader::new(device, Arc::clone(&cache), spawner);
-        Ok(Self { reader, cache, jobs: sender })
+        let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
+        Ok(Self { reader, cache, jobs: sender, device, spawner, unsaved_committed: None })
+    }
+
+    /// Writes a few records to a device that waits for no disk: waking the writer would take longer. Returns whether it did.
+    /// A failed write leaves nothing, so the writer repeats it and handles the error.
+    fn write_at_once(&self, records: &[LogRecord], committed: Option<LogId>) -> bool {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else { return false };
+        let bytes = records.iter().map(|record| record.bytes.len()).sum();
+        let is_written = !self.device.is_durable()
+            && bytes <= DIRECT_WRITE_BYTES_MAX
+            && self.cache.lock().durable_next() == first.index
+            && committed.is_none_or(|id| self.device.save_committed(&encode(&id)).is_ok())
+            && self.device.append(records).is_ok();
+        if is_written {
+            metric::log_append(Duration::ZERO, records.len(), bytes);
+            self.cache.lock().set_durable(last.index + 1);
+        }
+        is_written
     }
 
     async fn enqueue(&self, job: Job) -> io::Result<()> {
@@ -121,7 +151,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.cache.lock().committed = Some(committed);
-        self.enqueue(Job::Committed { mark: encode(&committed) }).await
+        self.unsaved_committed = Some(committed);
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -147,7 +178,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             records
         };
-        self.enqueue(Job::Append { records, callback }).await
+        let committed = self.unsaved_committed.take();
+        if self.write_at_once(&records, committed) {
+            callback.io_completed(Ok(()));
+            return Ok(());
+        }
+        self.enqueue(Job::Append { records, committed, callback }).await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
@@ -164,6 +200,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if !self.cache.lock().purge(log_id) {
             return Ok(());
         }
-        self.enqueue(Job::Purge { index: log_id.index, mark: encode(&log_id) }).await
+        let (done, purged) = oneshot::channel();
+        self.enqueue(Job::Purge { index: log_id.index, mark: encode(&log_id), done }).await?;
+        // Deleting files may take long, so neither the core nor the writer does it.
+        let (device, tasks) = (Arc::clone(&self.device), self.spawner.tasks.clone());
+        runtime::spawn(&self.spawner.tasks, async move {
+            if let Ok(Ok(())) = purged.await
+                && let Ok(Err(error)) =
+                    runtime::run_blocking(&tasks, move || device.remove_purged()).await
+            {
+                tracing::warn!(%error, "an old file of the raft log stays until the next cut");
+            }
+        });
+        Ok(())
     }
 }

@@ -2,8 +2,13 @@
 
 use super::{cache::LogCache, device::LogDevice};
 use crate::{
-    config::LOG_WRITE_BYTES_MAX, error::RaftError, metric, node::Failure, runtime::Instant,
-    types::TypeConfig,
+    codec::encode,
+    config::LOG_WRITE_BYTES_MAX,
+    error::RaftError,
+    metric,
+    node::Failure,
+    runtime::Instant,
+    types::{LogId, TypeConfig},
 };
 use blockraft_storage::{LogRecord, StorageError};
 use openraft::storage::IOFlushed;
@@ -17,16 +22,14 @@ const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// A write, in the order in which Raft asked for it.
 pub(super) enum Job {
-    /// Durable before the callback fires.
-    Append { records: Vec<LogRecord>, callback: IOFlushed<TypeConfig> },
+    /// Durable before the callback fires. A new commit mark travels with it, and so wakes the writer no second time.
+    Append { records: Vec<LogRecord>, committed: Option<LogId>, callback: IOFlushed<TypeConfig> },
     /// Durable before `done`.
     Vote { vote: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
     /// Durable before `done`.
     Truncate { from: u64, done: oneshot::Sender<io::Result<()>> },
-    /// No caller waits for it.
-    Purge { index: u64, mark: Vec<u8> },
-    /// No caller waits for it.
-    Committed { mark: Vec<u8> },
+    /// Durable before `done`.
+    Purge { index: u64, mark: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
 }
 
 /// Runs until the store is dropped.
@@ -75,11 +78,12 @@ impl Writer {
 
     fn take(&self, job: Job, group: &mut Group) -> Result<(), StorageError> {
         match job {
-            Job::Append { records, callback } => {
+            Job::Append { records, committed, callback } => {
                 group.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
                 group.records.extend(records);
                 group.callbacks.push(callback);
-                Ok(())
+                // It reaches the disk with this group, never before the entries that it speaks of.
+                committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)))
             }
             Job::Vote { vote, done } => {
                 let saved = self.flush(group);
@@ -91,12 +95,11 @@ impl Writer {
                 let cut = cut.and_then(|()| self.write(|log| log.truncate_from(from)));
                 answer(done, cut)
             }
-            Job::Purge { index, mark } => {
-                self.flush(group)?;
-                self.write(|log| log.purge_to(index, &mark))
+            Job::Purge { index, mark, done } => {
+                let purged = self.flush(group);
+                let purged = purged.and_then(|()| self.write(|log| log.purge_to(index, &mark)));
+                answer(done, purged)
             }
-            // It reaches the disk with the next append, never before the entries that it speaks of.
-            Job::Committed { mark } => self.device.save_committed(&mark),
         }
     }
 
@@ -155,11 +158,10 @@ impl Writer {
         while let Ok(job) = jobs.try_recv() {
             match job {
                 Job::Append { callback, .. } => callback.io_completed(Err(refused())),
-                Job::Vote { done, .. } | Job::Truncate { done, .. } => {
+                Job::Vote { done, .. } | Job::Truncate { done, .. } | Job::Purge { done, .. } => {
                     // The asker may be gone already.
                     let _ = done.send(Err(refused()));
                 }
-                Job::Purge { .. } | Job::Committed { .. } => {}
             }
         }
     }

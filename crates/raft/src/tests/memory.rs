@@ -171,9 +171,30 @@ pub(crate) struct MemoryLog {
     pub(super) broken: AtomicBool,
     /// The number of writes that find the disk full.
     pub(super) full_count: AtomicU64,
+    /// Writes wait for no disk.
+    is_volatile: bool,
+}
+
+/// [`LogDevice::size_bytes`] of these records.
+pub(super) fn size_bytes(records: &[LogRecord]) -> u64 {
+    records.iter().map(|record| record.bytes.len() as u64).sum()
+}
+
+/// [`LogDevice::start_of_last`] of these records.
+pub(super) fn start_of_last(records: &[LogRecord], bytes: u64) -> Option<u64> {
+    let mut total = 0;
+    let fitting = records.iter().rev().take_while(|record| {
+        total += record.bytes.len() as u64;
+        total <= bytes
+    });
+    Some(records.last()?.index + 1 - fitting.count() as u64)
 }
 
 impl MemoryLog {
+    pub(super) fn volatile() -> Self {
+        Self { is_volatile: true, ..Self::default() }
+    }
+
     /// Writes wait from now on until [`Self::release`].
     pub(super) fn hold(&self) {
         *self.held.lock() = true;
@@ -234,6 +255,18 @@ impl LogDevice for MemoryLog {
         self.note(format!("purge to {index}"))?;
         self.records.lock().retain(|record| record.index > index);
         Ok(())
+    }
+
+    fn is_durable(&self) -> bool {
+        !self.is_volatile
+    }
+
+    fn size_bytes(&self) -> u64 {
+        size_bytes(&self.records.lock())
+    }
+
+    fn start_of_last(&self, bytes: u64) -> Option<u64> {
+        start_of_last(&self.records.lock(), bytes)
     }
 
     fn purged(&self) -> Option<Vec<u8>> {

@@ -2,7 +2,7 @@
 
 use super::memory::MemoryLog;
 use crate::{
-    Spawner,
+    LogDevice, Spawner,
     log::LogStore,
     node::Failure,
     types::{CommittedLeaderId, Entry, EntryData, EntryPayload, LogId, TypeConfig, Vote},
@@ -118,4 +118,16 @@ async fn a_full_disk_holds_writes_up_until_there_is_room() {
     assert!(failure.first().is_none());
     let expected = ["no room to append [0, 1]", "append [0, 1]", "no room to vote", "vote"];
     assert_eq!(*log.writes.lock(), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_without_flushes_is_written_by_the_caller_until_a_write_fails() {
+    let log = Arc::new(MemoryLog::volatile());
+    let (mut store, _) = open(&log);
+    append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
+    log.full_count.store(1, Ordering::Relaxed);
+    let flushed = [append(&mut store, 2..3).await, append(&mut store, 3..4).await];
+    futures::future::try_join_all(flushed).await.unwrap();
+    let indices: Vec<u64> = log.read(0..9, usize::MAX).unwrap().iter().map(|r| r.index).collect();
+    assert_eq!(indices, [0, 1, 2, 3]);
 }

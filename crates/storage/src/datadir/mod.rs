@@ -5,7 +5,7 @@
 //! genesis.json    the chain; written last by `init`, so a directory that has it is whole
 //! identity        cluster and node, JSON
 //! CURRENT         number of the generation in use; absent for 0
-//! log/            Raft log
+//! log/            Raft log, and the directory's format
 //! chain/ state-NN/                 generation 0: chain and state shards
 //! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
 //! generation-G/download            how far the transfer into it has come

@@ -1,27 +1,31 @@
-//! The Raft log: what an acknowledgement rests on, so every write is on disk when it returns.
+//! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so every write is on disk when
+//! it returns.
 
-use crate::{
-    LogBounds, LogRecord, StorageError,
-    datadir::DirLock,
-    mdbx::{
-        codec::decode_u64,
-        env::{Env, WriteTx},
-    },
-    tables::{FORMAT_VERSION, LOG_ENTRIES, LOG_META, LOG_TABLES},
-};
+mod files;
+mod format;
+mod frame;
+mod index;
+mod recovery;
+
+use crate::{LogBounds, LogRecord, StorageError, StoreOptions, datadir::DirLock};
 use bytes::Bytes;
+use files::{Appender, FILE_BYTES, Folder, damaged};
+use frame::{Action, EntryInfo, Frame, Marks, entry_checksum};
+use index::{Index, Location};
 use parking_lot::{Mutex, RwLock};
-use signet_libmdbx::SyncMode;
-use std::{ops::Range, path::Path, sync::Arc};
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::Path,
+    sync::Arc,
+};
 
-const VOTE: &[u8] = b"vote";
-const COMMITTED: &[u8] = b"committed";
-const PURGED: &[u8] = b"purged";
-const NEEDED: &[u8] = b"needed";
-const VERSION: &[u8] = b"version";
-
-/// Length of the checksum before each entry.
-const CHECKSUM_BYTES: usize = 4;
+/// The longest entry.
+const ENTRY_BYTES_MAX: usize = 1 << 30;
+/// Bytes of an entry that [`RaftLog::read_back`] shows to its filter.
+const PREFIX_BYTES: u32 = 64;
 
 /// The Raft log of a data directory. A handle: clones share one log, and see each other's writes.
 #[derive(Clone, Debug)]
@@ -31,80 +35,84 @@ pub struct RaftLog {
 
 #[derive(Debug)]
 struct Inner {
-    env: Env,
-    /// Writers take turns; held while `meta` is read, written to disk and replaced.
-    writer: Mutex<()>,
-    /// The content of the disk, except for `committed`, which may be newer here.
-    meta: RwLock<Meta>,
-    /// Keeps other processes away as long as the environment is open.
+    folder: Folder,
+    /// Held from reading `index` until the write is applied to it.
+    writer: Mutex<Writer>,
+    /// The content of the disk. Never held while the disk is used.
+    index: RwLock<Index>,
+    /// The commit mark, which may be newer than the disk's.
+    committed: Mutex<Option<Bytes>>,
+    /// Keeps other processes away as long as the log is open.
     _lock: Arc<DirLock>,
 }
 
-#[derive(Clone, Debug, Default)]
-struct Meta {
-    bounds: LogBounds,
-    vote: Option<Vec<u8>>,
-    committed: Option<Vec<u8>>,
-    purged: Option<PurgePoint>,
-    needed: Option<u64>,
+#[derive(Debug)]
+struct Writer {
+    appender: Appender,
+    /// A frame was written since the log was opened.
+    has_written: bool,
 }
 
-#[derive(Clone, Debug)]
-struct PurgePoint {
-    index: u64,
-    id: Vec<u8>,
+/// Reads entries, and keeps the last file open.
+struct Reader<'l> {
+    log: &'l Inner,
+    open: Option<(u32, File)>,
 }
 
 impl RaftLog {
+    /// Gives the folder at `path` the current format, so that an earlier release refuses the directory.
+    pub(crate) fn prepare(path: &Path, options: StoreOptions) -> Result<(), StorageError> {
+        format::prepare(&folder(path, options), options.map_bytes_max)
+    }
+
+    /// Opens the log, or makes an empty one. A log of format 3 is migrated.
     pub(crate) fn open(
         path: &Path,
-        map_bytes_max: usize,
+        options: StoreOptions,
         lock: Arc<DirLock>,
     ) -> Result<Self, StorageError> {
-        let env = Env::open(path, LOG_TABLES, SyncMode::Durable, map_bytes_max)?;
-        let meta = read_meta(&env)?;
-        let inner = Inner { env, writer: Mutex::default(), meta: RwLock::new(meta), _lock: lock };
+        Self::prepare(path, options)?;
+        Self::recover(folder(path, options), lock)
+    }
+
+    fn recover(folder: Folder, lock: Arc<DirLock>) -> Result<Self, StorageError> {
+        let (index, appender) = recovery::recover(&folder)?;
+        let inner = Inner {
+            folder,
+            writer: Mutex::new(Writer { appender, has_written: false }),
+            committed: Mutex::new(index.marks.committed.clone()),
+            index: RwLock::new(index),
+            _lock: lock,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    pub(crate) fn env(&self) -> &Env {
-        &self.inner.env
-    }
-
-    /// Appends entries; they are on disk when this returns.
+    /// Appends entries with one write and one flush.
     ///
     /// # Errors
     /// [`StorageError::LogGap`] when they do not follow the log: the last entry, or else the last one
     /// purged. An empty log that was never purged takes any first index.
     pub fn append(&self, entries: &[LogRecord]) -> Result<(), StorageError> {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let _writer = self.inner.writer.lock();
-        let mut meta = self.inner.meta.read().clone();
-        let mut expected = meta.next_index().unwrap_or(first.index);
-        let tx = self.inner.env.write()?;
-        {
-            let mut table = tx.cursor(LOG_ENTRIES)?;
-            let mut value = Vec::new();
-            for entry in entries {
-                if entry.index != expected {
-                    return Err(StorageError::LogGap { got: entry.index, expected });
-                }
-                value.clear();
-                value.extend_from_slice(&checksum(entry.index, &entry.bytes).to_be_bytes());
-                value.extend_from_slice(&entry.bytes);
-                table.append(&entry.index.to_be_bytes(), &value)?;
-                expected += 1;
+        let Some(first) = entries.first() else { return Ok(()) };
+        let mut writer = self.inner.writer.lock();
+        let from = self.inner.index.read().next_index().unwrap_or(first.index);
+        let infos = (from..).zip(entries).map(|(expected, entry)| {
+            let (got, limit) = (entry.bytes.len(), ENTRY_BYTES_MAX);
+            if entry.index != expected {
+                return Err(StorageError::LogGap { got: entry.index, expected });
             }
-        }
-        put_committed(&tx, &meta)?;
+            if got > limit {
+                return Err(StorageError::TooLarge { table: "log", what: "value", got, limit });
+            }
+            Ok(EntryInfo { length: got as u32, checksum: entry_checksum(expected, &entry.bytes) })
+        });
+        let infos = infos.collect::<Result<_, _>>()?;
         fail::fail_point!("log-append-before-commit", |_| Err(StorageError::Injected {
             point: "log-append-before-commit"
         }));
-        tx.commit()?;
-        meta.bounds.first.get_or_insert(first.index);
-        meta.bounds.last = Some(last.index);
-        self.publish(meta);
-        Ok(())
+        let marks = self.inner.marks();
+        let frame = Frame { action: Action::WriteFrom(from), marks, entries: infos };
+        self.inner.write(&mut writer, frame, entries)
     }
 
     /// Entries of a range of indices, in order: as many as there are and as fit in `bytes_max`, but at
@@ -114,256 +122,235 @@ impl RaftLog {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogRecord>, StorageError> {
-        let tx = self.inner.env.read()?;
-        let mut table = tx.cursor(LOG_ENTRIES)?;
-        let mut records: Vec<LogRecord> = Vec::new();
-        let mut bytes = 0;
-        let mut next = table.seek(&range.start.to_be_bytes())?;
-        while let Some((key, value)) = next {
-            let index = decode_u64("log entry key", &key)?;
-            if index >= range.end {
-                break;
+        let mut wanted = Vec::new();
+        {
+            let index = self.inner.index.read();
+            let mut bytes = 0;
+            for at in range.start.max(index.range().start)..range.end {
+                let Some(location) = index.get(at) else { break };
+                bytes += location.info.length as usize;
+                if bytes > bytes_max && !wanted.is_empty() {
+                    break;
+                }
+                wanted.push((at, location));
             }
-            if let Some(last) = records.last().filter(|last| last.index + 1 != index) {
-                let place = format!("log entry {}", last.index + 1);
-                return Err(StorageError::corrupt(place, "missing"));
+        }
+        let mut reader = Reader { log: &self.inner, open: None };
+        let mut records = Vec::with_capacity(wanted.len());
+        for (index, location) in wanted {
+            match reader.entry(index, location)? {
+                Some(record) => records.push(record),
+                // It was purged meanwhile, and so were those before it.
+                None => records.clear(),
             }
-            let entry = decode_entry(index, &value)?;
-            bytes += entry.len();
-            if bytes > bytes_max && !records.is_empty() {
-                break;
-            }
-            records.push(LogRecord { index, bytes: entry });
-            next = table.next()?;
         }
         Ok(records)
     }
 
-    /// The last entries up to `last` that `is_wanted`, newest first, `count_max` at most. It is given an entry's first bytes at
-    /// least, before they are checked: others are passed over without being read.
+    /// The last entries up to `last` that `is_wanted`, newest first, `count_max` at most. It is given an entry's first 64 bytes
+    /// before they are checked, so other entries are passed over without being read.
     pub fn read_back(
         &self,
         last: u64,
         count_max: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<Vec<LogRecord>, StorageError> {
-        let tx = self.inner.env.read()?;
-        let mut table = tx.cursor(LOG_ENTRIES)?;
+        let range = self.inner.index.read().range();
+        let mut reader = Reader { log: &self.inner, open: None };
         let mut records = Vec::new();
-        let mut next = table.last()?;
-        while let Some((key, value)) = next
-            && records.len() < count_max
-        {
-            let index = decode_u64("log entry key", &key)?;
-            if index <= last && value.get(CHECKSUM_BYTES..).is_some_and(&is_wanted) {
-                records.push(LogRecord { index, bytes: decode_entry(index, &value)? });
+        for index in (range.start..range.end.min(last.saturating_add(1))).rev() {
+            let location = self.inner.index.read().get(index);
+            let Some(location) = location.filter(|_| records.len() < count_max) else { break };
+            let prefix = reader.bytes(location, location.info.length.min(PREFIX_BYTES))?;
+            if prefix.is_some_and(|prefix| is_wanted(&prefix)) {
+                records.extend(reader.entry(index, location)?);
             }
-            next = table.previous()?;
         }
         Ok(records)
     }
 
     /// First and last index.
     pub fn bounds(&self) -> Result<LogBounds, StorageError> {
-        Ok(self.inner.meta.read().bounds)
+        Ok(self.inner.index.read().bounds())
+    }
+
+    /// Bytes of all entries. The files take about 60 bytes more for each write, and up to one file of purged entries.
+    pub fn size_bytes(&self) -> u64 {
+        self.inner.index.read().size_bytes()
+    }
+
+    /// The lowest index from which the entries to the end take at most `bytes`: the one behind the last entry if that alone
+    /// takes more. `None` for an empty log.
+    pub fn start_of_last(&self, bytes: u64) -> Option<u64> {
+        self.inner.index.read().start_of_last(bytes)
+    }
+
+    /// The number of entries, and the bytes of the log's files.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        let folder = &self.inner.folder;
+        let length = |number| fs::metadata(folder.file(number)).map_or(0, |file| file.len());
+        let file_bytes = folder.numbers().unwrap_or_default().into_iter().map(length).sum();
+        let range = self.inner.index.read().range();
+        (range.end - range.start, file_bytes)
+    }
+
+    /// Whether writes wait for the disk: see [`StoreOptions::is_durable`].
+    pub fn is_durable(&self) -> bool {
+        self.inner.folder.is_durable
     }
 
     /// Deletes `index` and everything after it, durably.
     pub fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        let _writer = self.inner.writer.lock();
-        let mut meta = self.inner.meta.read().clone();
-        let Some((first, last)) = meta.bounds.first.zip(meta.bounds.last) else { return Ok(()) };
-        if index > last {
+        let mut writer = self.inner.writer.lock();
+        if self.bounds()?.last.is_none_or(|last| index > last) {
             return Ok(());
         }
-        let tx = self.inner.env.write()?;
-        delete_entries(&tx, index.max(first)..last + 1)?;
-        tx.commit()?;
-        meta.bounds = if index <= first {
-            LogBounds::default()
-        } else {
-            LogBounds { first: Some(first), last: Some(index - 1) }
-        };
-        self.publish(meta);
-        Ok(())
+        let (action, marks) = (Action::WriteFrom(index), self.inner.marks());
+        self.inner.write(&mut writer, Frame { action, marks, entries: Vec::new() }, &[])
     }
 
-    /// Deletes everything up to and including `index`, and remembers `purged`, the id of that entry.
+    /// Drops everything up to and including `index`, durably, and remembers `purged`, the id of that entry.
     /// The log may end before `index` (a snapshot took its place): it goes on behind it. An index
-    /// below the last purged one changes nothing.
+    /// below the last purged one changes nothing. [`Self::remove_purged`] frees the space.
     pub fn purge_to(&self, index: u64, purged: &[u8]) -> Result<(), StorageError> {
-        let _writer = self.inner.writer.lock();
-        let mut meta = self.inner.meta.read().clone();
-        if meta.purged.as_ref().is_some_and(|before| before.index > index) {
+        let mut writer = self.inner.writer.lock();
+        let mut marks = self.inner.marks();
+        if marks.purged.as_ref().is_some_and(|(before, _)| *before > index) {
             return Ok(());
         }
-        let tx = self.inner.env.write()?;
-        if let Some((first, last)) = meta.bounds.first.zip(meta.bounds.last) {
-            delete_entries(&tx, first..last.min(index) + 1)?;
-            meta.bounds = if last <= index {
-                LogBounds::default()
-            } else {
-                LogBounds { first: Some(first.max(index + 1)), last: Some(last) }
-            };
-        }
-        tx.put(LOG_META, PURGED, &[&index.to_be_bytes(), purged].concat())?;
-        tx.commit()?;
-        meta.purged = Some(PurgePoint { index, id: purged.to_owned() });
-        self.publish(meta);
-        Ok(())
+        let first_kept = {
+            let entries = self.inner.index.read();
+            entries.get(entries.range().start.max(index + 1))
+        };
+        marks.first_file =
+            first_kept.map_or_else(|| writer.appender.file_number(), |first| first.place.file);
+        marks.purged = Some((index, Bytes::copy_from_slice(purged)));
+        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
+    }
+
+    /// Deletes the files that hold only purged entries. Writes go on meanwhile.
+    pub fn remove_purged(&self) -> Result<(), StorageError> {
+        let first_file = self.inner.index.read().marks.first_file;
+        self.inner.folder.remove_below(first_file)
     }
 
     /// The id that the last [`Self::purge_to`] was given.
     pub fn purged(&self) -> Option<Vec<u8>> {
-        self.inner.meta.read().purged.as_ref().map(|purged| purged.id.clone())
+        self.inner.index.read().marks.purged.as_ref().map(|(_, id)| id.to_vec())
     }
 
     /// Stores the vote, durably.
     pub fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
-        let _writer = self.inner.writer.lock();
-        let mut meta = self.inner.meta.read().clone();
-        let tx = self.inner.env.write()?;
-        tx.put(LOG_META, VOTE, vote)?;
-        put_committed(&tx, &meta)?;
-        tx.commit()?;
-        meta.vote = Some(vote.to_owned());
-        self.publish(meta);
-        Ok(())
+        let mut writer = self.inner.writer.lock();
+        let marks = Marks { vote: Some(Bytes::copy_from_slice(vote)), ..self.inner.marks() };
+        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
     }
 
     /// The vote last stored.
     pub fn read_vote(&self) -> Option<Vec<u8>> {
-        self.inner.meta.read().vote.clone()
+        self.inner.index.read().marks.vote.as_deref().map(<[u8]>::to_vec)
     }
 
-    /// Remembers the committed id; it reaches the disk with the next append or vote. Raft finds it out
-    /// again should it be lost.
+    /// Remembers the committed id; it reaches the disk with the next write. Raft finds it out again should it be lost.
     pub fn save_committed(&self, committed: &[u8]) -> Result<(), StorageError> {
-        self.inner.meta.write().committed = Some(committed.to_owned());
+        *self.inner.committed.lock() = Some(Bytes::copy_from_slice(committed));
         Ok(())
     }
 
     /// The committed id last remembered.
     pub fn read_committed(&self) -> Option<Vec<u8>> {
-        self.inner.meta.read().committed.clone()
+        self.inner.committed.lock().as_deref().map(<[u8]>::to_vec)
     }
 
     /// Stores the last entry that a member whose log began empty needs before it takes part in elections, durably.
     pub fn save_needed(&self, index: u64) -> Result<(), StorageError> {
-        let _writer = self.inner.writer.lock();
-        let meta = self.inner.meta.read().clone();
-        let tx = self.inner.env.write()?;
-        tx.put(LOG_META, NEEDED, &index.to_be_bytes())?;
-        tx.commit()?;
-        self.publish(Meta { needed: Some(index), ..meta });
-        Ok(())
+        let mut writer = self.inner.writer.lock();
+        let marks = Marks { needed: Some(index), ..self.inner.marks() };
+        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
     }
 
     /// The entry last stored as needed.
     pub fn read_needed(&self) -> Option<u64> {
-        self.inner.meta.read().needed
-    }
-
-    /// Flips a bit of a stored entry behind the checksum's back.
-    #[cfg(test)]
-    pub(crate) fn flip_bit(&self, index: u64, byte: usize) {
-        let tx = self.inner.env.write().unwrap();
-        let key = index.to_be_bytes();
-        let mut value = tx.get(LOG_ENTRIES, &key).unwrap().unwrap().into_owned();
-        value[byte] ^= 1;
-        tx.put(LOG_ENTRIES, &key, &value).unwrap();
-        tx.commit().unwrap();
-    }
-
-    /// Makes what a writer put on disk the current state; a newer committed id stays.
-    fn publish(&self, meta: Meta) {
-        let mut current = self.inner.meta.write();
-        let committed = current.committed.take();
-        *current = Meta { committed, ..meta };
+        self.inner.index.read().marks.needed
     }
 }
 
-impl Meta {
-    /// The index that an append must begin with; `None` where any will do.
-    fn next_index(&self) -> Option<u64> {
-        let purged = || self.purged.as_ref().map(|purged| purged.index);
-        self.bounds.last.or_else(purged).map(|index| index + 1)
+impl Inner {
+    /// The marks for the next frame.
+    fn marks(&self) -> Marks {
+        let committed = self.committed.lock().clone();
+        Marks { committed, ..self.index.read().marks.clone() }
+    }
+
+    fn write(
+        &self,
+        writer: &mut Writer,
+        frame: Frame,
+        entries: &[LogRecord],
+    ) -> Result<(), StorageError> {
+        let place = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]))?;
+        writer.has_written = true;
+        self.index.write().apply(frame, place);
+        Ok(())
     }
 }
 
-fn read_meta(env: &Env) -> Result<Meta, StorageError> {
-    check_version(env)?;
-    let tx = env.read()?;
-    let value = |key| Ok::<_, StorageError>(tx.get(LOG_META, key)?.map(|v| v.into_owned()));
-    let purged = value(PURGED)?
-        .map(|bytes| {
-            let (index, id) = bytes
-                .split_at_checked(8)
-                .ok_or_else(|| StorageError::corrupt("log meta purged", "value is too short"))?;
-            let index = decode_u64("log meta purged", index)?;
-            Ok::<_, StorageError>(PurgePoint { index, id: id.to_owned() })
-        })
-        .transpose()?;
-    let needed = value(NEEDED)?;
-    let needed = needed.map(|index| decode_u64("log meta needed", &index)).transpose()?;
-    let mut table = tx.cursor(LOG_ENTRIES)?;
-    let index = |record: Option<crate::mdbx::env::Record<'_>>| {
-        record.map(|(key, _)| decode_u64("log entry key", &key)).transpose()
-    };
-    let bounds = LogBounds { first: index(table.first()?)?, last: index(table.last()?)? };
-    Ok(Meta { bounds, vote: value(VOTE)?, committed: value(COMMITTED)?, purged, needed })
-}
-
-fn check_version(env: &Env) -> Result<(), StorageError> {
-    let found = env.read()?.get(LOG_META, VERSION)?.map(|bytes| bytes.into_owned());
-    let expected = FORMAT_VERSION.to_be_bytes();
-    match found.as_deref() {
-        Some(bytes) if bytes == expected => Ok(()),
-        Some(bytes) => Err(StorageError::Version {
-            place: env.path().display().to_string(),
-            got: bytes.try_into().map_or(0, u32::from_be_bytes),
-            expected: FORMAT_VERSION,
-        }),
-        None => {
-            let tx = env.write()?;
-            tx.put(LOG_META, VERSION, &expected)?;
-            tx.commit()
+impl Drop for Inner {
+    /// Writes a last frame, so that damage in the one before it is never taken for an interrupted write.
+    fn drop(&mut self) {
+        let frame = Frame { marks: self.index.get_mut().marks.clone(), ..Frame::default() };
+        let writer = self.writer.get_mut();
+        if writer.has_written
+            && let Err(error) = writer.appender.close(&frame)
+        {
+            tracing::debug!(%error, "the log was not closed; it opens as after a kill");
         }
     }
 }
 
-fn put_committed(tx: &WriteTx<'_>, meta: &Meta) -> Result<(), StorageError> {
-    meta.committed.as_ref().map_or(Ok(()), |committed| tx.put(LOG_META, COMMITTED, committed))
-}
-
-fn delete_entries(tx: &WriteTx<'_>, range: Range<u64>) -> Result<(), StorageError> {
-    let mut table = tx.cursor(LOG_ENTRIES)?;
-    for index in range {
-        table.delete(&index.to_be_bytes())?;
+impl Reader<'_> {
+    /// Reads and checks an entry; `None` if its file was purged meanwhile.
+    fn entry(&mut self, index: u64, location: Location) -> Result<Option<LogRecord>, StorageError> {
+        let Some(bytes) = self.bytes(location, location.info.length)? else { return Ok(None) };
+        let (got, expected) = (entry_checksum(index, &bytes), location.info.checksum);
+        if got != expected {
+            let file = self.log.folder.file(location.place.file);
+            let problem =
+                format!("its checksum in {} is {got:08x}, expected {expected:08x}", file.display());
+            return Err(damaged(format!("log entry {index}"), problem));
+        }
+        Ok(Some(LogRecord { index, bytes: bytes.into() }))
     }
-    Ok(())
-}
 
-fn decode_entry(index: u64, value: &[u8]) -> Result<Bytes, StorageError> {
-    let place = || format!("log entry {index}");
-    let (stored, entry) = value
-        .split_at_checked(CHECKSUM_BYTES)
-        .ok_or_else(|| StorageError::corrupt(place(), "shorter than its checksum"))?;
-    let computed = checksum(index, entry);
-    if stored != computed.to_be_bytes() {
-        let problem = format!(
-            "checksum is {computed:08x}, expected 0x{}",
-            alloy_primitives::hex::encode(stored)
-        );
-        return Err(StorageError::corrupt(place(), problem));
+    /// The first `length` bytes of an entry; `None` if its file was purged meanwhile.
+    fn bytes(&mut self, location: Location, length: u32) -> Result<Option<Vec<u8>>, StorageError> {
+        let (number, folder) = (location.place.file, &self.log.folder);
+        let mut bytes = vec![0; length as usize];
+        let mut read = || {
+            let file = match self.open.take() {
+                Some((open, file)) if open == number => file,
+                _ => File::open(folder.file(number))?,
+            };
+            self.open.insert((number, file)).1.read_exact_at(&mut bytes, location.place.offset)
+        };
+        match read() {
+            Ok(()) => Ok(Some(bytes)),
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound
+                    && number < self.log.index.read().marks.first_file =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(StorageError::io(&folder.file(number), error)),
+        }
     }
-    Ok(Bytes::copy_from_slice(entry))
 }
 
-/// The index is part of it, so that an entry in the wrong place is found as well.
-fn checksum(index: u64, entry: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&index.to_be_bytes()), entry)
+fn folder(path: &Path, options: StoreOptions) -> Folder {
+    Folder { path: path.to_owned(), is_durable: options.is_durable, file_bytes: FILE_BYTES }
 }
 
+#[cfg(test)]
+mod crash_tests;
 #[cfg(test)]
 mod tests;

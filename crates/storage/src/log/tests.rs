@@ -1,18 +1,27 @@
 use super::*;
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use tempfile::TempDir;
 
-const MAP_BYTES: usize = 1 << 30;
+/// A few frames fill a file.
+const SMALL_FILE_BYTES: u64 = 200;
 
-fn open(dir: &TempDir) -> RaftLog {
-    let lock = Arc::new(DirLock::take(dir.path()).unwrap());
-    RaftLog::open(&dir.path().join("log"), MAP_BYTES, lock).unwrap()
+pub(super) fn small_files(dir: &Path) -> Folder {
+    Folder { path: dir.to_owned(), is_durable: false, file_bytes: SMALL_FILE_BYTES }
 }
 
-fn record(index: u64) -> LogRecord {
+pub(super) fn try_open(folder: &Folder) -> Result<RaftLog, StorageError> {
+    RaftLog::recover(folder.clone(), Arc::new(DirLock::take(&folder.path).unwrap()))
+}
+
+fn open(dir: &TempDir) -> RaftLog {
+    try_open(&small_files(dir.path())).unwrap()
+}
+
+pub(super) fn record(index: u64) -> LogRecord {
     LogRecord { index, bytes: Bytes::from(format!("entry {index}")) }
 }
 
-fn records(range: Range<u64>) -> Vec<LogRecord> {
+pub(super) fn records(range: Range<u64>) -> Vec<LogRecord> {
     range.map(record).collect()
 }
 
@@ -20,8 +29,10 @@ fn bounds(first: u64, last: u64) -> LogBounds {
     LogBounds { first: Some(first), last: Some(last) }
 }
 
-/// All that a log says of itself.
-fn state(log: &RaftLog) -> (LogBounds, Vec<LogRecord>, [Option<Vec<u8>>; 3]) {
+/// Bounds, entries, and vote, commit mark and purge mark.
+pub(super) type State = (LogBounds, Vec<LogRecord>, [Option<Vec<u8>>; 3]);
+
+pub(super) fn state(log: &RaftLog) -> State {
     let all = log.read(0..u64::MAX, usize::MAX).unwrap();
     (log.bounds().unwrap(), all, [log.read_vote(), log.read_committed(), log.purged()])
 }
@@ -149,30 +160,114 @@ fn large_entries_come_back_whole() {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_in_an_entry_is_found() {
+fn purged_files_are_deleted_whole() {
     let dir = TempDir::new().unwrap();
-    let log = open(&dir);
-    log.append(&records(0..3)).unwrap();
-    for byte in 0..CHECKSUM_BYTES + record(1).bytes.len() {
-        log.flip_bit(1, byte);
-        match log.read(0..3, usize::MAX) {
-            Err(StorageError::Corrupt { place, .. }) => assert_eq!(place, "log entry 1"),
-            other => panic!("byte {byte}: {other:?}"),
-        }
-        assert_eq!(log.read(2..3, usize::MAX).unwrap(), records(2..3));
-        log.flip_bit(1, byte);
-    }
-    assert_eq!(log.read(0..3, usize::MAX).unwrap(), records(0..3));
+    let (log, folder) = (open(&dir), small_files(dir.path()));
+    (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
+    let before = folder.numbers().unwrap();
+    log.purge_to(29, b"29").unwrap();
+    assert!(folder.numbers().unwrap().starts_with(&before), "a purge waits for no deletion");
+    log.remove_purged().unwrap();
+    let first_kept = log.inner.index.read().get(30).unwrap().place.file;
+    assert!(first_kept > 3);
+    assert_eq!(folder.numbers().unwrap()[0], first_kept);
+    drop(log);
+    // A deletion that a power loss has undone.
+    fs::write(folder.file(1), b"purged").unwrap();
+    assert_eq!(state(&open(&dir)).1, records(30..40));
+    assert_eq!(folder.numbers().unwrap()[0], first_kept);
 }
 
 #[test]
-fn bytes_of_an_entry_are_frozen() {
+fn small_appends_do_not_change_the_length_of_the_file() {
+    let dir = TempDir::new().unwrap();
+    let folder = folder(dir.path(), StoreOptions::default());
+    let log = try_open(&folder).unwrap();
+    log.append(&[record(0)]).unwrap();
+    let length = log.usage().1;
+    (1..20).for_each(|index| log.append(&[record(index)]).unwrap());
+    assert_eq!(log.usage(), (20, length));
+}
+
+#[test]
+fn reading_back_finds_the_newest_wanted_entries() {
     let dir = TempDir::new().unwrap();
     let log = open(&dir);
+    (0..40).for_each(|index| log.append(&[record(index)]).unwrap());
+    let read = |last, count_max| log.read_back(last, count_max, |e| e.ends_with(b"3")).unwrap();
+    assert_eq!(read(u64::MAX, 2), [33, 23].map(record));
+    assert_eq!(read(23, 9), [23, 13, 3].map(record));
+}
+
+#[test]
+fn random_histories_agree_with_a_list() {
+    for seed in 0..40 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let dir = TempDir::new().unwrap();
+        let mut log = open(&dir);
+        let (mut list, mut first, mut vote) = (Vec::<LogRecord>::new(), 0, None);
+        for step in 0..100_u8 {
+            let next = first + list.len() as u64;
+            match rng.random_range(0..10) {
+                0 => {
+                    let from = rng.random_range(first..=next);
+                    log.truncate_from(from).unwrap();
+                    list.retain(|record| record.index < from);
+                }
+                1 => {
+                    first = rng.random_range(first..next + 3) + 1;
+                    log.purge_to(first - 1, &[step]).unwrap();
+                    list.retain(|record| record.index >= first);
+                }
+                2 => log.remove_purged().unwrap(),
+                3 => log.save_vote(vote.insert(vec![step])).unwrap(),
+                4 => {
+                    drop(log);
+                    log = open(&dir);
+                }
+                _ => {
+                    let added: Vec<_> = (next..next + rng.random_range(1..4))
+                        .map(|index| LogRecord {
+                            index,
+                            bytes: vec![step; rng.random_range(0..90)].into(),
+                        })
+                        .collect();
+                    log.append(&added).unwrap();
+                    list.extend(added);
+                }
+            }
+            assert_eq!(
+                (state(&log).1, log.read_vote()),
+                (list.clone(), vote.clone()),
+                "seed {seed}"
+            );
+            let size = |tail: &[LogRecord]| tail.iter().map(|r| r.bytes.len() as u64).sum::<u64>();
+            let bytes = rng.random_range(0..300);
+            let skipped = (0..=list.len()).find(|at| size(&list[*at..]) <= bytes).unwrap();
+            let start = (!list.is_empty()).then_some(first + skipped as u64);
+            assert_eq!(
+                (log.size_bytes(), log.start_of_last(bytes)),
+                (size(&list), start),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn bytes_of_a_file_are_frozen() {
+    let dir = TempDir::new().unwrap();
+    let log = open(&dir);
+    log.save_vote(b"v").unwrap();
+    log.purge_to(257, b"p").unwrap();
+    log.save_committed(b"c").unwrap();
     log.append(&[LogRecord { index: 258, bytes: Bytes::from_static(b"123456789") }]).unwrap();
-    let tx = log.inner.env.read().unwrap();
-    let (key, value) = tx.cursor(LOG_ENTRIES).unwrap().first().unwrap().unwrap();
-    assert_eq!(key[..], [0, 0, 0, 0, 0, 0, 1, 2]);
-    let checksum = crc32c::crc32c(b"\x00\x00\x00\x00\x00\x00\x01\x02123456789");
-    assert_eq!(value[..], [&checksum.to_be_bytes()[..], b"123456789"].concat());
+    let file = fs::read(dir.path().join("0000000001.wal")).unwrap();
+    let golden = concat!(
+        "b76c6f6700000009c289d9b9000101760000000000",
+        "b76c6f670000000d1be3421600010176000181020170000100",
+        "b76c6f6700000017a6c3210d018202010176010163018102017000010109b3dffcb108",
+        "313233343536373839",
+    );
+    assert_eq!(alloy_primitives::hex::encode(file), golden);
 }

@@ -441,6 +441,10 @@ fn mdbx_error(path: &Path, action: &'static str, source: MdbxError) -> StorageEr
         MdbxError::Invalid | MdbxError::Corrupted | MdbxError::PageNotFound => {
             StorageError::corrupt(path.display().to_string(), source.to_string())
         }
+        // The system's own errors have words, which the binding drops.
+        MdbxError::Other(code @ 1..) => {
+            StorageError::Io { path, source: std::io::Error::from_raw_os_error(code) }
+        }
         source => StorageError::Mdbx { path, action, source },
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         database::{HashedDiffs, recover},
         genesis, snapshot,
     },
-    tables::{CHAIN_TABLES, LOG_ENTRIES, LOG_TABLES, SHARD_TABLES, Table},
+    tables::{CHAIN_TABLES, LOG_ENTRIES, SHARD_TABLES, Table},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
@@ -108,7 +108,7 @@ impl Maintenance {
         let generation = dir.current()?;
         datadir::remove_dir(&dir.root().join(REBUILT))?;
         datadir::remove_dir(&dir.root().join(FETCHED))?;
-        let log = RaftLog::open(&dir.log(), options.map_bytes_max, lock.clone())?;
+        let log = RaftLog::open(&dir.log(), options, lock.clone())?;
         let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
         let place = || generation.chain().display().to_string();
         let meta =
@@ -193,7 +193,19 @@ impl Maintenance {
 
     /// Sizes of all environments.
     pub fn sizes(&self) -> Vec<EnvironmentSize> {
-        let log = size_of_env("log".to_owned(), &self.dir.log(), self.log.env(), LOG_TABLES);
+        let (entries, log_bytes) = self.log.usage();
+        let log = EnvironmentSize {
+            name: "log".to_owned(),
+            file_bytes: log_bytes,
+            block: None,
+            oldest_state: None,
+            tables: vec![TableSizes {
+                name: LOG_ENTRIES.name,
+                entries,
+                bytes: self.log.size_bytes(),
+            }],
+            problem: None,
+        };
         let chain = self.generation.chain();
         let mut chain = size_of_env("chain".to_owned(), &chain, self.chain.env(), CHAIN_TABLES);
         chain.block = Some(self.meta.head.0);
@@ -254,9 +266,7 @@ impl Maintenance {
         }
         damage.extend(self.check_log().err().map(|error| Damage {
             table: Some(LOG_ENTRIES.name),
-            ..Damage::of_chain(format!(
-                "{error}. A log is not repaired: the other members have it, so make this one's directory anew"
-            ))
+            ..Damage::of_chain(error.to_string())
         }));
         damage
     }

@@ -75,6 +75,7 @@ pub fn init(
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt("genesis.json", "does not read back as it was given"));
     }
+    RaftLog::prepare(&dir.log(), StoreOptions::default())?;
     fail::fail_point!("init-built", |_| Err(StorageError::Injected { point: "init-built" }));
     dir.adopt_init()
 }
@@ -164,7 +165,7 @@ impl Store {
         let current = dir.current()?;
         dir.remove_leftovers(current.number)?;
         let genesis = Arc::new(stored_rules(&dir, &current, options)?);
-        let log = RaftLog::open(&dir.log(), options.map_bytes_max, lock.clone())?;
+        let log = RaftLog::open(&dir.log(), options, lock.clone())?;
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);

@@ -279,8 +279,7 @@ fn a_full_database_loses_nothing() {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(10, 1);
     chain.init(dir.path());
-    let small =
-        blockraft_storage::StoreOptions { history_blocks: u64::MAX, map_bytes_max: 1 << 20 };
+    let small = blockraft_storage::StoreOptions { map_bytes_max: 1 << 20, ..options(u64::MAX) };
     let store = Store::open_with(dir.path(), small).unwrap();
     let mut full = None;
     for _ in 0..40_000 {
@@ -325,7 +324,7 @@ fn damaged_log_entry_is_found() {
     let check = || Maintenance::open(dir.path(), options(8)).unwrap().check();
     assert_eq!(check(), []);
 
-    let path = dir.path().join("log/mdbx.dat");
+    let path = dir.path().join("log/0000000001.wal");
     let mut file = std::fs::read(&path).unwrap();
     let places: Vec<usize> =
         (0..file.len() - text.len()).filter(|at| file[*at..].starts_with(text)).collect();

@@ -42,7 +42,8 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
     let mut chain = Chain::new(31, 2);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
-    let options = StoreOptions { history_blocks: u64::MAX, map_bytes_max: 1 << 28 };
+    let options =
+        StoreOptions { history_blocks: u64::MAX, map_bytes_max: 1 << 28, is_durable: true };
     let store = Store::open_with(&datadir, options).unwrap();
     for _ in 0..20 {
         store.apply(chain.extend());
@@ -178,7 +179,6 @@ fn a_write_that_fits_in_part_counts_as_a_full_disk() {
     fs::write(&spare, vec![7; 40_000]).unwrap();
     fill(&filler);
     fs::remove_file(&spare).unwrap();
-    // Small records make single pages, which MDBX writes with one `pwritev`.
     let record = |index| LogRecord { index, bytes: vec![index as u8; 1000].into() };
     let records: Vec<_> = (0..500).map(record).collect();
     let error = log.append(&records).unwrap_err();

@@ -193,14 +193,14 @@ fn a_directory_of_another_format_is_refused_in_clear_words() {
     let path = dir.path().join("log/mdbx.dat");
     let mut bytes = std::fs::read(&path).unwrap();
     let places: Vec<usize> =
-        (0..bytes.len() - 11).filter(|at| bytes[*at..].starts_with(b"version\0\0\0\x03")).collect();
+        (0..bytes.len() - 11).filter(|at| bytes[*at..].starts_with(b"version\0\0\0\x04")).collect();
     assert!(!places.is_empty());
     for at in places {
         bytes[at + 10] = 2;
     }
     std::fs::write(&path, bytes).unwrap();
     let refused = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
-    assert!(refused.contains("has format version 2, expected 3"), "{refused}");
+    assert!(refused.contains("has format version 2, expected 4"), "{refused}");
     assert!(refused.contains("make the directory again"), "{refused}");
 }
 

@@ -1,7 +1,7 @@
 //! Simulated disks: their latency, files, and a log that keeps the contract of [`LogDevice`] and no more.
 
 use super::{executor, history, rng};
-use crate::LogDevice;
+use crate::{LogDevice, tests::memory};
 use blockraft_storage::{LogBounds, LogRecord, StorageError};
 use parking_lot::Mutex;
 use std::{
@@ -135,6 +135,14 @@ impl LogDevice for Log {
             log.records.retain(|record| record.index > index);
             log.purged = log.purged.take().max(Some((index, mark.to_vec())));
         })
+    }
+
+    fn size_bytes(&self) -> u64 {
+        memory::size_bytes(&self.0.lock().content.records)
+    }
+
+    fn start_of_last(&self, bytes: u64) -> Option<u64> {
+        memory::start_of_last(&self.0.lock().content.records, bytes)
     }
 
     fn purged(&self) -> Option<Vec<u8>> {

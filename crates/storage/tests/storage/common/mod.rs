@@ -24,7 +24,7 @@ pub const MAP_BYTES: usize = 1 << 30;
 pub const IDENTITY: Identity = Identity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
 pub fn options(history_blocks: u64) -> StoreOptions {
-    StoreOptions { history_blocks, map_bytes_max: MAP_BYTES }
+    StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, is_durable: true }
 }
 
 pub fn addresses() -> Vec<Address> {

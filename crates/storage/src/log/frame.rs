@@ -1,0 +1,115 @@
+//! The bytes of one write to the log.
+//!
+//! ```text
+//! magic (4), length of the record (4), crc32c (4)   big-endian; the checksum covers file number, offset and record
+//! record                                            postcard of `Frame`
+//! entries                                           one after another; the record has their lengths and checksums
+//! ```
+//!
+//! Every frame repeats the marks, so the last one says all and no file depends on the files before it.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The first bytes of a frame.
+pub(super) const MAGIC: [u8; 4] = *b"\xb7log";
+/// Bytes before the record.
+pub(super) const HEADER_BYTES: usize = 12;
+
+/// One write, without the bytes of its entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Frame {
+    pub(super) action: Action,
+    pub(super) marks: Marks,
+    pub(super) entries: Vec<EntryInfo>,
+}
+
+/// The effect of a frame on the entries before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Action {
+    /// Only the marks change.
+    #[default]
+    Keep,
+    /// The frame's entries, if any, replace those from this index on.
+    WriteFrom(u64),
+    /// The file ends here, and the next one exists. The marks of this frame are empty.
+    Seal,
+}
+
+/// The values that the log keeps beside its entries. The bytes are the raft crate's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Marks {
+    pub(super) vote: Option<Bytes>,
+    pub(super) committed: Option<Bytes>,
+    /// Index and id of the last purged entry.
+    pub(super) purged: Option<(u64, Bytes)>,
+    pub(super) needed: Option<u64>,
+    /// Files with a lower number hold only purged entries.
+    pub(super) first_file: u32,
+}
+
+/// Length and checksum of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EntryInfo {
+    pub(super) length: u32,
+    pub(super) checksum: u32,
+}
+
+/// A place in the log's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) file: u32,
+    pub(super) offset: u64,
+}
+
+/// The first bytes of a frame, parsed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    pub(super) record_bytes: usize,
+    checksum: u32,
+}
+
+impl Frame {
+    /// Replaces the content of `buffer` with the header and the record of this frame at `place`.
+    pub(super) fn encode(&self, place: Place, buffer: &mut Vec<u8>) {
+        buffer.clear();
+        buffer.resize(HEADER_BYTES, 0);
+        postcard::to_io(self, &mut *buffer).expect("a vector takes all bytes");
+        let (header, record) = buffer.split_at_mut(HEADER_BYTES);
+        header[..4].copy_from_slice(&MAGIC);
+        header[4..8].copy_from_slice(&(record.len() as u32).to_be_bytes());
+        header[8..].copy_from_slice(&record_checksum(place, record).to_be_bytes());
+    }
+
+    /// Reads the record that follows `header`; `None` unless it was written at `place`.
+    pub(super) fn decode(place: Place, header: Header, record: &[u8]) -> Option<Self> {
+        let is_intact = record_checksum(place, record) == header.checksum;
+        is_intact.then(|| postcard::from_bytes(record).ok())?
+    }
+
+    /// Bytes of the entries behind the record.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        self.entries.iter().map(|entry| u64::from(entry.length)).sum()
+    }
+}
+
+impl Header {
+    /// Parses a header; `None` without the magic.
+    pub(super) fn decode(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
+        let (&[magic, length, checksum], _) = bytes.as_chunks::<4>() else { return None };
+        (magic == MAGIC).then(|| Self {
+            record_bytes: u32::from_be_bytes(length) as usize,
+            checksum: u32::from_be_bytes(checksum),
+        })
+    }
+}
+
+/// The checksum of an entry. It covers the index, so that an entry in the wrong place is found as well.
+pub(super) fn entry_checksum(index: u64, entry: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&index.to_be_bytes()), entry)
+}
+
+fn record_checksum(place: Place, record: &[u8]) -> u32 {
+    let of_file = crc32c::crc32c(&place.file.to_be_bytes());
+    crc32c::crc32c_append(crc32c::crc32c_append(of_file, &place.offset.to_be_bytes()), record)
+}

@@ -1,0 +1,89 @@
+//! The log's marks and the place of each entry, in memory.
+
+use super::frame::{Action, EntryInfo, Frame, Marks, Place};
+use crate::LogBounds;
+use std::{collections::VecDeque, ops::Range};
+
+/// The effect of all frames so far.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    pub(super) marks: Marks,
+    /// The index of the first of `entries`.
+    first: u64,
+    entries: VecDeque<Location>,
+}
+
+/// An entry in a file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Location {
+    pub(super) place: Place,
+    pub(super) info: EntryInfo,
+    /// Bytes of all entries up to and including this one, from an arbitrary origin.
+    total: u64,
+}
+
+impl Index {
+    /// Applies a frame whose first entry lies at `place`. Its entries must follow the log: see [`Self::next_index`].
+    pub(super) fn apply(&mut self, frame: Frame, mut place: Place) {
+        if frame.action == Action::Seal {
+            return;
+        }
+        self.marks = frame.marks;
+        if let Some((purged, _)) = self.marks.purged {
+            let count = self.count_below(purged + 1);
+            self.entries.drain(..count);
+            self.first += count as u64;
+        }
+        let Action::WriteFrom(from) = frame.action else { return };
+        self.entries.truncate(self.count_below(from));
+        if self.entries.is_empty() {
+            self.first = from;
+        }
+        for info in frame.entries {
+            let total = self.entries.back().map_or(0, |last| last.total) + u64::from(info.length);
+            self.entries.push_back(Location { place, info, total });
+            place.offset += u64::from(info.length);
+        }
+    }
+
+    /// The indices of the entries.
+    pub(super) fn range(&self) -> Range<u64> {
+        self.first..self.first + self.entries.len() as u64
+    }
+
+    pub(super) fn bounds(&self) -> LogBounds {
+        LogBounds { first: self.range().next(), last: self.range().next_back() }
+    }
+
+    /// The index that an append must begin with; `None` where any will do.
+    pub(super) fn next_index(&self) -> Option<u64> {
+        let purged = self.marks.purged.as_ref().map(|(index, _)| *index);
+        self.bounds().last.or(purged).map(|index| index + 1)
+    }
+
+    pub(super) fn get(&self, index: u64) -> Option<Location> {
+        self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?).copied()
+    }
+
+    /// Bytes of all entries.
+    pub(super) fn size_bytes(&self) -> u64 {
+        let ends = self.entries.front().zip(self.entries.back());
+        ends.map_or(0, |(first, last)| last.total - first.before())
+    }
+
+    /// See [`super::RaftLog::start_of_last`].
+    pub(super) fn start_of_last(&self, bytes: u64) -> Option<u64> {
+        let end = self.entries.back()?.total;
+        Some(self.first + self.entries.partition_point(|entry| end - entry.before() > bytes) as u64)
+    }
+
+    fn count_below(&self, index: u64) -> usize {
+        index.saturating_sub(self.first).min(self.entries.len() as u64) as usize
+    }
+}
+
+impl Location {
+    fn before(&self) -> u64 {
+        self.total - u64::from(self.info.length)
+    }
+}
