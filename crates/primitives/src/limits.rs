@@ -75,9 +75,17 @@ pub const APPEND_ENTRY_COUNT_MAX: u64 = 256;
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes of a snapshot chunk on the wire.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
-/// Applied entries between two snapshots.
+/// Bytes of a range of the state or of blocks in a transfer or a backup, unless a single block is longer.
+pub const TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
+/// Bytes of a transfer that one response carries; a longer part takes several.
+pub const TRANSFER_CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// How long log and history are kept for a member that has fallen silent, milliseconds.
+pub const TRANSFER_HOLD_MS: u64 = 60_000;
+/// Bytes of the log at which it is cut to half of that; at most a twentieth of its disk.
+pub const LOG_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Applied entries between two cuts of the log.
 pub const SNAPSHOT_ENTRY_INTERVAL: u64 = 20_000;
-/// Applied entries kept in the log behind a snapshot, for followers that lag a little.
+/// Applied entries that a cut leaves in the log, for followers that lag a little.
 pub const LOG_ENTRIES_KEPT: u64 = 10_000;
 
 // Distributed execution.
