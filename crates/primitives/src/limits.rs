@@ -219,6 +219,14 @@ pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
 pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
 /// JSON of the accounts that a client may load at once, bytes.
 pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// A request or a response in anvil's dialect, bytes.
+pub const DEVELOPMENT_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
+/// Gas of a call in anvil's dialect. It pays for less than 1 GiB of memory.
+pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
+/// Blobs that a node in anvil's dialect keeps, bytes; the oldest are evicted.
+pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Blocks below the head of which a saved state has the empty ones, too.
+pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
 /// Code and storage in one `Development` entry from which on the next account comes in another one, bytes.
 pub const DEVELOPMENT_EDIT_BYTES: usize = 4 * 1024 * 1024;
 /// Blocks that a client may take back: as many as every member keeps the state of.
