@@ -37,6 +37,7 @@ blockraft_execution_units_total Units of work given to other members, by what be
 blockraft_gateway_recovered_total Transactions from clients by where their sender was recovered.
 blockraft_leader_fit 1 while this member may lead: clock, disks and state are in order.
 blockraft_network_certificate_expiry_timestamp_seconds When this member's certificate for other members ends, since unix epoch in seconds.
+blockraft_network_certificate_valid 1 while this member's certificate passes the checks that other members make: authority, name, dates, usage.
 blockraft_network_sent_bytes_total Bytes sent to other members.
 blockraft_network_tls 1 while all connections to other members must be encrypted; 0 without certificates or with `--raft-tls-optional`.
 blockraft_pipeline_proposed_blocks Own blocks that are proposed and not applied.
@@ -53,6 +54,7 @@ blockraft_raft_peer_round_trip_time_seconds Time until another member answered a
 blockraft_raft_proposals_applied_total Log entries applied since the start.
 blockraft_raft_proposals_committed_total Own proposals that were committed.
 blockraft_raft_proposals_failed_total Own proposals that were refused or given up.
+blockraft_raft_stalled 1 while a write to the log, or applying it, has made no progress for seconds.
 blockraft_raft_term Raft term.
 blockraft_raft_wal_append_entries Log entries in one durable write.
 blockraft_raft_wal_bytes_total Bytes written to the Raft log.
