@@ -24,7 +24,7 @@ pub struct RpcContext {
     pub pool: Arc<RwLock<Pool>>,
     /// Takes raw transactions; the node's gateway task holds the receiver.
     pub submissions: mpsc::Sender<Submission>,
-    /// One message for each block that became visible or was unwound, in order.
+    /// One message for each block that became visible and for each unwind, in order.
     pub heads: broadcast::Sender<HeadChange>,
     /// Transactions that became executable, one message for each applied `Admit` entry.
     pub pending: broadcast::Sender<Arc<[Transaction]>>,
@@ -96,8 +96,8 @@ pub trait ForwardedCalls: fmt::Debug + Send + Sync {
 pub enum HeadChange {
     /// A block became visible.
     Added(Arc<SealedBlock>),
-    /// The last block was unwound, by a consensus client or a test method.
-    Removed(Arc<SealedBlock>),
+    /// The last blocks were unwound, by a consensus client or a test method. These are the ones with logs, oldest first.
+    Removed(Arc<[Arc<SealedBlock>]>),
     /// A snapshot brought several blocks at once, all of which can be read.
     Jumped {
         /// The last block that was visible before.

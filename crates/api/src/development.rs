@@ -17,6 +17,9 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns the clock that blocks are stamped by, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
+    /// Returns a number that all members share, and that a chain started anew from the same genesis does not have.
+    fn chain_instance(&self) -> u64;
+
     /// Returns the time between blocks.
     fn pace(&self) -> Pace;
 

@@ -128,6 +128,8 @@ pub struct StorageOptions {
     pub trie_memory_bytes: Option<usize>,
     /// Leaves a checkpoint of the state trie when the node stops, and starts from it.
     pub trie_checkpoint: bool,
+    /// The chain ends with the process, so nothing of it is flushed to disk.
+    pub is_temporary: bool,
 }
 
 /// Options for admission, and for the blocks that this node builds.

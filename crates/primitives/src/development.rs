@@ -201,9 +201,6 @@ struct StartControls {
     controls: Controls,
     /// The chain's clock, milliseconds since 1970.
     time_ms: i64,
-    /// The block that a reset goes back to; block 0 if absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    block: Option<u64>,
 }
 
 /// The development state of a chain: empty where it is for nothing else than use.
@@ -318,19 +315,11 @@ impl Development {
         development
     }
 
-    /// After the entry at `index` has made the present controls and clock those of the start, and `block` its block.
-    pub fn with_start(&self, index: u64, now_ms: u64, block: u64) -> Self {
-        let block = Some(block).filter(|block| *block > 0);
-        let base_fee = block.and(self.controls.next.base_fee);
-        let next = NextBlock { base_fee, ..NextBlock::default() };
-        let controls = Controls { next, owed: None, ..self.controls.clone() };
-        let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms), block };
+    /// After the entry at `index` has made the present controls and clock those of the start.
+    pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
+        let controls = Controls { next: NextBlock::default(), owed: None, ..self.controls.clone() };
+        let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
         Self { index, start: Some(start), ..self.clone() }
-    }
-
-    /// The block that a reset goes back to.
-    pub fn start_block(&self) -> u64 {
-        self.start.as_ref().and_then(|start| start.block).unwrap_or(0)
     }
 
     /// After the chain has gone back to its start. Without a marked start, controls are the default and the clock is the leader's.
@@ -555,15 +544,14 @@ mod tests {
         let later = Controls { impersonates_all: true, time_offset_ms: 7, ..Controls::default() };
         let unmarked = Development::default().with_controls(1, at_start.clone());
         assert_eq!(unmarked.after_reset(2, 10_000).controls, Controls::default());
-        let mut marked = unmarked.with_start(2, 10_000, 0).with_controls(3, later.clone());
+        let mut marked = unmarked.with_start(2, 10_000).with_controls(3, later.clone());
         let time_offset_ms = 1_000 - 60_000;
         let twice = marked.after_reset(4, 20_000).after_reset(5, 60_000);
         assert_eq!(twice.controls, Controls { time_offset_ms, ..at_start });
         let kept = marked.after_chain_reset(4, 60_000);
         assert_eq!(kept.controls, Controls { time_offset_ms, ..later });
         assert_eq!((marked.reset_index, kept.reset_index, twice.reset_index), (0, 4, 5));
-        marked = twice.with_start(6, 60_000, 9);
-        assert_eq!(marked.after_reset(7, 60_000).start_block(), 9);
+        marked = twice;
         marked.oldest_block = 5;
         assert_eq!(Development::from_bytes(&marked.to_bytes()), Ok(marked));
     }

@@ -201,7 +201,14 @@ pub fn with_sender(
     if rules.forks.amsterdam {
         check_amsterdam_gas(&tx, recipient_of(&tx, sender))?;
     }
+    let may_lack_blobs =
+        rules.exemptions.dialect.is_anvil() && unsigned_sender(&tx, rules).is_some();
     let tx = match tx {
+        // Tests of rollups act as a batch poster whose blobs they do not have.
+        TxEnvelope::Eip4844(signed) if may_lack_blobs && signed.tx().sidecar().is_none() => {
+            blobs::check_count(signed.tx().tx().blob_versioned_hashes.len() as u64)?;
+            TxEnvelope::Eip4844(signed)
+        }
         TxEnvelope::Eip4844(signed) => {
             TxEnvelope::Eip4844(blobs::verified(signed, rules.forks.osaka)?)
         }

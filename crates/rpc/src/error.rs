@@ -116,6 +116,13 @@ impl RpcError {
         Self::server("header not found")
     }
 
+    /// anvil's error for a block beyond the head.
+    pub(crate) fn block_out_of_range(head: u64, requested: u64) -> Self {
+        Self::invalid_params(format!(
+            "BlockOutOfRangeError: block height is {head} but requested was {requested}"
+        ))
+    }
+
     /// geth's answer where a block is known and its state was let go.
     pub(crate) fn pruned_state(root: &B256) -> Self {
         Self::server(format!("historical state {} is not available", hex::encode(root)))

@@ -1,8 +1,10 @@
 //! Arguments of `blockraft anvil`: anvil's, with its defaults.
 
-use super::{BlockTimeMs, Hardfork, parse_seconds, parse_wei};
+use super::{BlockTimeMs, parse_seconds, parse_wei};
 use crate::accounts::{DERIVATION_PATH, DEV_MNEMONIC};
-use alloy_primitives::U256;
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{Address, U256};
+use blockraft_primitives::AnvilOptions;
 use clap::{
     Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum, parser::ValueSource,
 };
@@ -10,25 +12,35 @@ use std::{net::IpAddr, path::PathBuf};
 
 /// `blockraft anvil`
 #[derive(Debug, Args)]
+#[command(version = crate::version::VERSION, display_name = "anvil")]
 pub(crate) struct AnvilArgs {
     /// RPC port (HTTP and WebSocket).
     #[arg(short, long, default_value_t = 8545)]
     pub(crate) port: u16,
-    /// Address to listen at.
-    #[arg(long, env = "ANVIL_IP_ADDR", default_value = "127.0.0.1")]
-    pub(crate) host: IpAddr,
+    /// Addresses to listen at, comma separated.
+    #[arg(long, env = "ANVIL_IP_ADDR", default_value = "127.0.0.1", value_delimiter = ',')]
+    pub(crate) host: Vec<IpAddr>,
+    /// Serve a Unix socket, too.
+    #[arg(long, visible_alias = "ipcpath", value_name = "PATH", num_args = 0..=1, default_missing_value = "/tmp/anvil.ipc")]
+    pub(crate) ipc: Option<PathBuf>,
     /// Accounts to derive, fund and sign for.
-    #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=100_000))]
     pub(crate) accounts: u32,
     /// Ether of each account.
     #[arg(long, default_value = "10000", value_parser = parse_wei)]
     pub(crate) balance: U256,
+    /// Give ether to further accounts.
+    #[arg(long, value_name = "ADDRESS:AMOUNT", value_delimiter = ' ', num_args = 1.., value_parser = parse_funding)]
+    pub(crate) fund_accounts: Vec<(Address, U256)>,
     /// BIP-39 phrase that the accounts are derived from.
     #[arg(short, long, default_value = DEV_MNEMONIC)]
     pub(crate) mnemonic: String,
     /// Derive the accounts from a new phrase of this many words.
     #[arg(long, conflicts_with = "mnemonic", num_args = 0..=1, default_missing_value = "12")]
     pub(crate) mnemonic_random: Option<usize>,
+    /// Derive the accounts from the phrase that this number gives.
+    #[arg(long = "mnemonic-seed-unsafe", conflicts_with_all = ["mnemonic", "mnemonic_random"])]
+    pub(crate) mnemonic_seed: Option<u64>,
     /// Where the accounts are derived, before the number of each.
     #[arg(long, default_value = DERIVATION_PATH)]
     pub(crate) derivation_path: String,
@@ -38,29 +50,50 @@ pub(crate) struct AnvilArgs {
     /// Make blocks only when `evm_mine` asks for one.
     #[arg(long, visible_alias = "no-mine", conflicts_with = "block_time")]
     pub(crate) no_mining: bool,
-    /// Chain id.
-    #[arg(long)]
+    /// Give each transaction a block at once, and make empty blocks by `--block-time`.
+    #[arg(long, requires = "block_time")]
+    pub(crate) mixed_mining: bool,
+    /// Blocks between `latest` and `safe`, and between `safe` and `finalized`.
+    #[arg(long, default_value_t = AnvilOptions::default().slots_in_an_epoch)]
+    pub(crate) slots_in_an_epoch: u64,
+    /// Chain id, or the name of a known chain.
+    #[arg(long, alias = "chain", value_parser = parse_chain)]
     pub(crate) chain_id: Option<u64>,
     /// Newest fork of the chain; `latest` is the newest of mainnet.
     #[arg(long, value_parser = parse_fork, default_value = "latest")]
     pub(crate) hardfork: NewestFork,
     /// Gas of a block.
-    #[arg(long)]
+    #[arg(long, alias = "block-gas-limit")]
     pub(crate) gas_limit: Option<u64>,
     /// Give blocks more gas than any transaction needs.
-    #[arg(long, conflicts_with = "gas_limit")]
+    #[arg(long, alias = "disable-gas-limit", conflicts_with = "gas_limit")]
     pub(crate) disable_block_gas_limit: bool,
+    /// Bytes of code that a new contract may have (EIP-170).
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) code_size_limit: Option<u32>,
+    /// Let contracts have any size.
+    #[arg(long, conflicts_with = "code_size_limit")]
+    pub(crate) disable_code_size_limit: bool,
+    /// Suggested price before London, wei a gas.
+    #[arg(long, default_value_t = AnvilOptions::default().gas_price)]
+    pub(crate) gas_price: u64,
+    /// Suggest the base fee as the price, without a tip.
+    #[arg(long, visible_alias = "no-priority-fee")]
+    pub(crate) disable_min_priority_fee: bool,
     /// Base fee of the first block, wei.
     #[arg(long, visible_alias = "base-fee", value_name = "FEE")]
     pub(crate) block_base_fee_per_gas: Option<u64>,
     /// Time of block 0, from which the clock goes on, seconds since 1970; now when absent.
     #[arg(long)]
     pub(crate) timestamp: Option<u64>,
+    /// Number of the first block.
+    #[arg(long)]
+    pub(crate) number: Option<u64>,
     /// Genesis file to begin with.
     #[arg(long, value_name = "PATH")]
     pub(crate) init: Option<PathBuf>,
     /// Which transactions go first into a block.
-    #[arg(long, value_enum, default_value = "fees")]
+    #[arg(long, value_enum, ignore_case = true, default_value = "fees")]
     pub(crate) order: TransactionOrder,
     /// Begin with a saved state, and save it at the end.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["load_state", "dump_state"])]
@@ -71,9 +104,9 @@ pub(crate) struct AnvilArgs {
     /// Save the state at the end.
     #[arg(long, value_name = "PATH")]
     pub(crate) dump_state: Option<PathBuf>,
-    /// Save the state every so many seconds, too.
-    #[arg(short = 's', long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) state_interval: Option<u64>,
+    /// Seconds between two saves of the state while the node runs.
+    #[arg(short = 's', long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) state_interval: u64,
     /// Write accounts and chain as JSON.
     #[arg(long, value_name = "FILE")]
     pub(crate) config_out: Option<PathBuf>,
@@ -108,25 +141,39 @@ pub(crate) struct AnvilArgs {
 pub(crate) enum TransactionOrder {
     /// Those that came first.
     Fifo,
-    /// Those with the highest tip.
+    /// Those with the highest fee cap.
     Fees,
 }
 
 /// The newest fork; `None` for the built-in one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NewestFork(pub(crate) Option<Hardfork>);
+pub(crate) struct NewestFork(pub(crate) Option<EthereumHardfork>);
 
 fn parse_fork(name: &str) -> Result<NewestFork, String> {
-    match name.to_lowercase().as_str() {
-        "latest" => Ok(NewestFork(None)),
-        // They only change the number of blobs.
-        "bpo1" | "bpo2" => Ok(NewestFork(Some(Hardfork::Osaka))),
-        name => Hardfork::from_str(name, true).map(|fork| NewestFork(Some(fork))).map_err(|_| {
-            let known = Hardfork::value_variants().iter().filter_map(ValueEnum::to_possible_value);
-            let known: Vec<String> = known.map(|value| value.get_name().to_owned()).collect();
-            format!("the newest fork can be latest or {}", known.join(", "))
-        }),
-    }
+    let known =
+        || EthereumHardfork::VARIANTS.iter().filter(|fork| **fork <= EthereumHardfork::Amsterdam);
+    let name = match name.to_lowercase().replace(['-', '_'], "").as_str() {
+        "latest" => return Ok(NewestFork(None)),
+        "merge" => "paris".to_owned(),
+        "tangerinewhistle" => "tangerine".to_owned(),
+        name => name.to_owned(),
+    };
+    let fork = known().find(|fork| fork.name().eq_ignore_ascii_case(&name));
+    fork.map(|fork| NewestFork(Some(*fork))).ok_or_else(|| {
+        let names: Vec<String> = known().map(|fork| fork.name().to_lowercase()).collect();
+        format!("the newest fork can be latest, {}", names.join(", "))
+    })
+}
+
+fn parse_chain(text: &str) -> Result<u64, String> {
+    let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
+    chain.map(|chain| chain.id()).map_err(|_| "neither a number nor a known chain".to_owned())
+}
+
+fn parse_funding(text: &str) -> Result<(Address, U256), String> {
+    let (address, ether) = text.split_once(':').ok_or("the form is ADDRESS:AMOUNT, in ether")?;
+    let address = address.parse().map_err(|error| format!("{address} is no address: {error}"))?;
+    Ok((address, parse_wei(ether)?))
 }
 
 /// A flag of anvil's that has no place above.
@@ -157,13 +204,14 @@ enum Effect {
 
 const KEPT: Effect = Effect::Without("the chain is on disk, with all of its history");
 const PLAIN: Effect = Effect::Without("lines are plain text");
+const ETHEREUM: Effect = Effect::Refused("the chain follows Ethereum's rules");
 const NO_FORK: Effect = Effect::Refused("this node cannot fork another chain");
 
 const fn other(names: &'static str, values: Values, effect: Effect) -> OtherFlag {
     OtherFlag { names, values, effect }
 }
 
-const OTHERS: [OtherFlag; 38] = [
+const OTHERS: &[OtherFlag] = &[
     other("verbosity -v", Values::None, Effect::Given),
     other("color", Values::One, PLAIN),
     other("json", Values::None, PLAIN),
@@ -171,7 +219,7 @@ const OTHERS: [OtherFlag; 38] = [
     other("threads -j jobs", Values::One, Effect::Given),
     other("max-persisted-states", Values::One, KEPT),
     other("prune-history", Values::Perhaps, KEPT),
-    other("preserve-historical-states", Values::None, KEPT),
+    other("preserve-historical-states", Values::None, Effect::Given),
     other("transaction-block-keeper", Values::One, KEPT),
     other("cache-path", Values::One, KEPT),
     other(
@@ -179,19 +227,15 @@ const OTHERS: [OtherFlag; 38] = [
         Values::One,
         Effect::Without("gas limits the transactions of a block"),
     ),
-    other("mixed-mining", Values::None, Effect::Without("blocks come by the clock alone")),
-    other("slots-in-an-epoch", Values::One, Effect::Without("every block is final at once")),
     other("steps-tracing tracing", Values::None, Effect::Given),
-    other("disable-min-priority-fee no-priority-fee", Values::None, Effect::Given),
-    other("no-request-size-limit", Values::None, Effect::Without("a request has at most 5 MiB")),
+    other("no-request-size-limit", Values::None, Effect::Given),
     other("memory-limit", Values::One, Effect::Without("gas limits the memory of a call")),
-    other("gas-price", Values::One, Effect::Without("the node suggests what the next block takes")),
     other(
         "print-traces enable-trace-printing",
         Values::None,
         Effect::Without("debug_traceTransaction has them"),
     ),
-    other("compute-units-per-second", Values::One, Effect::Given),
+    other("compute-units-per-second cups", Values::One, Effect::Given),
     other("no-rate-limit no-rpc-rate-limit", Values::None, Effect::Given),
     other("no-storage-caching", Values::None, Effect::Given),
     other("retries", Values::One, Effect::Given),
@@ -202,34 +246,15 @@ const OTHERS: [OtherFlag; 38] = [
     other("fork-chain-id", Values::One, NO_FORK),
     other("fork-header", Values::One, NO_FORK),
     other("fork-transaction-hash", Values::One, NO_FORK),
-    other("number", Values::One, Effect::Refused("the first block is block 0")),
-    other(
-        "ipc ipcpath",
-        Values::Perhaps,
-        Effect::Refused("this node is reached by HTTP and WebSocket alone"),
-    ),
-    other(
-        "mnemonic-seed-unsafe",
-        Values::One,
-        Effect::Refused("the accounts would be others than anvil's; use --mnemonic"),
-    ),
-    other(
-        "code-size-limit",
-        Values::One,
-        Effect::Refused("contracts have the size that Ethereum allows"),
-    ),
-    other(
-        "disable-code-size-limit",
-        Values::None,
-        Effect::Refused("contracts have the size that Ethereum allows"),
-    ),
     other(
         "disable-pool-balance-checks",
         Values::None,
         Effect::Refused("a sender pays for its transaction"),
     ),
-    other("celo", Values::None, Effect::Refused("the chain follows Ethereum's rules")),
-    other("network -n", Values::One, Effect::Refused("the chain follows Ethereum's rules")),
+    other("celo", Values::None, ETHEREUM),
+    other("optimism", Values::None, ETHEREUM),
+    other("tempo", Values::None, ETHEREUM),
+    other("network -n", Values::One, ETHEREUM),
 ];
 
 impl OtherFlag {
@@ -288,10 +313,9 @@ impl Args for OtherFlags {
 
 impl FromArgMatches for OtherFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        static KNOWN: &[OtherFlag] = &OTHERS;
         let is_given =
             |flag: &&OtherFlag| matches.value_source(flag.name()) == Some(ValueSource::CommandLine);
-        Ok(Self(KNOWN.iter().filter(is_given).collect()))
+        Ok(Self(OTHERS.iter().filter(is_given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -323,6 +347,17 @@ mod tests {
         let fork = check(&["-f", "http://127.0.0.1:1", "--retries", "5"]);
         let refusal = "--fork-url is not supported: this node cannot fork another chain";
         assert_eq!(fork, Err(refusal.to_owned()));
-        assert!(check(&["--hardfork", "frontier"]).unwrap_err().contains("latest or paris"));
+        assert!(check(&["--hardfork", "bedrock"]).unwrap_err().contains("latest, frontier"));
+        let other_names = [
+            "--chain",
+            "sepolia",
+            "--disable-gas-limit",
+            "--order",
+            "FIFO",
+            "--host",
+            "::1,127.0.0.1",
+        ];
+        assert_eq!(check(&other_names), Ok(Vec::new()));
+        assert!(check(&["--fund-accounts", "0x01"]).unwrap_err().contains("ADDRESS:AMOUNT"));
     }
 }

@@ -3,7 +3,7 @@
 use super::{AuthRpcArgs, BlockTimeMs, Hardfork, History, parse_history, parse_seconds, parse_wei};
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
-use std::path::PathBuf;
+use std::{net::IpAddr, path::PathBuf};
 
 /// The chain that `dev` and `devnet` start when their data directory is new.
 #[derive(Clone, Debug, Args)]
@@ -43,7 +43,10 @@ pub(crate) struct ChainArgs {
 /// `blockraft dev`
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// RPC port (HTTP and WebSocket) on loopback.
+    /// Address for the RPC port; 0.0.0.0 lets other machines and containers use the chain and its keys.
+    #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
+    pub(crate) host: IpAddr,
+    /// RPC port (HTTP and WebSocket).
     #[arg(long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,
     /// Print no lines for transactions and blocks.
@@ -65,6 +68,9 @@ pub(crate) struct DevnetArgs {
     /// Nodes to run.
     #[arg(long, env = "BLOCKRAFT_NODES", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) nodes: u16,
+    /// Address for the RPC ports; 0.0.0.0 lets other machines and containers use the chain.
+    #[arg(long, env = "BLOCKRAFT_HOST", default_value = "127.0.0.1")]
+    pub(crate) host: IpAddr,
     /// RPC port of the first node; node i serves port + i.
     #[arg(long, env = "BLOCKRAFT_PORT", default_value_t = 8545)]
     pub(crate) port: u16,

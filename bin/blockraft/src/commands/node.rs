@@ -199,6 +199,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             history_blocks: args.history.map(History::blocks),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
+            is_temporary: false,
         },
         blocks: BlocksOptions {
             block_time_ms: args.block_time.map(|t| t.0),

@@ -1,15 +1,16 @@
 //! `blockraft anvil`: a development node that takes anvil's flags, and whose chain ends with it.
 
+mod genesis;
+mod relays;
+mod state_file;
+
 use crate::{
     accounts::{self, DevAccount},
-    cli::{AnvilArgs, ChainArgs, History, TransactionOrder},
-    commands::{
-        init,
-        node::{runtime, start_quiet_logging},
-    },
+    cli::{AnvilArgs, History, TransactionOrder},
+    commands::node::{runtime, start_quiet_logging},
     development::{
         activity, banner,
-        dev::{DevNode, fresh_datadir},
+        dev::{DevNode, fresh_datadir, reachable},
     },
     system::{
         memory,
@@ -18,33 +19,25 @@ use crate::{
     },
     version,
 };
-use alloy_primitives::{B256, address, hex};
-use alloy_signer_local::coins_bip39::{English, Mnemonic, Wordlist};
+use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_node::{MemberCalls, Node};
-use blockraft_primitives::ClusterGenesis;
-use flate2::read::GzDecoder;
+use futures::{StreamExt, stream::FuturesUnordered};
+use rand_08::{SeedableRng, rngs::StdRng};
+use relays::Relay;
 use serde_json::{Value, json};
+use state_file::StateFile;
 use std::{
     fs::{self, File, TryLockError},
-    io::Read,
     net::SocketAddr,
     path::{Path, PathBuf},
+    pin::pin,
     process::ExitCode,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-/// anvil's defaults where they are not those of `dev`.
-const CHAIN_ID: u64 = 31337;
-const GAS_LIMIT: u64 = 30_000_000;
-/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in JavaScript.
-const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
 /// How the names of temporary chains begin, see [`fresh_datadir`].
 const KIND: &str = "anvil";
-/// A pause that no process sees the end of.
-const NEVER_SECONDS: u64 = u32::MAX as u64;
-/// A saved state's file in a folder.
-const STATE_FILE: &str = "state.json";
 
 pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_quiet_logging();
@@ -52,14 +45,15 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         output::progress(&note);
     }
     memory::use_small_pages();
-    let address = SocketAddr::new(args.host, args.port);
+    let address =
+        SocketAddr::new(*args.host.first().context("--host names no address")?, args.port);
     ports::check_free(address, "--port")?;
-    if let Some(words) = args.mnemonic_random {
-        args.mnemonic = random_phrase(words)?;
-    }
+    args.mnemonic = phrase(&args)?;
+    let state = StateFile::read(&args)?;
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
-    let genesis = genesis(&args, &accounts)?;
+    let saved_timestamp = state.as_ref().and_then(StateFile::genesis_timestamp);
+    let genesis = genesis::build(&args, &accounts, saved_timestamp)?;
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let lines = if args.silent || format == OutputFormat::Json {
         None
@@ -69,10 +63,11 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let node = DevNode {
         datadir: chain.0.clone(),
         rpc_addr: address,
+        block_time_ms: genesis.options.block_time_ms,
         genesis,
         accounts,
-        block_time_ms: args.block_time.map_or(0, |time| time.0),
         history_blocks: History::Full.blocks(),
+        is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
         // Containers call each other by names.
         virtual_hosts: vec!["*".to_owned()],
@@ -81,10 +76,16 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         client_version: version::client_version(Some("anvil")),
         activity: lines,
     };
-    runtime()?.block_on(async {
-        let (running, _) = node.start().await?;
+    let runtime = runtime()?;
+    let ended = runtime.block_on(async {
+        let (mut running, _) = node.start().await?;
         let calls = running.calls();
-        begin(&args, &calls).await?;
+        begin(&args, &calls, &node).await?;
+        let mut target = state_file::target(&args);
+        if let Some(state) = state {
+            state.load(&calls, &mut target).await?;
+        }
+        let relays = start_relays(&args, reachable(running.rpc_addr())).await?;
         running.admit_clients();
         if let Some(file) = &args.config_out {
             let config = serde_json::to_vec_pretty(&config(&args, &node))?;
@@ -95,95 +96,49 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             OutputFormat::Text => output::print(&text(&args, &node, running.rpc_addr())),
             OutputFormat::Json => output::print_json(&config(&args, &node)),
         }
-        serve(running, &args, &calls).await
-    })
-}
-
-/// Block 0 with what the flags say.
-fn genesis(args: &AnvilArgs, accounts: &[DevAccount]) -> anyhow::Result<ClusterGenesis> {
-    let own = |value: u64| Some(value).filter(|_| args.init.is_none());
-    let disabled = args.disable_block_gas_limit.then_some(GAS_LIMIT_DISABLED);
-    let chain = ChainArgs {
-        genesis: args.init.clone(),
-        hardfork: args.hardfork.0,
-        chain_id: args.chain_id.or_else(|| own(CHAIN_ID)),
-        balance: Some(args.balance),
-        accounts: args.accounts,
-        mnemonic: args.mnemonic.clone(),
-        block_time: args.block_time,
-        gas_limit: args.gas_limit.or(disabled).or_else(|| own(GAS_LIMIT)),
-        datadir: None,
-        history: History::Full,
-    };
-    let block_time_ms = args.block_time.map_or(0, |time| time.0);
-    let mut genesis =
-        init::development_genesis(&chain, accounts, Some(block_time_ms))?.to_genesis();
-    accounts::fund(&mut genesis, accounts, Some(args.balance));
-    if args.init.is_none() || args.timestamp.is_some() {
-        genesis.timestamp = args.timestamp.unwrap_or_else(unix_seconds);
-    }
-    let mut options = ClusterGenesis::new(genesis.clone())?.options;
-    options.tx_gas_cap = args.enable_tx_gas_limit;
-    genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-    if let Some(fee) = args.block_base_fee_per_gas {
-        genesis.base_fee_per_gas = Some(fee.into());
-    }
-    if args.disable_default_create2_deployer {
-        genesis.alloc.remove(&address!("4e59b44847b379578588920ca78fbf26c0b4956c"));
-    }
-    Ok(ClusterGenesis::new(genesis)?)
-}
-
-#[expect(clippy::disallowed_methods, reason = "a chain for tests begins now")]
-fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs())
-}
-
-/// A new phrase: words by chance, and a last one that fits them.
-fn random_phrase(words: usize) -> anyhow::Result<String> {
-    let word = || {
-        let index = u16::from_be_bytes([B256::random()[0], B256::random()[1]]) % 2048;
-        English::get(index.into()).context("the list has 2048 words")
-    };
-    anyhow::ensure!(
-        matches!(words, 12 | 15 | 18 | 21 | 24),
-        "a phrase has 12, 15, 18, 21 or 24 words"
-    );
-    let first = (1..words).map(|_| word()).collect::<anyhow::Result<Vec<_>>>()?.join(" ");
-    loop {
-        let phrase = format!("{first} {}", word()?);
-        if Mnemonic::<English>::new_from_phrase(&phrase).is_ok() {
-            return Ok(phrase);
+        let ended = serve(&mut running, relays, &args, target.as_deref()).await;
+        if let Some(socket) = &args.ipc {
+            // Another process may have removed it.
+            let _ = fs::remove_file(socket);
         }
-    }
+        // The chain ends with the process. An orderly stop would write it to disk, and say goodbye to WebSockets, which some
+        // launchers never answer.
+        std::mem::forget(running);
+        ended
+    });
+    std::mem::forget(runtime);
+    ended.map(|()| ExitCode::SUCCESS)
 }
 
-/// Brings the chain into the state that the flags ask for.
-async fn begin(args: &AnvilArgs, calls: &MemberCalls) -> anyhow::Result<()> {
+/// The phrase that the accounts are derived from.
+fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
+    let mnemonic = match (args.mnemonic_random, args.mnemonic_seed) {
+        (Some(words), _) => Mnemonic::<English>::new_with_count(&mut rand_08::rngs::OsRng, words)
+            .context("a phrase has 12, 15, 18, 21 or 24 words")?,
+        (None, Some(seed)) => Mnemonic::new(&mut StdRng::seed_from_u64(seed)),
+        (None, None) => return Ok(args.mnemonic.clone()),
+    };
+    Ok(mnemonic.to_phrase())
+}
+
+/// Brings the chain into the state that the flags ask for, and makes that the state of a reset.
+async fn begin(args: &AnvilArgs, calls: &MemberCalls, node: &DevNode) -> anyhow::Result<()> {
+    let header = &node.genesis.header;
     if args.no_mining {
         call(calls, "evm_setAutomine", json!([false])).await?;
     }
     if args.auto_impersonate {
         call(calls, "anvil_autoImpersonateAccount", json!([true])).await?;
     }
-    if let Some(timestamp) = args.timestamp {
-        call(calls, "evm_setTime", json!([timestamp])).await?;
-    }
     call(calls, "blockraft_orderByTip", json!([args.order == TransactionOrder::Fees])).await?;
-    call(calls, "blockraft_markStart", json!([])).await?;
-    if args.timestamp.is_some() && args.block_time.is_some() {
-        // Blocks that were made before the clock was set have the time of the machine.
-        call(calls, "anvil_reset", json!([])).await?;
+    let has_own_time = args.timestamp.is_some() || args.init.is_some();
+    if has_own_time {
+        call(calls, "evm_setTime", json!([header.timestamp])).await?;
     }
-    if let Some(state) = args.load_state.as_ref().or(args.state.as_ref()) {
-        let file = state_file(state);
-        // The file of `--state` comes into being at the end.
-        if args.load_state.is_some() || file.exists() {
-            let state =
-                fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-            let loaded = call(calls, "anvil_loadState", json!([hex::encode_prefixed(state)]));
-            loaded.await.with_context(|| format!("cannot load {}", file.display()))?;
-        }
+    call(calls, "blockraft_markStart", json!([])).await?;
+    if args.block_time.is_some() {
+        // Blocks may have been made already: with the time of the machine, or in the place of saved ones.
+        call(calls, "anvil_reset", json!([])).await?;
     }
     Ok(())
 }
@@ -192,52 +147,44 @@ async fn call(calls: &MemberCalls, method: &str, params: Value) -> anyhow::Resul
     calls.call(method, params).await.map_err(anyhow::Error::msg)
 }
 
-/// Runs until a signal asks the node to stop or it fails, and saves its state where that is asked for.
-async fn serve(mut node: Node, args: &AnvilArgs, calls: &MemberCalls) -> anyhow::Result<ExitCode> {
-    let saved = args.dump_state.as_ref().or(args.state.as_ref()).map(|path| state_file(path));
-    let pause = Duration::from_secs(args.state_interval.unwrap_or(NEVER_SECONDS));
-    let failed = loop {
-        tokio::select! {
-            stop = signals::stop_or_hangup() => { stop?; break None }
-            error = node.failed() => break Some(error),
-            () = tokio::time::sleep(pause) => {
-                if let Some(file) = &saved { save(calls, file).await?; }
+async fn start_relays(args: &AnvilArgs, port: SocketAddr) -> anyhow::Result<Vec<Relay>> {
+    let mut started = Vec::new();
+    for host in args.host.iter().skip(1) {
+        started.push(relays::tcp(*host, port).await?);
+    }
+    started.extend(args.ipc.as_deref().map(|path| relays::ipc(path, port)).transpose()?);
+    Ok(started)
+}
+
+/// Runs until a signal asks the node to stop or it fails. Saves its state to `target` meanwhile and at the stop.
+async fn serve(
+    node: &mut Node,
+    relays: Vec<Relay>,
+    args: &AnvilArgs,
+    target: Option<&Path>,
+) -> anyhow::Result<()> {
+    let calls = node.calls();
+    let mut relays: FuturesUnordered<Relay> = relays.into_iter().collect();
+    let saves = pin!(async {
+        let Some(file) = target else { return std::future::pending().await };
+        loop {
+            tokio::time::sleep(Duration::from_secs(args.state_interval)).await;
+            if let Err(error) = state_file::save(&calls, file).await {
+                output::progress(&format!("{error:#}"));
             }
         }
-    };
-    if let Some(error) = failed {
-        return Err(error.into());
-    }
-    let saving = match &saved {
-        Some(file) => save(calls, file).await,
-        None => Ok(()),
-    };
+    });
     tokio::select! {
-        () = node.shutdown() => saving.map(|()| ExitCode::SUCCESS),
-        again = signals::interrupted_again() => { again?; Ok(ExitCode::from(130)) }
+        stop = signals::stop_or_hangup() => stop?,
+        error = node.failed() => return Err(error.into()),
+        Some(never) = relays.next() => match never {},
+        () = saves => {}
     }
-}
-
-/// A folder stands for a file in it.
-fn state_file(path: &Path) -> PathBuf {
-    if path.is_dir() { path.join(STATE_FILE) } else { path.to_owned() }
-}
-
-/// Writes the state as anvil does.
-async fn save(calls: &MemberCalls, file: &Path) -> anyhow::Result<()> {
-    let dump = call(calls, "anvil_dumpState", json!([])).await?;
-    let state = decompress(&hex::decode(dump.as_str().unwrap_or_default())?)?;
-    fs::write(file, state).with_context(|| format!("cannot write {}", file.display()))
-}
-
-/// A state as it is in a file: nodes hand it out packed.
-fn decompress(dump: &[u8]) -> anyhow::Result<Vec<u8>> {
-    if !dump.starts_with(&[0x1f, 0x8b]) {
-        return Ok(dump.to_vec());
+    let Some(file) = target else { return Ok(()) };
+    tokio::select! {
+        saved = state_file::save(&calls, file) => saved,
+        again = signals::interrupted_again() => { again?; anyhow::bail!("the state is not saved") }
     }
-    let mut state = Vec::new();
-    GzDecoder::new(dump).read_to_end(&mut state).context("the state cannot be unpacked")?;
-    Ok(state)
 }
 
 /// A data directory that is removed in the end.
@@ -288,11 +235,12 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
         node.accounts.iter().map(show).collect()
     };
     json!({
-        "available_accounts": keys(|account| account.address.to_string()),
+        "available_accounts": keys(|account| format!("{:#x}", account.address)),
         "private_keys": keys(|account| account.private_key.to_string()),
         "wallet": { "derivation_path": args.derivation_path, "mnemonic": args.mnemonic },
         "chain_id": node.genesis.spec.chain_id,
         "base_fee": header.base_fee_per_gas.unwrap_or(0).to_string(),
+        "gas_price": args.gas_price.to_string(),
         "gas_limit": header.gas_limit.to_string(),
         "genesis_timestamp": header.timestamp.to_string(),
     })
@@ -333,7 +281,11 @@ fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
     for (title, content) in sections {
         text += &format!("\n{title}\n==================\n\n{content}\n");
     }
-    text + &format!("\nListening on {address}")
+    if let Some(socket) = &args.ipc {
+        text += &format!("\nIPC path: {}", socket.display());
+    }
+    let addresses = args.host.iter().map(|host| SocketAddr::new(*host, address.port()).to_string());
+    text + &format!("\nListening on {}", addresses.collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use blockraft_node::{
 };
 use blockraft_primitives::ClusterGenesis;
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -35,7 +35,7 @@ use tokio::sync::mpsc;
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
     memory::use_small_pages();
-    let rpc_addr = ports::loopback(args.port, 0)?;
+    let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_free(rpc_addr, "--port")?;
     let datadir = datadir_or_fresh(args.chain.datadir.clone(), "dev")?;
     init::check_kind(&datadir, false)?;
@@ -54,8 +54,9 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         accounts,
         block_time_ms,
         history_blocks: args.chain.history.blocks(),
+        is_temporary: false,
         cors_domains: vec!["*".to_owned()],
-        virtual_hosts: Vec::new(),
+        virtual_hosts: virtual_hosts(args.host),
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
     };
@@ -70,7 +71,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
             block_time_ms,
             nodes: vec![RunningNode {
                 id: 1,
-                rpc: format!("http://{}", running.rpc_addr()),
+                rpc: format!("http://{}", reachable(running.rpc_addr())),
                 raft: raft_addr.to_string(),
                 datadir: node.datadir,
                 pid: std::process::id(),
@@ -96,6 +97,8 @@ pub(crate) struct DevNode {
     pub(crate) accounts: Vec<DevAccount>,
     pub(crate) block_time_ms: u64,
     pub(crate) history_blocks: u64,
+    /// The chain ends with the process.
+    pub(crate) is_temporary: bool,
     /// Origins of pages that may call.
     pub(crate) cors_domains: Vec<String>,
     pub(crate) virtual_hosts: Vec<String>,
@@ -117,7 +120,8 @@ impl DevNode {
 
     fn config(&self, raft_addr: SocketAddr) -> anyhow::Result<NodeConfig> {
         let rpc_addr = self.rpc_addr;
-        let member = Member { raft_addr: raft_addr.to_string(), rpc_addr: rpc_addr.to_string() };
+        let member =
+            Member { raft_addr: raft_addr.to_string(), rpc_addr: reachable(rpc_addr).to_string() };
         Ok(NodeConfig {
             node_id: Some(1),
             datadir: self.datadir.clone(),
@@ -135,6 +139,7 @@ impl DevNode {
             },
             storage: StorageOptions {
                 history_blocks: Some(self.history_blocks),
+                is_temporary: self.is_temporary,
                 ..StorageOptions::default()
             },
             blocks: BlocksOptions {
@@ -153,6 +158,20 @@ impl DevNode {
                 activity: self.activity.clone(),
             }),
         })
+    }
+}
+
+/// The names that requests may have. Containers call each other by names that the node cannot know.
+pub(super) fn virtual_hosts(host: IpAddr) -> Vec<String> {
+    if host.is_loopback() { Vec::new() } else { vec!["*".to_owned()] }
+}
+
+/// The address at which this machine reaches a port that listens at `address`.
+pub(super) fn reachable(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+        _ => address,
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     },
     development::{
         banner::{self, Banner, RunningNode},
-        dev::datadir_or_fresh,
+        dev::{datadir_or_fresh, reachable, virtual_hosts},
     },
     system::{
         output::{self, OutputFormat},
@@ -99,7 +99,10 @@ impl Plan {
                     id,
                     datadir: root.join(format!("node-{id}")),
                     raft_addr: ports::loopback(raft_port, offset)?,
-                    rpc_addr: ports::loopback(args.port, offset)?,
+                    rpc_addr: SocketAddr::new(
+                        args.host,
+                        ports::loopback(args.port, offset)?.port(),
+                    ),
                     authrpc: engine_api::of_node(&authrpc, offset)?,
                 })
             })
@@ -136,6 +139,8 @@ struct ConfigFile<'a> {
     client_name: Option<&'a str>,
     /// Any page may ask a development chain.
     http_corsdomain: [&'a str; 1],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    http_vhosts: Vec<String>,
     /// The live page.
     ui: bool,
     /// Presigned deployments are taken.
@@ -151,7 +156,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
     let member = |n: &PlannedNode| MemberArg {
         id: n.id,
         raft_addr: n.raft_addr.to_string(),
-        rpc_addr: n.rpc_addr.to_string(),
+        rpc_addr: reachable(n.rpc_addr).to_string(),
     };
     let config = ConfigFile {
         datadir: &node.datadir,
@@ -167,6 +172,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
         http_corsdomain: ["*"],
+        http_vhosts: virtual_hosts(node.rpc_addr.ip()),
         ui: true,
         rpc_allow_unprotected_txs: true,
         rpc_txfeecap: 0,
@@ -272,7 +278,7 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
 fn running_node(node: &PlannedNode, child: &Child) -> RunningNode {
     RunningNode {
         id: node.id,
-        rpc: format!("http://{}", node.rpc_addr),
+        rpc: format!("http://{}", reachable(node.rpc_addr)),
         raft: node.raft_addr.to_string(),
         datadir: node.datadir.clone(),
         pid: child.id().unwrap_or_default(),
@@ -285,7 +291,7 @@ async fn ready(plan: &Plan) -> anyhow::Result<NodeId> {
         loop {
             let mut leaders = Vec::new();
             for node in &plan.nodes {
-                let url = format!("http://{}", node.rpc_addr);
+                let url = format!("http://{}", reachable(node.rpc_addr));
                 let cluster = status::fetch(&url).await.ok().map(|status| status.cluster);
                 let ready = cluster.filter(|cluster| cluster.unready_reasons().is_empty());
                 leaders.push(ready.and_then(|cluster| cluster.leader));

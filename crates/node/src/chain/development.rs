@@ -71,7 +71,7 @@ impl Chain {
     ) -> Result<DevelopmentOutcome, NodeError> {
         let (head, before) = (self.store.head(), self.store.development());
         let dialect = self.store.settings().spec().dialect();
-        let start = before.start_block().min(head.number);
+        let start = self.store.genesis().header.number;
         let control = |controls: Controls| {
             self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
         };
@@ -150,8 +150,7 @@ impl Chain {
                 return go_back(start, before.after_chain_reset(index, now_ms), &[]);
             }
             DevelopmentCommand::MarkStart => {
-                let block = if dialect.is_anvil() { head.number } else { 0 };
-                self.move_to(applied, before.with_start(index, now_ms, block), Vec::new());
+                self.move_to(applied, before.with_start(index, now_ms), Vec::new());
             }
             DevelopmentCommand::SetChainId(chain_id) => {
                 let change = SettingsChange { chain_id: Some(chain_id), ..Default::default() };

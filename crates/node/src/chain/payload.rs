@@ -203,9 +203,12 @@ impl Chain {
     }
 
     pub(super) fn publish_removed(&self, gone: Vec<Arc<SealedBlock>>) {
-        for block in gone.into_iter().rev() {
+        // One message for all: a deep unwind must not overrun the channel.
+        let with_logs = gone.into_iter().filter(|block| !block.header.logs_bloom.is_zero());
+        let with_logs: Arc<[_]> = with_logs.collect();
+        if !with_logs.is_empty() {
             // Without a subscriber the message is dropped.
-            let _ = self.heads.send(HeadChange::Removed(block));
+            let _ = self.heads.send(HeadChange::Removed(with_logs));
         }
     }
 

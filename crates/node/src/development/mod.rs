@@ -120,7 +120,12 @@ impl DevelopmentService {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let applied = self.peers.wait_for_index(reply.index, deadline).await;
         applied.map_err(|_| DevelopmentError::Behind)?;
-        while self.chain.store.head().number < until {
+        // A revert forgets the blocks that are owed: the head may then never reach `until`.
+        let is_mining = || {
+            let tip = self.chain.tip();
+            tip.header.number < until && tip.owed > 0
+        };
+        while is_mining() {
             if !matches!(timeout(STANDSTILL, progress.changed()).await, Ok(Ok(()))) {
                 return Err(DevelopmentError::Behind);
             }

@@ -128,6 +128,14 @@ impl DevelopmentBackend for Development {
         self.service.clock.now().unix_ms
     }
 
+    /// The Raft id of the first member: it is drawn at random for each new log.
+    fn chain_instance(&self) -> u64 {
+        let status = self.service.peers.raft.status();
+        let status = status.borrow();
+        let ids = status.members.iter().map(|member| member.id);
+        ids.min_by_key(|id| (blockraft_primitives::node_number(*id), *id)).unwrap_or(status.id)
+    }
+
     fn pace(&self) -> Pace {
         self.chain.pace()
     }

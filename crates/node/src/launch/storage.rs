@@ -31,7 +31,8 @@ pub(super) async fn open(
     config: &NodeConfig,
     spawner: &Spawner,
 ) -> Result<(Store, Arc<BlockBuilder>), NodeError> {
-    let mut options = StoreOptions::default();
+    let mut options =
+        StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
     let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
     let config = config.clone();

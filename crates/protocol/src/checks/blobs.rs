@@ -60,7 +60,8 @@ pub(crate) fn blob_cost(blobs: usize, max_fee_per_blob_gas: u128) -> U256 {
     U256::from(blobs as u64 * DATA_GAS_PER_BLOB) * U256::from(max_fee_per_blob_gas)
 }
 
-fn check_counts(sidecar: &BlobTransactionSidecarVariant, hashes: u64) -> Result<(), BlobError> {
+/// Checks the number of blobs that a transaction names.
+pub(super) fn check_count(hashes: u64) -> Result<(), BlobError> {
     if hashes == 0 {
         return Err(BlobError::NoBlobs);
     }
@@ -68,6 +69,11 @@ fn check_counts(sidecar: &BlobTransactionSidecarVariant, hashes: u64) -> Result<
     if hashes > permitted {
         return Err(BlobError::TooManyBlobs { have: hashes, permitted });
     }
+    Ok(())
+}
+
+fn check_counts(sidecar: &BlobTransactionSidecarVariant, hashes: u64) -> Result<(), BlobError> {
+    check_count(hashes)?;
     let blobs = sidecar.blobs().len() as u64;
     if blobs != hashes {
         return Err(BlobError::BlobCount { blobs, hashes });

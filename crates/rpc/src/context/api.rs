@@ -49,15 +49,14 @@ impl Deref for Api {
 impl Api {
     /// Blocking work will run on the current runtime's blocking threads.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext) -> Self {
+        let (reads, calls) = (config.read_worker_count, config.call_worker_count);
+        let mut workers = Workers::new(Handle::current(), reads, calls);
+        workers.has_long_calls = node.store.settings().spec().dialect().is_anvil();
         Self {
             node,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),
             finality: config.finality.clone(),
-            workers: Workers::new(
-                Handle::current(),
-                config.read_worker_count,
-                config.call_worker_count,
-            ),
+            workers,
             namespaces: config.namespaces.clone(),
             wallet: Wallet::new(config.signers.clone()),
             client_version: config.client_version.clone(),

@@ -10,7 +10,7 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::B256;
-use blockraft_primitives::{Finality, SealedBlock, StateError};
+use blockraft_primitives::{Dialect, Finality, SealedBlock, StateError};
 use blockraft_storage::StateView;
 use std::sync::Arc;
 
@@ -31,15 +31,20 @@ impl Api {
             BlockNumberOrTag::Number(number) => number,
             BlockNumberOrTag::Earliest => 0,
             BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
-            BlockNumberOrTag::Safe => self.finality_number(head, |finality| finality.safe),
+            BlockNumberOrTag::Safe => self.finality_number(head, 1, |finality| finality.safe),
             BlockNumberOrTag::Finalized => {
-                self.finality_number(head, |finality| finality.finalized)
+                self.finality_number(head, 2, |finality| finality.finalized)
             }
         }
     }
 
-    /// The number of a block that a consensus client named; one that no block has before it named any.
-    fn finality_number(&self, head: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
+    /// The number of a block that a consensus client named; one that no block has before it named any. In anvil's dialect it is
+    /// `epochs` behind the head.
+    fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
+        if let Dialect::Anvil(options) = self.spec().dialect() {
+            let number = head.saturating_sub(options.slots_in_an_epoch.saturating_mul(epochs));
+            return number.max(self.store.genesis().header.number);
+        }
         let Some(finality) = &self.finality else { return head };
         let hash = hash(&finality.borrow());
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
@@ -84,6 +89,11 @@ impl Api {
         let Some(header) = self.header(id)? else {
             return Err(match id {
                 BlockId::Hash(_) => RpcError::server("header for hash not found"),
+                BlockId::Number(BlockNumberOrTag::Number(number))
+                    if self.spec().dialect().is_anvil() =>
+                {
+                    RpcError::block_out_of_range(self.store.head_number(), number)
+                }
                 BlockId::Number(_) => RpcError::header_not_found(),
             });
         };

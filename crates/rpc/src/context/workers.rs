@@ -34,6 +34,8 @@ pub(crate) struct Workers {
     short_reads: Arc<Semaphore>,
     reads: Arc<Threads>,
     calls: Arc<Threads>,
+    /// Calls may run as long as reads: on a node for tests.
+    pub(crate) has_long_calls: bool,
 }
 
 /// A number of threads that may run at a time.
@@ -154,6 +156,7 @@ impl Workers {
             short_reads: Arc::new(Semaphore::new(short_read_count)),
             reads: Threads::new(read_count),
             calls: Threads::new(call_count),
+            has_long_calls: false,
         }
     }
 
@@ -196,7 +199,11 @@ impl Workers {
         &self,
         work: impl FnOnce(&CancelToken) -> RpcResult<T> + Send + 'static,
     ) -> RpcResult<T> {
-        self.run_with_timeout(RPC_EVM_TIMEOUT_MS, &self.calls, Box::new(work), timeout_error).await
+        let (running_ms, error): (_, fn() -> RpcError) = match self.has_long_calls {
+            true => (RPC_READ_TIMEOUT_MS, read_timeout_error),
+            false => (RPC_EVM_TIMEOUT_MS, timeout_error),
+        };
+        self.run_with_timeout(running_ms, &self.calls, Box::new(work), error).await
     }
 
     /// Runs `work` for `running_ms` at most. The time in which it waits for a thread does not count, but has a limit of its

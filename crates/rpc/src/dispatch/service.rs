@@ -94,7 +94,11 @@ impl RpcServiceT for MethodService {
         let service = self.clone();
         async move {
             let are_sends = batch.iter().all(|entry| method(entry) == SEND_RAW);
-            if are_sends && service.methods.method(SEND_RAW).is_some() {
+            // anvil's dialect has a method of its own for them.
+            if are_sends
+                && service.api.spec().dialect().is_geth()
+                && service.methods.method(SEND_RAW).is_some()
+            {
                 return service.send_all(batch).await;
             }
             let calls: Vec<_> = batch.into_iter().map(|entry| run_entry(&service, entry)).collect();

@@ -2,6 +2,9 @@
 //! answers are anvil's; where Hardhat's differ, both are taken.
 
 mod dump;
+mod load;
+mod node;
+mod saved_state;
 mod tokens;
 
 use crate::{
@@ -14,6 +17,7 @@ use crate::{
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
+use alloy_rpc_types_anvil::{Forking, TransactionData};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::{DevelopmentBackend, DevelopmentError, Quantity};
 use blockraft_primitives::{
@@ -28,8 +32,11 @@ pub(crate) fn register(module: &mut Module) {
     register_blocks(module);
     register_time(module);
     register_pool(module);
-    register_node(module);
-    dump::register(module);
+    node::register(module);
+    module.add(Run::Scan, ["anvil_dumpState", "hardhat_dumpState"], |api, _: (Ignored,)| {
+        dump::dump(api)
+    });
+    module.add_async(["anvil_loadState", "hardhat_loadState"], load::load);
     tokens::register(module);
 }
 
@@ -61,8 +68,8 @@ fn register_accounts(module: &mut Module) {
         "evm_setAccountStorageAt",
         "tenderly_setStorageAt",
     ];
-    module.add_async(names, |api, (address, slot, value): (Address, String, String)| async move {
-        let storage = vec![(parse_slot(&slot)?, parse_slot(&value)?)];
+    module.add_async(names, |api, (address, slot, value): (Address, U256, U256)| async move {
+        let storage = vec![(slot, value)];
         api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;
         Ok(true)
     });
@@ -98,18 +105,17 @@ fn register_blocks(module: &mut Module) {
         };
         api.workers.read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
-    module.add_async("anvil_mine", |api, (blocks, interval): MineParams| async move {
-        let interval = interval.map(u64::from).filter(|interval| *interval > 0);
-        let blocks = blocks.map_or(1, u64::from);
-        if let Some(interval) = interval.filter(|_| blocks > 0) {
-            // The interval also lies before the first block.
-            api.set(Control::IncreaseTime(interval)).await?;
-        }
-        api.mine(blocks, interval).await.map(drop)
-    });
+    module
+        .add_async("anvil_mine", |api, params| async move { api.mine_at_intervals(params).await });
     module.add_async("hardhat_mine", |api, (blocks, interval): MineParams| async move {
-        let interval = interval.map_or(1, u64::from);
-        api.mine(blocks.map_or(1, u64::from), (interval > 0).then_some(interval)).await.map(drop)
+        let (blocks, interval) = (blocks.map_or(1, u64::from), interval.map_or(1, u64::from));
+        // On Hardhat the first block is later than its parent, too.
+        let behind =
+            api.store.head().timestamp.saturating_add(1).saturating_sub(api.chain_seconds()?);
+        if behind > 0 && blocks > 0 && interval > 0 {
+            api.set(Control::IncreaseTime(behind)).await?;
+        }
+        api.mine(blocks, (interval > 0).then_some(interval)).await.map(drop)
     });
     module.add_async(["evm_snapshot", "anvil_snapshot"], |api, ()| async move {
         match api.develop(Command::Snapshot).await? {
@@ -126,6 +132,17 @@ fn register_blocks(module: &mut Module) {
     let names = ["anvil_rollback", "hardhat_rollback"];
     module.add_async(names, |api, (depth,): (Option<Quantity>,)| async move {
         api.develop(Command::Rollback { depth: depth.map_or(1, u64::from) }).await.map(drop)
+    });
+    module.add_async("debug_setHead", |api, (Quantity(number),): (Quantity,)| async move {
+        let unwind = async {
+            // A follower may lack the last blocks.
+            api.backend.read_barrier().await.map_err(|text| RpcError::new(UNAVAILABLE, text))?;
+            let depth = api.store.head_number().checked_sub(number);
+            let depth =
+                depth.ok_or_else(|| RpcError::server("not allowed to rewind to a future block"))?;
+            api.develop(Command::Rollback { depth }).await.map(drop)
+        };
+        api.without_intervals(unwind).await
     });
     module.add_async(["anvil_reorg", "hardhat_reorg"], reorganise);
     // anvil keeps what clients have set; Hardhat returns to its configuration.
@@ -145,13 +162,14 @@ fn register_blocks(module: &mut Module) {
     module.add_async(names, |api, (enabled,): (bool,)| async move {
         api.set(Control::Automine(enabled)).await
     });
-    let names = ["evm_setIntervalMining", "anvil_setIntervalMining"];
-    module.add_async(names, |api, (IntervalMs(block_time_ms),): (IntervalMs,)| async move {
-        if block_time_ms == 0 {
-            // As on anvil, mining stops. Block time 0 alone would mean instant blocks.
-            api.set(Control::Automine(false)).await?;
-        }
-        api.set(Control::BlockTimeMs(block_time_ms)).await
+    module.add_async(
+        "anvil_setIntervalMining",
+        |api, (interval,): (IntervalSeconds,)| async move {
+            api.mine_by_the_clock(interval.as_ms()).await
+        },
+    );
+    module.add_async("evm_setIntervalMining", |api, (IntervalMs(ms),): (IntervalMs,)| async move {
+        api.mine_by_the_clock(ms).await
     });
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
     module.add(Run::Inline, names, |api, ()| Ok(api.makes_instant_blocks()));
@@ -197,7 +215,11 @@ fn register_time(module: &mut Module) {
         /// A later time is in milliseconds, as Ganache has it.
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
-        let before = api.chain_seconds()?;
+        let (before, last) = (api.chain_seconds()?, api.store.head().timestamp);
+        if time < last && api.spec().dialect().is_geth() {
+            let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
+            return Err(RpcError::invalid_params(text));
+        }
         api.set(Control::Time(time)).await?;
         Ok(time.saturating_sub(before))
     });
@@ -234,59 +256,6 @@ fn register_pool(module: &mut Module) {
     });
 }
 
-fn register_node(module: &mut Module) {
-    module.add(Run::Read, "anvil_nodeInfo", |api, ()| {
-        let (head, spec) = (api.store.head(), api.spec());
-        Ok(json!({
-            "currentBlockNumber": U64::from(head.number),
-            "currentBlockTimestamp": head.timestamp,
-            "currentBlockHash": head.hash(),
-            "hardFork": format!("{:?}", spec.fork_of(&head)),
-            "transactionOrder": "fifo",
-            "environment": {
-                "baseFee": U256::from(api.next_base_fee().unwrap_or(0)),
-                "chainId": spec.chain_id,
-                "gasLimit": U64::from(api.block_gas_limit()),
-                "gasPrice": U256::from(u128::from(api.next_base_fee().unwrap_or(0)) + api.suggested_tip()?),
-            },
-            "forkConfig": { "forkUrl": null, "forkBlockNumber": null, "forkRetryBackoff": null },
-        }))
-    });
-    module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], |api, ()| {
-        let head = api.store.head();
-        let development = api.store.development();
-        let snapshots = development.moments().map(|(id, moment)| {
-            let (number, hash) = moment.block;
-            (format!("{id:#x}"), json!([number, hash]))
-        });
-        Ok(json!({
-            "clientVersion": api.client_version,
-            "chainId": api.spec().chain_id,
-            "instanceId": api.store.identity().cluster_id,
-            "latestBlockNumber": head.number,
-            "latestBlockHash": head.hash(),
-            "forkedNetwork": null,
-            "snapshots": snapshots.collect::<serde_json::Map<_, _>>(),
-        }))
-    });
-    // The node's log is its operator's.
-    let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
-    module.add(Run::Inline, names, |_, _: (bool,)| Ok(()));
-    for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {
-        module.add(Run::Inline, name, move |_, _: (Ignored,)| -> RpcResult<()> {
-            let text = format!("{name} is not supported when EIP-1559 is active");
-            Err(RpcError::invalid_params(text))
-        });
-    }
-    let names = ["anvil_setChainId", "hardhat_setChainId"];
-    module.add(Run::Inline, names, |api, (Quantity(id),): (Quantity,)| {
-        let text = "the chain id is part of the genesis: start the node with --chain-id";
-        if id == api.spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
-    });
-    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
-    module.add(Run::Inline, names, |_, _: (Ignored,)| -> RpcResult<()> { Err(fork_error()) });
-}
-
 impl Api {
     pub(crate) fn development(&self) -> RpcResult<&dyn DevelopmentBackend> {
         let missing = || RpcError::new(INTERNAL, "this chain is not for development");
@@ -294,7 +263,7 @@ impl Api {
     }
 
     /// Has the cluster carry out a command; this node has applied it when this returns.
-    async fn develop(&self, command: Command) -> RpcResult<Outcome> {
+    pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
         match self.development()?.carry_out(command).await {
             Ok(Outcome::Refused(reason)) => Err(RpcError::invalid_params(reason)),
             Ok(outcome) => Ok(outcome),
@@ -302,7 +271,7 @@ impl Api {
         }
     }
 
-    async fn set(&self, control: Control) -> RpcResult<()> {
+    pub(super) async fn set(&self, control: Control) -> RpcResult<()> {
         self.develop(Command::Set(control)).await.map(drop)
     }
 
@@ -321,6 +290,43 @@ impl Api {
         }
     }
 
+    /// `anvil_mine`: the interval also lies before the first block.
+    pub(super) async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
+        let blocks = blocks.map_or(1, u64::from);
+        let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
+        else {
+            return self.mine(blocks, None).await.map(drop);
+        };
+        let has_fixed_steps = self.store.development().controls.timestamp_interval.is_some();
+        if has_fixed_steps && self.spec().dialect().is_anvil() {
+            // There the fixed steps decide, and only the clock moves.
+            self.set(Control::IncreaseTime(interval.saturating_mul(blocks))).await?;
+            return self.mine(blocks, None).await.map(drop);
+        }
+        self.set(Control::IncreaseTime(interval)).await?;
+        self.mine(blocks, Some(interval)).await.map(drop)
+    }
+
+    /// Makes blocks by the clock. With 0 all mining stops, as on anvil: block time 0 alone would mean instant blocks.
+    pub(super) async fn mine_by_the_clock(&self, block_time_ms: u64) -> RpcResult<()> {
+        if block_time_ms == 0 {
+            self.set(Control::Automine(false)).await?;
+        }
+        self.set(Control::BlockTimeMs(block_time_ms)).await
+    }
+
+    /// Does work that counts blocks while none are made by the clock.
+    async fn without_intervals(&self, work: impl Future<Output = RpcResult<()>>) -> RpcResult<()> {
+        let block_time_ms = self.development()?.pace().block_time_ms;
+        if block_time_ms == 0 {
+            return work.await;
+        }
+        self.set(Control::BlockTimeMs(0)).await?;
+        let done = work.await;
+        self.set(Control::BlockTimeMs(block_time_ms)).await?;
+        done
+    }
+
     async fn mine_with(
         &self,
         MineOptions { timestamp, blocks }: MineOptions,
@@ -331,7 +337,7 @@ impl Api {
         self.mine(blocks.unwrap_or(1), None).await
     }
 
-    async fn drop_pooled(&self, command: Command) -> RpcResult<Vec<B256>> {
+    pub(super) async fn drop_pooled(&self, command: Command) -> RpcResult<Vec<B256>> {
         match self.develop(command).await? {
             Outcome::Dropped(hashes) => Ok(hashes),
             other => Err(outcome_error(&other)),
@@ -405,13 +411,15 @@ impl Param for ReorgOptions {
         }
         let mut options = Value::decode(index, json)?;
         let depth = Option::<Quantity>::decode(index, &options["depth"].to_string())?;
-        let transactions = options.get_mut("txBlockPairs").map(Value::take);
+        let transactions = ["txBlockPairs", "tx_block_pairs"]
+            .into_iter()
+            .find_map(|name| options.get_mut(name).map(Value::take));
         Ok(Self { depth: depth.map_or(1, u64::from), transactions })
     }
 }
 
 /// Goes back to block 0 by `command`, unless the argument asks for a fork.
-async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
+pub(super) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
     if asks_for_fork(&options) {
         return Err(fork_error());
     }
@@ -426,7 +434,7 @@ async fn reorganise(
 ) -> RpcResult<()> {
     let (depth, transactions) =
         (options.depth, options.transactions.or(transactions).unwrap_or(json!([])));
-    let pairs: Vec<(Value, u64)> = serde_json::from_value(transactions)
+    let pairs: Vec<(TransactionData, u64)> = serde_json::from_value(transactions)
         .map_err(|error| RpcError::invalid_argument(1, error))?;
     if let Some((_, block)) = pairs.iter().find(|(_, block)| *block >= depth) {
         let text = format!("block {block} is not among the {depth} new ones, counted from 0");
@@ -440,12 +448,14 @@ async fn reorganise(
         api.set(Control::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, at)| *at == block) {
-                let json = transaction.to_string();
-                if transaction.is_string() {
-                    api.submit(Param::decode(0, &json)?).await?;
-                } else {
-                    api.send(Param::decode(0, &json)?, true).await?;
-                }
+                match transaction.clone() {
+                    TransactionData::Raw(raw) => api.submit(raw).await?,
+                    TransactionData::JSON(request) => {
+                        let lacks_key =
+                            request.from.is_some_and(|from| api.wallet.signer(from).is_err());
+                        api.send(request, lacks_key).await?
+                    }
+                };
             }
             if !pairs.is_empty() {
                 api.mine(1, None).await?;
@@ -463,12 +473,30 @@ async fn reorganise(
     made
 }
 
-/// Milliseconds between blocks. anvil's clients name seconds, Hardhat's milliseconds, which are never so few.
+/// The time between blocks as anvil reads it. A range can only be Hardhat's, and is in milliseconds.
+pub(super) struct IntervalSeconds(u64);
+
+impl IntervalSeconds {
+    pub(super) fn as_ms(&self) -> u64 {
+        self.0
+    }
+}
+
+impl Param for IntervalSeconds {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Ok(Self(match json.starts_with('[') {
+            true => IntervalMs::decode(index, json)?.0,
+            false => Quantity::decode(index, json)?.0.min(u32::MAX.into()) * 1000,
+        }))
+    }
+}
+
+/// The time between blocks as Hardhat reads it. viem sends seconds by the same method, which are never more than a few.
 struct IntervalMs(u64);
 
 impl Param for IntervalMs {
     fn decode(index: usize, json: &str) -> RpcResult<Self> {
-        const SECONDS_MAX: u64 = 1000;
+        const SECONDS_MAX: u64 = 100;
         if json.starts_with('[') {
             // Hardhat chooses a time between the two.
             let longest = Vec::<Value>::decode(index, json)?.iter().filter_map(Value::as_u64).max();
@@ -483,9 +511,8 @@ impl Param for IntervalMs {
 
 /// Whether the argument of a reset names another chain to go on from.
 fn asks_for_fork(options: &Value) -> bool {
-    let forking = options.get("forking").unwrap_or(options);
-    let is_named = |name| forking.get(name).is_some_and(|value: &Value| !value.is_null());
-    is_named("jsonRpcUrl") || is_named("blockNumber")
+    let is_empty = options.as_object().is_none_or(|fields| fields.values().all(Value::is_null));
+    !is_empty && Forking::deserialize(options).map_or(true, |forking| forking != Forking::default())
 }
 
 fn fork_error() -> RpcError {
@@ -513,6 +540,7 @@ mod tests {
             (json!(1), 1000),
             (json!("0x5"), 5000),
             (json!(0), 0),
+            (json!(500), 500),
             (json!(2000), 2000),
             (json!([3000, 6000]), 6000),
         ];

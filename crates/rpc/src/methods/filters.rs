@@ -7,6 +7,7 @@ use crate::{
     context::{api::Api, convert, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        anvil,
         eth::logs::LogFilter,
         module::{Module, Run, raw_json},
     },
@@ -15,7 +16,7 @@ use alloy_primitives::{B128, B256, U128};
 use alloy_rpc_types_eth::{FilterBlockOption, Log};
 use arrivals::Arrivals;
 use blockraft_primitives::{
-    Transaction,
+    Dialect, Transaction,
     limits::{
         ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_LOGS_COUNT_MAX,
         RPC_RESPONSE_BYTES_MAX,
@@ -165,7 +166,10 @@ impl Filters {
         let mut progress = Progress { unwind_count, ..Progress::default() };
         if !matches!(kind, Kind::Pending { .. }) {
             // The chain so far counts as reported, so that blocks which replace its last ones are noticed.
-            progress.report(api, 0..=api.store.head_number(), &[])?;
+            let next = kind.first_block(api).unwrap_or(u64::MAX).min(api.store.head_number() + 1);
+            if let Some(last) = next.checked_sub(1) {
+                progress.report(api, 0..=last, &[])?;
+            }
         }
         let mut filters = self.installed.lock();
         // Under that lock: a sweep before the filter is inserted would drop its transactions.
@@ -202,7 +206,10 @@ impl Filters {
         let filter = self.filter(id)?;
         let filter = filter.lock();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-        raw_json(&api.logs(wanted, cancel)?)
+        match api.spec().dialect() {
+            Dialect::Geth => raw_json(&api.logs(wanted, cancel)?),
+            Dialect::Anvil(_) => raw_json(&anvil::logs(api, wanted, cancel)?),
+        }
     }
 
     /// Returns the changes since a filter's last poll.
@@ -257,6 +264,15 @@ struct ReportedBlock {
     number: u64,
     hash: B256,
     logs: Vec<Log>,
+}
+
+impl Kind {
+    /// Returns the block whose logs the first poll begins with, if that may be an earlier one: in anvil's dialect.
+    fn first_block(&self, api: &Api) -> Option<u64> {
+        let Self::Logs(wanted) = self else { return None };
+        let from = wanted.blocks().get_from_block()?.as_number()?;
+        api.spec().dialect().is_anvil().then(|| from.max(api.store.genesis().header.number))
+    }
 }
 
 impl Progress {

@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod admin;
+pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
 pub(crate) mod blockraft;
 pub(crate) mod development;

@@ -169,10 +169,12 @@ async fn notify_head(
             Ok(())
         }
         // The last one first.
-        (Some(filter), HeadChange::Removed(block)) => {
-            let removed: Vec<Log> = filter.matching_logs(block).collect();
-            for log in removed.into_iter().rev() {
-                notify_log(subscriber, &Log { removed: true, ..log }).await?;
+        (Some(filter), HeadChange::Removed(blocks)) => {
+            for block in blocks.iter().rev() {
+                let removed: Vec<Log> = filter.matching_logs(block).collect();
+                for log in removed.into_iter().rev() {
+                    notify_log(subscriber, &Log { removed: true, ..log }).await?;
+                }
             }
             Ok(())
         }

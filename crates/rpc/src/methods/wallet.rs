@@ -5,6 +5,7 @@ use crate::{
     context::{api::Api, wallet::signing_error, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
+        anvil,
         eth::{
             estimate::estimate_gas,
             submit::{receipt_within, sync_timeout_ms},
@@ -20,7 +21,7 @@ use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
 use blockraft_api::{Quantity, SubmitError};
-use blockraft_primitives::impersonated_signature;
+use blockraft_primitives::{Dialect, impersonated_signature};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -71,7 +72,7 @@ pub(crate) fn register(module: &mut Module) {
             api.wallet.sign_message(address, &message)
         },
     );
-    let names = ["eth_signTypedData", "eth_signTypedData_v4"];
+    let names = ["eth_signTypedData", "eth_signTypedData_v3", "eth_signTypedData_v4"];
     module.add(Run::Inline, names, |api, (address, data): (Address, FreeText<TypedData>)| {
         api.wallet.sign_typed_data(address, &data.0)
     });
@@ -97,6 +98,9 @@ impl Api {
     ) -> RpcResult<B256> {
         let turn = self.wallet.turn.lock().await;
         let tx = sign_transaction(self, request, unsigned).await?;
+        if self.spec().dialect().is_anvil() {
+            anvil::refuse_known(self, tx.tx_hash())?;
+        }
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
         // The next one takes its nonce from this member's pool.
         self.wait_for_pool(&submitted).await;
@@ -110,7 +114,7 @@ impl Api {
 }
 
 /// Signs what a client asks for; what it leaves open is chosen as a wallet would.
-async fn sign_transaction(
+pub(super) async fn sign_transaction(
     api: &Arc<Api>,
     mut request: TransactionRequest,
     unsigned: bool,
@@ -122,14 +126,19 @@ async fn sign_transaction(
                 request.from = request.from.or_else(|| signing.wallet.addresses().first().copied());
             }
             let from = request.from.unwrap_or_default();
-            let signer = match unsigned {
+            // Only an unsigned transaction may come without its blobs.
+            let lacks_blobs = request.blob_versioned_hashes.is_some() && request.sidecar.is_none();
+            let signer = match unsigned || lacks_blobs && signing.impersonates(&from) {
                 true => None,
                 false => match signing.wallet.signer(from) {
                     Err(_) if signing.impersonates(&from) => None,
                     signer => Some(signer?),
                 },
             };
-            let request = complete(&signing, request, cancel)?;
+            let request = match signing.spec().dialect() {
+                Dialect::Geth => complete(&signing, request, cancel)?,
+                Dialect::Anvil(options) => anvil::complete(&signing, request, options, cancel)?,
+            };
             let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
             let signature = match signer {
                 Some(signer) => {

@@ -18,7 +18,13 @@ use crate::{
     config::RpcConfig,
     context::{api::Api, connections::Connections},
     dispatch::{Dispatcher, MemberCalls},
-    methods::{self, engine, filters::Filters, module::Module},
+    methods::{
+        self,
+        anvil::{self, Blobs},
+        engine,
+        filters::Filters,
+        module::Module,
+    },
     pages::{
         drain::{Drain, Probes},
         ui::Ui,
@@ -26,7 +32,7 @@ use crate::{
 };
 use auth::TokenCheck;
 use blockraft_api::RpcContext;
-use blockraft_primitives::limits;
+use blockraft_primitives::{Dialect, limits};
 use filter::{BLOCK, HttpFilter, ROLE, TERM, admits};
 use freshness::{CONSISTENCY, MIN_BLOCK};
 use futures::future::OptionFuture;
@@ -81,7 +87,13 @@ impl RpcServer {
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
         let api = Arc::new(Api::new(&config, context));
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
-        let mut module = methods::register(api.clone(), &filters, config.testing);
+        let testing = config.testing || api.store.genesis().options.development;
+        let mut module = methods::register(api.clone(), &filters, testing);
+        let (mut blobs, mut bytes_min) = (None, 0);
+        if let Dialect::Anvil(options) = api.spec().dialect() {
+            module = anvil::over(&module, options, blobs.insert(Arc::new(Blobs::new(&api))));
+            bytes_min = limits::DEVELOPMENT_MESSAGE_BYTES_MAX;
+        }
         let public = PortServer::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
@@ -96,13 +108,16 @@ impl RpcServer {
             auth: None,
             tls,
             module: module.served(),
-            request_bytes_max: limits::RPC_REQUEST_BYTES_MAX,
-            response_bytes_max: limits::RPC_RESPONSE_BYTES_MAX,
+            request_bytes_max: limits::RPC_REQUEST_BYTES_MAX.max(bytes_min),
+            response_bytes_max: limits::RPC_RESPONSE_BYTES_MAX.max(bytes_min),
             connection_count_max: config.connection_count_max,
             holds_clients: config.holds_clients,
         });
         let public = public.await?;
         public.tasks.spawn(public.stop.close_after(filters.keep_swept()));
+        if let Some(blobs) = blobs {
+            public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
+        }
         let Some(config) = config.engine else {
             return Ok(RunningRpc { api, probes, public, engine: None });
         };

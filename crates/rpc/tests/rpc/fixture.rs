@@ -379,7 +379,7 @@ impl Node {
 
     /// Tells that a block was taken back.
     pub(crate) fn remove(&self, block: Arc<SealedBlock>) {
-        let _nobody_listens = self.heads.send(HeadChange::Removed(block));
+        let _nobody_listens = self.heads.send(HeadChange::Removed([block].into()));
     }
 
     /// Takes the last block back, as a consensus client does.

@@ -260,9 +260,9 @@ async fn a_reset_keeps_the_flags_and_the_clock_of_the_start() {
         node.ask(reset, json!([])).await;
     }
     node.ask("evm_setIntervalMining", json!([900])).await;
-    for (reset, interval) in [("anvil_reset", json!(900)), ("hardhat_reset", json!(null))] {
+    for reset in ["anvil_reset", "hardhat_reset"] {
         node.ask(reset, json!([])).await;
-        assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, interval, "{reset}");
+        assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, 900, "{reset}");
     }
     node.stop();
 }
@@ -298,7 +298,7 @@ async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
         info["environment"]["gasLimit"],
         info["transactionOrder"]
     ]);
-    assert_eq!(fields, json!([head["hash"], "0x100000", "fifo"]));
+    assert_eq!(fields, json!([head["hash"], "0x100000", "fees"]));
     node.ask("evm_snapshot", json!([])).await;
     let metadata = node.ask("hardhat_metadata", json!([])).await;
     let fields = json!([metadata["chainId"], metadata["latestBlockHash"], metadata["snapshots"]]);
@@ -307,17 +307,16 @@ async fn a_reorganisation_replaces_blocks_and_the_node_describes_its_head() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_highest_tip_goes_first_unless_the_order_is_fifo() {
-    // Sender and tip. The second one of the first sender cannot pass its first.
+async fn the_highest_fee_cap_goes_first_unless_the_order_is_fifo() {
+    // Sender and fee cap in gwei. The second one of the first sender cannot pass its first.
     let sent = [(0, 1), (0, 9), (1, 5), (2, 7), (3, 5)];
     for (flags, order) in [(&[][..], [3, 2, 4, 0, 1]), (&["--order", "fifo"], [0, 1, 2, 3, 4])] {
         let node = Anvil::start(&[&["--no-mining"], flags].concat());
         let accounts = node.ask("eth_accounts", json!([])).await;
         let mut hashes = Vec::new();
-        for (sender, tip) in sent {
-            let tip = format!("{tip:#x}");
-            let tx =
-                json!({ "from": accounts[sender], "to": STRANGER, "maxPriorityFeePerGas": tip });
+        for (sender, gwei) in sent {
+            let cap = format!("{:#x}", gwei * 1_000_000_000_u64);
+            let tx = json!({ "from": accounts[sender], "to": STRANGER, "maxFeePerGas": cap });
             hashes.push(node.ask("eth_sendTransaction", json!([tx])).await);
         }
         node.ask("evm_mine", json!([])).await;

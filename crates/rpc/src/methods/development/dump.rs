@@ -1,115 +1,143 @@
-//! The accounts, the height and the time of the chain in one piece, in anvil's format: JSON, compressed.
+//! `anvil_dumpState`: the accounts and blocks of the chain in one piece, in anvil's format: JSON, compressed.
 
+use super::saved_state::{SavedAccount, SavedBlock, SavedInfo, SavedOutcome, SavedTransaction};
 use crate::{
-    context::api::Api,
+    context::{api::Api, convert},
     error::{INTERNAL, RpcError, RpcResult},
-    methods::{
-        module::{Module, Run},
-        params::Ignored,
-    },
 };
-use alloy_consensus::Header;
-use alloy_primitives::{Address, B256, Bytes, U64, U256};
+use alloy_consensus::{Header, Transaction as _};
+use alloy_primitives::{Address, B256, Bytes, U64};
 use blockraft_primitives::{
-    Account, AccountEdit, Control,
-    limits::{
-        DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
-    },
+    Account, AccountChange, AccountDiff, AccountEdit, MemoryState, SealedBlock, StateError,
+    StateReader, limits::DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
 };
-use flate2::{Compression, read::GzDecoder, write::GzEncoder};
-use serde::{Deserialize, Serialize};
+use flate2::{Compression, write::GzEncoder};
+use serde::Serialize;
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeMap,
-    io::{Read, Write},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, io::Write};
 
-const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// A slot and its value, roughly.
-const SLOT_BYTES: usize = 64;
+/// How often the accounts are read while blocks keep coming: the last reading counts.
+const READ_COUNT_MAX: usize = 4;
 
-pub(super) fn register(module: &mut Module) {
-    module.add(Run::Scan, ["anvil_dumpState", "hardhat_dumpState"], |api, _: (Ignored,)| dump(api));
-    module.add_async(["anvil_loadState", "hardhat_loadState"], load);
-}
-
-async fn load(api: Arc<Api>, (state,): (Bytes,)) -> RpcResult<bool> {
-    let SavedState { block, accounts, best_block_number } = parse(&state)?;
-    if let Some(block) = block {
-        let number = best_block_number.unwrap_or(block.number);
-        advance(&api, SavedBlock { number, ..block }).await?;
-    }
-    let mut part = Vec::new();
-    let mut bytes = 0;
-    for edit in accounts.into_iter().map(edit_of) {
-        bytes += edit.code.as_ref().map_or(0, |code| code.len()) + SLOT_BYTES * edit.storage.len();
-        part.push(edit);
-        if bytes > DEVELOPMENT_EDIT_BYTES {
-            api.edit(std::mem::take(&mut part)).await?;
-            bytes = 0;
-        }
-    }
-    api.edit(part).await?;
-    Ok(true)
-}
-
-/// anvil's format, as it is written here.
 #[derive(Serialize)]
 struct Dump {
     block: Value,
-    accounts: BTreeMap<Address, DumpedAccount>,
+    accounts: BTreeMap<Address, SavedAccount<B256>>,
     best_block_number: u64,
-    /// The head without its transactions: anvil refuses a state that lacks it.
-    blocks: [Value; 1],
-    transactions: [(); 0],
+    /// The head at least: anvil refuses a state that lacks it.
+    blocks: Vec<SavedBlock>,
+    transactions: Vec<SavedOutcome>,
 }
 
-/// The part of anvil's format that is loaded.
-#[derive(Deserialize)]
-struct SavedState {
-    block: Option<SavedBlock>,
-    accounts: BTreeMap<Address, DumpedAccount>,
-    best_block_number: Option<U64>,
-}
-
-#[derive(Deserialize)]
-struct SavedBlock {
-    number: U64,
-    /// Seconds since 1970.
-    timestamp: U64,
-}
-
-#[derive(Serialize, Deserialize)]
-struct DumpedAccount {
-    nonce: u64,
-    balance: U256,
-    code: Bytes,
-    storage: BTreeMap<B256, B256>,
-}
-
-fn dump(api: &Api) -> RpcResult<Bytes> {
-    let state = api.store.dump()?;
-    let account = |(address, account): (Address, Account)| {
-        let slots = state.storage.get(&address).into_iter().flatten();
-        let storage = slots.map(|(slot, value)| ((*slot).into(), (*value).into())).collect();
-        let code = state.codes.get(&account.code_hash).cloned().unwrap_or_default();
-        let (nonce, balance) = (account.nonce, account.balance);
-        (address, DumpedAccount { nonce, balance, code, storage })
-    };
-    let accounts = state.accounts.iter().map(|(a, b)| account((*a, *b))).collect();
-    let head = api.store.head().into_inner();
-    let dump = Dump {
-        block: block_environment(api, &head),
-        accounts,
-        best_block_number: head.number,
-        blocks: [json!({ "header": head, "transactions": [], "ommers": [] })],
-        transactions: [],
-    };
+pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
+    let dump = api.store.read_stable(|| read(api))?;
     let json = serde_json::to_vec(&dump).map_err(|error| internal_error(&error))?;
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
     compressed.write_all(&json).map_err(|error| internal_error(&error))?;
     Ok(compressed.finish().map_err(|error| internal_error(&error))?.into())
+}
+
+fn read(api: &Api) -> RpcResult<Dump> {
+    let (head, state) = head_and_state(api)?;
+    let account = |(address, account): (&Address, &Account)| {
+        let slots = state.storage.get(address).into_iter().flatten();
+        let storage = slots.map(|(slot, value)| ((*slot).into(), (*value).into())).collect();
+        let code = state.codes.get(&account.code_hash).cloned().unwrap_or_default();
+        (*address, SavedAccount { nonce: account.nonce, balance: account.balance, code, storage })
+    };
+    let mut dump = Dump {
+        block: block_environment(api, &head),
+        accounts: state.accounts.iter().map(account).collect(),
+        best_block_number: head.number,
+        blocks: Vec::new(),
+        transactions: Vec::new(),
+    };
+    // The chain of `dev` may be long, and is kept in its data directory.
+    let genesis = api.store.genesis().header.number;
+    let first = if api.spec().dialect().is_anvil() { genesis } else { head.number };
+    for number in first..=head.number {
+        let block = api.store.block(number)?.ok_or_else(RpcError::header_not_found)?;
+        let is_recent = head.number - number < DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX;
+        if is_recent || number == first || !block.transactions.is_empty() {
+            dump.blocks.push(saved_block(api, &block)?);
+            dump.transactions.extend((0..block.transactions.len()).map(|at| outcome(&block, at)));
+        }
+    }
+    Ok(dump)
+}
+
+fn head_and_state(api: &Api) -> RpcResult<(Header, MemoryState)> {
+    for _ in 1..READ_COUNT_MAX {
+        let (head, state) = (api.store.head(), api.store.dump()?);
+        if api.store.head_number() == head.number {
+            return Ok((head.into_inner(), state));
+        }
+    }
+    Ok((api.store.head().into_inner(), api.store.dump()?))
+}
+
+fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
+    let transactions = block.transactions.iter().map(|tx| SavedTransaction::WithSender {
+        transaction: tx.inner().clone(),
+        // With a sender here, anvil would give the transaction another hash.
+        impersonated_sender: None,
+    });
+    Ok(SavedBlock {
+        header: block.header.inner().clone(),
+        transactions: transactions.collect(),
+        ommers: Vec::new(),
+        withdrawals: block.withdrawals.clone(),
+        changes: changes(api, block.number())?,
+    })
+}
+
+/// Returns the values that a block gave to all that it changed; none if its parent's state is not kept.
+fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
+    let before = match api.store.reverse_diff(number) {
+        Err(StateError::Pruned { .. }) => return Ok(Vec::new()),
+        before => before?,
+    };
+    let view = api.store.view_with(number, None)?;
+    let edit = |AccountDiff { address, change, storage, .. }: AccountDiff| {
+        let now = view.account(address)?.unwrap_or_default();
+        let has_new_code = match change {
+            AccountChange::Set(before) => before.code_hash != now.code_hash,
+            AccountChange::Deleted => now.has_code(),
+            AccountChange::Unchanged => false,
+        };
+        let code = || if now.has_code() { view.code(now.code_hash) } else { Ok(Bytes::new()) };
+        let slots = storage.iter().map(|old| Ok((old.slot, view.storage(address, old.slot)?)));
+        Ok(AccountEdit {
+            address,
+            nonce: Some(now.nonce),
+            balance: Some(now.balance),
+            code: has_new_code.then(code).transpose()?,
+            storage: slots.collect::<Result<_, StateError>>()?,
+            ..AccountEdit::default()
+        })
+    };
+    before.accounts.into_iter().map(edit).collect()
+}
+
+fn outcome(block: &SealedBlock, index: usize) -> SavedOutcome {
+    let (tx, receipt) = (&block.transactions[index], &block.receipts[index]);
+    let derived = [
+        ("transaction_hash", json!(tx.tx_hash())),
+        ("to", json!(tx.to())),
+        ("contract_address", json!(tx.is_create().then(|| tx.signer().create(tx.nonce())))),
+        ("traces", json!([])),
+        ("exit", json!(if receipt.status.coerce_status() { "Stop" } else { "Revert" })),
+        ("out", Value::Null),
+        ("nonce", json!(tx.nonce())),
+        ("gas_used", json!(block.gas_used_by(index))),
+    ];
+    let derived = derived.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    SavedOutcome {
+        info: SavedInfo { transaction_index: index, from: tx.signer(), derived },
+        receipt: convert::consensus_receipt(block, index),
+        block_hash: block.hash(),
+        block_number: block.number(),
+    }
 }
 
 /// A header as revm's `BlockEnv`, which anvil saves.
@@ -130,71 +158,6 @@ fn block_environment(api: &Api, header: &Header) -> Value {
         "blob_excess_gas_and_price": blobs,
         "slot_num": header.slot_number.unwrap_or(0),
     })
-}
-
-/// Brings the chain to the height and the time of a saved block, by empty blocks. Neither goes back.
-async fn advance(api: &Api, saved: SavedBlock) -> RpcResult<()> {
-    let (number, timestamp) = (saved.number.to::<u64>(), saved.timestamp.to::<u64>());
-    let missing = || number.saturating_sub(api.store.head_number());
-    let is_later = timestamp > api.chain_seconds()?.max(api.store.head().timestamp);
-    if is_later {
-        api.set(Control::Time(timestamp)).await?;
-    }
-    if missing() > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
-        tracing::warn!(
-            number,
-            "the state is loaded without its height: too many blocks are missing"
-        );
-        return Ok(());
-    }
-    if missing() == 0 {
-        return Ok(());
-    }
-    // With a block time, each of these blocks would be a second later than its parent.
-    let block_time_ms = api.development()?.pace().block_time_ms;
-    if block_time_ms > 0 {
-        api.set(Control::BlockTimeMs(0)).await?;
-    }
-    let mined = async {
-        if is_later {
-            api.set(Control::NextTimestamp(timestamp.max(api.store.head().timestamp))).await?;
-        }
-        api.mine(missing(), Some(0)).await.map(drop)
-    };
-    let mined = mined.await;
-    if block_time_ms > 0 {
-        api.set(Control::BlockTimeMs(block_time_ms)).await?;
-    }
-    mined
-}
-
-fn parse(dump: &Bytes) -> RpcResult<SavedState> {
-    let invalid = |error: &dyn std::fmt::Display| RpcError::invalid_argument(0, error);
-    let mut json = Vec::new();
-    let json = match dump.starts_with(&GZIP) {
-        true => {
-            let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_DUMP_BYTES_MAX + 1);
-            limited.read_to_end(&mut json).map_err(|error| invalid(&error))?;
-            if json.len() as u64 > DEVELOPMENT_DUMP_BYTES_MAX {
-                let text = format!("the state takes more than {DEVELOPMENT_DUMP_BYTES_MAX} bytes");
-                return Err(invalid(&text));
-            }
-            &json[..]
-        }
-        false => &dump[..],
-    };
-    serde_json::from_slice(json).map_err(|error| invalid(&error))
-}
-
-fn edit_of((address, account): (Address, DumpedAccount)) -> AccountEdit {
-    AccountEdit {
-        address,
-        nonce: Some(account.nonce),
-        balance: Some(account.balance),
-        earned: U256::ZERO,
-        code: Some(account.code),
-        storage: account.storage.into_iter().map(|(s, v)| (s.into(), v.into())).collect(),
-    }
 }
 
 fn internal_error(error: &dyn std::fmt::Display) -> RpcError {

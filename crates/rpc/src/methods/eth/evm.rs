@@ -21,7 +21,10 @@ use alloy_rpc_types_eth::{
     state::{AccountOverride, StateOverride},
 };
 use blockraft_execution::{DatabaseError, StateDatabase, evm_env};
-use blockraft_primitives::limits::RPC_GAS_CAP;
+use blockraft_primitives::{
+    Dialect,
+    limits::{DEVELOPMENT_CALL_GAS_MAX, RPC_GAS_CAP},
+};
 use blockraft_storage::StateView;
 use revm::{
     Inspector,
@@ -47,6 +50,8 @@ pub(crate) struct Simulation<'a> {
     pub(crate) env: EvmEnv,
     /// Accounts that are not as they were; with where to a precompile goes that was there.
     pub(crate) overridden: Vec<(Address, Option<Address>)>,
+    /// In anvil's, a call has the gas that it asks for, or that of its block, and sees the base fee at any price.
+    dialect: Dialect,
     cancel: &'a CancelToken,
 }
 
@@ -72,6 +77,8 @@ impl<'a> Simulation<'a> {
             false => evm_env(&api.spec(), &at.header),
         };
         let mut simulation = Self::new(at.view, env, cancel);
+        simulation.dialect = api.spec().dialect();
+        simulation.env.cfg_env.disable_base_fee = simulation.dialect.is_anvil();
         simulation.relax_checks();
         simulation.override_block(block_overrides);
         simulation.override_state(state_overrides.unwrap_or_default())?;
@@ -81,7 +88,7 @@ impl<'a> Simulation<'a> {
     /// A state as it is, in an environment.
     pub(crate) fn new(view: StateView, env: EvmEnv, cancel: &'a CancelToken) -> Self {
         let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
-        Self { state, env, overridden: Vec::new(), cancel }
+        Self { state, env, overridden: Vec::new(), dialect: Dialect::Geth, cancel }
     }
 
     /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
@@ -97,6 +104,9 @@ impl<'a> Simulation<'a> {
 
     /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
+        if self.dialect.is_anvil() {
+            return DEVELOPMENT_CALL_GAS_MAX;
+        }
         match self.env.cfg_env.spec >= SpecId::AMSTERDAM {
             true => self.env.block_env.gas_limit.max(RPC_GAS_CAP),
             false => RPC_GAS_CAP,
@@ -134,7 +144,8 @@ impl<'a> Simulation<'a> {
     /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
     /// nothing and sees a base fee of zero, as in geth.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
-        let gas = request.gas.unwrap_or(u64::MAX).min(self.gas_cap());
+        let default = if self.dialect.is_anvil() { self.env.block_env.gas_limit } else { u64::MAX };
+        let gas = request.gas.unwrap_or(default).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);
@@ -144,7 +155,7 @@ impl<'a> Simulation<'a> {
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(error.to_string()))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
-        if tx.gas_price == 0 {
+        if tx.gas_price == 0 && self.dialect.is_geth() {
             self.env.block_env.basefee = 0;
         }
         Ok(tx)

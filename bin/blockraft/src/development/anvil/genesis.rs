@@ -1,0 +1,231 @@
+//! Block 0 of `blockraft anvil`, from its flags and the file of `--init`.
+
+use crate::{
+    accounts::DevAccount,
+    cli::{AnvilArgs, ChainArgs, History},
+    commands::init,
+};
+use alloy_genesis::{ChainConfig, Genesis};
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{Address, U256, address};
+use anyhow::Context;
+use blockraft_primitives::{
+    AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, decode_text, fork_keys,
+};
+use serde_json::value::{RawValue, to_raw_value};
+use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
+
+/// anvil's defaults where they are not those of `dev`.
+const CHAIN_ID: u64 = 31337;
+const GAS_LIMIT: u64 = 30_000_000;
+/// Gas of a block with `--disable-block-gas-limit`: the largest integer that is exact in JavaScript.
+const GAS_LIMIT_DISABLED: u64 = (1 << 53) - 1;
+const CREATE2_DEPLOYER: Address = address!("4e59b44847b379578588920ca78fbf26c0b4956c");
+
+/// A JSON object whose values keep their text: a balance may be too long for a number of `serde_json`.
+type Object = BTreeMap<String, Box<RawValue>>;
+
+/// Returns the genesis. `saved_timestamp` is the time of block 0 in a saved state: with the same block 0,
+/// the saved blocks keep their hashes.
+pub(super) fn build(
+    args: &AnvilArgs,
+    accounts: &[DevAccount],
+    saved_timestamp: Option<u64>,
+) -> anyhow::Result<ClusterGenesis> {
+    let mut built_in = built_in(args)?;
+    // Its funded accounts are those of `dev`.
+    built_in.alloc.retain(|_, account| account.code.is_some());
+    if args.disable_default_create2_deployer {
+        built_in.alloc.remove(&CREATE2_DEPLOYER);
+    }
+    for account in accounts {
+        built_in.alloc.entry(account.address).or_default().balance = args.balance;
+    }
+    let mut genesis = match &args.init {
+        Some(path) => read(path, built_in).with_context(|| path.display().to_string())?,
+        None => Genesis { timestamp: unix_seconds(), ..built_in },
+    };
+    for (address, balance) in &args.fund_accounts {
+        genesis.alloc.entry(*address).or_default().balance = *balance;
+    }
+    genesis.timestamp = args.timestamp.or(saved_timestamp).unwrap_or(genesis.timestamp);
+    genesis.number = args.number.or(genesis.number);
+    genesis.config.chain_id = args.chain_id.unwrap_or(genesis.config.chain_id);
+    genesis.base_fee_per_gas =
+        args.block_base_fee_per_gas.map(u128::from).or(genesis.base_fee_per_gas);
+    let gas_limit =
+        args.gas_limit.or_else(|| args.disable_block_gas_limit.then_some(GAS_LIMIT_DISABLED));
+    genesis.gas_limit = gas_limit.unwrap_or(genesis.gas_limit);
+    if let Some(newest) = args.hardfork.0 {
+        set_forks(&mut genesis.config, newest);
+    }
+    let extra = &mut genesis.config.extra_fields;
+    let own: ClusterOptions = extra.get_deserialized("blockraft").transpose()?.unwrap_or_default();
+    let options = ClusterOptions { gas_limit: gas_limit.or(own.gas_limit), ..options(args, own) };
+    extra.insert_value("blockraft".to_owned(), options)?;
+    Ok(ClusterGenesis::new(genesis)?)
+}
+
+/// The genesis of `dev` with anvil's chain id and gas limit.
+fn built_in(args: &AnvilArgs) -> anyhow::Result<Genesis> {
+    let chain = ChainArgs {
+        genesis: None,
+        hardfork: None,
+        chain_id: Some(CHAIN_ID),
+        balance: None,
+        accounts: 0,
+        mnemonic: args.mnemonic.clone(),
+        block_time: None,
+        gas_limit: None,
+        datadir: None,
+        history: History::Full,
+    };
+    let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
+    Ok(Genesis { gas_limit: GAS_LIMIT, ..genesis })
+}
+
+/// The flags over the options of a genesis file.
+fn options(args: &AnvilArgs, own: ClusterOptions) -> ClusterOptions {
+    let interval_ms = args.block_time.map_or(0, |time| time.0);
+    let code_size_limit =
+        args.code_size_limit.or_else(|| args.disable_code_size_limit.then_some(u32::MAX));
+    ClusterOptions {
+        development: true,
+        dialect: Dialect::Anvil(AnvilOptions {
+            slots_in_an_epoch: args.slots_in_an_epoch,
+            gas_price: args.gas_price,
+            price_has_tip: !args.disable_min_priority_fee,
+        }),
+        block_time_ms: if args.mixed_mining { 0 } else { interval_ms },
+        empty_block_time_ms: if args.mixed_mining { interval_ms } else { own.empty_block_time_ms },
+        tx_gas_cap: args.enable_tx_gas_limit,
+        code_size_limit: code_size_limit.map(u64::from).or(own.code_size_limit),
+        // A small state is written sooner in one piece.
+        shards: 1,
+        ..own
+    }
+}
+
+/// Reads the file of `--init` over the built-in genesis. As on anvil, no key is required,
+/// and the rules are the newest: the file's forks count only if they reach these.
+fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
+    let bytes = fs::read(path).context("cannot read the genesis file")?;
+    let mut file: Object =
+        serde_json::from_str(&decode_text(&bytes)?).context("invalid genesis file")?;
+    let config = take(&mut file, "config").map(|raw| serde_json::from_str(raw.get()));
+    let mut config: Object =
+        config.transpose().context("invalid genesis file: `config`")?.unwrap_or_default();
+    if !has(&config, "osakaTime") {
+        let rules: Object = serde_json::from_str(&serde_json::to_string(&built_in.config)?)?;
+        let rules = rules.into_iter().filter(|(key, _)| key != "chainId" && key != "blockraft");
+        fork_keys().for_each(|key| drop(take(&mut config, key)));
+        for (key, value) in rules {
+            take(&mut config, &key);
+            config.insert(key, value);
+        }
+    }
+    insert_default(&mut config, "chainId", CHAIN_ID)?;
+    insert_default(&mut file, "gasLimit", GAS_LIMIT)?;
+    file.insert("config".to_owned(), to_raw_value(&config)?);
+    let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
+    for (address, account) in built_in.alloc {
+        genesis.alloc.entry(address).or_insert(account);
+    }
+    Ok(genesis)
+}
+
+/// Removes a key, in any letter case.
+fn take(object: &mut Object, key: &str) -> Option<Box<RawValue>> {
+    let found = object.keys().find(|found| found.eq_ignore_ascii_case(key))?.clone();
+    object.remove(&found)
+}
+
+fn has(object: &Object, key: &str) -> bool {
+    object.iter().any(|(found, value)| found.eq_ignore_ascii_case(key) && value.get() != "null")
+}
+
+fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Result<()> {
+    if !has(object, key) {
+        take(object, key);
+        object.insert(key.to_owned(), to_raw_value(&value)?);
+    }
+    Ok(())
+}
+
+/// Activates the forks up to `newest` from block 0, and no later one. Those that change only the number of blobs count as Osaka.
+fn set_forks(config: &mut ChainConfig, newest: EthereumHardfork) {
+    use EthereumHardfork as F;
+    let start = |fork| (fork <= newest).then_some(0);
+    let is_merged = F::Paris <= newest;
+    *config = ChainConfig {
+        homestead_block: start(F::Homestead),
+        eip150_block: start(F::Tangerine),
+        eip155_block: start(F::SpuriousDragon),
+        eip158_block: start(F::SpuriousDragon),
+        byzantium_block: start(F::Byzantium),
+        constantinople_block: start(F::Constantinople),
+        petersburg_block: start(F::Petersburg),
+        istanbul_block: start(F::Istanbul),
+        muir_glacier_block: start(F::MuirGlacier),
+        berlin_block: start(F::Berlin),
+        london_block: start(F::London),
+        arrow_glacier_block: start(F::ArrowGlacier),
+        gray_glacier_block: start(F::GrayGlacier),
+        merge_netsplit_block: start(F::Paris),
+        terminal_total_difficulty: is_merged.then_some(U256::ZERO),
+        terminal_total_difficulty_passed: is_merged,
+        shanghai_time: start(F::Shanghai),
+        cancun_time: start(F::Cancun),
+        prague_time: start(F::Prague),
+        osaka_time: start(F::Osaka),
+        amsterdam_time: start(F::Amsterdam),
+        chain_id: config.chain_id,
+        blob_schedule: std::mem::take(&mut config.blob_schedule),
+        deposit_contract_address: config.deposit_contract_address,
+        extra_fields: std::mem::take(&mut config.extra_fields),
+        ..ChainConfig::default()
+    };
+}
+
+#[expect(clippy::disallowed_methods, reason = "a chain for tests begins now")]
+fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{Cli, Command};
+    use clap::Parser;
+
+    fn genesis_of(file: &str, flags: &[&str]) -> ClusterGenesis {
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        fs::write(&path, file).unwrap();
+        let command = ["blockraft", "anvil", "--init", path.to_str().unwrap()];
+        let Command::Anvil(args) = Cli::parse_from([&command[..], flags].concat()).command else {
+            panic!("another command");
+        };
+        build(&args, &[], None).unwrap()
+    }
+
+    #[test]
+    fn a_genesis_file_has_the_newest_rules_and_the_usual_contracts() {
+        use EthereumHardfork as F;
+        let amsterdam = include_str!("../../../../../genesis/dev.json")
+            .replace(r#""osakaTime": 0"#, r#""osakaTime": 0, "amsterdamTime": 0"#);
+        let rows: [(&str, &[&str], _); 6] = [
+            ("\u{feff}{}", &[], (F::Osaka, CHAIN_ID)),
+            (r#"{"config": {"chainId": 5}}"#, &[], (F::Osaka, 5)),
+            (r#"{"Config": {"ShanghaiTime": 9}}"#, &["--chain", "7"], (F::Osaka, 7)),
+            (r#"{"config": {}}"#, &["--hardfork", "cancun"], (F::Cancun, CHAIN_ID)),
+            ("{}", &["--hardfork", "berlin"], (F::Berlin, CHAIN_ID)),
+            (&amsterdam, &[], (F::Amsterdam, 1337)),
+        ];
+        for (file, flags, expected) in rows {
+            let genesis = genesis_of(file, flags);
+            let got = (genesis.spec.fork_of(&genesis.header), genesis.spec.chain_id);
+            assert_eq!(got, expected, "{flags:?}");
+            assert!(genesis.accounts.get(CREATE2_DEPLOYER).is_some());
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Further ways to the RPC port: the other addresses of `--host`, and the Unix socket of `--ipc`.
+
+use anyhow::Context;
+use blockraft_primitives::limits::DEVELOPMENT_MESSAGE_BYTES_MAX;
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use serde_json::value::RawValue;
+use soketto::handshake::{Client, ServerResponse};
+use std::{
+    convert::Infallible,
+    fs, io,
+    net::{IpAddr, SocketAddr},
+    os::unix::fs::FileTypeExt,
+    path::Path,
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+};
+use tokio_util::compat::TokioAsyncReadCompatExt;
+
+/// Pause after a connection could not be accepted, as when files have run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves a listener for as long as it is polled.
+pub(super) type Relay = BoxFuture<'static, Infallible>;
+
+/// Listens at another address, and passes its connections to the RPC port.
+pub(super) async fn tcp(host: IpAddr, port: SocketAddr) -> anyhow::Result<Relay> {
+    let address = SocketAddr::new(host, port.port());
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("cannot listen at {address}"))?;
+    let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
+    Ok(Box::pin(serve(accepted, move |(mut client, _): (TcpStream, _)| async move {
+        client.set_nodelay(true)?;
+        tokio::io::copy_bidirectional(&mut client, &mut connect(port).await?).await?;
+        Ok(())
+    })))
+}
+
+/// Listens at a Unix socket, and passes the messages of each connection through a WebSocket of the RPC port.
+pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
+    let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+        // A killed process left it. If it stays, binding says so.
+        let _ = fs::remove_file(path);
+    }
+    let listener = UnixListener::bind(path);
+    let listener = listener.with_context(|| format!("cannot listen at {}", path.display()))?;
+    let accepted = futures::stream::poll_fn(move |cx| listener.poll_accept(cx).map(Some));
+    Ok(Box::pin(serve(accepted, move |(client, _)| pass_messages(client, port))))
+}
+
+async fn serve<C, F: Future<Output = anyhow::Result<()>>>(
+    mut accepted: impl futures::Stream<Item = io::Result<C>> + Unpin,
+    pass: impl Fn(C) -> F,
+) -> Infallible {
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some(client) = accepted.next() => match client {
+                Ok(client) => connections.push(pass(client)),
+                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            },
+            Some(ended) = connections.next() => if let Err(error) = ended {
+                tracing::debug!(%error, "a relayed connection ended");
+            },
+        }
+    }
+}
+
+async fn connect(port: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(port).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Requests are JSON values one after another; each response is a line.
+async fn pass_messages(client: UnixStream, port: SocketAddr) -> anyhow::Result<()> {
+    let mut handshake = Client::new(connect(port).await?.compat(), "localhost", "/");
+    let response = handshake.handshake().await?;
+    anyhow::ensure!(matches!(response, ServerResponse::Accepted { .. }), "no WebSocket");
+    let (mut sender, mut receiver) = handshake.into_builder().finish();
+    let (mut input, mut output) = client.into_split();
+    let requests = async {
+        let mut buffer = Vec::new();
+        while input.read_buf(&mut buffer).await? > 0 {
+            anyhow::ensure!(buffer.len() <= DEVELOPMENT_MESSAGE_BYTES_MAX as usize, "too long");
+            if !matches!(buffer.trim_ascii_end().last(), Some(b'}' | b']')) {
+                continue;
+            }
+            for request in take_values(&mut buffer)? {
+                sender.send_text(request.get()).await?;
+            }
+            sender.flush().await?;
+        }
+        // A client that has closed its half still waits for responses.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        anyhow::Ok(())
+    };
+    let responses = async {
+        let mut message = Vec::new();
+        while receiver.receive_data(&mut message).await.is_ok() {
+            message.push(b'\n');
+            output.write_all(&message).await?;
+            message.clear();
+        }
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        ended = requests => ended,
+        ended = responses => ended,
+    }
+}
+
+/// Removes the complete JSON values from the front of a buffer.
+fn take_values(buffer: &mut Vec<u8>) -> serde_json::Result<Vec<Box<RawValue>>> {
+    let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter();
+    let is_complete = |value: &serde_json::Result<_>| !value.as_ref().is_err_and(|e| e.is_eof());
+    let values = stream.by_ref().take_while(is_complete).collect();
+    let taken = stream.byte_offset();
+    buffer.drain(..taken);
+    values
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_split_where_their_values_end() {
+        let mut buffer = b"{\"a\":\"}\"}\n[1] {\"b\":{}".to_vec();
+        let values = take_values(&mut buffer).unwrap();
+        assert_eq!(values.iter().map(|v| v.get()).collect::<Vec<_>>(), [r#"{"a":"}"}"#, "[1]"]);
+        assert_eq!(buffer.trim_ascii(), br#"{"b":{}"#);
+        assert!(take_values(&mut b"}".to_vec()).is_err());
+    }
+}

@@ -1,0 +1,132 @@
+//! How anvil completes, signs and takes transactions.
+
+use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
+use crate::{
+    context::{api::Api, convert, wallet::signing_error, workers::CancelToken},
+    error::{RpcError, RpcResult},
+    methods::{
+        eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
+        module::{Module, Run},
+        wallet::sign_transaction,
+    },
+};
+use alloy_consensus::{TxEnvelope, TxType, transaction::Recovered};
+use alloy_eips::eip2718::Encodable2718;
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
+use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_api::Quantity;
+use blockraft_primitives::{AnvilOptions, Dialect, limits::RPC_SYNC_TIMEOUT_MAX_MS};
+use blockraft_protocol::hash_of;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
+    module.add_async("eth_signTransaction", |api, (request,): (TransactionRequest,)| async move {
+        Ok(Bytes::from(sign_transaction(&api, request, false).await?.encoded_2718()))
+    });
+    module.add_async(SEND_RAW, |api, (raw,): (Bytes,)| async move { send_raw(&api, raw).await });
+    module.add_async(SEND_RAW_SYNC, |api, (raw, wait): (Bytes, Option<Quantity>)| async move {
+        receipt_within(&api, send_raw(&api, raw).await?, wait_ms(wait)).await
+    });
+    module.add_async(
+        "eth_sendTransactionSync",
+        |api, (request, wait): (TransactionRequest, Option<Quantity>)| async move {
+            receipt_within(&api, api.send(request, false).await?, wait_ms(wait)).await
+        },
+    );
+}
+
+/// Returns how long a receipt is waited for: 30 s, unless the client names less.
+fn wait_ms(asked: Option<Quantity>) -> u64 {
+    let asked_ms = asked.map(u64::from).filter(|ms| *ms > 0);
+    asked_ms.unwrap_or(u64::MAX).min(RPC_SYNC_TIMEOUT_MAX_MS)
+}
+
+async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
+    if raw.is_empty() {
+        return Err(RpcError::invalid_params("Empty transaction data"));
+    }
+    refuse_known(api, &hash_of(&raw))?;
+    Ok(api.submit(raw).await?)
+}
+
+/// Fails for a transaction that was sent before. A cluster answers that with the hash, but tests of replays expect an error.
+pub(crate) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
+    if api.pool.read().by_hash(hash).is_some() {
+        return Err(RpcError::server("already known"));
+    }
+    match api.store.transaction(hash)? {
+        Some(_) => Err(RpcError::server("nonce too low")),
+        None => Ok(()),
+    }
+}
+
+fn fill_transaction(
+    api: &Api,
+    (mut request,): (TransactionRequest,),
+    cancel: &CancelToken,
+) -> RpcResult<Value> {
+    let Dialect::Anvil(options) = api.spec().dialect() else { unreachable!("a method of anvil's") };
+    if request.gas.is_none() {
+        request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
+    }
+    let from = request.from.or_else(|| api.accounts().first().copied());
+    let from = from.ok_or_else(|| RpcError::server("unknown account"))?;
+    let request =
+        complete(api, TransactionRequest { from: Some(from), ..request }, options, cancel)?;
+    let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
+    let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
+    let raw = Bytes::from(tx.encoded_2718());
+    let tx = convert::pending_transaction(&Arc::new(Recovered::new_unchecked(tx, from)));
+    Ok(json!({ "raw": raw, "tx": tx }))
+}
+
+/// Fills a request with anvil's defaults. One that cannot be estimated gets the gas of a block, and fails in that block.
+pub(crate) fn complete(
+    api: &Api,
+    mut request: TransactionRequest,
+    options: AnvilOptions,
+    cancel: &CancelToken,
+) -> RpcResult<TransactionRequest> {
+    let (spec, next) = (api.spec(), api.next_header());
+    request.to.get_or_insert(TxKind::Create);
+    request.populate_blob_hashes();
+    if request.gas.is_none() {
+        let estimate = estimate_gas(api, (request.clone(), None, None, None), cancel);
+        let cap = match spec.exemptions().any_gas_limit
+            || !spec.is_osaka_active_at_timestamp(next.timestamp)
+        {
+            true => u64::MAX,
+            false => alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA,
+        };
+        request.gas = Some(estimate.map_or_else(|_| next.gas_limit.min(cap), |gas| gas.to()));
+    }
+    if spec.is_spurious_dragon_active_at_block(next.number) {
+        request.chain_id.get_or_insert(spec.chain_id);
+    }
+    if request.nonce.is_none() {
+        request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
+    }
+    let price = gas_price(api, options)?;
+    let names_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
+    if !names_fees
+        && (next.base_fee_per_gas.is_none() || matches!(request.transaction_type, Some(0 | 1)))
+    {
+        request.gas_price.get_or_insert(price);
+    }
+    if !matches!(request.preferred_type(), TxType::Legacy | TxType::Eip2930) {
+        // The defaults give way to the value that the request names, where anvil would refuse the pair.
+        let tip = request.max_priority_fee_per_gas;
+        let with_tip = |tip: u128| tip.saturating_add(next.base_fee_per_gas.unwrap_or(0).into());
+        let default = tip.filter(|tip| *tip > price).map_or(price, with_tip);
+        let fee_cap = *request.max_fee_per_gas.get_or_insert(default);
+        request.max_priority_fee_per_gas.get_or_insert_with(|| TIP_DEFAULT.min(fee_cap));
+    }
+    if request.preferred_type() == TxType::Eip4844 {
+        let fee = spec.blob_params(next.timestamp).and_then(|params| next.blob_fee(params));
+        request.max_fee_per_blob_gas.get_or_insert_with(|| fee.unwrap_or(1));
+    }
+    Ok(request)
+}

@@ -1,0 +1,82 @@
+//! The test methods that describe the node, and those that change nothing here.
+
+use super::fork_error;
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+    methods::{
+        anvil,
+        module::{Module, Run},
+        params::Ignored,
+    },
+};
+use alloy_primitives::{U256, keccak256};
+use alloy_rpc_types_anvil::{Metadata, NodeEnvironment, NodeForkConfig, NodeInfo};
+use blockraft_api::Quantity;
+use blockraft_primitives::Dialect;
+
+pub(super) fn register(module: &mut Module) {
+    module.add(Run::Read, "anvil_nodeInfo", |api, ()| node_info(api));
+    module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], |api, ()| metadata(api));
+    // The node's log is its operator's.
+    let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
+    module.add(Run::Inline, names, |_, _: (bool,)| Ok(()));
+    for name in ["anvil_setMinGasPrice", "hardhat_setMinGasPrice"] {
+        module.add(Run::Inline, name, move |_, _: (Ignored,)| -> RpcResult<()> {
+            let text = format!("{name} is not supported when EIP-1559 is active");
+            Err(RpcError::invalid_params(text))
+        });
+    }
+    let names = ["anvil_setChainId", "hardhat_setChainId"];
+    module.add(Run::Inline, names, |api, (Quantity(id),): (Quantity,)| {
+        let text = "the chain id is part of the genesis: start the node with --chain-id";
+        if id == api.spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
+    });
+    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
+    module.add(Run::Inline, names, |_, _: (Ignored,)| -> RpcResult<()> { Err(fork_error()) });
+}
+
+fn node_info(api: &Api) -> RpcResult<NodeInfo> {
+    let (head, spec) = (api.store.head(), api.spec());
+    let base_fee = api.next_base_fee().unwrap_or(0).into();
+    let gas_price = match spec.dialect() {
+        Dialect::Geth => base_fee + api.suggested_tip()?,
+        Dialect::Anvil(options) => anvil::gas_price(api, options)?,
+    };
+    let order = if api.store.development().controls.orders_by_tip { "fees" } else { "fifo" };
+    Ok(NodeInfo {
+        current_block_number: head.number,
+        current_block_timestamp: head.timestamp,
+        current_block_hash: head.hash(),
+        hard_fork: format!("{:?}", spec.fork_of(&head)),
+        transaction_order: order.to_owned(),
+        environment: NodeEnvironment {
+            base_fee,
+            chain_id: spec.chain_id,
+            gas_limit: api.block_gas_limit(),
+            gas_price,
+        },
+        fork_config: NodeForkConfig::default(),
+        network: None,
+    })
+}
+
+fn metadata(api: &Api) -> RpcResult<Metadata> {
+    let (head, development) = (api.store.head(), api.store.development());
+    // Deployment tools forget their records when this changes: with a new chain, and with a reset.
+    let instance = [api.development()?.chain_instance(), development.reset_index];
+    Ok(Metadata {
+        client_version: api.client_version.clone(),
+        client_semver: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        client_commit_sha: None,
+        chain_id: api.spec().chain_id,
+        instance_id: keccak256(instance.map(u64::to_be_bytes).as_flattened()),
+        latest_block_number: head.number,
+        latest_block_hash: head.hash(),
+        forked_network: None,
+        snapshots: development
+            .moments()
+            .map(|(id, moment)| (U256::from(id), moment.block))
+            .collect(),
+    })
+}
