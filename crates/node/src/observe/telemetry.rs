@@ -83,6 +83,9 @@ blockraft_storage_free_bytes Free space of the disks that hold the Raft log and 
 blockraft_storage_full 1 while the disk is too full to persist blocks.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.
 blockraft_trie_memory_bytes Memory of the state trie when it was last measured.
+blockraft_trie_reads_total Accounts, slots and records that the state trie has read from disk.
+blockraft_trie_reopens_total Times that the running node opened its state trie anew from disk.
+blockraft_trie_repairs_total Partitions of the state trie's table that the scrub has rebuilt.
 blockraft_txpool_pending_transactions Transactions in the pool that could go into the next block.
 blockraft_txpool_queued_transactions Transactions in the pool that wait for an earlier nonce.
 process_cpu_seconds_total Total user and system CPU time spent in seconds.
