@@ -2,6 +2,7 @@
 
 use alloy_primitives::B256;
 use blockraft_primitives::{EntryError, NodeId, StateError};
+use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
 /// Why a node does not start, or stops.
@@ -42,9 +43,9 @@ pub enum NodeError {
     /// The id leaves no room to tell the logs of one machine apart.
     #[error("node id {0} is too great for a new log: choose one below 4294967296")]
     NodeIdTooGreat(u64),
-    /// Flat state that is out of order.
+    /// The state trie could not be loaded.
     #[error(transparent)]
-    Trie(#[from] blockraft_trie::TrieError),
+    Trie(#[from] TrieError),
     /// The system gives no thread.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
@@ -169,7 +170,11 @@ impl NodeError {
     pub const fn is_wrong_state(&self) -> bool {
         matches!(
             self,
-            Self::WrongRoot { .. } | Self::WrongSubtrie { .. } | Self::TrieLost | Self::Diverged(_)
+            Self::WrongRoot { .. }
+                | Self::WrongSubtrie { .. }
+                | Self::TrieLost
+                | Self::Diverged(_)
+                | Self::Trie(TrieError::FlatStateDiffers { .. } | TrieError::LeafOrder { .. })
         )
     }
 }
