@@ -57,7 +57,8 @@ pub(crate) fn tls_required(is_required: bool) {
     metrics::gauge!("blockraft_network_tls").set(if is_required { 1.0 } else { 0.0 });
 }
 
-/// The time at which this member's certificate ends, seconds since 1970.
-pub(crate) fn certificate_expiry(expires: i64) {
+/// The end of this member's certificate, seconds since 1970, and whether peers accept it now.
+pub(crate) fn certificate(expires: i64, is_valid: bool) {
     metrics::gauge!("blockraft_network_certificate_expiry_timestamp_seconds").set(expires as f64);
+    metrics::gauge!("blockraft_network_certificate_valid").set(f64::from(is_valid));
 }

@@ -2,9 +2,12 @@
 //!
 //! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the accepting side answers
 //! them. It opens with a [`hello`] each way, then carries [`frame`]s. [`link`] is the dialling side (one task for
-//! each peer and plane, connects on demand), [`server`] the accepting side. [`secure`] is TLS between them.
+//! each peer and plane, connects on demand), [`server`] the accepting side. [`secure`] is TLS between them,
+//! with the [`credentials`] of this member.
 
+mod authority;
 mod client;
+mod credentials;
 mod frame;
 mod hello;
 mod link;
@@ -13,8 +16,9 @@ mod secure;
 mod server;
 
 pub use client::{Transport, TransportConfig, TransportError};
+pub use credentials::TlsOptions;
 pub use hello::{PROTOCOL_VERSION, Plane, Rejection};
-pub use secure::{Security, TlsOptions};
+pub use secure::Security;
 pub use server::{Handler, HandlerError};
 
 use crate::runtime;

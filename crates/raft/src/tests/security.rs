@@ -7,8 +7,11 @@ use crate::{
 use blockraft_primitives::NodeId;
 use blockraft_storage::Identity;
 use bytes::Bytes;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
-use std::{fs, path::Path, sync::Arc, time::SystemTime};
+use rcgen::{
+    BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    date_time_ymd,
+};
+use std::{fs, path::Path, sync::Arc};
 use tempfile::TempDir;
 
 /// An authority that writes certificates into a folder.
@@ -28,9 +31,14 @@ impl Authority {
 
     /// Writes a certificate for `name` that holds, or has expired.
     fn certify(&self, file: &str, name: &str, is_valid: bool) {
+        self.certify_with(file, name, |params| {
+            params.not_after = date_time_ymd(if is_valid { 2200 } else { 2001 }, 1, 1);
+        });
+    }
+
+    fn certify_with(&self, file: &str, name: &str, change: impl FnOnce(&mut CertificateParams)) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
-        params.not_before = date_time_ymd(2000, 1, 1);
-        params.not_after = date_time_ymd(if is_valid { 2200 } else { 2001 }, 1, 1);
+        change(&mut params);
         let key = KeyPair::generate().unwrap();
         let cert = params.signed_by(&key, &self.issuer).unwrap();
         let write = |name: String, text| fs::write(self.dir.path().join(name), text).unwrap();
@@ -126,7 +134,7 @@ async fn certificates_that_do_not_fit_are_refused_with_the_reason() {
     };
     for (security, reason) in [
         (foreign.security(2), "the peer's certificate is not of this cluster's authority"),
-        (of("node-2", false), "received fatal alert: CertificateExpired"),
+        (of("node-2", false), "by the peer's clock it has expired or is not valid yet"),
         (of("node-3", true), "the peer says that this node's certificate is another member's"),
     ] {
         let said = refusal(ask(authority.security(1), security).await);
@@ -134,7 +142,7 @@ async fn certificates_that_do_not_fit_are_refused_with_the_reason() {
     }
     for (security, reason) in [
         (foreign.security(1), "the peer's certificate is not of this cluster's authority"),
-        (of("node-1", false), "the peer's certificate has expired"),
+        (of("node-1", false), "the peer's certificate has expired on Jan  1 00:00:00 2001 +00:00"),
         (of("node-3", true), "the peer's certificate is not one for `node-1`"),
     ] {
         let said = refusal(ask(security, authority.security(2)).await);
@@ -143,19 +151,107 @@ async fn certificates_that_do_not_fit_are_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn renewed_files_are_taken_up_and_broken_ones_are_not() {
+async fn a_member_that_starts_with_an_expired_certificate_takes_up_a_valid_one() {
     let authority = Authority::new();
     authority.certify("node-2", "node-2", false);
-    let options = authority.options("node-2");
-    let second = Security::with_certificates(options.clone()).unwrap();
+    let second = Security::with_certificates(authority.options("node-2")).unwrap();
     assert!(ask(authority.security(1), second.clone()).await.is_err());
-    let long_ago = SystemTime::UNIX_EPOCH;
-    fs::File::open(&options.cert).unwrap().set_modified(long_ago).unwrap();
     authority.certify("node-2", "node-2", true);
-    assert_eq!(ask(authority.security(1), second.clone()).await, Ok(Bytes::from("hello")));
-    fs::write(&options.cert, "not a certificate").unwrap();
-    fs::File::open(&options.cert).unwrap().set_modified(long_ago).unwrap();
+    assert_eq!(second.renew(2), Ok(()));
     assert_eq!(ask(authority.security(1), second).await, Ok(Bytes::from("hello")));
-    let error = Security::with_certificates(options.clone()).unwrap_err().to_string();
-    assert_eq!(error, format!("{}: no certificate in it", options.cert.display()));
+}
+
+fn copy(from: &Authority, to: &Authority, files: &[&str]) {
+    for file in files {
+        fs::copy(from.dir.path().join(file), to.dir.path().join(file)).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_that_peers_would_refuse_is_not_taken_up() {
+    let (authority, foreign) = (Authority::new(), Authority::new());
+    let (first, second) = (authority.security(1), authority.security(2));
+    foreign.security(2);
+    let own =
+        |change: fn(&mut CertificateParams)| authority.certify_with("node-2", "node-2", change);
+    let cert = authority.options("node-2").cert;
+    let renewals: [(&dyn Fn(), &str); 9] = [
+        (&|| own(|p| p.not_after = date_time_ymd(2001, 1, 1)), "has expired on Jan  1"),
+        (&|| own(|p| p.not_before = date_time_ymd(2200, 1, 1)), "is not valid before Jan  1"),
+        (
+            &|| own(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
+            "lacks a usage",
+        ),
+        (
+            &|| own(|p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]),
+            "lacks a usage",
+        ),
+        (&|| authority.certify("node-2", "node-3", true), "is not one for `node-2`"),
+        (&|| fs::write(&cert, "no certificate").unwrap(), "no certificate in it"),
+        (&|| copy(&foreign, &authority, &["node-2.pem"]), "is not this certificate's"),
+        (&|| copy(&foreign, &authority, &["node-2.key"]), "is not of this cluster's authority"),
+        (&|| copy(&foreign, &authority, &["ca.pem"]), "are both of another authority"),
+    ];
+    for (renew, reason) in renewals {
+        renew();
+        let said = second.renew(2).unwrap_err();
+        assert!(said.contains(reason) && said.contains("node-2.pem"), "{reason}: {said}");
+        assert_eq!(ask(first.clone(), second.clone()).await, Ok(Bytes::from("hello")), "{reason}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_talk_at_every_step_of_replacing_the_authority() {
+    let (old, new) = (Authority::new(), Authority::new());
+    let members = [1, 2].map(|id| (id, old.security(id), new.security(id)));
+    let ca =
+        |authority: &Authority| fs::read_to_string(authority.dir.path().join("ca.pem")).unwrap();
+    let steps: [&dyn Fn(); 3] = [
+        // As an editor saves them, and `cat` joins them.
+        &|| {
+            fs::write(
+                old.dir.path().join("ca.pem"),
+                format!("\u{feff}{}\u{feff}{}", ca(&old), ca(&new)),
+            )
+            .unwrap()
+        },
+        &|| copy(&new, &old, &["node-1.pem", "node-1.key", "node-2.pem", "node-2.key"]),
+        &|| copy(&new, &old, &["ca.pem"]),
+    ];
+    for step in steps {
+        step();
+        for (id, security, _) in &members {
+            assert_eq!(security.renew(*id), Ok(()));
+            assert!(ask(members[0].1.clone(), members[1].1.clone()).await.is_ok());
+        }
+    }
+    assert!(
+        ask(members[0].1.clone(), members[1].2.clone()).await.is_ok(),
+        "only the new one is left"
+    );
+}
+
+#[test]
+fn pem_files_are_read_as_windows_saves_them() {
+    let authority = Authority::new();
+    authority.security(1);
+    let options = authority.options("node-1");
+    for path in [&options.ca, &options.cert, &options.key] {
+        let text = format!("\u{feff}{}", fs::read_to_string(path).unwrap().replace('\n', "\r\n"));
+        fs::write(path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
+    }
+    Security::with_certificates(options).unwrap();
+}
+
+#[test]
+fn a_wrong_opening_is_named() {
+    for (got, cause) in [
+        ([22, 3, 1, 0, 205, 1, 0, 0], "this node has no certificate"),
+        (*b"HTTP/1.1", "it speaks HTTP"),
+        (*b"SSH-\x1b[2J", r#"it opened with "SSH-\x1b[2J""#),
+    ] {
+        let said = Rejection::Magic { got }.to_string();
+        assert!(said.contains(cause), "{said}");
+    }
 }

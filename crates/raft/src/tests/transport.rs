@@ -139,3 +139,17 @@ async fn link_connects_again_after_the_peer_was_away() {
     };
     tokio::time::timeout(PATIENCE, back).await.expect("connected again");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_excluded_member_is_asked_only_on_the_planes_of_the_node() {
+    let ((server, _), (client, _)) = (transport(CLUSTER, 1), transport(CLUSTER, 2));
+    client.set_address(1, &serve(&server, Arc::new(Echo)).await);
+    client.set_excluded([1].into());
+    for plane in [Plane::Control, Plane::Replication, Plane::Snapshot] {
+        let response = client.request(1, plane, 1, Bytes::new(), PATIENCE).await;
+        assert!(matches!(response, Err(TransportError::Unreachable { .. })), "{plane}");
+    }
+    assert_eq!(ask(&client, 1, "data").await, Ok(Bytes::from("data")));
+    client.set_excluded([].into());
+    assert!(client.request(1, Plane::Control, 1, Bytes::new(), PATIENCE).await.is_ok());
+}

@@ -17,7 +17,13 @@ use blockraft_primitives::{NodeId, limits, node_number};
 use blockraft_storage::Identity;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 /// Requests that wait for one link to write them.
@@ -134,6 +140,8 @@ struct Peers {
     /// By node number: where an operator expects it.
     hints: BTreeMap<u64, String>,
     links: BTreeMap<(NodeId, Plane), Link>,
+    /// See [`Transport::set_excluded`].
+    excluded: BTreeSet<NodeId>,
 }
 
 /// The way to a link's task.
@@ -162,7 +170,7 @@ impl fmt::Debug for Transport {
 impl Transport {
     /// A transport without peers. Nothing is opened yet.
     pub fn new(identity: Identity, config: TransportConfig, spawner: Spawner) -> Self {
-        config.security.report();
+        config.security.report(identity.node_id);
         let (peers, callers, outages) = (Mutex::default(), Arc::default(), Arc::default());
         let inner = TransportState { identity, config, spawner, peers, callers, outages };
         Self { inner: Arc::new(inner) }
@@ -211,6 +219,12 @@ impl Transport {
         }
         peers.addresses.insert(peer, address.to_owned());
         peers.links.retain(|(node, _), _| *node != peer);
+    }
+
+    /// Names the members whose program cannot run what the log holds. They get no entries, heartbeats, snapshots or requests
+    /// for votes, and no hand-over chooses them; the node's own planes stay open.
+    pub fn set_excluded(&self, excluded: BTreeSet<NodeId>) {
+        self.inner.peers.lock().excluded = excluded;
     }
 
     /// The id of the node that listens at an address, which may be this one.
@@ -278,11 +292,15 @@ impl Transport {
 
     /// The queue of the link, which is started when there is none.
     fn link(&self, peer: NodeId, plane: Plane) -> Result<mpsc::Sender<Request>, TransportError> {
-        let TransportState { identity, config, spawner, peers, outages, .. } = &*self.inner;
+        let TransportState { identity, config, spawner, peers, callers, outages } = &*self.inner;
         if spawner.stop.is_cancelled() {
             return Err(TransportError::Stopped);
         }
         let mut peers = peers.lock();
+        if !matches!(plane, Plane::Data | Plane::Execution) && peers.excluded.contains(&peer) {
+            let reason = "its program cannot run what the log holds".to_owned();
+            return Err(TransportError::Unreachable { peer, reason });
+        }
         let addresses = peers.addresses_of(peer);
         if addresses.is_empty() {
             return Err(TransportError::UnknownPeer(peer));
@@ -300,6 +318,7 @@ impl Transport {
             addresses: addresses.clone(),
             config: config.clone(),
             outages: Arc::clone(outages),
+            callers: Arc::clone(callers),
             stop: spawner.stop.clone(),
         };
         let guard = spawner.guard("connection to another node");

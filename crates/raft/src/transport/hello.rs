@@ -4,7 +4,10 @@
 //! endian. The dialling side sends first, with verdict 0; the other answers with its own and a
 //! verdict, and closes unless it is 0.
 
-use super::secure::Channel;
+use super::{
+    authority::describe_tls,
+    secure::{Channel, TLS_HANDSHAKE},
+};
 use crate::runtime::timeout;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
@@ -58,14 +61,16 @@ impl fmt::Display for Plane {
 /// Why two nodes do not talk to each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The other side is no BlockRaFT node.
-    #[error("not a blockraft peer: it opened with {got:?}")]
+    /// The other side did not open with a hello.
+    #[error("{}", describe_opening(got))]
     Magic {
         /// Its first bytes.
         got: [u8; 8],
     },
     /// The other side runs an incompatible build.
-    #[error("wire protocol version {got}, expected {expected}")]
+    #[error(
+        "the peer speaks wire protocol version {got}, this node {expected}: upgrade the older one"
+    )]
     Version {
         /// Theirs.
         got: u16,
@@ -73,7 +78,10 @@ pub enum Rejection {
         expected: u16,
     },
     /// The other side belongs to another cluster, or has another genesis.
-    #[error("cluster id {got}, expected {expected}")]
+    #[error(
+        "the peer is of another cluster (id {got}, here {expected}): members need the same genesis file and the same \
+         --cluster-name, from their first start on; a node that began with another needs an empty data directory"
+    )]
     Cluster {
         /// Theirs.
         got: B256,
@@ -122,11 +130,26 @@ fn describe_other(got: NodeId, expected: NodeId) -> String {
     if got == expected {
         return format!("node {got} has another log than the one that was dialled");
     }
-    format!("node id {got}, expected {expected}")
+    format!("node {got} listens at the address of node {expected}")
+}
+
+fn describe_opening(bytes: &[u8; 8]) -> String {
+    const TLS_ALERT: u8 = 0x15;
+    match bytes {
+        [TLS_HANDSHAKE | TLS_ALERT, 3, ..] => {
+            "the peer speaks TLS, and this node has no certificate: give it --raft-tls-ca, --raft-tls-cert and --raft-tls-key"
+                .to_owned()
+        }
+        _ if [&b"HTTP/"[..], b"GET ", b"POST ", b"HEAD "].iter().any(|http| bytes.starts_with(http)) => {
+            "not a blockraft peer: it speaks HTTP, so a Raft address and an RPC address may be mixed up".to_owned()
+        }
+        _ => format!("not a blockraft peer: it opened with \"{}\"", bytes.escape_ascii()),
+    }
 }
 
 fn describe_refusal(code: u8) -> String {
     match code {
+        6 => "the peer is of an earlier release, which has no such connection".to_owned(),
         8 => "the peer asks for a certificate: --raft-tls-cert".to_owned(),
         9 => "the peer says that this node's certificate is another member's".to_owned(),
         code => format!("the peer refused the connection with code {code}"),
@@ -158,8 +181,10 @@ pub(super) enum HandshakeError {
 }
 
 impl From<io::Error> for HandshakeError {
+    /// In TLS 1.3 the dialling side learns that its certificate is refused only when it reads the hello.
     fn from(error: io::Error) -> Self {
-        Self::Io(error)
+        describe_tls(&error)
+            .map_or(Self::Io(error), |reason| Self::Rejected(Rejection::Tls(reason)))
     }
 }
 

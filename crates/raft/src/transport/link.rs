@@ -7,6 +7,7 @@ use super::{
     hello::{self, HandshakeError},
     outages::Outages,
     secure,
+    server::Callers,
 };
 use crate::runtime::{Instant, sleep, timeout};
 use blockraft_primitives::{NodeId, node_number};
@@ -38,6 +39,7 @@ pub(super) struct Link {
     pub(super) addresses: Vec<String>,
     pub(super) config: TransportConfig,
     pub(super) outages: Arc<Outages>,
+    pub(super) callers: Arc<Callers>,
     pub(super) stop: CancellationToken,
 }
 
@@ -119,7 +121,8 @@ impl Link {
         }
     }
 
-    /// The pause after a failed attempt: requests fail at once meanwhile.
+    /// The pause after a failed attempt: requests fail at once meanwhile. It ends early when the peer dials this node: it is
+    /// back, and an election may need it.
     async fn refuse_for(
         &self,
         pause: Duration,
@@ -132,8 +135,13 @@ impl Link {
                 let _ = request.answer.send(Err(error.clone()));
             }
         };
-        // Ending by the clock is the normal case.
-        let _ = timeout(pause, refuse).await;
+        let mut arrivals = self.callers.arrivals.subscribe();
+        let peer_is_back = async { while arrivals.recv().await.is_ok_and(|id| id != self.peer) {} };
+        tokio::select! {
+            biased;
+            () = peer_is_back => {}
+            _ = timeout(pause, refuse) => {}
+        }
     }
 
     /// One connection, from its hello to its end.

@@ -3,45 +3,33 @@
 //! With certificates, both sides show one that the cluster's own authority has signed. The hello then says which
 //! member is there, and its certificate must be one for that member: it names `node-3` for number 3.
 
-use super::{Rejection, hello::HandshakeError};
+use super::{
+    Rejection, TlsOptions,
+    authority::{describe_tls, is_named, member_name},
+    credentials::Keeper,
+    hello::HandshakeError,
+};
 use crate::{
     metric,
     runtime::{TcpStream, configure, run_blocking, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
-use parking_lot::Mutex;
 use std::{
-    fmt::Display,
     io,
-    path::{Path, PathBuf},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf, copy, sink};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector, TlsStream,
-    rustls::{
-        CertificateError,
-        CipherSuite::TLS13_AES_128_GCM_SHA256,
-        ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
-        client::{
-            Resumption,
-            danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-            verify_server_cert_signed_by_trust_anchor, verify_server_name,
-        },
-        crypto::{self, CryptoProvider, verify_tls12_signature, verify_tls13_signature},
-        pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
-        server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier},
-        version::TLS13,
-    },
+    rustls::pki_types::{ServerName, UnixTime},
 };
 use tokio_util::task::TaskTracker;
-use x509_parser::parse_x509_certificate;
 
 /// The first byte of a TLS connection. A hello begins with another one.
-const TLS_HANDSHAKE: u8 = 0x16;
+pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Bytes that are read from an encrypted connection at a time.
 const READ_BYTES: usize = 64 * 1024;
@@ -50,40 +38,11 @@ const READ_BYTES: usize = 64 * 1024;
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time between two looks at the files of the certificate.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Where a member's certificate lies, and which other members it talks to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsOptions {
-    /// Certificate of the cluster's authority, PEM.
-    pub ca: PathBuf,
-    /// This member's certificate, PEM.
-    pub cert: PathBuf,
-    /// The private key of that certificate, PEM.
-    pub key: PathBuf,
-    /// Members without certificates are talked to as well, unencrypted: while a cluster changes over.
-    pub optional: bool,
-}
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How a member's connections are secured; by default they are not.
 #[derive(Clone, Debug, Default)]
-pub struct Security(Option<Arc<Tls>>);
-
-#[derive(Debug)]
-struct Tls {
-    options: TlsOptions,
-    credentials: Mutex<Credentials>,
-}
-
-/// What the files held when they were read last.
-#[derive(Clone, Debug)]
-struct Credentials {
-    modified: [Option<SystemTime>; 3],
-    /// When the certificate ends, seconds since 1970.
-    expires: i64,
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
-}
+pub struct Security(Option<Arc<Keeper>>);
 
 impl Security {
     /// Reads the certificates. Files that are renewed later are read again, and used for new connections.
@@ -91,8 +50,7 @@ impl Security {
     /// # Errors
     /// A file cannot be read, or does not fit the others: the text names it.
     pub fn with_certificates(options: TlsOptions) -> io::Result<Self> {
-        let credentials = Credentials::read(&options)?;
-        Ok(Self(Some(Arc::new(Tls { options, credentials: Mutex::new(credentials) }))))
+        Ok(Self(Some(Arc::new(Keeper::read(options)?))))
     }
 
     /// Whether the member has a certificate.
@@ -105,22 +63,29 @@ impl Security {
         self.0.as_ref().is_some_and(|tls| !tls.options.optional)
     }
 
-    /// Tells the metrics.
-    pub(super) fn report(&self) {
+    /// Tells the metrics, and the log if peers will refuse the certificate for this node.
+    pub(super) fn report(&self, id: NodeId) {
         metric::tls_required(self.is_required());
-        if let Some(tls) = &self.0 {
-            metric::certificate_expiry(tls.credentials.lock().expires);
+        if let Some(keeper) = &self.0 {
+            keeper.report(node_number(id), UnixTime::now());
         }
     }
 
-    /// Looks for renewed files for ever. A stable cluster opens no new connection that would.
-    pub(super) async fn keep_renewed(self, tasks: TaskTracker) {
+    /// Looks for renewed files, and at the time that the certificate has left, for ever.
+    pub(super) async fn keep_renewed(self, id: NodeId, tasks: TaskTracker) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            let tls = self.0.clone();
-            // The log tells of files that cannot be used.
-            let _ = run_blocking(&tasks, move || tls.map(|tls| tls.credentials())).await;
+            let keeper = self.0.clone();
+            let look = move || keeper.map(|keeper| keeper.look(node_number(id), UnixTime::now()));
+            // After a panic the next look comes all the same.
+            let _ = run_blocking(&tasks, look).await;
         }
+    }
+
+    /// One look of [`Self::keep_renewed`]; the error is the reason for which the old certificate stays.
+    #[cfg(test)]
+    pub(crate) fn renew(&self, id: NodeId) -> Result<(), String> {
+        self.0.as_ref().unwrap().renew(node_number(id), UnixTime::now())
     }
 
     pub(super) async fn dial(&self, address: &str) -> Result<Channel, HandshakeError> {
@@ -128,7 +93,7 @@ impl Security {
         let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
         // The name is checked after the hello, which tells it.
         let name = ServerName::try_from("member").expect("a host's name");
-        let connector = TlsConnector::from(tls.credentials().client);
+        let connector = TlsConnector::from(Arc::clone(&tls.credentials().client));
         match connector.connect(name, buffered(stream)).await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
             // What a member without certificates does when TLS begins.
@@ -139,7 +104,7 @@ impl Security {
                 error.kind(),
                 "it ended the connection when TLS began: it stops, or has no certificate",
             ))),
-            Err(error) => Err(HandshakeError::Rejected(Rejection::Tls(describe(&error)))),
+            Err(error) => Err(tls_failure(&error)),
         }
     }
 
@@ -150,7 +115,7 @@ impl Security {
         if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE] {
             return Ok(Channel::Plain { stream, is_allowed: tls.options.optional });
         }
-        let acceptor = TlsAcceptor::from(tls.credentials().server);
+        let acceptor = TlsAcceptor::from(Arc::clone(&tls.credentials().server));
         match acceptor.accept(buffered(stream)).into_fallible().await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
             Err((error, mut stream)) => {
@@ -161,7 +126,7 @@ impl Security {
                 };
                 // The peer may have gone or stay: both are fine.
                 let _ = timeout(FAREWELL_TIMEOUT, farewell).await;
-                Err(HandshakeError::Rejected(Rejection::Tls(describe(&error))))
+                Err(tls_failure(&error))
             }
         }
     }
@@ -178,160 +143,14 @@ fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(READ_BYTES, stream)
 }
 
-/// Why TLS did not come about, for an operator.
-fn describe(error: &io::Error) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-    match inner {
-        Some(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "the peer's certificate is not of this cluster's authority".to_owned(),
-        Some(Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        )) => "the peer's certificate has expired".to_owned(),
-        Some(Error::NoCertificatesPresented) => "the peer has no certificate".to_owned(),
-        _ => error.to_string(),
-    }
+fn tls_failure(error: &io::Error) -> HandshakeError {
+    let reason = describe_tls(error).unwrap_or_else(|| error.to_string());
+    HandshakeError::Rejected(Rejection::Tls(reason))
 }
 
 fn is_hang_up(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
-}
-
-impl Tls {
-    /// Those of the files as they are now, or the last good ones.
-    fn credentials(&self) -> Credentials {
-        let mut held = self.credentials.lock();
-        let modified = self.options.modified();
-        if held.modified != modified {
-            match Credentials::read(&self.options) {
-                Ok(read) => {
-                    tracing::info!(
-                        "a renewed certificate is used for new connections to other members"
-                    );
-                    metric::certificate_expiry(read.expires);
-                    *held = read;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "the renewed certificate is not used: the old one stays");
-                    held.modified = modified;
-                }
-            }
-        }
-        held.clone()
-    }
-}
-
-impl TlsOptions {
-    fn modified(&self) -> [Option<SystemTime>; 3] {
-        let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
-        [&self.ca, &self.cert, &self.key].map(|path| modified(path))
-    }
-}
-
-impl Credentials {
-    fn read(options: &TlsOptions) -> io::Result<Self> {
-        let TlsOptions { ca, cert, key, .. } = options;
-        let modified = options.modified();
-        let mut roots = RootCertStore::empty();
-        for root in certificates(ca)? {
-            roots.add(root).map_err(|error| unusable(ca, &error))?;
-        }
-        let (roots, chain) = (Arc::new(roots), certificates(cert)?);
-        let private = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
-        let (_, own) = parse_x509_certificate(&chain[0]).map_err(|error| unusable(cert, &error))?;
-        let expires = own.validity().not_after.timestamp();
-
-        let mut provider = crypto::ring::default_provider();
-        // The fastest comes first. It is as strong as the keys of the certificates.
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
-        let provider = Arc::new(provider);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let verifier = verifier.build().map_err(|error| unusable(ca, &error))?;
-        let server = ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(io::Error::other)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), private.clone_key());
-        let mut server = server.map_err(|error| unusable(cert, &error))?;
-        let client = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(io::Error::other)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Authority { roots, provider }))
-            .with_client_auth_cert(chain, private);
-        let mut client = client.map_err(|error| unusable(cert, &error))?;
-        client.enable_sni = false;
-        // Every connection looks at the certificate anew: it may have expired, or its authority may be replaced.
-        client.resumption = Resumption::disabled();
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        Ok(Self { modified, expires, client: Arc::new(client), server: Arc::new(server) })
-    }
-}
-
-fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let read = read.map_err(|error| unusable(path, &error))?;
-    if read.is_empty() {
-        return Err(unusable(path, &"no certificate in it"));
-    }
-    Ok(read)
-}
-
-fn unusable(path: &Path, problem: &dyn Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", path.display()))
-}
-
-/// Checks that a certificate is of the cluster's authority, whichever member's it is.
-#[derive(Debug)]
-struct Authority {
-    roots: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Authority {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let cert = ParsedCertificate::try_from(end_entity)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(
-            &cert,
-            &self.roots,
-            intermediates,
-            now,
-            algorithms,
-        )?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// The stream that carries hellos and frames.
@@ -353,14 +172,12 @@ impl Channel {
             Self::Plain { .. } => return Err(Rejection::NoCertificate),
             Self::Tls(stream) => stream,
         };
-        let name = format!("node-{}", node_number(member));
+        let number = node_number(member);
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_named = certificates.first().is_some_and(|cert| {
-            let cert = ParsedCertificate::try_from(cert);
-            let name = ServerName::try_from(name.as_str());
-            matches!((cert, name), (Ok(cert), Ok(name)) if verify_server_name(&cert, &name).is_ok())
-        });
-        if is_named { Ok(()) } else { Err(Rejection::CertificateOfAnother { name }) }
+        match certificates.first().is_some_and(|cert| is_named(cert, number)) {
+            true => Ok(()),
+            false => Err(Rejection::CertificateOfAnother { name: member_name(number) }),
+        }
     }
 }
 

@@ -59,11 +59,14 @@ pub(super) struct Callers {
     last_calls: Mutex<BTreeMap<NodeId, Instant>>,
     /// Gets a member's id when a control connection from it has ended.
     pub(super) hang_ups: broadcast::Sender<NodeId>,
+    /// Gets a member's id when it has dialled this node.
+    pub(super) arrivals: broadcast::Sender<NodeId>,
 }
 
 impl Default for Callers {
     fn default() -> Self {
-        Self { last_calls: Mutex::default(), hang_ups: broadcast::Sender::new(CALLER_COUNT_MAX) }
+        let [hang_ups, arrivals] = [CALLER_COUNT_MAX; 2].map(broadcast::Sender::new);
+        Self { last_calls: Mutex::default(), hang_ups, arrivals }
     }
 }
 
@@ -74,6 +77,8 @@ impl Callers {
             callers.pop_first();
         }
         callers.insert(id, Instant::now());
+        // Only links that wait after a failed attempt listen.
+        let _ = self.arrivals.send(id);
     }
 
     /// How long it is since a member called for which `counts` holds.
@@ -93,7 +98,7 @@ pub(super) fn spawn(
     spawner: Spawner,
 ) {
     if config.security.is_on() {
-        let renewal = config.security.clone().keep_renewed(spawner.tasks.clone());
+        let renewal = config.security.clone().keep_renewed(identity.node_id, spawner.tasks.clone());
         spawner.spawn_critical("renewal of the certificate", renewal);
     }
     let refusals = Arc::default();
@@ -142,6 +147,8 @@ impl Server {
     async fn connection(&self, stream: TcpStream, from: SocketAddr) {
         let (stream, peer, plane) = match self.greet(stream).await {
             Ok(greeted) => greeted,
+            // A node that looks for itself among the members' addresses has found its own.
+            Err(HandshakeError::Rejected(Rejection::SameNode(_))) => return,
             Err(HandshakeError::Rejected(rejection)) => {
                 if self.is_news(from.ip(), &rejection) {
                     tracing::warn!(%from, %rejection, "connection refused");

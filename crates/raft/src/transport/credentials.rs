@@ -1,0 +1,249 @@
+//! This member's certificate: read from its files, checked as peers will check it, and renewed while the member runs.
+//!
+//! Open connections outlive a certificate, so a wrong one would show only at the next election. A renewal that peers would
+//! refuse is therefore not taken up. At the start there is no older one to keep: the member logs the fault and runs, since the
+//! files or the clock may be mended meanwhile.
+
+use super::authority::{Authority, describe_certificate, is_named, member_name};
+use crate::metric;
+use blockraft_primitives::decode_text;
+use parking_lot::Mutex;
+use std::{
+    fmt::Display,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tokio_rustls::rustls::{
+    CipherSuite::TLS13_AES_128_GCM_SHA256,
+    ClientConfig, Error, RootCertStore, ServerConfig,
+    client::Resumption,
+    crypto,
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
+    server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    version::TLS13,
+};
+use x509_parser::{parse_x509_certificate, time::ASN1Time};
+
+const DAY_SECONDS: u64 = 24 * 3600;
+/// Days before the end of the certificate from which the log warns, once a day.
+const WARNING_DAYS: u64 = 28;
+/// Seconds between two lines about a certificate that peers refuse.
+const REMINDER_SECONDS: u64 = 60;
+
+/// Where a member's certificate lies, and which other members it talks to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsOptions {
+    /// Certificate of the cluster's authority, PEM.
+    pub ca: PathBuf,
+    /// This member's certificate, PEM.
+    pub cert: PathBuf,
+    /// The private key of that certificate, PEM.
+    pub key: PathBuf,
+    /// Members without certificates are talked to as well, unencrypted: while a cluster changes over.
+    pub optional: bool,
+}
+
+/// The credentials in use, and their files.
+#[derive(Debug)]
+pub(super) struct Keeper {
+    pub(super) options: TlsOptions,
+    held: Mutex<Arc<Credentials>>,
+    logged: Mutex<Logged>,
+}
+
+/// The last lines in the log, so that they are not repeated at every look.
+#[derive(Debug, Default)]
+struct Logged {
+    refusal: Option<String>,
+    fault_at: Option<u64>,
+    days_left: Option<u64>,
+}
+
+/// The content of the three files, ready for use.
+#[derive(Debug)]
+pub(super) struct Credentials {
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+    authorities: Vec<CertificateDer<'static>>,
+    chain: Vec<CertificateDer<'static>>,
+    /// The earliest end of a certificate in `chain`.
+    expires: ASN1Time,
+    /// The check of a dialled member, and that of a dialling one.
+    verifiers: (Arc<Authority>, Arc<dyn ClientCertVerifier>),
+}
+
+impl Keeper {
+    pub(super) fn read(options: TlsOptions) -> io::Result<Self> {
+        let held = Mutex::new(Arc::new(Credentials::read(&options)?));
+        Ok(Self { options, held, logged: Mutex::default() })
+    }
+
+    pub(super) fn credentials(&self) -> Arc<Credentials> {
+        Arc::clone(&self.held.lock())
+    }
+
+    /// Reads the files, and takes them up if they have changed and peers will accept them. `number` is this member's.
+    ///
+    /// # Errors
+    /// The reason for which the old credentials stay.
+    pub(super) fn renew(&self, number: u64, now: UnixTime) -> Result<(), String> {
+        let held = self.credentials();
+        let read = Credentials::read(&self.options).map_err(|error| error.to_string())?;
+        if (&read.authorities, &read.chain) == (&held.authorities, &held.chain) {
+            return Ok(());
+        }
+        let (ca, cert) = (self.options.ca.display(), self.options.cert.display());
+        read.check(number, now).map_err(|fault| format!("{cert} {fault}"))?;
+        // Peers that talk to this member now have the old authority. One of the two sets must accept the other's certificate.
+        if held.check(number, now).is_ok()
+            && held.verify(&read.chain, now).is_err()
+            && read.verify(&held.chain, now).is_err()
+        {
+            return Err(format!(
+                "{ca} and {cert} are both of another authority, which the other members may not know: first put both \
+                 authorities into every member's file, or restart all members"
+            ));
+        }
+        tracing::info!("a renewed certificate is used for new connections to other members");
+        *self.held.lock() = Arc::new(read);
+        Ok(())
+    }
+
+    /// Renews, and tells the log and the metrics what an operator must know.
+    pub(super) fn look(&self, number: u64, now: UnixTime) {
+        let refusal = self.renew(number, now).err();
+        let before = std::mem::replace(&mut self.logged.lock().refusal, refusal.clone());
+        if let Some(error) = refusal.filter(|error| Some(error) != before.as_ref()) {
+            tracing::warn!(%error, "the renewed certificate is not used: the old one stays");
+        }
+        self.report(number, now);
+    }
+
+    /// Tells the log and the metrics whether the certificate in use is valid, and for how long.
+    pub(super) fn report(&self, number: u64, now: UnixTime) {
+        let (held, cert) = (self.credentials(), self.options.cert.display());
+        let (checked, expires) = (held.check(number, now), held.expires);
+        metric::certificate(expires.timestamp(), checked.is_ok());
+        let mut logged = self.logged.lock();
+        let days_left = held.days_left(now);
+        match checked {
+            Err(fault) => {
+                if logged.fault_at.is_none_or(|at| at.abs_diff(now.as_secs()) >= REMINDER_SECONDS) {
+                    logged.fault_at = Some(now.as_secs());
+                    tracing::error!(
+                        "other members refuse this member's certificate: {cert} {fault}. Make another with `blockraft \
+                         cluster cert --node-id {number}` and replace the files"
+                    );
+                }
+            }
+            Ok(()) if days_left < WARNING_DAYS && logged.days_left != Some(days_left) => {
+                logged.days_left = Some(days_left);
+                tracing::warn!(
+                    days_left,
+                    "this member's certificate {cert} expires on {expires}: make another with `blockraft cluster cert \
+                     --node-id {number}` and replace the files"
+                );
+            }
+            Ok(()) => {}
+        }
+    }
+}
+
+impl Credentials {
+    fn read(options: &TlsOptions) -> io::Result<Self> {
+        let TlsOptions { ca, cert, key, .. } = options;
+        let (authorities, chain) = (certificates(ca)?, certificates(cert)?);
+        let mut roots = RootCertStore::empty();
+        for root in &authorities {
+            roots.add(root.clone()).map_err(|error| unusable(ca, &error))?;
+        }
+        let private = PrivateKeyDer::from_pem_slice(read_pem(key)?.as_bytes());
+        let private =
+            private.map_err(|error| unusable(key, &format!("no private key in it: {error}")))?;
+        let ends = chain.iter().map(|der| Ok(parse_x509_certificate(der)?.1.validity().not_after));
+        let ends: Result<Vec<_>, x509_parser::error::X509Error> = ends.collect();
+        let expires = ends.map_err(|error| unusable(cert, &error))?.into_iter().min();
+        let expires = expires.expect("a chain has a certificate");
+
+        let mut provider = crypto::ring::default_provider();
+        // The fastest comes first. It is as strong as the keys of the certificates.
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
+        let (roots, provider) = (Arc::new(roots), Arc::new(provider));
+        let of_clients =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let of_clients = of_clients.build().map_err(|error| unusable(ca, &error))?;
+        let of_servers = Arc::new(Authority { roots, provider: provider.clone() });
+        let unusable_pair = |error| match error {
+            Error::InconsistentKeys(_) => {
+                unusable(cert, &format!("the key in {} is not this certificate's", key.display()))
+            }
+            error => unusable(key, &error),
+        };
+        let mut server = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(of_clients.clone())
+            .with_single_cert(chain.clone(), private.clone_key())
+            .map_err(unusable_pair)?;
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .dangerous()
+            .with_custom_certificate_verifier(of_servers.clone())
+            .with_client_auth_cert(chain.clone(), private)
+            .map_err(unusable_pair)?;
+        client.enable_sni = false;
+        // Every connection looks at the certificate anew: it may have expired, or its authority may be replaced.
+        client.resumption = Resumption::disabled();
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        let (client, server, verifiers) =
+            (Arc::new(client), Arc::new(server), (of_servers, of_clients));
+        Ok(Self { client, server, authorities, chain, expires, verifiers })
+    }
+
+    /// Checks the own certificate as a peer with the same authorities does. The error continues "the certificate ..".
+    fn check(&self, number: u64, now: UnixTime) -> Result<(), String> {
+        self.verify(&self.chain, now).map_err(|error| match error {
+            Error::InvalidCertificate(error) => describe_certificate(&error),
+            error => format!("cannot be used: {error}"),
+        })?;
+        match is_named(&self.chain[0], number) {
+            true => Ok(()),
+            false => Err(format!("is not one for `{}`", member_name(number))),
+        }
+    }
+
+    /// Checks authority, dates and usage of a chain, for both ends of a connection.
+    fn verify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+        self.verifiers.0.verify(&chain[0], &chain[1..], now)?;
+        self.verifiers.1.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
+    }
+
+    fn days_left(&self, now: UnixTime) -> u64 {
+        self.expires.timestamp().max(0).cast_unsigned().saturating_sub(now.as_secs()) / DAY_SECONDS
+    }
+}
+
+/// The text of a PEM file. Files that were joined have a byte-order mark before each part.
+fn read_pem(path: &Path) -> io::Result<String> {
+    let bytes = fs::read(path).map_err(|error| unusable(path, &error))?;
+    let text =
+        decode_text(&bytes).map_err(|error| unusable(path, &format!("no PEM file: {error}")))?;
+    Ok(text.replace('\u{feff}', ""))
+}
+
+fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let read: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(read_pem(path)?.as_bytes()).collect();
+    let read = read.map_err(|error| unusable(path, &error))?;
+    if read.is_empty() {
+        return Err(unusable(path, &"no certificate in it"));
+    }
+    Ok(read)
+}
+
+fn unusable(path: &Path, problem: &dyn Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", path.display()))
+}
