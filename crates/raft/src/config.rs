@@ -25,6 +25,9 @@ pub(crate) const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two tests of the connection while a snapshot is installed.
 pub(crate) const SNAPSHOT_PING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest deadline of a heartbeat: openraft looks at its timers only five times in this span.
+const HEARTBEAT_DEADLINE_MS_MAX: u64 = 2000;
+
 /// Proposals and messages of other members that wait for Raft's core.
 const PROPOSAL_QUEUE_LEN_MAX: u64 = 8192;
 
@@ -63,15 +66,26 @@ impl Default for RaftConfig {
 
 impl RaftConfig {
     /// How long a replication request may take before the connection counts as stuck. Longer than
-    /// openraft's own budget (one heartbeat), which a single slow fsync would overrun.
+    /// openraft's own budget, which a single slow fsync would overrun.
     pub(crate) fn append_timeout(&self) -> Duration {
         Duration::from_millis(2 * self.election_max_ms)
+    }
+
+    /// The longest round trip that leaves the timers room for a flush and a late packet.
+    pub(crate) fn round_trip_max(&self) -> Duration {
+        Duration::from_millis(self.election_min_ms * 3 / 5)
+    }
+
+    /// How long a heartbeat may wait for its response. openraft wants it below the election timeout.
+    fn heartbeat_deadline_ms(&self) -> u64 {
+        (self.election_min_ms * 9 / 10).min(HEARTBEAT_DEADLINE_MS_MAX).max(self.heartbeat_ms)
     }
 
     pub(crate) fn to_openraft(&self) -> Result<Arc<openraft::Config>, RaftError> {
         let config = openraft::Config {
             cluster_name: "blockraft".to_owned(),
-            heartbeat_interval: self.heartbeat_ms,
+            // Heartbeats are sent by `node/health.rs`: for openraft this is the deadline of their responses, too.
+            heartbeat_interval: self.heartbeat_deadline_ms(),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             install_snapshot_timeout: SNAPSHOT_INSTALL_TIMEOUT.as_millis() as u64,

@@ -67,9 +67,12 @@ pub enum TransferError {
         /// The leader, if one is known.
         leader: Option<NodeId>,
     },
-    /// There is no other voter.
-    #[error("no other voter to hand leadership to")]
+    /// There is no other voter, or none responds.
+    #[error("no other voter responds that leadership could be handed to")]
     NoTarget,
+    /// The target does not respond, or its disk hangs. This node leads on.
+    #[error("node {} does not respond, or its disk hangs", node_number(*.0))]
+    Unresponsive(NodeId),
     /// The target is no voter.
     #[error("node {} is not a voter", node_number(*.0))]
     NotVoter(NodeId),

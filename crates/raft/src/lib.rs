@@ -54,7 +54,7 @@ pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, Tr
 pub use identity::needs_new_id;
 pub use log::LogDevice;
 pub use node::{Proposal, RaftNode};
-pub use status::{LeaderChange, MemberStatus, RaftStatus, Role};
+pub use status::{LeaderChange, MemberStatus, RaftStatus, Role, Stall};
 pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
 pub use transport::{
     Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Security, Spawner,

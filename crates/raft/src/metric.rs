@@ -46,6 +46,11 @@ pub(crate) fn status(before: &RaftStatus, now: &RaftStatus) {
     }
 }
 
+/// Whether a write to the log, or the state machine, makes no progress.
+pub(crate) fn stalled(is_stalled: bool) {
+    metrics::gauge!("blockraft_raft_stalled").set(f64::from(is_stalled));
+}
+
 /// A request to another member was answered.
 pub(crate) fn round_trip(peer: u64, elapsed: Duration) {
     metrics::histogram!("blockraft_raft_peer_round_trip_time_seconds", "peer" => node_number(peer).to_string())

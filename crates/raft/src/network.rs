@@ -5,11 +5,14 @@ mod client;
 mod contact;
 mod handler;
 mod message;
+mod probe;
 mod snapshot;
+mod wire;
 
 pub(crate) use client::NetworkFactory;
 pub(crate) use contact::Contact;
 pub(crate) use handler::RaftHandler;
+pub(crate) use probe::{Probes, Report};
 pub(crate) use snapshot::Receiver;
 
 #[cfg(test)]

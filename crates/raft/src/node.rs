@@ -2,6 +2,7 @@
 
 mod failover;
 mod failure;
+mod health;
 mod membership;
 mod propose;
 mod transfer;
@@ -14,13 +15,14 @@ use crate::{
     Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
     RaftStatus, Spawner, Transport,
     log::LogStore,
-    network::{Contact, NetworkFactory, RaftHandler, Receiver},
+    network::{Contact, NetworkFactory, Probes, RaftHandler, Receiver},
     runtime,
     state_machine::StateMachine,
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
 use failover::Failover;
+use health::Health;
 use openraft::{
     Instant, Raft,
     async_runtime::watch::WatchReceiver,
@@ -37,6 +39,7 @@ pub struct RaftNode {
     status: tokio_watch::Receiver<RaftStatus>,
     receiver: Arc<Receiver>,
     contact: Arc<Contact>,
+    probes: Arc<Probes>,
     /// The lock for changes of the membership, which take two steps.
     change: Arc<Mutex<()>>,
     /// Has a token for each read barrier that is under way; the network looks at it.
@@ -76,6 +79,7 @@ impl RaftNode {
         };
         let machine =
             StateMachine::start(Arc::clone(&application), spawner.clone(), failure.clone());
+        let (log_writer, state_machine) = (store.activity.clone(), machine.activity.clone());
         let barriers = TaskTracker::new();
         let network = NetworkFactory {
             barriers: barriers.clone(),
@@ -89,7 +93,9 @@ impl RaftNode {
         // Answered when openraft has published the state that it starts with: the first status is a true one.
         raft.is_initialized().await.map_err(|error| failure.or(error))?;
         let contact = Arc::new(Contact::new());
+        let probes = Arc::new(Probes::new(transport.clone()));
         let failover = Failover {
+            probes: Arc::clone(&probes),
             raft: raft.clone(),
             transport: transport.clone(),
             contact: Arc::clone(&contact),
@@ -98,17 +104,29 @@ impl RaftNode {
         spawner.spawn_critical("failover task", failover.run());
         let (heard, election_min) =
             (Arc::clone(&contact), Duration::from_millis(config.election_min_ms));
-        let status = watch::spawn(&raft, transport, heard, failure.clone(), election_min, &spawner);
-        let receiver = Arc::new(Receiver::new(application, spawner));
+        let status = watch::spawn(
+            &raft,
+            transport,
+            heard,
+            probes.clone(),
+            failure.clone(),
+            election_min,
+            &spawner,
+        );
+        let receiver = Arc::new(Receiver::new(application, spawner.clone()));
         let change = Arc::default();
-        Ok(Self { raft, status, receiver, contact, change, barriers, failure, config })
+        let node =
+            Self { raft, status, receiver, contact, probes, change, barriers, failure, config };
+        let health = Health { node: node.clone(), log_writer, state_machine };
+        spawner.spawn_critical("health task", health.run());
+        Ok(node)
     }
 
     /// The handler for the transport: Raft's own planes, and `data` for the data plane.
     pub fn handler(&self, data: Arc<dyn Handler>) -> Arc<dyn Handler> {
         let receiver = Arc::clone(&self.receiver);
-        let contact = Arc::clone(&self.contact);
-        Arc::new(RaftHandler { raft: self.raft.clone(), receiver, contact, data })
+        let (contact, probes) = (Arc::clone(&self.contact), Arc::clone(&self.probes));
+        Arc::new(RaftHandler { raft: self.raft.clone(), receiver, contact, probes, data })
     }
 
     /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from the leader that it

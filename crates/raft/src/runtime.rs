@@ -3,11 +3,32 @@
 //! Tests get the twins of `tests/runtime.rs`, which pass to the simulator on its thread and to [`system`] on any other.
 //! A `select!` in this crate is `biased`, because tokio's random choice does not follow the simulator's seed.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
 #[cfg(not(test))]
 pub(crate) use {
     system::*,
     tokio::time::{timeout, timeout_at},
 };
+
+/// Shows whether a worker thread is at a job, and at which: its count of begun and ended jobs is odd during one.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Activity(Arc<AtomicU64>);
+
+impl Activity {
+    /// Marks the beginning or the end of a job.
+    pub(crate) fn toggle(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// A number that is the same for as long as the worker is at the same job; `None` while it waits for one.
+    pub(crate) fn job(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|count| count % 2 == 1)
+    }
+}
 
 /// tokio.
 pub(crate) mod system {
@@ -18,6 +39,7 @@ pub(crate) mod system {
         time::{Instant, sleep},
     };
 
+    use super::Activity;
     use socket2::{SockRef, TcpKeepalive};
     use std::{io, ops::ControlFlow, time::Duration};
     use tokio::sync::mpsc;
@@ -53,14 +75,20 @@ pub(crate) mod system {
         tasks: &TaskTracker,
         mut jobs: mpsc::Receiver<J>,
         mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
-    ) {
+    ) -> Activity {
+        let activity = Activity::default();
+        let own = activity.clone();
         tasks.spawn_blocking(move || {
             while let Some(job) = jobs.blocking_recv() {
-                if step(job, &mut jobs).is_break() {
+                own.toggle();
+                let flow = step(job, &mut jobs);
+                own.toggle();
+                if flow.is_break() {
                     return;
                 }
             }
         });
+        activity
     }
 }
 

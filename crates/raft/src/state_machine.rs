@@ -42,6 +42,8 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct StateMachine {
     application: Arc<dyn Application>,
     work: mpsc::Sender<Work>,
+    /// That of the worker.
+    pub(crate) activity: runtime::Activity,
     spawner: Spawner,
     failure: Failure,
 }
@@ -66,8 +68,9 @@ impl StateMachine {
     ) -> Self {
         let (work, queue) = mpsc::channel(1);
         let worker = Worker { application: Arc::clone(&application), failure: failure.clone() };
-        runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
-        Self { application, work, spawner, failure }
+        let activity =
+            runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
+        Self { application, work, activity, spawner, failure }
     }
 
     async fn perform<T>(

@@ -38,6 +38,8 @@ pub struct RaftStatus {
     pub is_changing: bool,
     /// The last change of the leader that this node saw.
     pub leader_change: Option<LeaderChange>,
+    /// The work of this node that has made no progress for seconds.
+    pub stall: Option<Stall>,
     /// Why Raft stopped, if it did.
     pub stopped: Option<String>,
 }
@@ -56,6 +58,21 @@ pub enum Role {
     Leader,
     /// Stopped.
     Stopped,
+}
+
+/// Work that makes no progress. Its text is for an operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stall {
+    /// A write to the log does not return.
+    #[error(
+        "this member's disk hangs or is full: a write to the raft log has not finished for seconds"
+    )]
+    Log,
+    /// The state machine does not return.
+    #[error(
+        "this member has applied no entry for seconds: the disk of its state hangs, or the machine is overloaded"
+    )]
+    Apply,
 }
 
 /// A change of the leader, as one node saw it.
@@ -137,6 +154,7 @@ impl RaftStatus {
             members,
             is_changing: membership.get_joint_config().len() > 1,
             leader_change: None,
+            stall: None,
             stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }

@@ -12,7 +12,7 @@ use crate::{
     config::LOG_WRITE_QUEUE_LEN_MAX,
     metric,
     node::Failure,
-    runtime,
+    runtime::{self, Activity},
     types::{Entry, LogId, TypeConfig, Vote},
 };
 use blockraft_storage::{LogRecord, StorageError};
@@ -34,6 +34,8 @@ pub(crate) struct LogStore {
     jobs: mpsc::Sender<Job>,
     device: Arc<dyn LogDevice>,
     spawner: Spawner,
+    /// That of the writer.
+    pub(crate) activity: Activity,
     /// The commit mark that the next append takes to the disk.
     unsaved_committed: Option<LogId>,
 }
@@ -56,9 +58,11 @@ impl LogStore {
         let stop = spawner.stop.clone();
         let writer =
             Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, stop };
-        runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| writer.step(first, jobs));
+        let activity = runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
+            writer.step(first, jobs)
+        });
         let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
-        Ok(Self { reader, cache, jobs: sender, device, spawner, unsaved_committed: None })
+        Ok(Self { reader, cache, jobs: sender, device, spawner, activity, unsaved_committed: None })
     }
 
     /// Writes a few records to a device that waits for no disk: waking the writer would take longer. Returns whether it did.

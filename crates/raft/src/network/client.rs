@@ -3,10 +3,10 @@
 use super::{
     message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
     snapshot,
+    wire::Wire,
 };
 use crate::{
     Member, Plane, Transport, TransportError,
-    codec::{decode, encode},
     config::APPEND_PIPELINE_LEN,
     state_machine::SnapshotFile,
     types::{Snapshot, TypeConfig, Vote},
@@ -24,7 +24,6 @@ use openraft::{
     },
 };
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use std::{
     collections::VecDeque,
     future::{Future, ready},
@@ -83,7 +82,7 @@ impl Network {
         &self.factory.transport
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn ask<T: Wire>(
         &self,
         action: RPCTypes,
         plane: Plane,
@@ -100,8 +99,8 @@ impl Network {
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        let payload = encode(&request).into();
-        self.ask(RPCTypes::Vote, Plane::Control, kind, payload, option.soft_ttl()).await
+        let payload = request.into_bytes();
+        self.ask(RPCTypes::Vote, Plane::Control, kind, payload, option.hard_ttl()).await
     }
 
     async fn append(
@@ -115,18 +114,18 @@ impl Network {
         ask(&transport, target, RPCTypes::AppendEntries, plane, APPEND, payload, deadline).await
     }
 
-    /// openraft's budget is one heartbeat; entries have to reach the disk, which may take longer, and a request
+    /// openraft's budget is that of a heartbeat; entries have to reach the disk, which may take longer, and a request
     /// without entries waits behind them.
     fn append_deadline(&self, option: &RPCOption) -> Duration {
         if self.plane == Plane::Replication {
-            self.factory.append_timeout.max(option.soft_ttl())
+            self.factory.append_timeout.max(option.hard_ttl())
         } else {
-            option.soft_ttl()
+            option.hard_ttl()
         }
     }
 }
 
-async fn ask<T: DeserializeOwned>(
+async fn ask<T: Wire>(
     transport: &Transport,
     target: NodeId,
     action: RPCTypes,
@@ -139,7 +138,7 @@ async fn ask<T: DeserializeOwned>(
         .request(target, plane, kind, payload, deadline)
         .await
         .map_err(|error| rpc_error(transport, target, action, error))?;
-    decode(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    T::from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
 /// openraft backs off from an unreachable peer and retries the others at once.
@@ -260,8 +259,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
-        let payload = encode(&req).into();
-        self.ask(RPCTypes::TransferLeader, Plane::Control, TRANSFER, payload, option.soft_ttl())
+        let payload = req.into_bytes();
+        self.ask(RPCTypes::TransferLeader, Plane::Control, TRANSFER, payload, option.hard_ttl())
             .await
     }
 }

@@ -1,12 +1,13 @@
 //! The answering side: other members' messages to this node's Raft.
 
 use super::{
-    Contact,
+    Contact, Probes,
     message::{
-        APPEND, PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING, TRANSFER,
-        VOTE, decode_append, decode_chunk,
+        APPEND, PRE_VOTE, PROBE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING,
+        TRANSFER, VOTE, decode_append, decode_chunk,
     },
     snapshot::Receiver,
+    wire::Wire,
 };
 use crate::{
     Handler, HandlerError, Plane,
@@ -19,13 +20,14 @@ use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use openraft::{Raft, raft::AppendEntriesResponse};
 use serde::Serialize;
-use std::{fmt::Display, sync::Arc};
+use std::{fmt::Display, future::ready, sync::Arc};
 
 /// Answers Raft's planes and passes the node's own on.
 pub(crate) struct RaftHandler {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) receiver: Arc<Receiver>,
     pub(crate) contact: Arc<Contact>,
+    pub(crate) probes: Arc<Probes>,
     pub(crate) data: Arc<dyn Handler>,
 }
 
@@ -39,6 +41,7 @@ impl Handler for RaftHandler {
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         match plane {
             Plane::Data | Plane::Execution => self.data.handle(peer, plane, kind, payload),
+            Plane::Control if kind == PROBE => ready(Ok(self.probes.respond())).boxed(),
             Plane::Control | Plane::Replication => {
                 raft_request(self.raft.clone(), Arc::clone(&self.contact), kind, payload).boxed()
             }
@@ -64,11 +67,13 @@ async fn raft_request(
             if !matches!(answered, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
                 contact.hear(leader);
             }
-            answer(answered)
+            respond(answered)
         }
-        VOTE => answer(raft.vote(decode(&payload).map_err(refused)?).await),
-        PRE_VOTE => answer(raft.pre_vote(decode(&payload).map_err(refused)?).await),
-        TRANSFER => answer(raft.handle_transfer_leader(decode(&payload).map_err(refused)?).await),
+        VOTE => respond(raft.vote(Wire::from_bytes(&payload).map_err(refused)?).await),
+        PRE_VOTE => respond(raft.pre_vote(Wire::from_bytes(&payload).map_err(refused)?).await),
+        TRANSFER => {
+            respond(raft.handle_transfer_leader(Wire::from_bytes(&payload).map_err(refused)?).await)
+        }
         unknown => Err(HandlerError(format!("unknown raft message {unknown}"))),
     }
 }
@@ -89,6 +94,10 @@ async fn snapshot_request(
         }
         unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
     }
+}
+
+fn respond<E: Display>(result: Result<impl Wire, E>) -> Result<Bytes, HandlerError> {
+    result.map(Wire::into_bytes).map_err(refused)
 }
 
 fn answer<T: Serialize, E: Display>(result: Result<T, E>) -> Result<Bytes, HandlerError> {

@@ -14,6 +14,8 @@ pub(super) const APPEND: u8 = 1;
 pub(crate) const VOTE: u8 = 2;
 pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
+/// Empty; the response is a [`Report`](super::Report). Earlier releases refuse it.
+pub(super) const PROBE: u8 = 16;
 
 /// Kinds on the snapshot plane.
 pub(super) const SNAPSHOT_BEGIN: u8 = 1;

@@ -6,7 +6,7 @@
 
 use crate::{
     RaftConfig, Transport,
-    network::Contact,
+    network::{Contact, Probes},
     runtime::{sleep, timeout},
     state_machine::StateMachine,
     types::{TypeConfig, Vote},
@@ -22,6 +22,7 @@ pub(super) struct Failover {
     pub(super) raft: Raft<TypeConfig, StateMachine>,
     pub(super) transport: Transport,
     pub(super) contact: Arc<Contact>,
+    pub(super) probes: Arc<Probes>,
     pub(super) config: RaftConfig,
 }
 
@@ -78,9 +79,14 @@ impl Failover {
         // Turns keep the votes from being split, and pass over a voter that is down or lacks entries. They go on beyond the
         // lease, which members of the first release wait for.
         let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = self.config;
-        let turn_count = (election_max_ms + election_min_ms) / heartbeat_ms.max(1);
-        for successor in leader.successors.iter().cycle().take(turn_count as usize) {
-            sleep(Duration::from_millis(heartbeat_ms)).await;
+        // A pre-vote and the request for the vote must reach the next in turn before it stands.
+        let round_trip =
+            leader.successors.iter().filter_map(|id| self.probes.round_trip(*id)).max();
+        let turn_ms =
+            heartbeat_ms.max(2 * round_trip.unwrap_or_default().as_millis() as u64).max(1);
+        let turn_count = ((election_max_ms + election_min_ms) / turn_ms) as usize;
+        for (turn, successor) in leader.successors.iter().cycle().take(turn_count).enumerate() {
+            sleep(Duration::from_millis(if turn == 0 { heartbeat_ms } else { turn_ms })).await;
             if self.raft.metrics().borrow_watched().vote != leader.vote {
                 break;
             }

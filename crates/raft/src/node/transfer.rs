@@ -1,22 +1,60 @@
 //! Handing leadership over.
 
 use super::RaftNode;
-use crate::{RaftStatus, TransferError, runtime::timeout};
+use crate::{RaftStatus, TransferError, network::Report, runtime::timeout};
 use blockraft_primitives::NodeId;
+use futures::{StreamExt, stream::FuturesUnordered};
 use std::time::Duration;
 
 impl RaftNode {
-    /// Hands leadership to `to`, or to the voter whose log is longest, and waits until this node
-    /// sees another leader. Meanwhile proposals are refused. When the target does not take over, the
+    /// Hands leadership to `to`, or to a voter with a current log, and waits until this node sees another leader. The target
+    /// must respond to a probe first, because proposals are refused from the hand-over on. When it does not take over, the
     /// cluster elects as it would without this call.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let status = self.status.borrow().clone();
-        let target = choose_target(&status, to)?;
-        let fatal = |_| TransferError::Fatal;
-        self.raft.trigger().transfer_leader(target).await.map_err(fatal)?;
+        let mut status = self.status.borrow().clone();
+        if !status.is_leader() {
+            return Err(TransferError::NotLeader { leader: status.leader });
+        }
+        status.members.retain(|m| m.voter && m.id != status.id && to.is_none_or(|to| to == m.id));
+        if let Some(to) = to.filter(|_| status.members.is_empty()) {
+            return Err(TransferError::NotVoter(to));
+        }
+        match self.choose_successor(&status, |_, _| true).await {
+            Some(target) => self.hand_over_to(target).await,
+            None => Err(to.map_or(TransferError::NoTarget, TransferError::Unresponsive)),
+        }
+    }
+
+    /// Probes the other voters. Returns the first suitable one to respond that has all committed entries, or else the suitable
+    /// one with the longest log. A stalled member is never suitable.
+    pub(super) async fn choose_successor(
+        &self,
+        status: &RaftStatus,
+        is_suitable: impl Fn(NodeId, &Report) -> bool,
+    ) -> Option<NodeId> {
+        let deadline = self.config.append_timeout();
+        let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
+        let mut responses = FuturesUnordered::new();
+        for voter in voters {
+            responses.push(async move { (voter, self.probes.ask(voter.id, deadline).await) });
+        }
+        let mut best = None;
+        while let Some((voter, report)) = responses.next().await {
+            if report.is_some_and(|report| !report.is_stalled && is_suitable(voter.id, &report)) {
+                best = best.max(Some((voter.matched_index, voter.id)));
+                if voter.matched_index >= status.committed_index {
+                    break;
+                }
+            }
+        }
+        best.map(|(_, id)| id)
+    }
+
+    pub(super) async fn hand_over_to(&self, target: NodeId) -> Result<NodeId, TransferError> {
+        self.raft.trigger().transfer_leader(target).await.map_err(|_| TransferError::Fatal)?;
         let mut changes = self.status.clone();
         let changed = changes.wait_for(|now| {
-            now.stopped.is_some() || now.leader.is_some_and(|leader| leader != status.id)
+            now.stopped.is_some() || now.leader.is_some_and(|leader| leader != now.id)
         });
         match timeout(self.transfer_timeout(), changed).await {
             Ok(Ok(now)) => now.leader.filter(|_| now.stopped.is_none()).ok_or(TransferError::Fatal),
@@ -26,18 +64,7 @@ impl RaftNode {
     }
 
     /// The target votes at once; a lost message costs an ordinary election.
-    fn transfer_timeout(&self) -> Duration {
+    pub(super) fn transfer_timeout(&self) -> Duration {
         Duration::from_millis(4 * self.config.election_max_ms)
-    }
-}
-
-fn choose_target(status: &RaftStatus, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-    if !status.is_leader() {
-        return Err(TransferError::NotLeader { leader: status.leader });
-    }
-    let mut others = status.members.iter().filter(|m| m.voter && m.id != status.id);
-    match to {
-        Some(id) => others.find(|m| m.id == id).map(|m| m.id).ok_or(TransferError::NotVoter(id)),
-        None => others.max_by_key(|m| m.matched_index).map(|m| m.id).ok_or(TransferError::NoTarget),
     }
 }

@@ -3,7 +3,7 @@
 use super::Failure;
 use crate::{
     LeaderChange, RaftError, RaftStatus, Spawner, Transport, metric,
-    network::Contact,
+    network::{Contact, Probes},
     runtime::{self, Instant, timeout},
     state_machine::StateMachine,
     types::TypeConfig,
@@ -21,6 +21,7 @@ pub(super) fn spawn(
     raft: &Raft<TypeConfig, StateMachine>,
     transport: Transport,
     contact: Arc<Contact>,
+    probes: Arc<Probes>,
     failure: Failure,
     election_min: Duration,
     spawner: &Spawner,
@@ -51,6 +52,7 @@ pub(super) fn spawn(
             metric::status(&sender.borrow(), &now);
             leaders.follow(&now, &contact, quorum_heard);
             now.leader_change = leaders.last;
+            now.stall = probes.stall();
             learn_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;

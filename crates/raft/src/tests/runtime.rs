@@ -11,7 +11,7 @@ use super::sim::{
     executor::{self, is_simulated},
     rng,
 };
-use crate::runtime::system;
+use crate::runtime::{Activity, system};
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 use openraft::{AsyncRuntime, OptionalSend, rt::deterministic_rng::DeterministicRng};
 use std::{
@@ -48,18 +48,24 @@ pub(crate) fn spawn_worker<J: Send + 'static>(
     tasks: &TaskTracker,
     mut jobs: mpsc::Receiver<J>,
     mut step: impl FnMut(J, &mut mpsc::Receiver<J>) -> ControlFlow<()> + Send + 'static,
-) {
+) -> Activity {
     if !is_simulated() {
         return system::spawn_worker(tasks, jobs, step);
     }
+    let activity = Activity::default();
+    let own = activity.clone();
+    let worker = disk::next_worker();
     executor::spawn(async move {
         while let Some(job) = jobs.recv().await {
-            sleep(disk::latency()).await;
+            own.toggle();
+            sleep(disk::latency().max(disk::hang_of(worker))).await;
+            own.toggle();
             if step(job, &mut jobs).is_break() {
                 return;
             }
         }
     });
+    activity
 }
 
 /// openraft's tasks, timers and randomness. tokio's channels need no runtime, and stay.

@@ -9,6 +9,7 @@ pub(super) mod disk;
 pub(super) mod executor;
 mod failover;
 mod faults;
+mod health;
 mod history;
 mod mutants;
 pub(super) mod network;

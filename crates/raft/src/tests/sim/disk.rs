@@ -1,6 +1,10 @@
 //! Simulated disks: their latency, files, and a log that keeps the contract of [`LogDevice`] and no more.
 
-use super::{executor, history, rng};
+use super::{
+    Host,
+    executor::{self, now},
+    history, rng,
+};
 use crate::{LogDevice, tests::memory};
 use blockraft_storage::{LogBounds, LogRecord, StorageError};
 use parking_lot::Mutex;
@@ -15,6 +19,7 @@ use std::{
 
 thread_local! {
     static STALL_PERMILLE: Cell<u64> = const { Cell::new(0) };
+    static DISKS: RefCell<BTreeMap<Host, Disk>> = RefCell::default();
     static FILES: RefCell<BTreeMap<PathBuf, Vec<u8>>> = RefCell::default();
 }
 
@@ -23,9 +28,59 @@ pub(super) fn set_stalls(permille: u64) {
     STALL_PERMILLE.set(permille);
 }
 
+/// The faults of one machine's disk.
+#[derive(Default)]
+struct Disk {
+    slow_end: Duration,
+    /// By [`Worker`].
+    hang_ends: [Duration; 2],
+    worker_count: usize,
+}
+
+/// The worker threads of a process, in the order in which it starts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Worker {
+    LogWriter,
+    StateMachine,
+}
+
+fn with_disk<T>(host: Host, visit: impl FnOnce(&mut Disk) -> T) -> T {
+    DISKS.with_borrow_mut(|disks| visit(disks.entry(host).or_default()))
+}
+
+/// Makes every operation on `host` take up to 150 ms.
+pub(super) fn slow_down(host: Host, duration: Duration) {
+    with_disk(host, |disk| disk.slow_end = now() + duration);
+}
+
+/// Makes the jobs of a worker on `host` wait.
+pub(super) fn hang(host: Host, worker: Worker, duration: Duration) {
+    with_disk(host, |disk| disk.hang_ends[worker as usize] = now() + duration);
+}
+
+/// The time for which a job of this machine's worker hangs.
+pub(crate) fn hang_of(worker: Worker) -> Duration {
+    with_disk(executor::host(), |disk| disk.hang_ends[worker as usize].saturating_sub(now()))
+}
+
+/// The worker that this machine starts now.
+pub(crate) fn next_worker() -> Worker {
+    let count = with_disk(executor::host(), |disk| {
+        disk.worker_count += 1;
+        disk.worker_count
+    });
+    if count == 1 { Worker::LogWriter } else { Worker::StateMachine }
+}
+
+/// A process begins on this machine.
+pub(super) fn forget_workers() {
+    with_disk(executor::host(), |disk| disk.worker_count = 0);
+}
+
 /// The time that one operation takes.
 pub(crate) fn latency() -> Duration {
-    rng::millis(0..=if rng::chance(STALL_PERMILLE.get()) { 400 } else { 3 })
+    let usual_ms = if with_disk(executor::host(), |disk| disk.slow_end > now()) { 150 } else { 3 };
+    rng::millis(0..=if rng::chance(STALL_PERMILLE.get()) { 400 } else { usual_ms })
 }
 
 pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {

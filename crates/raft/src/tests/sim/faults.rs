@@ -3,7 +3,7 @@
 use super::{
     HOSTS, Host, Mutant,
     cluster::Cluster,
-    disk,
+    disk::{self, Worker},
     executor::{self, Timer, now},
     history, network, rng,
 };
@@ -16,7 +16,7 @@ const FAULT_PHASE: Duration = Duration::from_secs(10);
 /// Strikes a machine for some time.
 type Fault = fn(&Rc<Cluster>, Host, Duration);
 
-pub(super) const FAULTS: [(&str, Fault); 13] = [
+pub(super) const FAULTS: [(&str, Fault); 17] = [
     ("kill", Cluster::restart),
     ("power cut", Cluster::cut_power),
     ("power cut in a write", tear_write),
@@ -33,6 +33,12 @@ pub(super) const FAULTS: [(&str, Fault); 13] = [
     }),
     ("congestion", |_, host, time| HOSTS.for_each(|other| network::congest(host, other, time))),
     ("firewall", firewall),
+    ("no callers", |_, host, time| network::refuse_callers(host, 2 * time)),
+    ("distance", |_, _, time| network::set_distance(rng::millis(0..=200), 2 * time)),
+    ("slow disk", |_, host, time| disk::slow_down(host, 2 * time)),
+    ("hanging disk", |_, host, time| {
+        disk::hang(host, rng::pick(&[Worker::LogWriter, Worker::StateMachine]), 2 * time)
+    }),
     ("hand-over", hand_over),
     ("attempt to wipe", wipe),
     ("attempt to resize", resize),

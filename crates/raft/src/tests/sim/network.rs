@@ -2,7 +2,7 @@
 //! until it ends. A machine without power says nothing, and resets a connection only when it is written to afterwards.
 
 use super::{
-    Host,
+    HOSTS, Host,
     executor::{self, Timer, now},
     rng,
 };
@@ -37,6 +37,10 @@ struct Route {
     partition_end: Duration,
     congestion_end: Duration,
     rejection_end: Duration,
+    /// Until then the first machine cannot dial the second.
+    dial_ban_end: Duration,
+    /// Every segment takes this much longer, until the time beside it.
+    delay: (Duration, Duration),
 }
 
 /// One direction of a connection.
@@ -49,6 +53,8 @@ struct Pipe {
     reader: Option<Waker>,
     /// The writing machine has lost power since it connected.
     is_orphan: bool,
+    /// The machine that accepted the connection.
+    acceptor: Host,
 }
 
 /// A name for `host`; no socket of the system is opened.
@@ -83,6 +89,25 @@ pub(super) fn reject(one: Host, other: Host, duration: Duration) {
     }
 }
 
+/// Delays all segments between all machines by `one_way`.
+pub(super) fn set_distance(one_way: Duration, duration: Duration) {
+    for (from, to) in HOSTS.flat_map(|from| HOSTS.map(move |to| (from, to))) {
+        with_route(from, to, |route| route.delay = (one_way, now() + duration));
+    }
+}
+
+/// Resets the connections that `host` has accepted and refuses new ones. Those that it dials work.
+pub(super) fn refuse_callers(host: Host, duration: Duration) {
+    for other in HOSTS {
+        with_route(other, host, |route| route.dial_ban_end = now() + duration);
+        for_pipes_of(other, |pipe| {
+            if pipe.acceptor == host {
+                pipe.push(now(), Bytes::new());
+            }
+        });
+    }
+}
+
 /// Makes `host` forget its connections without closing them.
 pub(super) fn forget_connections(host: Host) {
     for_pipes_of(host, |pipe| pipe.is_orphan = true);
@@ -108,13 +133,14 @@ fn arrival(from: Host, to: Host) -> Duration {
     let usual_ms = NETWORK.with_borrow(|network| network.latency_max_ms);
     with_route(from, to, |route| {
         let max_ms = if route.congestion_end > now() { 300 } else { usual_ms };
-        now().max(route.partition_end) + rng::millis(0..=max_ms)
+        let delay = if route.delay.1 > now() { route.delay.0 } else { Duration::ZERO };
+        now().max(route.partition_end) + delay + rng::millis(0..=max_ms)
     })
 }
 
 impl Pipe {
-    fn open(from: Host, to: Host) -> Arc<Mutex<Self>> {
-        let pipe = Arc::new(Mutex::new(Self { from, to, ..Self::default() }));
+    fn open(from: Host, to: Host, acceptor: Host) -> Arc<Mutex<Self>> {
+        let pipe = Arc::new(Mutex::new(Self { from, to, acceptor, ..Self::default() }));
         NETWORK.with_borrow_mut(|network| network.pipes.push(Arc::downgrade(&pipe)));
         pipe
     }
@@ -159,12 +185,13 @@ impl Socket {
         let to = Host::from(address.parse::<SocketAddr>().unwrap().port());
         Timer::at(arrival(from, to)).await;
         Timer::at(arrival(to, from)).await;
-        let is_open = with_route(from, to, |route| route.rejection_end <= now());
+        let is_open =
+            with_route(from, to, |route| route.rejection_end.max(route.dial_ban_end) <= now());
         let listener = NETWORK.with_borrow(|network| network.listeners.get(&to).cloned());
         let place =
             listener.filter(|_| is_open).and_then(|backlog| backlog.try_reserve_owned().ok());
         let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
-        let (output, input) = (Pipe::open(from, to), Pipe::open(to, from));
+        let (output, input) = (Pipe::open(from, to, to), Pipe::open(to, from, to));
         place.send(Self { input: Arc::clone(&output), output: Arc::clone(&input) });
         Ok(Self { input, output })
     }

@@ -4,7 +4,7 @@ use super::{
     Host, Mutant,
     application::Ledger,
     cluster::{Cluster, member},
-    executor, history, rng,
+    disk, executor, history, rng,
 };
 use crate::{
     Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode, RaftStatus,
@@ -38,6 +38,7 @@ pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
         (machine.id.unwrap(), Arc::clone(&machine.log), Arc::clone(&machine.ledger))
     };
     history::event("start", format_args!("as {id:x}"));
+    disk::forget_workers();
     let spawner = Spawner::default();
     let identity = Identity { cluster_id: CLUSTER, node_id: id };
     let transport = Transport::new(identity, TransportConfig::default(), spawner.clone());

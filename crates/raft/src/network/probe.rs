@@ -1,0 +1,113 @@
+//! Probes: each member asks each voter how it is, on the control plane and past Raft's core. They show which members respond,
+//! how far away they are, and which members they cannot dial.
+
+use super::message::PROBE;
+use crate::{
+    Plane, Stall, Transport, TransportError,
+    codec::{decode, encode},
+    runtime::Instant,
+};
+use blockraft_primitives::NodeId;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+/// Probes whose shortest counts as the round trip: a single one may have waited for a handshake or a busy thread.
+const SAMPLE_COUNT: usize = 3;
+
+/// The response to a probe. A member of an earlier release refuses the probe, and counts as the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) is_stalled: bool,
+    pub(crate) applied_index: Option<u64>,
+    /// The voters that did not respond to this member's last probe.
+    pub(crate) unreached: BTreeSet<NodeId>,
+}
+
+/// This member's condition, and the results of its probes.
+#[derive(Debug)]
+pub(crate) struct Probes {
+    transport: Transport,
+    state: Mutex<ProbeState>,
+}
+
+#[derive(Debug, Default)]
+struct ProbeState {
+    stall: Option<Stall>,
+    applied_index: Option<u64>,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// `None` if the last probe failed.
+    report: Option<Report>,
+    round_trips: VecDeque<Duration>,
+}
+
+impl Probes {
+    pub(crate) fn new(transport: Transport) -> Self {
+        Self { transport, state: Mutex::default() }
+    }
+
+    /// Probes `peer` and keeps the result; `None` if it does not respond.
+    pub(crate) async fn ask(&self, peer: NodeId, deadline: Duration) -> Option<Report> {
+        let started = Instant::now();
+        let response = self.transport.request(peer, Plane::Control, PROBE, Bytes::new(), deadline);
+        let report = match response.await {
+            Ok(bytes) => decode(&bytes).ok(),
+            Err(TransportError::Refused { .. }) => Some(Report::default()),
+            Err(_) => None,
+        };
+        let mut state = self.state.lock();
+        let known = state.peers.entry(peer).or_default();
+        known.round_trips.push_front(started.elapsed());
+        known.round_trips.truncate(if report.is_some() { SAMPLE_COUNT } else { 0 });
+        known.report.clone_from(&report);
+        report
+    }
+
+    /// The response to another member's probe.
+    pub(super) fn respond(&self) -> Bytes {
+        let state = self.state.lock();
+        let unreached = state.peers.iter().filter(|(_, peer)| peer.report.is_none());
+        let report = Report {
+            is_stalled: state.stall.is_some(),
+            applied_index: state.applied_index,
+            unreached: unreached.map(|(id, _)| *id).collect(),
+        };
+        encode(&report).into()
+    }
+
+    /// Sets what this member reports of itself.
+    pub(crate) fn set_own(&self, stall: Option<Stall>, applied_index: Option<u64>) {
+        let mut state = self.state.lock();
+        (state.stall, state.applied_index) = (stall, applied_index);
+    }
+
+    /// This member's stall.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        self.state.lock().stall
+    }
+
+    /// Forgets all members but these.
+    pub(crate) fn retain(&self, peers: &[NodeId]) {
+        self.state.lock().peers.retain(|id, _| peers.contains(id));
+    }
+
+    /// The response to the last probe of `peer`.
+    pub(crate) fn report(&self, peer: NodeId) -> Option<Report> {
+        self.state.lock().peers.get(&peer)?.report.clone()
+    }
+
+    /// The round trip to `peer`, once it has responded several times in a row.
+    pub(crate) fn round_trip(&self, peer: NodeId) -> Option<Duration> {
+        let state = self.state.lock();
+        let samples = &state.peers.get(&peer)?.round_trips;
+        samples.iter().copied().min().filter(|_| samples.len() == SAMPLE_COUNT)
+    }
+}

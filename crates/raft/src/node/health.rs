@@ -1,0 +1,198 @@
+//! Whether this member's disk answers and the members reach each other. A leader that fails either test hands over.
+//!
+//! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, goes on sending heartbeats.
+
+use super::RaftNode;
+use crate::{
+    RaftStatus, Stall, metric,
+    network::Report,
+    runtime::{Activity, sleep, timeout},
+};
+use blockraft_primitives::{NodeId, node_number};
+use futures::future::{join_all, join3};
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+/// Time between two looks at the workers, and between two rounds of probes. Faults are timed by counting looks, so a pause of
+/// the whole process is none.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Looks that find the log's writer at the same write before it counts as stalled.
+const LOG_STALL_LOOKS: u32 = 6;
+/// Looks that find the state machine at the same entries before it counts as stalled. Large blocks take their time.
+const APPLY_STALL_LOOKS: u32 = 10;
+/// Looks that find a majority unable to dial the leader before it hands over.
+const UNREACHED_LOOKS: u32 = 6;
+/// Looks or rounds between two lines in the log about a lasting fault.
+const REMINDER_LOOKS: u32 = 120;
+/// The deadline of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The task that sends heartbeats and probes, and watches the workers.
+pub(super) struct Health {
+    pub(super) node: RaftNode,
+    pub(super) log_writer: Activity,
+    pub(super) state_machine: Activity,
+}
+
+/// The reason for which a leader hands over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Stall(Stall),
+    Unreached,
+}
+
+/// Counts the looks that find a worker at the same job.
+#[derive(Default)]
+struct Stopwatch {
+    job: Option<u64>,
+    looks: u32,
+}
+
+impl Health {
+    /// Runs until it is dropped.
+    pub(super) async fn run(self) {
+        join3(self.send_heartbeats(), self.probe_voters(), self.watch()).await;
+    }
+
+    /// openraft's own interval is also its deadline for the response, so it is set too long to be the pace.
+    async fn send_heartbeats(&self) {
+        loop {
+            sleep(Duration::from_millis(self.node.config.heartbeat_ms)).await;
+            let is_due = {
+                let status = self.node.status.borrow();
+                status.is_leader() && status.members.len() > 1
+            };
+            if is_due {
+                // The status task reports a Raft that has stopped.
+                let _ = self.node.raft.trigger().heartbeat().await;
+            }
+        }
+    }
+
+    /// Probes also keep the control connections open, so an election waits for no handshake.
+    async fn probe_voters(&self) {
+        let (probes, config) = (&self.node.probes, &self.node.config);
+        let mut warned_in = BTreeMap::<NodeId, u32>::new();
+        for round in (0..=u32::MAX).cycle() {
+            let voters = other_voters(&self.node.status.borrow());
+            probes.retain(&voters);
+            warned_in.retain(|_, warned| round.wrapping_sub(*warned) < REMINDER_LOOKS);
+            join_all(voters.iter().map(|voter| probes.ask(*voter, PROBE_TIMEOUT))).await;
+            for voter in voters {
+                if let Some(round_trip) = probes.round_trip(voter)
+                    && round_trip > config.round_trip_max()
+                    && !warned_in.contains_key(&voter)
+                {
+                    warned_in.insert(voter, round);
+                    let (node, round_trip_ms) = (node_number(voter), round_trip.as_millis());
+                    tracing::warn!(
+                        "the round trip to node {node} takes {round_trip_ms} ms, too long for an election timeout of {} ms: \
+                         start all members with --raft-election-ms {} or more",
+                        config.election_min_ms,
+                        (2 * round_trip_ms).next_multiple_of(100),
+                    );
+                }
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn watch(&self) {
+        let (mut writing, mut applying) = (Stopwatch::default(), Stopwatch::default());
+        let (mut unreached_looks, mut fault, mut fault_looks) = (0, None, 0);
+        // A core that waits for the disk does not see its successor, and goes on showing itself as the leader.
+        let mut term_given_up = None;
+        loop {
+            sleep(INTERVAL).await;
+            let status = self.node.status.borrow().clone();
+            let stall = match (writing.look(&self.log_writer), applying.look(&self.state_machine)) {
+                (LOG_STALL_LOOKS.., _) => Some(Stall::Log),
+                (_, APPLY_STALL_LOOKS..) => Some(Stall::Apply),
+                _ => None,
+            };
+            self.node.probes.set_own(stall, status.applied_index);
+            metric::stalled(stall.is_some());
+            unreached_looks =
+                if self.is_unreached_leader(&status) { unreached_looks + 1 } else { 0 };
+            let unreached = (unreached_looks >= UNREACHED_LOOKS).then_some(Fault::Unreached);
+            let found = stall.map(Fault::Stall).or(unreached);
+            if matches!((fault, found), (Some(Fault::Stall(_)), None)) {
+                tracing::info!("this member writes and applies the log again");
+            }
+            fault_looks = if found == fault { (fault_looks + 1) % REMINDER_LOOKS } else { 0 };
+            fault = found;
+            let Some(fault) = fault else { continue };
+            if fault_looks == 0 {
+                tracing::error!("{fault}");
+            }
+            if status.is_leader()
+                && term_given_up != Some(status.term)
+                && let Some(target) = self.find_better_leader(&status, fault).await
+            {
+                term_given_up = Some(status.term);
+                tracing::warn!("handing over to node {}: {fault}", node_number(target));
+                // Heartbeats end either way, so if the target does not take over, the others elect by their timers.
+                let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
+            }
+        }
+    }
+
+    /// Whether this member leads, a majority responds to it, and no majority can dial it.
+    fn is_unreached_leader(&self, status: &RaftStatus) -> bool {
+        let others = other_voters(status);
+        let reports: Vec<_> = others.iter().filter_map(|id| self.node.probes.report(*id)).collect();
+        let reaching = reports.iter().filter(|report| !report.unreached.contains(&status.id));
+        status.is_leader()
+            && is_majority(reports.len(), status)
+            && !is_majority(reaching.count(), status)
+    }
+
+    /// A member that can be elected and would do better. Without one this member leads on.
+    async fn find_better_leader(&self, status: &RaftStatus, fault: Fault) -> Option<NodeId> {
+        let voters = other_voters(status);
+        let is_better = |target: NodeId, report: &Report| {
+            let others = voters.iter().chain([&status.id]).filter(|id| **id != target);
+            let can_vote = |id: &&NodeId| **id != status.id || fault != Fault::Stall(Stall::Log);
+            let reached = others.filter(can_vote).filter(|id| !report.unreached.contains(id));
+            // Entries that take long on every member are no reason to change the leader.
+            let is_ahead = report.applied_index > status.applied_index;
+            is_majority(reached.count(), status)
+                && (fault != Fault::Stall(Stall::Apply) || is_ahead)
+        };
+        self.node.choose_successor(status, is_better).await
+    }
+}
+
+impl Stopwatch {
+    /// The number of earlier looks that found the worker at its present job.
+    fn look(&mut self, worker: &Activity) -> u32 {
+        let job = worker.job();
+        self.looks =
+            if job.is_some() && job == self.job { self.looks.saturating_add(1) } else { 0 };
+        self.job = job;
+        self.looks
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stall(stall) => stall.fmt(f),
+            Self::Unreached => f.write_str(
+                "this member reaches the others, but they cannot dial it: check its firewall, and its address in \
+                 `blockraft member list`",
+            ),
+        }
+    }
+}
+
+/// The voters other than this node; none if it is no member.
+fn other_voters(status: &RaftStatus) -> Vec<NodeId> {
+    let is_member = status.members.iter().any(|member| member.id == status.id);
+    let voters = status.members.iter().filter(|member| is_member && member.voter);
+    voters.map(|member| member.id).filter(|id| *id != status.id).collect()
+}
+
+/// Whether a voter and this many others are a majority.
+fn is_majority(others: usize, status: &RaftStatus) -> bool {
+    2 * (others + 1) > status.members.iter().filter(|member| member.voter).count()
+}

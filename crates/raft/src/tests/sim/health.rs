@@ -1,0 +1,140 @@
+//! Machines that are half broken or far apart, with the default timers.
+
+use super::{
+    Host,
+    cluster::Cluster,
+    disk::{self, Worker},
+    history, network, rng, run,
+};
+use crate::{RaftConfig, Stall, TransferError, runtime::sleep};
+use std::{rc::Rc, time::Duration};
+
+const LONG: Duration = Duration::from_secs(60);
+
+/// Plays a scenario with a working cluster of three or five, its leader, and a follower.
+fn check<F: Future<Output = ()> + 'static>(scenario: fn(Rc<Cluster>, Host, Host) -> F) {
+    for seed in 0..6 {
+        let outcome = run(seed, || async move {
+            network::set_latency(2);
+            let cluster = Cluster::found(rng::pick(&[3, 5]), RaftConfig::default(), None).await;
+            sleep(rng::millis(600..=1100)).await;
+            let leader = cluster.leader();
+            scenario(cluster, leader, leader % 3 + 1).await;
+        });
+        assert_eq!(outcome.violation, None, "seed {seed}:\n{}", outcome.trace.join("\n"));
+    }
+}
+
+async fn check_writes_go_on() {
+    let before = history::acked_len();
+    sleep(Duration::from_secs(2)).await;
+    assert!(history::acked_len() > before, "no write is acknowledged");
+}
+
+async fn check_replaced_within(cluster: &Cluster, leader: Host, seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+    let successor = history::last_leader();
+    assert_ne!(cluster.leader(), leader);
+    check_writes_go_on().await;
+    assert_eq!(history::last_leader(), successor);
+}
+
+fn stall(cluster: &Cluster, host: Host) -> Option<Stall> {
+    cluster.raft(host).unwrap().status().borrow().stall
+}
+
+#[test]
+fn a_leader_whose_log_hangs_hands_over() {
+    check(|cluster, leader, _| async move {
+        disk::hang(leader, Worker::LogWriter, LONG);
+        check_replaced_within(&cluster, leader, 5).await;
+        assert_eq!(stall(&cluster, leader), Some(Stall::Log));
+    });
+}
+
+#[test]
+fn a_leader_whose_state_machine_hangs_hands_over() {
+    check(|cluster, leader, _| async move {
+        disk::hang(leader, Worker::StateMachine, LONG);
+        check_replaced_within(&cluster, leader, 7).await;
+        assert_eq!(stall(&cluster, leader), Some(Stall::Apply));
+    });
+}
+
+#[test]
+fn a_leader_stays_when_all_members_are_slow_to_apply() {
+    check(|cluster, _, _| async move {
+        let before = history::last_leader();
+        let hang = |host| disk::hang(host, Worker::StateMachine, Duration::from_secs(8));
+        cluster.hosts().into_iter().for_each(hang);
+        sleep(Duration::from_secs(8)).await;
+        check_writes_go_on().await;
+        assert_eq!(history::last_leader(), before);
+    });
+}
+
+#[test]
+fn a_follower_names_its_hanging_disk_and_is_not_handed_over_to() {
+    check(|cluster, leader, follower| async move {
+        let before = history::last_leader();
+        disk::hang(follower, Worker::LogWriter, Duration::from_secs(6));
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(stall(&cluster, follower), Some(Stall::Log));
+        let id = cluster.machine(follower).id.unwrap();
+        let refused = cluster.raft(leader).unwrap().transfer_leadership(Some(id)).await;
+        assert_eq!(refused, Err(TransferError::Unresponsive(id)));
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!((stall(&cluster, follower), history::last_leader()), (None, before));
+    });
+}
+
+#[test]
+fn a_leader_that_no_member_can_dial_hands_over() {
+    check(|cluster, leader, _| async move {
+        network::refuse_callers(leader, LONG);
+        check_replaced_within(&cluster, leader, 6).await;
+    });
+}
+
+#[test]
+fn a_leader_that_no_member_can_dial_stays_when_no_other_could_be_elected() {
+    check(|cluster, leader, _| async move {
+        let before = history::last_leader();
+        let hosts = cluster.hosts();
+        let others = hosts.iter().filter(|host| **host != leader);
+        others.take(hosts.len() / 2).for_each(|host| cluster.restart(*host, LONG));
+        network::refuse_callers(leader, LONG);
+        sleep(Duration::from_secs(5)).await;
+        check_writes_go_on().await;
+        assert_eq!(history::last_leader(), before);
+    });
+}
+
+#[test]
+fn a_hand_over_passes_over_a_member_that_has_just_died() {
+    check(|cluster, leader, follower| async move {
+        cluster.cut_power(follower, LONG);
+        let (raft, started) = (cluster.raft(leader).unwrap(), super::executor::now());
+        assert!(raft.transfer_leadership(None).await.is_ok());
+        assert!(super::executor::now() - started < Duration::from_millis(150));
+    });
+}
+
+#[test]
+fn round_trips_of_150_ms_cause_no_election_and_no_refusal() {
+    check(|cluster, leader, _| async move {
+        let before = history::last_leader();
+        network::set_distance(Duration::from_millis(75), LONG);
+        let raft = cluster.raft(leader).unwrap();
+        for write in 0..20_u64 {
+            assert_eq!(raft.barrier().await.err(), None);
+            assert_eq!(raft.propose(write.to_be_bytes().to_vec().into()).await.err(), None);
+        }
+        assert_eq!(history::last_leader(), before);
+        assert!(raft.transfer_leadership(None).await.is_ok());
+        check_writes_go_on().await;
+        let leader = cluster.leader();
+        cluster.restart(leader, LONG);
+        check_replaced_within(&cluster, leader, 2).await;
+    });
+}
