@@ -9,7 +9,7 @@ mod distributed;
 mod engine_api;
 mod failover;
 mod full_disk;
-mod harness;
+pub(crate) mod harness;
 mod health;
 mod lifecycle;
 mod membership;
