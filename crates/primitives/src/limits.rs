@@ -232,6 +232,25 @@ pub const DEVELOPMENT_EDIT_BYTES: usize = 4 * 1024 * 1024;
 /// Blocks that a client may take back: as many as every member keeps the state of.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = HISTORY_BLOCK_COUNT_DEFAULT;
 
+// Forks.
+
+/// Requests to a fork's upstream that are under way; more wait.
+pub const UPSTREAM_REQUEST_COUNT_MAX: usize = 32;
+/// Calls in one batch to the upstream; more make further batches.
+pub const UPSTREAM_BATCH_LEN_MAX: usize = 100;
+/// Bytes of one response of the upstream; a longer one is an error.
+pub const UPSTREAM_RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// Keys that one trial run finds; it begins again when they are fetched.
+pub const FORK_TRIAL_KEY_COUNT_MAX: usize = 4096;
+/// Bytes of the upstream's blocks and receipts that a fork remembers; later ones are asked for each time.
+pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Filters whose logs before the forked block can be asked for; the oldest is evicted.
+pub const FORK_FILTER_COUNT_MAX: usize = 1024;
+/// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait.
+pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
+/// Bytes of the cache of all forks on disk; the fork that was used longest ago is evicted.
+pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+
 // RPC.
 
 /// Body of a request, bytes (geth: 5 MiB).
