@@ -1,9 +1,9 @@
 //! `blockraft node`: one member of a cluster.
 
 use crate::{
-    cli::{DEFAULT_CLUSTER_NAME, History, MemberArg, NodeArgs, config_file},
+    cli::{History, MemberArg, NodeArgs, config_file},
     commands::{engine_api, init, script_host},
-    system::{datadir, files, https, memory, output, ports, processors, signals},
+    system::{datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals},
     version,
 };
 use anyhow::Context;
@@ -24,6 +24,8 @@ pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
         }
         None => args,
     };
+    // `main` has seen the flag alone, not the file.
+    let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));
     memory::use_small_pages();
     let exit_with_parent = args.exit_with_parent;
@@ -139,8 +141,8 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let rpc_addr = args.rpc_addr.unwrap_or_else(|| ([127, 0, 0, 1], 8545).into());
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
-        let cluster_name = args.cluster_name.as_deref().unwrap_or(DEFAULT_CLUSTER_NAME);
-        init::prepare_from(&datadir, genesis, node_id, cluster_name)?;
+        let cluster_name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
+        init::prepare_from(&datadir, genesis, node_id, &cluster_name)?;
     }
     let alone = match args.raft_addr.is_none() && args.members.is_none() {
         true => sole_member(&datadir)?,
