@@ -3,7 +3,9 @@
 use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
     commands::{engine_api, init, script_host},
-    system::{datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals},
+    system::{
+        datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals,
+    },
     version,
 };
 use anyhow::Context;
@@ -141,7 +143,8 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let rpc_addr = args.rpc_addr.unwrap_or_else(|| ([127, 0, 0, 1], 8545).into());
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
-        let cluster_name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
+        let cluster_name =
+            args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
         init::prepare_from(&datadir, genesis, node_id, &cluster_name)?;
     }
     let alone = match args.raft_addr.is_none() && args.members.is_none() {
