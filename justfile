@@ -28,6 +28,12 @@ quick *args:
 reference:
     BLOCKRAFT_WRITE_REFERENCE=1 cargo test --release --workspace --bin blockraft reference
 
+# Write rpc-spec/openrpc.json from rpc-spec/blockraft.yaml; a checkout of execution-apis updates Ethereum's part.
+rpc-spec *checkout:
+    python3 -m venv target/rpc-spec
+    target/rpc-spec/bin/pip install --quiet --disable-pip-version-check PyYAML==6.0.2
+    target/rpc-spec/bin/python rpc-spec/build.py {{ checkout }}
+
 # Everything that users get: tarball, Debian package, container image, checksums; in dist/.
 package *args:
     etc/package.sh {{ args }}

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Writes openrpc.json: the methods that a BlockRaFT node serves, in OpenRPC 1.2.6.
 
-    build.py EXECUTION_APIS    a checkout of ethereum/execution-apis (CC0)
+    just rpc-spec                   after a change to blockraft.yaml
+    just rpc-spec EXECUTION_APIS    with a checkout of ethereum/execution-apis (CC0), to update Ethereum's part
 
-Methods and schemas of Ethereum are taken from there as they are, without the examples; blockraft.yaml
-names those that are served and describes the ones that the specification does not have. The result is
-committed; a test in crates/rpc compares its methods with those that are registered. Needs PyYAML.
+blockraft.yaml names the methods of the specification that are served, and describes those that it lacks.
+Without a checkout, the specification's methods and schemas stay as they are in openrpc.json. The result is
+committed; a test in crates/rpc compares its methods with those that are registered.
 """
 
 import json
@@ -36,20 +37,24 @@ def references(value):
             yield from references(inner)
 
 
-def main(source):
+def specification(checkout):
+    """Ethereum's methods and schemas, by name."""
+    if checkout is None:
+        document = json.loads((HERE / "openrpc.json").read_text())
+        methods, schemas = document["methods"], document["components"]["schemas"]
+    else:
+        source = checkout / "src"
+        methods = [method for name in NAMESPACES for part in load(source / name) for method in part]
+        schemas = {name: schema for part in load(source / "schemas") for name, schema in part.items()}
+    return {method["name"]: method for method in methods}, schemas
+
+
+def main(checkout):
     own = yaml.safe_load((HERE / "blockraft.yaml").read_text())
-    schemas = {}
-    for part in load(source / "schemas"):
-        schemas.update(part)
+    upstream, schemas = specification(checkout)
     schemas.update(own["schemas"])
     for name, properties in own["properties"].items():
         schemas[name]["properties"].update(properties)
-    upstream = {
-        method["name"]: method
-        for namespace in NAMESPACES
-        for part in load(source / namespace)
-        for method in part
-    }
 
     methods = own["methods"] + [upstream[name] for name in own["served"]]
     for method in methods:
@@ -79,4 +84,7 @@ def main(source):
 
 
 if __name__ == "__main__":
-    main(pathlib.Path(sys.argv[1]) / "src")
+    try:
+        main(pathlib.Path(sys.argv[1]) if len(sys.argv) > 1 else None)
+    except KeyError as name:
+        sys.exit(f"{name} is not defined: add it to blockraft.yaml, or name a checkout of execution-apis that has it")
