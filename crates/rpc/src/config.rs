@@ -3,8 +3,14 @@
 use crate::{CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
 use blockraft_api::EngineCall;
-use blockraft_primitives::{Finality, limits::RPC_CONNECTION_COUNT_MAX};
-use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc};
+use blockraft_primitives::{
+    Finality,
+    limits::{
+        RPC_BATCH_TIMEOUT_MS, RPC_CONNECTION_COUNT_MAX, RPC_IDLE_MS, RPC_REQUEST_READ_MS,
+        RPC_STALL_MS,
+    },
+};
+use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::{mpsc, watch};
 
 /// Renders all metrics in Prometheus' text format.
@@ -25,7 +31,9 @@ pub struct RpcConfig {
     pub namespaces: Vec<String>,
     /// Connections at a time.
     pub connection_count_max: usize,
-    /// What `web3_clientVersion` answers.
+    /// Time limits for clients.
+    pub timeouts: Timeouts,
+    /// The result of `web3_clientVersion`.
     pub client_version: String,
     /// The first eight digits of the commit that the program was built from; empty if they are not known.
     pub commit: String,
@@ -80,6 +88,7 @@ impl RpcConfig {
             certificate: None,
             namespaces: Vec::new(),
             connection_count_max: RPC_CONNECTION_COUNT_MAX,
+            timeouts: Timeouts::default(),
             client_version: concat!("blockraft/v", env!("CARGO_PKG_VERSION")).to_owned(),
             commit: String::new(),
             read_worker_count: 8,
@@ -93,6 +102,30 @@ impl RpcConfig {
             activity: None,
             holds_clients: false,
             engine: None,
+        }
+    }
+}
+
+/// Time limits of a port.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// From the end of one request to the end of the next one's head.
+    pub idle: Duration,
+    /// For the body of a request to arrive.
+    pub request_body: Duration,
+    /// For a client to read any of its pending responses.
+    pub stall: Duration,
+    /// For a batch as a whole.
+    pub batch: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            idle: Duration::from_millis(RPC_IDLE_MS),
+            request_body: Duration::from_millis(RPC_REQUEST_READ_MS),
+            stall: Duration::from_millis(RPC_STALL_MS),
+            batch: Duration::from_millis(RPC_BATCH_TIMEOUT_MS),
         }
     }
 }

@@ -102,8 +102,12 @@ impl RpcError {
         Self::new(METHOD_NOT_FOUND, message)
     }
 
-    pub(crate) fn response_too_large() -> Self {
-        Self::new(RESPONSE_TOO_LARGE, "response too large")
+    pub(crate) fn response_too_large(bytes_max: usize) -> Self {
+        Self::new(RESPONSE_TOO_LARGE, format!("response too large: more than {bytes_max} bytes"))
+    }
+
+    pub(crate) fn request_too_big(bytes_max: usize) -> Self {
+        Self::new(REQUEST_TOO_BIG, format!("request is too big: more than {bytes_max} bytes"))
     }
 
     /// HTTP cannot carry subscriptions.

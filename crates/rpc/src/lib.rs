@@ -20,7 +20,7 @@ mod pages;
 mod transport;
 
 pub use blockraft_api::*;
-pub use config::{EngineConfig, MetricsSource, RpcConfig, UnixClock};
+pub use config::{EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
 pub use dispatch::MemberCalls;
 pub use methods::trace::host_scripts;
 pub use pages::drain::Drain;

@@ -42,9 +42,11 @@ pub(super) async fn start(
     let development = config.development.clone().unwrap_or_default();
     spawner.spawn_critical("upkeep of metrics", telemetry::drain_samples(metrics.clone()));
     let store = chain.store.clone();
+    // The server takes members' names from the log, which is empty until the cluster is founded.
+    let member_names = config.raft.members.iter().map(|(_, member)| &member.rpc_addr);
     let rpc_config = RpcConfig {
         cors_origins: config.rpc.cors_domains.clone(),
-        hosts: config.rpc.virtual_hosts.clone(),
+        hosts: config.rpc.virtual_hosts.iter().chain(member_names).cloned().collect(),
         namespaces: config.rpc.namespaces.clone(),
         certificate: config.rpc.certificate.clone(),
         connection_count_max: connection_count_max(),

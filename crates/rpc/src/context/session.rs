@@ -103,7 +103,9 @@ impl Message {
         let (id, ended) = (U128::from_be_bytes(B128::random().0), CancellationToken::new());
         let mut subscriptions = self.session.subscriptions.lock();
         if subscriptions.len() >= RPC_SUBSCRIPTION_COUNT_MAX {
-            let text = "too many subscriptions on the connection";
+            let text = format!(
+                "too many subscriptions on the connection: at most {RPC_SUBSCRIPTION_COUNT_MAX}"
+            );
             return Err(RpcError::new(TOO_MANY_SUBSCRIPTIONS, text));
         }
         subscriptions.insert(id, ended.clone());

@@ -6,10 +6,10 @@ use crate::{
         connections::{Connection, MemoryReservation},
         workers::read_timeout_error,
     },
-    error::RpcError,
+    error::{RESPONSE_TOO_LARGE, RpcError, RpcResult},
     methods::eth::submit::{SEND_RAW, SEND_RAW_SYNC},
 };
-use blockraft_primitives::limits::RPC_BATCH_TIMEOUT_MS;
+use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
 use futures::{StreamExt, stream};
 use jsonrpsee::{
     MethodResponse,
@@ -26,11 +26,12 @@ const READ_WIDTH: usize = 4;
 pub(super) struct Batches<S> {
     inner: S,
     response_bytes_max: usize,
+    timeout: Duration,
 }
 
 impl<S> Batches<S> {
-    pub(super) fn new(inner: S, response_bytes_max: usize) -> Self {
-        Self { inner, response_bytes_max }
+    pub(super) fn new(inner: S, response_bytes_max: usize, timeout: Duration) -> Self {
+        Self { inner, response_bytes_max, timeout }
     }
 }
 
@@ -56,14 +57,13 @@ impl<S: Service> RpcServiceT for Batches<S> {
         let connection = batch.extensions().get::<Arc<Connection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = Responses::new(ids, self.response_bytes_max, connection);
-        let inner = self.inner.clone();
+        let (inner, time) = (self.inner.clone(), self.timeout);
         async move {
-            let time = Duration::from_millis(RPC_BATCH_TIMEOUT_MS);
-            let error = match timeout(time, run(&inner, entries, &mut responses)).await {
-                Ok(_) => RpcError::response_too_large(),
-                Err(_) => read_timeout_error(),
-            };
-            responses.finish(&error.into())
+            let ran = timeout(time, run(&inner, entries, &mut responses)).await;
+            if let Err(error) = ran.unwrap_or_else(|_| Err(read_timeout_error())) {
+                responses.fail_rest(&error.into());
+            }
+            responses.finish()
         }
     }
 }
@@ -80,13 +80,13 @@ fn with_response_id(entry: Entry<'_>) -> (Option<Id<'_>>, Entry<'_>) {
     }
 }
 
-/// Runs entries; `None` if the response is full before the last one. Neighbouring writes run together, so that a batch of
+/// Runs entries until the response is full. Neighbouring writes run together, so that a batch of
 /// transactions is one admission. A read after a write sees its effect.
 async fn run(
     inner: &impl Service,
     entries: Vec<Entry<'_>>,
     responses: &mut Responses<'_>,
-) -> Option<()> {
+) -> RpcResult<()> {
     let mut entries = entries.into_iter().peekable();
     while let Some(writes) = entries.peek().map(is_write) {
         let group: Vec<_> =
@@ -104,7 +104,7 @@ async fn run(
             responses.push(response)?;
         }
     }
-    Some(())
+    Ok(())
 }
 
 /// Runs one entry. A notification has a response too, which is not sent.
@@ -146,20 +146,25 @@ impl<'a> Responses<'a> {
         Self { text: String::new(), ids: ids.into_iter(), bytes_max, connection, held: None }
     }
 
-    /// Adds the response to the next entry; `None` if there is no room. The first response has only its method's limit.
-    fn push(&mut self, response: MethodResponse) -> Option<()> {
+    /// Adds the response to the next entry, if there is room. The first response has only its method's limit.
+    fn push(&mut self, response: MethodResponse) -> RpcResult<()> {
         if matches!(self.ids.as_slice(), [Some(_), ..]) {
             let bytes = self.text.len() + response.as_json().get().len() + 2;
-            let fits = self.text.is_empty() || bytes <= self.bytes_max;
-            let hold =
-                |connection: &Arc<Connection>| connection.hold_growing(&mut self.held, bytes);
-            if !fits || !self.connection.as_ref().is_none_or(hold) {
-                return None;
+            if bytes > self.bytes_max && !self.text.is_empty() {
+                return Err(RpcError::response_too_large(self.bytes_max));
+            }
+            if let Some(connection) = &self.connection
+                && !connection.hold_growing(&mut self.held, bytes)
+            {
+                let text = format!(
+                    "response too large: all clients share {RPC_WAITING_BYTES_MAX} bytes; try again"
+                );
+                return Err(RpcError::new(RESPONSE_TOO_LARGE, text));
             }
             self.append(response);
         }
         self.ids.next();
-        Some(())
+        Ok(())
     }
 
     fn append(&mut self, response: MethodResponse) {
@@ -167,11 +172,15 @@ impl<'a> Responses<'a> {
         self.text += &into_text(response);
     }
 
-    /// Gives `error` to the calls that have no response, and returns the text; `None` if it is empty.
-    fn finish(mut self, error: &ErrorObjectOwned) -> Option<String> {
+    /// Gives `error` to the calls that have no response.
+    fn fail_rest(&mut self, error: &ErrorObjectOwned) {
         for id in std::mem::take(&mut self.ids).flatten() {
             self.append(MethodResponse::error(id, error.borrow()));
         }
+    }
+
+    /// Returns the text; `None` if there were only notifications.
+    fn finish(self) -> Option<String> {
         (!self.text.is_empty()).then(|| self.text + "]")
     }
 }
@@ -180,7 +189,6 @@ impl<'a> Responses<'a> {
 mod tests {
     use super::*;
     use crate::context::connections::Connections;
-    use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
     use jsonrpsee::ResponsePayload;
 
     #[test]
@@ -197,9 +205,9 @@ mod tests {
                 9 * MIB,
             )
         };
-        assert!(first.push(response()).is_some());
-        assert!(second.push(response()).is_none());
+        assert!(first.push(response()).is_ok());
+        assert!(second.push(response()).is_err());
         drop(first);
-        assert!(second.push(response()).is_some());
+        assert!(second.push(response()).is_ok());
     }
 }

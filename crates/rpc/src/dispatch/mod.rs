@@ -31,7 +31,7 @@ use jsonrpsee::{
 };
 use parse::Parsed;
 use service::MethodService;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use turns::Turns;
 
 /// A call, a notification, or an invalid request.
@@ -54,11 +54,11 @@ trait Service:
 pub(crate) struct Dispatcher(Batches<Metrics<Turns<MethodService>>>);
 
 impl Dispatcher {
-    pub(crate) fn new(module: Module, response_bytes_max: usize) -> Self {
+    pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads } = module;
         let service =
             Turns::new(MethodService::new(api, methods.clone(), response_bytes_max), reads);
-        Self(Batches::new(Metrics::new(service, &methods), response_bytes_max))
+        Self(Batches::new(Metrics::new(service, &methods), response_bytes_max, batch_timeout))
     }
 
     /// Returns the response to a call or batch; `None` if there are only notifications.

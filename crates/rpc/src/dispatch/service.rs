@@ -11,6 +11,7 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use blockraft_api::SubmitError;
+use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
 use futures::{
     FutureExt,
     future::{Either, join_all, ready},
@@ -57,6 +58,23 @@ impl MethodService {
     }
 }
 
+/// Whether a method returns the transactions, receipts or logs of a whole block. A client cannot ask for less than one block, so
+/// these have a higher limit. Queries of several blocks have their own limits.
+fn returns_block_data(method: &str) -> bool {
+    matches!(
+        method,
+        "eth_getBlockByHash"
+            | "eth_getBlockByNumber"
+            | "eth_getBlockReceipts"
+            | "eth_getFilterChanges"
+            | "eth_getFilterLogs"
+            | "eth_getLogs"
+            | "eth_getTransactionReceipt"
+            | "debug_getRawBlock"
+            | "debug_getRawReceipts"
+    )
+}
+
 impl Service for MethodService {}
 
 impl RpcServiceT for MethodService {
@@ -67,7 +85,10 @@ impl RpcServiceT for MethodService {
     fn call<'a>(&self, request: Request<'a>) -> impl Future<Output = MethodResponse> + Send + 'a {
         let Request { id, method, params, extensions, .. } = request;
         let params = Params::new(params.as_deref().map(|params| params.get()));
-        let bytes_max = self.response_bytes_max;
+        let bytes_max = match returns_block_data(&method) {
+            true => self.response_bytes_max.max(RPC_BLOCK_RESPONSE_BYTES_MAX),
+            false => self.response_bytes_max,
+        };
         match self.methods.method(&method) {
             Some(MethodCallback::Sync(call)) => {
                 Either::Left(ready(call(id, params, bytes_max, extensions)))

@@ -147,7 +147,7 @@ pub(crate) fn logs(api: &Api, filter: &LogFilter, cancel: &CancelToken) -> RpcRe
         logs.extend(part);
         // A larger response cannot be sent.
         if logs.len() > LOG_COUNT_MAX {
-            return Err(RpcError::response_too_large());
+            return Err(RpcError::response_too_large(DEVELOPMENT_MESSAGE_BYTES_MAX as usize));
         }
         from = last + 1;
     }

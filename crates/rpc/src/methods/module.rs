@@ -258,7 +258,9 @@ impl<'a> Responder<'a> {
     /// Replaces jsonrpsee's error for an oversized response with geth's.
     fn check_size(&self, response: MethodResponse) -> MethodResponse {
         match response.as_error_code() {
-            Some(OVERSIZED_RESPONSE_CODE) => self.error(RpcError::response_too_large()),
+            Some(OVERSIZED_RESPONSE_CODE) => {
+                self.error(RpcError::response_too_large(self.bytes_max))
+            }
             _ => response,
         }
     }
@@ -282,7 +284,7 @@ mod tests {
             }
         }
         let response = Responder::new(Id::Number(7), 1000).respond(Ok(InfiniteSequence));
-        let error = r#"{"code":-32003,"message":"response too large"}"#;
+        let error = r#"{"code":-32003,"message":"response too large: more than 1000 bytes"}"#;
         assert_eq!(response.to_string(), format!(r#"{{"jsonrpc":"2.0","id":7,"error":{error}}}"#));
     }
 }

@@ -1,14 +1,16 @@
 //! HTTP responses.
 
 use crate::context::connections::{LONG_BYTES, MemoryReservation};
+use flate2::{Compression, write::GzEncoder};
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{
-    HeaderValue, StatusCode,
-    header::{CONNECTION, CONTENT_TYPE},
+    HeaderMap, HeaderValue, StatusCode,
+    header::{ACCEPT_ENCODING, CONNECTION, CONTENT_TYPE},
 };
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use std::{
     convert::Infallible,
+    io::Write,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -28,8 +30,8 @@ impl ResponseBody {
         Self { rest: text.into(), ..Self::default() }
     }
 
-    pub(crate) fn long(text: String, held: MemoryReservation) -> Self {
-        Self { rest: text.into(), held: Some(held), events: None }
+    pub(crate) fn long(text: Bytes, held: MemoryReservation) -> Self {
+        Self { rest: text, held: Some(held), events: None }
     }
 
     pub(crate) fn events(events: impl Stream<Item = Bytes> + Send + 'static) -> Self {
@@ -84,4 +86,22 @@ pub(crate) fn page(
 pub(crate) fn with_close(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
+}
+
+/// Whether a request's `Accept-Encoding` names gzip with a weight other than zero.
+pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|coding| {
+        let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
+        let weight =
+            weight.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
+        name.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
+    })
+}
+
+/// Compresses bytes.
+pub(crate) fn gzip(bytes: &[u8], level: Compression) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::new(), level);
+    let written = encoder.write_all(bytes).and_then(|()| encoder.finish());
+    written.expect("writing to memory does not fail").into()
 }

@@ -4,22 +4,21 @@
 
 use crate::{
     context::api::Api,
-    pages::response::{HttpResponse, ResponseBody, page},
+    pages::response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page},
 };
 use alloy_primitives::{hex, keccak256};
 use blockraft_primitives::limits::UI_WATCHER_COUNT_MAX;
 use bytes::Bytes;
-use flate2::{Compression, write::GzEncoder};
+use flate2::Compression;
 use futures::stream;
 use http::{
     HeaderName, HeaderValue, Method, StatusCode,
     header::{
-        ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, ETAG,
-        IF_NONE_MATCH, REFERRER_POLICY, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
+        CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, ETAG, IF_NONE_MATCH,
+        REFERRER_POLICY, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS,
     },
 };
 use std::{
-    io::Write,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -74,9 +73,7 @@ static FILES: [File; 10] = files! {
 impl File {
     fn compressed_file(&self) -> &CompressedFile {
         self.packed.get_or_init(|| {
-            let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-            let written = encoder.write_all(self.content).and_then(|()| encoder.finish());
-            let gzip = written.expect("writing to memory does not fail").into();
+            let gzip = gzip(self.content, Compression::best());
             let etag = format!("\"{}\"", hex::encode(&keccak256(self.content)[..8]));
             CompressedFile { gzip, etag: etag.parse().expect("hex digits in quotes") }
         })
@@ -85,7 +82,7 @@ impl File {
     fn answer<B>(&self, request: &http::Request<B>) -> HttpResponse {
         let CompressedFile { gzip, etag } = self.compressed_file();
         let header = |name: HeaderName| request.headers().get(name).and_then(|v| v.to_str().ok());
-        let takes_gzip = header(ACCEPT_ENCODING).is_some_and(|taken| taken.contains("gzip"));
+        let takes_gzip = accepts_gzip(request.headers());
         let is_known =
             header(IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == etag.as_bytes());
         let (status, body) = match (is_known, takes_gzip) {

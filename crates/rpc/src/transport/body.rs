@@ -1,7 +1,6 @@
 //! The body of an HTTP request, read within the limits of size, time and memory.
 
 use crate::context::connections::{Connection, LONG_BYTES, MemoryReservation};
-use blockraft_primitives::limits::RPC_REQUEST_READ_MS;
 use http::header::CONTENT_LENGTH;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -43,6 +42,7 @@ impl RequestText {
     pub(crate) async fn read(
         request: HttpRequest,
         bytes_max: usize,
+        time: Duration,
         connection: &Arc<Connection>,
     ) -> Result<Self, BodyError> {
         let length = request.headers().get(CONTENT_LENGTH);
@@ -66,7 +66,6 @@ impl RequestText {
             }
             Ok(())
         };
-        let time = Duration::from_millis(RPC_REQUEST_READ_MS);
         tokio::time::timeout(time, read).await.unwrap_or(Err(BodyError::TooSlow))?;
         Ok(text)
     }

@@ -116,7 +116,20 @@ impl HttpFilter {
         is_local(name)
             || name.parse::<IpAddr>().is_ok()
             || !name.is_empty() && !name.contains('.')
-            || self.hosts.iter().any(|known| known == "*" || known.eq_ignore_ascii_case(name))
+            || self
+                .hosts
+                .iter()
+                .any(|known| known == "*" || without_port(known).eq_ignore_ascii_case(name))
+            || self.is_member(name)
+    }
+
+    /// Whether the cluster sends clients to a member by this name.
+    fn is_member(&self, name: &str) -> bool {
+        let cluster = self.api.cluster.borrow();
+        cluster
+            .members
+            .iter()
+            .any(|member| without_port(&member.rpc_addr).eq_ignore_ascii_case(name))
     }
 
     pub(crate) fn name_state(&self, response: &mut HttpResponse) {

@@ -15,14 +15,40 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub(crate) enum ClientMessage {
     /// A whole message.
     Message(RequestText),
-    /// The end of a message that was longer than it may be.
-    TooLong,
     /// To be answered with a pong of the same content.
     Ping(Vec<u8>),
     /// The answer to a ping.
     Pong,
     /// The client's last frame, with its code if it has one.
     Close(Option<[u8; 2]>),
+}
+
+/// Why a WebSocket cannot go on.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FrameError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Protocol(&'static str),
+    #[error("a text message that is not UTF-8")]
+    Encoding,
+    #[error("a message of more than {0} bytes")]
+    TooLong(usize),
+    #[error("the port's memory is in use: try again")]
+    NoRoom,
+}
+
+impl FrameError {
+    /// Returns the code of the close frame (RFC 6455, 7.4); `None` if the connection is broken.
+    pub(crate) fn close_code(&self) -> Option<u16> {
+        match self {
+            Self::Io(_) => None,
+            Self::Protocol(_) => Some(1002),
+            Self::Encoding => Some(1007),
+            Self::TooLong(_) => Some(1009),
+            Self::NoRoom => Some(1013),
+        }
+    }
 }
 
 /// Reads one client's messages.
@@ -36,7 +62,8 @@ pub(crate) struct FrameReader<R> {
     frame: Option<Frame>,
     /// The message that is being read; a message may have several frames.
     message: Option<RequestText>,
-    is_too_long: bool,
+    /// Whether that message must be UTF-8.
+    is_text: bool,
 }
 
 struct Frame {
@@ -47,20 +74,23 @@ struct Frame {
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(crate) fn new(reader: R, connection: Arc<Connection>, message_bytes_max: usize) -> Self {
+        // The limit is checked here, for the whole message.
+        let mut codec = Codec::new();
+        codec.set_max_data_size(usize::MAX);
         Self {
             reader,
             connection,
             message_bytes_max,
-            codec: Codec::new(),
+            codec,
             buffer: BytesMut::new(),
             frame: None,
             message: None,
-            is_too_long: false,
+            is_text: false,
         }
     }
 
     /// The next message or control frame; `None` when the client has closed the connection. Cancelling this loses nothing.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<ClientMessage>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<ClientMessage>, FrameError> {
         loop {
             if let Some(incoming) = self.parse()? {
                 return Ok(Some(incoming));
@@ -73,10 +103,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Takes from the buffer what is complete.
-    fn parse(&mut self) -> io::Result<Option<ClientMessage>> {
+    fn parse(&mut self) -> Result<Option<ClientMessage>, FrameError> {
         loop {
             let Some(mut frame) = self.frame.take() else {
-                match self.codec.decode_header(&self.buffer).map_err(io::Error::other)? {
+                let header = self.codec.decode_header(&self.buffer);
+                match header.map_err(|_| FrameError::Protocol("an invalid frame header"))? {
                     Parsing::NeedMore(_) => return Ok(None),
                     Parsing::Done { value: header, offset } => {
                         self.buffer.advance(offset);
@@ -98,49 +129,51 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if is_control {
                 return Ok(Some(control(frame.header.opcode(), &payload)));
             }
-            self.add(&payload)?;
+            if !self.message.get_or_insert_with(RequestText::new).push(&payload, &self.connection) {
+                return Err(FrameError::NoRoom);
+            }
             if frame.read < frame.header.payload_len() {
                 self.frame = Some(frame);
                 continue;
             }
             if frame.header.is_fin() {
                 let message = self.message.take().unwrap_or_else(RequestText::new);
-                let is_too_long = std::mem::take(&mut self.is_too_long);
-                return Ok(Some(match is_too_long {
-                    true => ClientMessage::TooLong,
-                    false => ClientMessage::Message(message),
-                }));
+                if self.is_text && str::from_utf8(&message.bytes).is_err() {
+                    return Err(FrameError::Encoding);
+                }
+                return Ok(Some(ClientMessage::Message(message)));
             }
         }
     }
 
     /// Checks that a frame may come now.
-    fn begin(&mut self, header: &Header) -> io::Result<()> {
+    fn begin(&mut self, header: &Header) -> Result<(), FrameError> {
         let continues = header.opcode() == OpCode::Continue;
         if !header.is_masked() {
-            return Err(io::Error::other("a frame without a mask"));
+            return Err(FrameError::Protocol("a frame without a mask"));
         }
-        if !header.opcode().is_control() && continues != self.message.is_some() {
-            return Err(io::Error::other("a frame that does not continue the message before it"));
+        if header.opcode().is_control() {
+            return Ok(());
         }
-        if !header.opcode().is_control() {
-            self.message.get_or_insert_with(RequestText::new);
+        if continues != self.message.is_some() {
+            return Err(FrameError::Protocol(
+                "a frame that does not continue the message before it",
+            ));
+        }
+        if !continues {
+            self.is_text = header.opcode() == OpCode::Text;
+        }
+        let read = self.message.get_or_insert_with(RequestText::new).bytes.len();
+        if header.payload_len() > self.message_bytes_max - read {
+            return Err(FrameError::TooLong(self.message_bytes_max));
         }
         Ok(())
     }
 
-    /// Adds a piece to the message, or drops it where the message is too long.
-    fn add(&mut self, piece: &[u8]) -> io::Result<()> {
-        let message = self.message.get_or_insert_with(RequestText::new);
-        self.is_too_long |= message.bytes.len() + piece.len() > self.message_bytes_max;
-        if self.is_too_long {
-            *message = RequestText::new();
-            return Ok(());
-        }
-        match message.push(piece, &self.connection) {
-            true => Ok(()),
-            false => Err(io::Error::other("too much waits in memory")),
-        }
+    /// Discards input until the client closes. Unread input would reset the connection before the client has the close frame.
+    pub(crate) async fn discard(mut self) {
+        self.message = None;
+        let _broken = tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await;
     }
 }
 
@@ -192,13 +225,12 @@ mod tests {
             let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
             let next = match frames.next().await {
                 Ok(Some(ClientMessage::Message(message))) => text(message.bytes),
-                Ok(Some(ClientMessage::TooLong)) => "too long".to_owned(),
                 Ok(Some(ClientMessage::Ping(payload))) => format!("ping {}", text(payload)),
                 Ok(Some(ClientMessage::Pong)) => "pong".to_owned(),
                 Ok(Some(ClientMessage::Close(code))) => format!("close {code:?}"),
                 Ok(None) => return seen,
                 Err(error) => {
-                    seen.push(error.to_string());
+                    seen.push(format!("{} {error}", error.close_code().expect("a code")));
                     return seen;
                 }
             };
@@ -214,31 +246,28 @@ mod tests {
             frame(OpCode::Ping, true, b"between"),
             frame(OpCode::Continue, false, b"frames"),
             frame(OpCode::Continue, true, b""),
-            frame(OpCode::Binary, true, b"of more than twenty bytes"),
             frame(OpCode::Pong, true, b""),
             frame(OpCode::Text, true, b""),
             frame(OpCode::Close, true, &[3, 232]),
         ];
-        let seen = [
-            "one frame",
-            "ping between",
-            "three frames",
-            "too long",
-            "pong",
-            "",
-            "close Some([3, 232])",
-        ];
+        let seen =
+            ["one frame", "ping between", "three frames", "pong", "", "close Some([3, 232])"];
         for piece in [1, 2, 3, 7, 1000] {
             assert_eq!(read(&sent.concat(), piece).await, seen, "in pieces of {piece}");
         }
     }
 
     #[tokio::test]
-    async fn frames_in_a_wrong_order_end_the_connection() {
-        let text = "a frame that does not continue the message before it";
+    async fn invalid_frames_end_the_connection_with_their_code() {
+        let text = "1002 a frame that does not continue the message before it";
         assert_eq!(read(&frame(OpCode::Continue, true, b"a"), 9).await, [text]);
         let twice = [frame(OpCode::Text, false, b"a"), frame(OpCode::Text, true, b"b")].concat();
         assert_eq!(read(&twice, 9).await, [text]);
-        assert_eq!(read(&[0x81, 1, b'a'], 9).await, ["a frame without a mask"]);
+        assert_eq!(read(&[0x81, 1, b'a'], 9).await, ["1002 a frame without a mask"]);
+        assert_eq!(read(&[0x83, 0x80, 0, 0, 0, 0], 9).await, ["1002 an invalid frame header"]);
+        let not_text = frame(OpCode::Text, true, &[0xff]);
+        assert_eq!(read(&not_text, 9).await, ["1007 a text message that is not UTF-8"]);
+        let long = [frame(OpCode::Binary, false, &[0; 20]), frame(OpCode::Continue, true, &[0])];
+        assert_eq!(read(&long.concat(), 9).await, ["1009 a message of more than 20 bytes"]);
     }
 }

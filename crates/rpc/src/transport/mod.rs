@@ -15,7 +15,7 @@ pub use jwt::{JwtSecret, JwtSecretError};
 pub use tls::{Certificate, CertificateError, CertificateSource};
 
 use crate::{
-    config::RpcConfig,
+    config::{RpcConfig, Timeouts},
     context::{api::Api, connections::Connections},
     dispatch::{Dispatcher, MemberCalls},
     methods::{
@@ -34,15 +34,17 @@ use auth::TokenCheck;
 use blockraft_api::RpcContext;
 use blockraft_primitives::{Dialect, limits};
 use filter::{BLOCK, HttpFilter, ROLE, TERM, admits};
-use freshness::{CONSISTENCY, MIN_BLOCK};
 use futures::future::OptionFuture;
-use http::{HeaderValue, Method, header::CONTENT_TYPE};
+use http::{HeaderValue, Method};
 use port::{Port, ShutdownTokens};
-use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 use tls::Tls;
 use tokio::{net::TcpListener, sync::Notify, time::Instant};
 use tokio_util::task::TaskTracker;
-use tower_http::cors::{AllowOrigin, CorsLayer};
+use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
+
+/// How long browsers may cache a CORS preflight (geth: 10 minutes).
+const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
 /// Why the server did not start.
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +113,8 @@ impl RpcServer {
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX.max(bytes_min),
             response_bytes_max: limits::RPC_RESPONSE_BYTES_MAX.max(bytes_min),
             connection_count_max: config.connection_count_max,
+            timeouts: config.timeouts,
+            compresses: true,
             holds_clients: config.holds_clients,
         });
         let public = public.await?;
@@ -140,6 +144,8 @@ impl RpcServer {
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
             response_bytes_max: limits::ENGINE_RESPONSE_BYTES_MAX,
             connection_count_max: limits::ENGINE_CONNECTION_COUNT_MAX,
+            timeouts: Timeouts::default(),
+            compresses: false,
             holds_clients: false,
         });
         Ok(RunningRpc { api, probes, public, engine: Some(engine.await?) })
@@ -157,6 +163,8 @@ struct PortConfig {
     request_bytes_max: u32,
     response_bytes_max: u32,
     connection_count_max: usize,
+    timeouts: Timeouts,
+    compresses: bool,
     holds_clients: bool,
 }
 
@@ -183,8 +191,11 @@ impl PortServer {
         let local_addr = listener.local_addr().map_err(listen)?;
         let method_names = config.module.methods.method_names().collect();
         let (tasks, stop) = (TaskTracker::new(), ShutdownTokens::new());
-        let dispatcher =
-            Arc::new(Dispatcher::new(config.module, config.response_bytes_max as usize));
+        let dispatcher = Arc::new(Dispatcher::new(
+            config.module,
+            config.response_bytes_max as usize,
+            config.timeouts.batch,
+        ));
         let for_members = MemberCalls::new(&dispatcher);
         let request_bytes_max = config.request_bytes_max as usize;
         let port = Arc::new(Port {
@@ -193,6 +204,8 @@ impl PortServer {
             tls: config.tls,
             dispatcher,
             request_bytes_max,
+            timeouts: config.timeouts,
+            compresses: config.compresses,
             cors: config.cors,
             connections: Connections::new(config.connection_count_max, stop.connections.clone()),
             tasks: tasks.clone(),
@@ -322,6 +335,8 @@ fn cors(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
     Ok(CorsLayer::new()
         .allow_origin(allowed)
         .allow_methods([Method::GET, Method::POST])
-        .allow_headers([CONTENT_TYPE, MIN_BLOCK, CONSISTENCY])
+        // A wildcard would not cover `Authorization`.
+        .allow_headers(AllowHeaders::mirror_request())
+        .max_age(PREFLIGHT_MAX_AGE)
         .expose_headers([BLOCK, TERM, ROLE]))
 }

@@ -10,16 +10,18 @@ use super::{
     websocket,
 };
 use crate::{
+    config::Timeouts,
     context::connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
     dispatch::{Dispatcher, error_response},
-    error::{PARSE_ERROR, REQUEST_TOO_BIG, RpcError, UNAVAILABLE},
-    pages::response::{HttpResponse, ResponseBody, page, with_close},
+    error::{PARSE_ERROR, RpcError, UNAVAILABLE},
+    pages::response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page, with_close},
 };
-use blockraft_primitives::limits::RPC_IDLE_MS;
+use bytes::Bytes;
+use flate2::Compression;
 use futures::{FutureExt, future::BoxFuture};
 use http::{
-    Method, StatusCode,
-    header::{CONTENT_TYPE, ORIGIN},
+    HeaderValue, Method, StatusCode,
+    header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, VARY},
 };
 use hyper::{body::Body, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -37,6 +39,8 @@ use tower_http::cors::CorsLayer;
 
 /// Content type of JSON-RPC.
 const JSON: &str = "application/json; charset=utf-8";
+/// Smaller responses are sent uncompressed: compression would take longer than it saves.
+const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// Pause after a connection that could not be accepted: the process may have too many files open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// What a client gets while every connection is busy.
@@ -50,6 +54,9 @@ pub(crate) struct Port {
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) request_bytes_max: usize,
+    pub(super) timeouts: Timeouts,
+    /// Whether clients that accept gzip get long responses compressed.
+    pub(super) compresses: bool,
     /// The rules for browsers.
     pub(super) cors: Option<CorsLayer>,
     pub(super) connections: Arc<Connections>,
@@ -141,9 +148,14 @@ impl Port {
         let no_requests = self.stop.requests.child_token();
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
-            // From the end of one request to the end of the next one's head.
-            .header_read_timeout(Duration::from_millis(RPC_IDLE_MS))
-            .serve_connection(TokioIo::new(Stream::new(socket, connection.clone())), service)
+            .header_read_timeout(self.timeouts.idle)
+            // A client may close its sending side and still read (RFC 9112, 9.6). The price: the call of one that has left runs
+            // to its own time limit.
+            .half_close(true)
+            .serve_connection(
+                TokioIo::new(Stream::new(socket, connection.clone(), self.timeouts.stall)),
+                service,
+            )
             .with_upgrades();
         let mut http = pin!(http);
         let ended = tokio::select! {
@@ -230,30 +242,67 @@ async fn answer_calls(
     }
     if request.method() != Method::POST {
         let text = "JSON-RPC is asked by POST\n";
-        return page(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
+        let mut response = page(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS, POST"));
+        return response;
     }
     if !is_json(&request) {
         let text = "the content type of JSON-RPC is application/json\n";
         return page(StatusCode::UNSUPPORTED_MEDIA_TYPE, "text/plain", text);
     }
-    let text = match RequestText::read(request, request_bytes_max, connection).await {
-        Ok(text) => text,
-        Err(reason) => return body_error_response(&reason, request_bytes_max),
-    };
+    let compresses = port.compresses && accepts_gzip(request.headers());
+    let text =
+        match RequestText::read(request, request_bytes_max, port.timeouts.request_body, connection)
+            .await
+        {
+            Ok(text) => text,
+            Err(reason) => return body_error_response(&reason, request_bytes_max),
+        };
     connection.has_unread_body.store(false, Relaxed);
     if !matches!(text.bytes.trim_ascii_start().first(), Some(b'{' | b'[')) {
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let answer = dispatcher.respond(&text.bytes, Some(connection), None).await.unwrap_or_default();
+    let response =
+        dispatcher.respond(&text.bytes, Some(connection), None).await.unwrap_or_default();
     drop(text);
-    if answer.len() < LONG_BYTES {
-        return page(StatusCode::OK, JSON, answer);
+    if response.len() < GZIP_BYTES_MIN {
+        return page(StatusCode::OK, JSON, response);
     }
-    match Box::pin(connection.hold_answer(answer.len())).await {
-        Some(held) => page(StatusCode::OK, JSON, "").map(|_| ResponseBody::long(answer, held)),
-        None => no_room(),
+    Box::pin(long_response(port, response.into(), compresses, connection)).await
+}
+
+/// Returns a response that may need compression, or memory from the port's budget.
+async fn long_response(
+    port: &Port,
+    text: Bytes,
+    compresses: bool,
+    connection: &Arc<Connection>,
+) -> HttpResponse {
+    let encode =
+        move |text: Bytes| if compresses { gzip(&text, Compression::fast()) } else { text };
+    let body = if text.len() < LONG_BYTES {
+        ResponseBody::short(encode(text))
+    } else {
+        let Some(mut held) = connection.hold_answer(text.len()).await else { return no_room() };
+        let bytes = match compresses {
+            true => port.filter.api.workers.read(move || Ok(encode(text))).await,
+            false => Ok(text),
+        };
+        match bytes {
+            Ok(bytes) => {
+                held.shrink_to(bytes.len());
+                ResponseBody::long(bytes, held)
+            }
+            Err(error) => return failure(StatusCode::SERVICE_UNAVAILABLE, error),
+        }
+    };
+    let mut response = page(StatusCode::OK, JSON, "").map(|_| body);
+    if compresses {
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        response.headers_mut().insert(VARY, HeaderValue::from_static("accept-encoding"));
     }
+    response
 }
 
 /// The content types that geth takes, with any parameters.
@@ -269,8 +318,7 @@ fn is_json(request: &HttpRequest) -> bool {
 fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
         BodyError::TooLong => {
-            let text = format!("request is too big: more than {bytes_max} bytes");
-            failure(StatusCode::PAYLOAD_TOO_LARGE, RpcError::new(REQUEST_TOO_BIG, text))
+            failure(StatusCode::PAYLOAD_TOO_LARGE, RpcError::request_too_big(bytes_max))
         }
         BodyError::TooSlow => {
             let error = RpcError::new(UNAVAILABLE, "the request did not arrive in time");

@@ -2,7 +2,6 @@
 //! and gives one that is still sending the time to read the answer.
 
 use crate::context::connections::Connection;
-use blockraft_primitives::limits::RPC_STALL_MS;
 use std::{
     future::Future,
     io,
@@ -34,6 +33,7 @@ pub(crate) struct Stream {
     socket: Socket,
     connection: Arc<Connection>,
     moved_bytes: usize,
+    stall_time: Duration,
     /// Runs while the client takes nothing.
     stall: Option<Pin<Box<Sleep>>>,
     /// Runs while the client sends what nothing reads.
@@ -41,8 +41,8 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn new(socket: Socket, connection: Arc<Connection>) -> Self {
-        Self { socket, connection, moved_bytes: 0, stall: None, linger: None }
+    pub(crate) fn new(socket: Socket, connection: Arc<Connection>, stall_time: Duration) -> Self {
+        Self { socket, connection, moved_bytes: 0, stall_time, stall: None, linger: None }
     }
 
     fn note(&mut self, bytes: usize) {
@@ -63,7 +63,7 @@ impl Stream {
             self.stall = None;
             return result;
         }
-        let time = Duration::from_millis(RPC_STALL_MS);
+        let time = self.stall_time;
         let stall = self.stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(time)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))

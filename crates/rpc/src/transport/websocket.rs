@@ -2,7 +2,7 @@
 
 use super::{
     body::{HttpRequest, RequestText},
-    frames::{ClientMessage, FrameReader},
+    frames::{ClientMessage, FrameError, FrameReader},
     port::Port,
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
         session::{Message, ROOM_RETRY, ServerMessage, Session},
     },
     dispatch::error_response,
-    error::{REQUEST_TOO_BIG, RpcError},
+    error::RpcError,
     pages::response::{HttpResponse, ResponseBody, page},
 };
 use blockraft_primitives::limits::RPC_SOCKET_MESSAGE_COUNT_MAX;
@@ -29,7 +29,7 @@ use tokio::{
 
 /// How often a client is asked whether it is there. One that is silent until the next time is gone.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long calls under way and the client's farewell may hold up a close.
+/// How long running calls may delay the close frame, and how long the client may then take to close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 /// Close code 1012: the service restarts, and the client should connect again.
 const SERVICE_RESTART: [u8; 2] = 1012_u16.to_be_bytes();
@@ -83,11 +83,6 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
                 connection.record_request();
                 running.spawn(answer(port.clone(), session.clone(), text));
             }
-            Ok(Some(ClientMessage::TooLong)) => {
-                let (session, error) =
-                    (session.clone(), RpcError::new(REQUEST_TOO_BIG, "request is too big"));
-                running.spawn(async move { session.send(error_response(error)).await });
-            }
             Ok(Some(ClientMessage::Ping(payload))) => {
                 let _full_or_gone = session.queue.try_send(ServerMessage::Pong(payload));
             }
@@ -96,17 +91,24 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
             Ok(None) => return,
             Err(error) => {
                 tracing::debug!(%error, "a WebSocket ends");
-                return;
+                let Some(code) = error.close_code() else { return };
+                if let FrameError::TooLong(bytes_max) = error {
+                    // No client can match this error to its call, but all fail their calls at the close.
+                    let (session, text) =
+                        (session.clone(), error_response(RpcError::request_too_big(bytes_max)));
+                    running.spawn(async move { session.send(text).await });
+                }
+                break [&code.to_be_bytes(), error.to_string().as_bytes()].concat();
             }
         }
     };
     let finish = async {
-        while running.join_next().await.is_some() {}
+        let _late =
+            timeout(CLOSE_TIME, async { while running.join_next().await.is_some() {} }).await;
         let _gone = session.queue.send(ServerMessage::Close(code)).await;
-        // Until the client has read it and closes, too.
-        while let Ok(Some(_)) = frames.next().await {}
     };
-    let _cut = timeout(CLOSE_TIME, async { tokio::join!(writing, finish) }).await;
+    let _cut =
+        timeout(2 * CLOSE_TIME, async { tokio::join!(writing, finish, frames.discard()) }).await;
 }
 
 /// Writes what is queued, until the last frame.

@@ -5,6 +5,10 @@ use crate::{
     http::{Answer, Client},
 };
 use alloy_consensus::Header;
+use alloy_eips::{
+    eip4844::{Blob, Bytes48},
+    eip7594::BlobTransactionSidecarEip7594,
+};
 use alloy_primitives::B256;
 use alloy_rpc_types_engine::{
     ExecutionPayloadV1, ForkchoiceUpdated, PayloadStatus, PayloadStatusEnum,
@@ -224,4 +228,23 @@ async fn errors_have_the_specifications_codes() {
     early["parentBeaconBlockRoot"] = json!(B256::ZERO);
     let answer = served.call("engine_forkchoiceUpdatedV3", json!([state, early])).await;
     assert_eq!(answer["result"]["payloadStatus"]["status"], "VALID");
+}
+
+#[tokio::test]
+async fn cell_i_of_a_blob_is_named_by_bit_i_of_the_little_endian_mask() {
+    let served = start_engine().await;
+    // Each proof says which cell it belongs to. The pool does not verify them.
+    let proofs = (0..128).map(Bytes48::repeat_byte).collect();
+    let sidecar = BlobTransactionSidecarEip7594::new(vec![Blob::ZERO], vec![Bytes48::ZERO], proofs);
+    let hash = sidecar.versioned_hashes().next().expect("one blob");
+    served.node.admit_blobs(sidecar);
+    let rows = [
+        ("0x01000000000000000000000000000000", vec![0]),
+        ("0x80010000000000000000000000000080", vec![7, 8, 127]),
+    ];
+    for (mask, cells) in rows {
+        let response = served.call("engine_getBlobsV4", json!([[hash], mask])).await;
+        let expected: Vec<_> = cells.into_iter().map(Bytes48::repeat_byte).collect();
+        assert_eq!(response["result"][0]["proofs"], json!(expected), "{mask}");
+    }
 }

@@ -1,8 +1,13 @@
 //! A node without Raft: a store with a few blocks, a pool, and a gateway that admits at once.
 
 use crate::http::Client;
-use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
-use alloy_eips::eip2718::Encodable2718;
+use alloy_consensus::{
+    SignableTransaction, TxEip1559, TxEip4844, TxEip4844Variant, TxEnvelope, transaction::Recovered,
+};
+use alloy_eips::{
+    eip2718::Encodable2718,
+    eip7594::{BlobTransactionSidecarEip7594, BlobTransactionSidecarVariant},
+};
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak256};
 use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
@@ -38,6 +43,8 @@ pub(crate) const LOOP: &str = "0x5b5f56";
 
 /// An account that does not exist.
 pub(crate) const NOBODY: Address = address!("0x00000000000000000000000000000000deadbeef");
+/// A transaction whose timelines take until the test releases them: see [`Node::slow_calls`].
+pub(crate) const SLOW: B256 = B256::repeat_byte(0x51);
 /// Receives transfers.
 pub(crate) const BOB: Address = address!("0x70997970C51812dc3A010C7d01b50e0d17dc79C8");
 
@@ -54,6 +61,8 @@ pub(crate) struct Node {
     pub(crate) cluster: watch::Sender<ClusterStatus>,
     pub(crate) running: RunningRpc,
     pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
+    /// The number of calls of `blockraft_txTimelines` with [`SLOW`] that wait. They return when it is set to zero.
+    pub(crate) slow_calls: watch::Sender<usize>,
     heads: broadcast::Sender<HeadChange>,
     log_index: Arc<RwLock<u64>>,
     _gateway: JoinSet<()>,
@@ -101,6 +110,8 @@ async fn start(
     let (cluster, watched) = watch::channel(cluster_status());
     let log_index = Arc::new(RwLock::new(1));
 
+    let slow_calls = watch::Sender::new(0);
+
     let mut gateway = JoinSet::new();
     gateway.spawn(admit_all(
         submitted,
@@ -117,7 +128,11 @@ async fn start(
         heads: heads.clone(),
         pending: pending.clone(),
         cluster: watched,
-        backend: Arc::new(Stub { store: store.clone(), bad_blocks: BadBlocks::default() }),
+        backend: Arc::new(Stub {
+            store: store.clone(),
+            bad_blocks: BadBlocks::default(),
+            slow_calls: slow_calls.clone(),
+        }),
         development: None,
     };
     let mut config = RpcConfig::new("127.0.0.1:0".parse().expect("an address"));
@@ -131,6 +146,7 @@ async fn start(
         cluster,
         running,
         pending,
+        slow_calls,
         heads,
         log_index,
         _gateway: gateway,
@@ -142,6 +158,7 @@ async fn start(
 struct Stub {
     store: Store,
     bad_blocks: BadBlocks,
+    slow_calls: watch::Sender<usize>,
 }
 
 #[async_trait]
@@ -192,6 +209,10 @@ impl Backend for Stub {
     }
 
     async fn all_timelines(&self, hash: B256) -> Vec<TxTimeline> {
+        if hash == SLOW {
+            self.slow_calls.send_modify(|count| *count += 1);
+            let _ = self.slow_calls.subscribe().wait_for(|count| *count == 0).await;
+        }
         timeline(hash).into_iter().collect()
     }
 
@@ -251,7 +272,11 @@ pub(crate) async fn start_at(node: &Node, config: RpcConfig) -> RpcServerError {
         heads: node.heads.clone(),
         pending: node.pending.clone(),
         cluster: node.cluster.subscribe(),
-        backend: Arc::new(Stub { store: node.store.clone(), bad_blocks: BadBlocks::default() }),
+        backend: Arc::new(Stub {
+            store: node.store.clone(),
+            bad_blocks: BadBlocks::default(),
+            slow_calls: node.slow_calls.clone(),
+        }),
         development: None,
     };
     RpcServer::start(config, context).await.expect_err("does not start")
@@ -318,7 +343,17 @@ fn admit(
     let head = store.head();
     let genesis = store.genesis();
     let rules = AdmissionRules::at(&genesis.spec, &head, &genesis.options);
-    let tx = decode(raw, &rules)?;
+    admit_decoded(decode(raw, &rules)?, store, pool, log_index)
+}
+
+fn admit_decoded(
+    tx: Transaction,
+    store: &Store,
+    pool: &RwLock<Pool>,
+    log_index: &RwLock<u64>,
+) -> Result<Transaction, SubmitError> {
+    let (head, genesis) = (store.head(), store.genesis());
+    let rules = AdmissionRules::at(&genesis.spec, &head, &genesis.options);
     let view = store.view(head.number).expect("the head has a state");
     let account_of = |address| -> Account {
         view.account(address).expect("a readable state").unwrap_or_default()
@@ -368,6 +403,28 @@ impl Node {
             development: None,
         });
         block
+    }
+
+    /// Puts a transaction of Alice with these blobs into the pool.
+    pub(crate) fn admit_blobs(&self, sidecar: BlobTransactionSidecarEip7594) {
+        let tx = TxEip4844 {
+            chain_id: 1337,
+            gas_limit: 21_000,
+            max_fee_per_gas: 2_000_000_000,
+            max_priority_fee_per_gas: 1,
+            max_fee_per_blob_gas: 1_000_000_000,
+            blob_versioned_hashes: sidecar.versioned_hashes().collect(),
+            ..TxEip4844::default()
+        };
+        let tx = TxEip4844Variant::TxEip4844WithSidecar(
+            tx.with_sidecar(BlobTransactionSidecarVariant::Eip7594(sidecar)),
+        );
+        let signature = alice().sign_hash_sync(&tx.signature_hash()).expect("signs");
+        let tx = Recovered::new_unchecked(
+            TxEnvelope::Eip4844(tx.into_signed(signature)),
+            alice().address(),
+        );
+        admit_decoded(Arc::new(tx), &self.store, &self.pool, &self.log_index).expect("admitted");
     }
 
     /// Appends blocks as a snapshot brings them: subscribers are told of all at once.

@@ -22,12 +22,12 @@ const CHAIN_ID: &str = r#"{"jsonrpc":"2.0","id":7,"method":"eth_chainId"}"#;
 const UPGRADE: &str = "Host: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 
-async fn connect(node: &Node) -> TcpStream {
+pub(crate) async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(node.running.local_addr()).await.expect("connect")
 }
 
 /// Makes a WebSocket.
-async fn open_socket(node: &Node) -> TcpStream {
+pub(crate) async fn open_socket(node: &Node) -> TcpStream {
     let mut socket = connect(node).await;
     let request = format!("GET / HTTP/1.1\r\n{UPGRADE}\r\n");
     socket.write_all(request.as_bytes()).await.expect("send");
@@ -40,7 +40,7 @@ async fn open_socket(node: &Node) -> TcpStream {
 }
 
 /// Asks over a connection that stays open, and reads the head of the answer.
-async fn ask(stream: &mut TcpStream) -> String {
+pub(crate) async fn ask(stream: &mut TcpStream) -> String {
     let length = CHAIN_ID.len();
     let request = format!(
         "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{CHAIN_ID}"

@@ -1,10 +1,18 @@
 //! HTTP and JSON-RPC itself: bad input, limits, access checks, probes.
 
-use crate::fixture::{node, node_with};
+use crate::{
+    fixture::{node, node_with, raw, transfer},
+    guards::connect,
+};
 use blockraft_rpc::{RpcConfig, RpcServerError, SyncRange};
+use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
-use tokio::{task::JoinSet, time::Instant};
+use std::{io::Read, sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    task::JoinSet,
+    time::Instant,
+};
 
 const JSON: &str = "Content-Type: application/json\r\n";
 const CHAIN_ID: &str = r#"{"jsonrpc":"2.0","id":7,"method":"eth_chainId"}"#;
@@ -24,7 +32,8 @@ async fn requests_that_are_none_have_their_codes() {
         let got = json!({"id": answer["id"], "code": answer["error"]["code"]});
         assert_eq!(got, expected, "{body}: {answer}");
     }
-    assert_eq!(node.client.send("PUT", "/", "Host: localhost\r\n", CHAIN_ID).await.status, 405);
+    let put = node.client.send("PUT", "/", "Host: localhost\r\n", CHAIN_ID).await;
+    assert_eq!((put.status, put.header("allow")), (405, Some("GET, HEAD, OPTIONS, POST")));
     // The probe of a load balancer.
     assert_eq!(node.client.get("/").await.status, 200);
     let form = node.client.send("POST", "/", "Host: localhost\r\n", CHAIN_ID).await;
@@ -300,4 +309,103 @@ async fn every_number_is_an_id() {
         let batch = node.client.post(&format!("[{call},{call}]")).await.body;
         assert_eq!(batch, format!("[{answer},{answer}]"));
     }
+}
+
+#[tokio::test]
+async fn notifications_are_carried_out_alone_and_in_batches() {
+    let node = node().await;
+    let send = |nonce| json!({"jsonrpc": "2.0", "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
+    assert_eq!(node.client.post(&send(0).to_string()).await.body, "");
+    let status = json!({"jsonrpc": "2.0", "id": 1, "method": "txpool_status"});
+    let response = node.client.post(&json!([send(1), send(2), status]).to_string()).await.json();
+    let expected =
+        json!([{"jsonrpc": "2.0", "id": 1, "result": {"pending": "0x3", "queued": "0x0"}}]);
+    assert_eq!(response, expected);
+}
+
+#[tokio::test]
+async fn batches_of_sends_obey_the_choice_of_namespaces() {
+    let node = node_with(|config| config.namespaces = vec!["net".to_owned()]).await;
+    let send = |nonce| json!({"jsonrpc": "2.0", "id": nonce, "method": "eth_sendRawTransaction", "params": [raw(&transfer(nonce, 1))]});
+    let response = node.client.post(&Value::from_iter((0..5).map(send)).to_string()).await.json();
+    assert_eq!(
+        (&response[4]["error"]["code"], node.pool.read().status()),
+        (&json!(-32601), (0, 0))
+    );
+}
+
+/// Sends a request, closes the sending side, and returns the head and the body of the response.
+async fn post_and_close(
+    node: &crate::fixture::Node,
+    header: &str,
+    body: &str,
+) -> (String, Vec<u8>) {
+    let mut stream = connect(node).await;
+    let length = body.len();
+    let request = format!(
+        "POST / HTTP/1.1\r\nHost: localhost\r\n{JSON}{header}Content-Length: {length}\r\n\r\n{body}"
+    );
+    stream.write_all(request.as_bytes()).await.expect("send");
+    stream.shutdown().await.expect("close");
+    let mut bytes = Vec::new();
+    stream.read_to_end(&mut bytes).await.expect("receive");
+    let end = bytes.windows(4).position(|four| four == b"\r\n\r\n").expect("a head");
+    (String::from_utf8_lossy(&bytes[..end]).into_owned(), bytes.split_off(end + 4))
+}
+
+#[tokio::test]
+async fn a_client_that_closes_its_sending_side_gets_its_response() {
+    let node = node().await;
+    let call = r#"{"jsonrpc":"2.0","id":7,"method":"eth_call","params":[{"to":"0x1111111111111111111111111111111111111111"}]}"#;
+    assert_eq!(
+        post_and_close(&node, "", call).await.1,
+        br#"{"jsonrpc":"2.0","id":7,"result":"0x"}"#
+    );
+}
+
+#[tokio::test]
+async fn long_responses_are_compressed_on_request() {
+    let node = node().await;
+    let medium = format!("[{}]", [CHAIN_ID; 500].join(","));
+    let long = r#"{"jsonrpc":"2.0","id":7,"method":"rpc.discover"}"#;
+    let rows = [
+        (CHAIN_ID, "gzip", false),
+        (&medium, "gzip", true),
+        (long, "br, GZIP;q=0.5", true),
+        (long, "gzip;q=0", false),
+        (long, "identity", false),
+    ];
+    for (request, accepted, is_compressed) in rows {
+        let (head, body) =
+            post_and_close(&node, &format!("Accept-Encoding: {accepted}\r\n"), request).await;
+        assert_eq!(head.contains("content-encoding: gzip"), is_compressed, "{accepted}");
+        let mut text = String::new();
+        match is_compressed {
+            true => GzDecoder::new(&body[..]).read_to_string(&mut text).expect("gzip"),
+            false => Read::read_to_string(&mut &body[..], &mut text).expect("text"),
+        };
+        assert_eq!(text, node.client.post(request).await.body);
+    }
+}
+
+#[tokio::test]
+async fn a_page_that_may_call_may_send_any_header() {
+    let node = node().await;
+    let names = "content-type,authorization,traceparent,x-blockraft-min-block";
+    let preflight = format!(
+        "Host: localhost\r\nOrigin: http://localhost:3000\r\nAccess-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: {names}\r\n"
+    );
+    let response = node.client.send("OPTIONS", "/", &preflight, "").await;
+    assert_eq!(response.header("access-control-allow-headers"), Some(names));
+    assert_eq!(response.header("access-control-max-age"), Some("600"));
+}
+
+#[tokio::test]
+async fn a_member_serves_the_name_that_the_cluster_gives_it() {
+    let node = node().await;
+    let headers = format!("Host: Chain-1.chain-members:8545\r\n{JSON}");
+    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID).await.status, 403);
+    node.cluster
+        .send_modify(|status| status.members[0].rpc_addr = "chain-1.chain-members:8545".to_owned());
+    assert_eq!(node.client.send("POST", "/", &headers, CHAIN_ID).await.status, 200);
 }

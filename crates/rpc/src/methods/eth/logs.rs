@@ -134,24 +134,22 @@ impl Api {
             let Some(block) = self.store.block(number)? else { continue };
             let before = logs.len();
             logs.extend(filter.matching_logs(&block));
-            // In an answer, a byte has two digits.
+            // In JSON a byte has two digits.
             data_bytes +=
                 logs[before..].iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
-            let is_too_much =
-                logs.len() > RPC_LOGS_COUNT_MAX || data_bytes > RPC_RESPONSE_BYTES_MAX as usize;
-            // One block is always answered whole.
-            if is_too_much && number > from {
-                let fits = number - 1;
-                let text = format!(
-                    "query exceeds max results {RPC_LOGS_COUNT_MAX}, retry with the range {from:#x}-{fits:#x}"
-                );
-                return Err(RpcError::invalid_params(text));
+            // A single block is always returned whole.
+            if to == from {
+                break;
             }
-            if is_too_much && to > from {
-                let text = format!(
-                    "query exceeds max results {RPC_LOGS_COUNT_MAX}, retry with the range {from:#x}-{from:#x}"
-                );
-                return Err(RpcError::invalid_params(text));
+            let fitting = || from..=number.saturating_sub(1).max(from);
+            if logs.len() > RPC_LOGS_COUNT_MAX {
+                return Err(too_wide(&format!("results {RPC_LOGS_COUNT_MAX}"), &fitting()));
+            }
+            if data_bytes > RPC_RESPONSE_BYTES_MAX as usize {
+                return Err(too_wide(
+                    &format!("log data {RPC_RESPONSE_BYTES_MAX} bytes"),
+                    &fitting(),
+                ));
             }
         }
         Ok(logs)
@@ -209,10 +207,13 @@ pub(crate) fn check_range_len(from: u64, to: u64, most: u64) -> RpcResult<()> {
     if to - from < most {
         return Ok(());
     }
-    let fits = from + most - 1;
-    let text =
-        format!("query exceeds max block range {most}, retry with the range {from:#x}-{fits:#x}");
-    Err(RpcError::invalid_params(text))
+    Err(too_wide(&format!("block range {most}"), &(from..=from + most - 1)))
+}
+
+/// reth's text, from which indexers read the range as decimal numbers.
+fn too_wide(limit: &str, fitting: &RangeInclusive<u64>) -> RpcError {
+    let (from, to) = (fitting.start(), fitting.end());
+    RpcError::invalid_params(format!("query exceeds max {limit}, retry with the range {from}-{to}"))
 }
 
 fn reversed_range() -> RpcError {

@@ -1,0 +1,20 @@
+//! Responses to good and malformed requests are, byte for byte, those that release 86d84a7 gave on the development genesis.
+
+use crate::fixture::node;
+
+/// Pairs of lines: `>> request` and `<< response`. A deliberate change of a response changes its line.
+const RECORDED: &str = include_str!("../../testdata/responses.txt");
+
+#[tokio::test]
+async fn responses_are_those_of_the_release() {
+    let node = node().await;
+    let lines: Vec<&str> = RECORDED.lines().map(|line| line[2..].trim_start()).collect();
+    let mut differences = Vec::new();
+    for [request, expected] in lines.as_chunks().0 {
+        let got = node.client.post(request).await.body;
+        if got != *expected {
+            differences.push(format!("{request}\nexpected {expected}\n     got {got}"));
+        }
+    }
+    assert!(lines.len() > 600 && differences.is_empty(), "{}", differences.join("\n\n"));
+}
