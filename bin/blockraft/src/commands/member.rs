@@ -10,8 +10,8 @@ use crate::{
     system::output::{self, OutputFormat},
 };
 use anyhow::Context;
+use blockraft_api::ClusterStatus;
 use blockraft_node::{membership::Command, operator::change_members};
-use blockraft_rpc::ClusterStatus;
 use std::{path::Path, process::ExitCode};
 
 pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {

@@ -8,7 +8,7 @@ use crate::{
         output::{self, OutputFormat, alarm, bold, dim, printable, styled},
     },
 };
-use blockraft_rpc::{ClusterStatus, NodeStatus};
+use blockraft_api::{ClusterStatus, NodeStatus};
 use jsonrpsee::{core::client::ClientT, rpc_params};
 use serde::{Deserialize, Serialize};
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
@@ -124,7 +124,7 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
     )?;
     writeln!(out, "Pool       {} pending, {} queued\n", status.pool_pending, status.pool_queued)?;
     write_members(out, cluster)?;
-    if cluster.role != blockraft_rpc::Role::Leader
+    if cluster.role != blockraft_api::Role::Leader
         && let Some(leader) = cluster.members.iter().find(|m| Some(m.id) == cluster.leader)
     {
         write!(

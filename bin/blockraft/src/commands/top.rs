@@ -11,8 +11,8 @@ use crate::{
     },
 };
 use anyhow::Context;
+use blockraft_api::{BlockReport, ClusterReport};
 use blockraft_primitives::limits::TIMELINE_BLOCK_COUNT_MAX;
-use blockraft_rpc::{BlockReport, ClusterReport};
 use jsonrpsee::{core::client::ClientT, rpc_params};
 use ratatui::{
     Terminal,
@@ -174,7 +174,7 @@ fn picture(watched: &WatchState, (width, height): (u16, u16)) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockraft_rpc::{ElectionReport, MemberReport, NodeReport, StageReport};
+    use blockraft_api::{ElectionReport, MemberReport, NodeReport, StageReport};
 
     fn watched(silent: &[u64], leader: Option<u64>) -> WatchState {
         let member = |id: u64| {

@@ -10,16 +10,16 @@ use crate::{
     peers::{Kind, Malformed, PeerError, PeerRequest, Peers, wire},
 };
 use alloy_primitives::B256;
+use blockraft_api::{
+    BlockReport, BuildReport, ClusterReport, ClusterStatus, MemberReport, NodeReport, NodeStatus,
+    QueueReport, Submission, TxTimeline,
+};
 use blockraft_primitives::{
     NodeId,
     limits::{PEER_REPORT_WAIT_MS, TIMELINE_BLOCK_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::{HandlerError, RaftStatus};
-use blockraft_rpc::{
-    BlockReport, BuildReport, ClusterReport, ClusterStatus, MemberReport, NodeReport, NodeStatus,
-    QueueReport, Submission, TxTimeline,
-};
 use blockraft_storage::ProcessUse;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -345,7 +345,7 @@ mod tests {
         let mut leader = answer(1, &[(2, 7), (3, 900)]);
         leader.report.status.cluster.last_log_index = 50;
         leader.report.status.cluster.members = [(2, 49), (3, 20)]
-            .map(|(id, matched)| blockraft_rpc::MemberStatus {
+            .map(|(id, matched)| blockraft_api::MemberStatus {
                 id,
                 matched: Some(matched),
                 ..Default::default()

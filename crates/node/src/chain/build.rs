@@ -23,6 +23,7 @@ use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip4895::Withdrawal};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use blockraft_api::Disagreement;
 use blockraft_execution::{
     BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, Deadline,
     ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, Watchdog, build, execute,
@@ -40,7 +41,6 @@ use blockraft_primitives::{
 use blockraft_protocol::{
     AdmissionRules, BlockSource, BlockWork, PendingNonces, PoolBlock, Priority,
 };
-use blockraft_rpc::Disagreement;
 use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::{

@@ -1,7 +1,7 @@
 //! Chains that are served for reading alone: imported, and none that a cluster may go on with.
 
 use crate::observe::origin::EXTRA_DATA_PREFIX;
-use blockraft_rpc::{Submission, SubmitError};
+use blockraft_api::{Submission, SubmitError};
 use blockraft_storage::Store;
 use tokio::sync::mpsc;
 

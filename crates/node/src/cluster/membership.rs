@@ -7,6 +7,7 @@ use crate::{
     cluster::status::cluster_status,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::{
     NodeId,
     limits::{LEADER_WAIT_MS, PROMOTED_LAG_ENTRY_COUNT_MAX},
@@ -15,7 +16,6 @@ use blockraft_primitives::{
 use blockraft_raft::{
     HandlerError, Member, MemberStatus, MembershipChangeError, RaftNode, RaftStatus, TransferError,
 };
-use blockraft_rpc::ClusterStatus;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};

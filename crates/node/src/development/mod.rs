@@ -6,12 +6,12 @@ use crate::{
     clock::BlockClock,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
+use blockraft_api::DevelopmentError;
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, LogEntry,
     limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
 };
 use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
-use blockraft_rpc::DevelopmentError;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};

@@ -12,13 +12,13 @@ use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSi
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, keccak256};
 use alloy_rlp::Encodable;
+use blockraft_api::{BuiltPayload, PayloadId};
 use blockraft_execution::{BlockAttributes, BuiltBlock, next_header};
 use blockraft_primitives::{
     DiffIndex, PayloadBuild, PayloadEntry, PayloadRequest, Transaction,
     limits::{BLOCK_ENTRY_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, Candidate};
-use blockraft_rpc::{BuiltPayload, PayloadId};
 use std::{collections::VecDeque, sync::Arc};
 
 /// A block that was asked for.

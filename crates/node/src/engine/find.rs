@@ -6,9 +6,9 @@ use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
 use alloy_rlp::Decodable;
+use blockraft_api::EngineError;
 use blockraft_primitives::{NamedPayload, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
 use blockraft_protocol::Branch;
-use blockraft_rpc::EngineError;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -6,12 +6,12 @@ use super::{
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
+use blockraft_api::{EngineError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
 use blockraft_primitives::{
     Finality, ForkchoiceEntry, LogEntry, NewHeadEntry, PayloadBuild, PayloadRequest,
     limits::{BLOCK_ENTRY_BYTES_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, HeadGoal, HeadPlan, plan_head};
-use blockraft_rpc::{EngineError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
 use tokio::time::Instant;
 
 /// A change of the head that is due.

@@ -29,14 +29,14 @@ use crate::{
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::{B256, Bytes};
+use blockraft_api::{
+    BuiltPayload, EngineCall, EngineError, PayloadId, PayloadStatus, PayloadStatusEnum,
+};
 use blockraft_primitives::{
     NamedPayload, StateError,
     limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_BUILD_WAIT_MS, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, InvalidPayload, Payloads};
-use blockraft_rpc::{
-    BuiltPayload, EngineCall, EngineError, PayloadId, PayloadStatus, PayloadStatusEnum,
-};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 

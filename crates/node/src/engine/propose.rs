@@ -6,12 +6,12 @@ use crate::{
     peers::{Peers, propose_here},
 };
 use alloy_primitives::{B256, Bytes};
+use blockraft_api::EngineError;
 use blockraft_primitives::{
     LogEntry, NamedPayload, NodeId, limits::PAYLOAD_ENTRY_BYTES_MAX, node_number,
 };
 use blockraft_protocol::{Request, Response};
 use blockraft_raft::{RaftNode, Spawner};
-use blockraft_rpc::EngineError;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::{sync::Arc, time::Duration};
 use tokio::{

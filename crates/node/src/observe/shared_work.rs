@@ -1,6 +1,6 @@
 //! Totals of the work that this member has done for others.
 
-use blockraft_rpc::HelpReport;
+use blockraft_api::HelpReport;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Work that this member has done for others since it started.

@@ -9,11 +9,11 @@ pub(crate) use report::BlockParts;
 
 use crate::{clock::MicroClock, observe::origin::origin_of};
 use alloy_primitives::{B256, map::B256Map};
+use blockraft_api::StageTimes;
 use blockraft_primitives::{
     NodeId, SealedBlock, Transaction,
     limits::{PIPELINE_BLOCK_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX, TIMELINE_TX_COUNT_MAX},
 };
-use blockraft_rpc::StageTimes;
 use parking_lot::Mutex;
 use report::Elections;
 use std::collections::VecDeque;

@@ -7,6 +7,7 @@ use crate::{
         watcher::ClusterWatcher,
     },
 };
+use blockraft_api::{Disagreement, DisagreementAnswer};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Transaction};
 use blockraft_protocol::{
@@ -14,7 +15,6 @@ use blockraft_protocol::{
     JobTracker, WriteLocation, WriteSet,
 };
 use blockraft_raft::{Spawner, Transport};
-use blockraft_rpc::{Disagreement, DisagreementAnswer};
 use bytes::Bytes;
 use rayon::{
     ThreadPool,

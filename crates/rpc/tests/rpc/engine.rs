@@ -13,7 +13,8 @@ use alloy_primitives::B256;
 use alloy_rpc_types_engine::{
     ExecutionPayloadV1, ForkchoiceUpdated, PayloadStatus, PayloadStatusEnum,
 };
-use blockraft_rpc::{EngineCall, EngineConfig, EngineError, JwtSecret};
+use blockraft_api::{EngineCall, EngineError};
+use blockraft_rpc::{EngineConfig, JwtSecret};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::{sync::mpsc, task::JoinSet};

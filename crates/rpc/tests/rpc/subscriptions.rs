@@ -1,8 +1,8 @@
 //! Notifications over WebSocket.
 
 use crate::fixture::{Node, STORE, call, node, raw, transfer};
+use blockraft_api::SyncRange;
 use blockraft_primitives::limits::RPC_MISSED_BLOCK_COUNT_MAX;
-use blockraft_rpc::SyncRange;
 use jsonrpsee::{
     core::client::{ClientT, Subscription, SubscriptionClientT},
     rpc_params,

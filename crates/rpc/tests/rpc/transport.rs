@@ -4,7 +4,8 @@ use crate::{
     fixture::{node, node_with, raw, transfer},
     guards::connect,
 };
-use blockraft_rpc::{RpcConfig, RpcServerError, SyncRange};
+use blockraft_api::SyncRange;
+use blockraft_rpc::{RpcConfig, RpcServerError};
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
 use std::{io::Read, sync::Arc, time::Duration};

@@ -1,7 +1,7 @@
 //! The live page: where it is served, and the events that it follows.
 
 use crate::fixture::{cluster_report, node, node_with};
-use blockraft_rpc::ClusterReport;
+use blockraft_api::ClusterReport;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -1,8 +1,8 @@
 //! The picture of `blockraft top`.
 
 use super::WatchState;
+use blockraft_api::{BlockReport, ClusterReport, MemberReport, NodeReport};
 use blockraft_primitives::NodeId;
-use blockraft_rpc::{BlockReport, ClusterReport, MemberReport, NodeReport};
 use ratatui::{
     Frame,
     layout::{Constraint, Layout, Rect},

@@ -3,13 +3,13 @@
 
 use super::{Arrival, BlockTimes, Micros, Timelines};
 use alloy_primitives::B256;
+use blockraft_api::{BlockReport, BuildReport, ElectionReport, PartReport, StageReport};
 use blockraft_primitives::{
     NodeId,
     limits::{ELECTION_COUNT_MAX, REPORT_SAMPLE_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::LeaderChange;
-use blockraft_rpc::{BlockReport, BuildReport, ElectionReport, PartReport, StageReport};
 use std::collections::VecDeque;
 
 /// Blocks count for the stages for so long, microseconds.
