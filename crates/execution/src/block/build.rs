@@ -134,7 +134,7 @@ fn try_to_run(
     deadline: Option<Deadline>,
 ) -> Result<BuiltBlock, ExecutionError> {
     let BuildInput { spec, parent, attributes, candidates } = *input;
-    check_attributes(parent, attributes)?;
+    check_attributes(spec, parent, attributes)?;
     let header = next_header(spec, parent, attributes);
     let env = evm_env(spec, &header);
     let expected =
@@ -203,10 +203,12 @@ pub(crate) fn assemble(
 
 /// Whether a block can have these attributes.
 pub(crate) fn check_attributes(
+    spec: &ChainSpec,
     parent: &Header,
     attributes: &BlockAttributes,
 ) -> Result<(), ExecutionError> {
-    if attributes.timestamp < parent.timestamp {
+    // In anvil's dialect a test may set the clock back.
+    if attributes.timestamp < parent.timestamp && spec.dialect().is_geth() {
         return Err(ExecutionError::Timestamp {
             got: attributes.timestamp,
             parent: parent.timestamp,

@@ -62,7 +62,7 @@ pub fn build(
 ) -> Result<BlockResult<BuiltBlock>, ExecutionError> {
     let BuildInput { spec, parent, attributes, candidates } = *input;
     let runner_options = RunnerOptions::fast(candidates.len(), &options);
-    check_attributes(parent, attributes)?;
+    check_attributes(spec, parent, attributes)?;
     let header = next_header(spec, parent, attributes);
     let block = BlockInput {
         spec,
