@@ -41,11 +41,11 @@ pub struct RpcConfig {
     pub read_worker_count: usize,
     /// Threads that EVM runs (`eth_call` and its kin) and proofs may occupy at once.
     pub call_worker_count: usize,
-    /// What `GET /metrics` answers; without it there is no such page.
+    /// Renders `GET /metrics`; without it there is no such page.
     pub metrics: Option<Arc<MetricsSource>>,
     /// Whether to serve the live page of the cluster at `/`, with its events.
     pub ui: bool,
-    /// What a consensus client last said is safe and final; `None` where every committed block is.
+    /// The safe and finalized blocks that a consensus client last named; `None` where every committed block is.
     pub finality: Option<watch::Receiver<Finality>>,
     /// Keys that the node signs with for its clients: those of a development chain's accounts. Without keys there are
     /// no signing methods.
@@ -138,7 +138,7 @@ pub type UnixClock = dyn Fn() -> u64 + Send + Sync;
 pub struct EngineConfig {
     /// Its own port.
     pub listen: SocketAddr,
-    /// What node and consensus client share.
+    /// The JWT secret that node and consensus client share.
     pub secret: JwtSecret,
     /// Names by which clients may address this port, beside the local ones; `*` for any.
     pub hosts: Vec<String>,

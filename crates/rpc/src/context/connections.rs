@@ -1,4 +1,4 @@
-//! The connections of one port: how many there are, the bytes that wait in memory for each, and which of them give way.
+//! The connections of one port: their number, their share of the port's memory budget, and their eviction.
 
 use blockraft_primitives::limits::{RPC_CONNECTION_BYTES_MAX, RPC_WAITING_BYTES_MAX};
 use hyper::upgrade::OnUpgrade;
@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 
 /// Size from which a request or response counts against the memory budget, bytes.
 pub(crate) const LONG_BYTES: usize = 64 * 1024;
-/// A client that leaves what waits for it untouched for this long gives way when memory is needed.
+/// A client that reads nothing for this long is evicted when memory is needed.
 const STALLED: Duration = Duration::from_secs(2);
-/// How long an answer may wait for memory. Stalled clients have given way by then.
+/// How long a response may wait for memory. Stalled clients are evicted by then.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 /// Pause between two attempts to get memory.
 const MEMORY_RETRY: Duration = Duration::from_millis(20);
 /// Pause between two searches for clients that do not read.
 const SEARCH_PAUSE_MS: u64 = 100;
-/// Bytes that may wait for each client while half of all that may wait does: clients that read go on.
+/// Per-client buffer limit once the port's memory budget is half used.
 const CROWDED_BYTES_MAX: usize = 64 * 1024;
-/// Answers that may wait for memory at a time.
+/// Responses that may wait for memory at a time.
 const MEMORY_WAITER_COUNT_MAX: usize = 8;
 
 /// All connections of a port.
@@ -54,20 +54,20 @@ struct OpenConnections {
 pub(crate) struct Connection {
     port: Arc<Connections>,
     id: u64,
-    /// Cancelled when it gives way, or when all end.
+    /// Cancelled when the connection is evicted, or the port closes.
     pub(crate) cut: CancellationToken,
     calls: AtomicUsize,
-    /// Bytes of its requests that are not answered.
+    /// Bytes of its requests that have no response yet.
     request_bytes: AtomicUsize,
-    /// Bytes of answers that it has not read.
-    answer_bytes: AtomicUsize,
+    /// Bytes of responses that it has not read.
+    response_bytes: AtomicUsize,
     /// When it last asked or moved bytes, milliseconds since the port was opened.
     moved_at_ms: AtomicU64,
     has_asked: AtomicBool,
     has_subscriptions: AtomicBool,
-    /// Whether the last request was answered before its body had been read.
+    /// Whether the last request got its response before its body had been read.
     pub(crate) has_unread_body: AtomicBool,
-    /// What becomes of the connection after a request for a WebSocket.
+    /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
 
@@ -77,11 +77,11 @@ pub(crate) struct ConnectionPermit(pub(crate) Arc<Connection>);
 /// A call in progress: its connection is not idle.
 pub(crate) struct CallGuard(Arc<Connection>);
 
-/// What bytes that wait in memory belong to.
+/// The kind of buffer that a reservation is for.
 #[derive(Clone, Copy)]
 enum BufferKind {
     Request,
-    Answer,
+    Response,
 }
 
 /// Bytes that wait in memory for a connection, until this is dropped.
@@ -104,7 +104,7 @@ impl Connections {
         })
     }
 
-    /// Takes a new connection in. If there are too many, the one that has been idle for longest gives way; `None` if
+    /// Admits a connection. At the limit, the one that has been idle for longest is evicted; `None` if
     /// none is idle.
     pub(crate) fn open(self: &Arc<Self>) -> Option<ConnectionPermit> {
         let mut open = self.open.lock();
@@ -119,7 +119,7 @@ impl Connections {
             cut: self.ended.child_token(),
             calls: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
-            answer_bytes: AtomicUsize::new(0),
+            response_bytes: AtomicUsize::new(0),
             moved_at_ms: AtomicU64::new(self.now_ms()),
             has_asked: AtomicBool::new(false),
             has_subscriptions: AtomicBool::new(false),
@@ -146,13 +146,13 @@ impl Connections {
         self.searched_at_ms.store(now_ms, Relaxed);
         let latest_ms = now_ms.saturating_sub(STALLED.as_millis() as u64);
         self.open.lock().by_id.retain(|_, connection| {
-            let has_unread = connection.answer_bytes.load(Relaxed) > 0;
+            let has_unread = connection.response_bytes.load(Relaxed) > 0;
             let is_sending =
                 connection.request_bytes.load(Relaxed) > 0 && connection.calls.load(Relaxed) == 0;
             let is_stalled =
                 (has_unread || is_sending) && connection.moved_at_ms.load(Relaxed) < latest_ms;
             if is_stalled {
-                connection.give_way("unread");
+                connection.evict("unread");
             }
             !is_stalled
         });
@@ -164,14 +164,14 @@ impl Connections {
 }
 
 impl OpenConnections {
-    /// Subscribers give way last: they wait for good reason.
+    /// Evicts the connection that has been idle for longest. Subscribers go last, because idleness is normal for them.
     fn make_room(&mut self) -> bool {
         let idle = self.by_id.values().filter(|connection| connection.calls.load(Relaxed) == 0);
         let longest = idle.min_by_key(|connection| {
             (connection.has_subscriptions.load(Relaxed), connection.moved_at_ms.load(Relaxed))
         });
         let Some(longest) = longest.cloned() else { return false };
-        longest.give_way("idle");
+        longest.evict("idle");
         self.by_id.remove(&longest.id);
         true
     }
@@ -185,7 +185,7 @@ impl Drop for ConnectionPermit {
 }
 
 impl Connection {
-    fn give_way(&self, reason: &'static str) {
+    fn evict(&self, reason: &'static str) {
         counter!("blockraft_rpc_server_connections_cut_total", "reason" => reason).increment(1);
         self.cut.cancel();
     }
@@ -225,20 +225,20 @@ impl Connection {
     pub(crate) fn has_room(&self) -> bool {
         let is_crowded = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
         let most = if is_crowded { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
-        self.answer_bytes.load(Relaxed) < most
+        self.response_bytes.load(Relaxed) < most
     }
 
-    /// Whether it may ask for more before it gets the answers to what it has asked.
+    /// Whether more requests may be read while earlier ones are running.
     pub(crate) fn may_ask(&self) -> bool {
         self.has_room() && self.request_bytes.load(Relaxed) < RPC_CONNECTION_BYTES_MAX
     }
 
     /// Counts bytes for a client as waiting; `None` if too many wait for all connections together.
     pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
-        self.hold_part(BufferKind::Answer, bytes)
+        self.hold_part(BufferKind::Response, bytes)
     }
 
-    /// Counts a buffer that grows for a request that is not answered yet, in steps of [`LONG_BYTES`]; `false` if too many bytes wait.
+    /// Counts a buffer that grows for a running request, in steps of [`LONG_BYTES`]; `false` if too many bytes wait.
     pub(crate) fn hold_growing(
         self: &Arc<Self>,
         held: &mut Option<MemoryReservation>,
@@ -263,16 +263,16 @@ impl Connection {
     fn bytes_of(&self, part: BufferKind) -> &AtomicUsize {
         match part {
             BufferKind::Request => &self.request_bytes,
-            BufferKind::Answer => &self.answer_bytes,
+            BufferKind::Response => &self.response_bytes,
         }
     }
 
-    /// Holds a whole answer, which waits a little for clients that do not read to give way.
+    /// Reserves memory for a response, waiting briefly for stalled clients to be evicted.
     pub(crate) async fn hold_answer(self: &Arc<Self>, bytes: usize) -> Option<MemoryReservation> {
         if let Some(held) = self.hold(bytes) {
             return Some(held);
         }
-        // Answers that wait are in memory, too.
+        // Waiting responses are in memory too, so their number is limited.
         let _waiter = self.port.waiters.try_acquire().ok()?;
         let attempts = async {
             loop {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_connection_that_is_idle_for_longest_gives_way() {
+    fn the_connection_that_is_idle_for_longest_is_evicted() {
         let port = port(3);
         let mut places: Vec<ConnectionPermit> =
             (1..=3).filter_map(|at_ms| open(&port, at_ms)).collect();
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_do_not_read_give_way_to_answers() {
+    fn clients_that_do_not_read_are_evicted_when_memory_is_needed() {
         let port = port(3);
         let [silent, reading, asking] = [(); 3].map(|()| open(&port, 0).expect("there is room"));
         let half = RPC_WAITING_BYTES_MAX / 2;

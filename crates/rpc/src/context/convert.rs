@@ -1,4 +1,4 @@
-//! From blocks, transactions and receipts to the JSON that geth answers.
+//! From blocks, transactions and receipts to the JSON that geth returns.
 
 use alloy_consensus::{
     Header, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _, TxType,
@@ -191,7 +191,7 @@ mod tests {
     use serde_json::Value;
     use std::sync::Arc;
 
-    /// Transactions of every type as geth answers them, with their bytes: from the cases of
+    /// Transactions of every type as geth returns them, with their bytes: from the cases of
     /// ethereum/execution-apis (CC0).
     const OF_GETH: &str = include_str!("../../testdata/transactions.json");
 

@@ -29,13 +29,13 @@ impl Wallet {
         signer.ok_or_else(|| RpcError::server("unknown account"))
     }
 
-    /// With the prefix that keeps a message from being a transaction (EIP-191).
+    /// Signs a message with the prefix that keeps it from being a transaction (EIP-191).
     pub(crate) fn sign_message(&self, address: Address, message: &Bytes) -> RpcResult<Bytes> {
         let signature = self.signer(address)?.sign_message_sync(message).map_err(signing_error)?;
         Ok(signature.as_bytes().into())
     }
 
-    /// What wallets show field by field (EIP-712).
+    /// Signs typed data (EIP-712).
     pub(crate) fn sign_typed_data(&self, address: Address, data: &TypedData) -> RpcResult<Bytes> {
         let signature = self.signer(address)?.sign_dynamic_typed_data_sync(data);
         Ok(signature.map_err(signing_error)?.as_bytes().into())

@@ -1,4 +1,4 @@
-//! Blocking work, off the async threads: MDBX reads and EVM runs enter here and nowhere else.
+//! The threads on which methods read MDBX and run the EVM. Only reads of microseconds stay on the async threads.
 
 use crate::error::{INTERNAL, RpcError, RpcResult, UNAVAILABLE};
 use blockraft_primitives::limits::{
@@ -26,7 +26,7 @@ const TURN: Duration = Duration::from_millis(25);
 /// How often a short read lets others go first before it goes to a worker thread.
 const SHORT_READ_TRIES: usize = 4;
 
-/// Two bounded sets of threads, so that calls that run long cannot starve plain reads. Within a set, work takes turns.
+/// Two bounded sets of threads, so that calls that run long cannot starve reads. Within a set, work takes turns.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
     runtime: Handle,
@@ -48,7 +48,7 @@ struct Threads {
     may_start: Semaphore,
 }
 
-/// Tells running work that it is to stop, or that it is the turn of others.
+/// Signals running work to stop, or to yield its thread.
 #[derive(Clone, Debug)]
 pub(crate) struct CancelToken(Option<Arc<JobControl>>);
 
@@ -62,9 +62,9 @@ struct JobControl {
 }
 
 /// The work may go on.
-const GO_ON: u8 = 0;
+const CONTINUE: u8 = 0;
 /// Others wait for the thread.
-const GIVE_WAY: u8 = 1;
+const YIELD: u8 = 1;
 /// The time is up, or the client is gone.
 const STOP: u8 = 2;
 
@@ -72,13 +72,13 @@ impl CancelToken {
     /// The token of work that runs on the caller's thread, which nothing interrupts.
     pub(crate) const NEVER: Self = Self(None);
 
-    /// Whether the time is up or the client is gone. If others wait for this thread, it is theirs first.
+    /// Returns whether the work must stop. If other jobs wait, it first yields its thread and blocks until its next turn.
     pub(crate) fn is_set(&self) -> bool {
         let Some(job) = &self.0 else { return false };
         match job.signal.load(Relaxed) {
-            GO_ON => false,
-            GIVE_WAY => {
-                job.give_way();
+            CONTINUE => false,
+            YIELD => {
+                job.yield_thread();
                 job.signal.load(Relaxed) == STOP
             }
             _ => true,
@@ -88,12 +88,12 @@ impl CancelToken {
 
 impl JobControl {
     /// Lets others run, and returns at the next turn.
-    fn give_way(&self) {
+    fn yield_thread(&self) {
         drop(self.thread.lock().take());
         let thread = self.runtime.block_on(self.threads.wait());
         // A semaphore that is closed has no turns: the node is stopping.
         *self.thread.lock() = thread;
-        let _stopped = self.signal.compare_exchange(GIVE_WAY, GO_ON, Relaxed, Relaxed);
+        let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
     }
 
     fn is_running(&self) -> bool {
@@ -193,7 +193,7 @@ impl Workers {
             .await
     }
 
-    /// Runs something that may take long and looks at its [`CancelToken`]; answers geth's text when the time
+    /// Runs something that may take long and looks at its [`CancelToken`]; returns geth's error when the time
     /// that a call may run is over.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
@@ -219,7 +219,7 @@ impl Workers {
         let begin = async { (threads.may_start.acquire().await.ok(), threads.wait().await) };
         let (_started, thread) = timeout(wait, begin).await.map_err(|_| read_timeout_error())?;
         let job = Arc::new(JobControl {
-            signal: AtomicU8::new(GO_ON),
+            signal: AtomicU8::new(CONTINUE),
             threads: threads.clone(),
             runtime: self.runtime.clone(),
             thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
@@ -249,7 +249,7 @@ impl Workers {
                 return Err(timeout_error());
             }
             if threads.waiting_count.load(Relaxed) > 0 {
-                turn.signal.store(GIVE_WAY, Relaxed);
+                turn.signal.store(YIELD, Relaxed);
             }
         }
     }

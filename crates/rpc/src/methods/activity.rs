@@ -1,4 +1,4 @@
-//! What a development node tells in its terminal: a line for each transaction and block, with what contracts log by
+//! The terminal output of a development node: a line for each transaction and block, with contracts' calls of
 //! `console.log` and why a transaction reverted.
 
 mod abi;
@@ -20,13 +20,13 @@ use revm::context::result::ExecutionResult;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
-/// Transactions of one block that are told of one by one.
+/// Transactions of one block that get a line each.
 const TRANSACTION_LINES_MAX: usize = 100;
 /// Characters of a text that a contract or its caller chose.
 const TEXT_LEN_MAX: usize = 1_000;
 
 impl Api {
-    /// Tells of every block from now on, until the node stops.
+    /// Prints every block from now on, until the node stops.
     pub(crate) async fn tell_activity(self: Arc<Self>) {
         let mut heads = self.heads.subscribe();
         loop {

@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep};
 const MEMBER_BITS: usize = 16;
 /// Time between two sweeps of the filters.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// JSON of the pending transactions of one poll. Half an answer leaves room for the other calls of a batch.
+/// JSON of the pending transactions of one poll. Half a response leaves room for the other calls of a batch.
 const POLL_BYTES_MAX: usize = RPC_RESPONSE_BYTES_MAX as usize / 2;
 
 /// Methods that a member forwards to the one that has the filter.
@@ -127,7 +127,7 @@ impl Filters {
         let mut positions = Vec::new();
         let mut installed = self.installed.lock();
         installed.retain(|_, filter| {
-            // One that is locked is being polled, and may be at any position.
+            // A locked filter is being polled, and may be at any position.
             let Some(filter) = filter.try_lock() else {
                 positions.push(0);
                 return true;
@@ -154,7 +154,7 @@ enum Kind {
     Logs(Box<LogFilter>),
     Blocks,
     Pending {
-        /// Of the next transaction to report, in [`Arrivals`].
+        /// The position of the next transaction to report, in [`Arrivals`].
         position: u64,
         full: bool,
     },
@@ -177,7 +177,7 @@ impl Filters {
             *position = self.arrivals.lock().subscribe(&api.pending);
         }
         let installed = InstalledFilter { kind, progress, used_at: Instant::now() };
-        // Scripts forget theirs: the one that nothing has polled for longest gives way.
+        // Scripts forget their filters, so the least recently polled one is evicted.
         if filters.len() >= RPC_FILTER_COUNT_MAX {
             let used =
                 filters.iter().filter_map(|(id, filter)| Some((filter.try_lock()?.used_at, *id)));
@@ -247,7 +247,7 @@ fn pending_that_fit(unread: &[Transaction], full: bool) -> RpcResult<Vec<Box<Raw
     Ok(answer)
 }
 
-/// How far a client has been told of the chain.
+/// The blocks that a filter has reported.
 #[derive(Debug, Default)]
 struct Progress {
     next_block: u64,
@@ -255,7 +255,7 @@ struct Progress {
     unwind_count: usize,
     /// The last blocks that were reported, on a chain that may go back.
     reported: VecDeque<ReportedBlock>,
-    /// Logs of blocks that were taken back, the last one first. They stay until a poll succeeds.
+    /// Logs of blocks that were unwound, newest first. They stay until a poll succeeds.
     removed: Vec<Log>,
 }
 
@@ -276,8 +276,8 @@ impl Kind {
 }
 
 impl Progress {
-    /// New logs, as many as fit into an answer: the next poll goes on behind them. Before them the logs of blocks that were
-    /// taken back, as removed.
+    /// New logs, as many as fit into a response: the next poll goes on behind them. Before them the logs of blocks that were
+    /// unwound, as removed.
     fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         self.take_back(api)?;
         let head = api.store.head_number();

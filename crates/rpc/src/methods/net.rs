@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The description of every method, served as it is.
 pub(crate) const OPENRPC: &str = include_str!("../../../../rpc-spec/openrpc.json");
 
-/// What `rpc_modules` names where all are served.
+/// The namespaces that `rpc_modules` lists, if they are served.
 const NAMESPACES: [&str; 11] = [
     "admin",
     "blockraft",

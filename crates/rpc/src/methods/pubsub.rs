@@ -127,7 +127,7 @@ enum Source {
     Cluster(watch::Receiver<ClusterStatus>),
 }
 
-/// Tells of every block, also of those that came with a snapshot: its header, or its logs that match.
+/// Notifies of every block, also of those that came with a snapshot: its header, or its logs that match.
 async fn follow_heads(
     api: &Arc<Api>,
     subscriber: &Subscriber,
@@ -203,7 +203,7 @@ async fn follow_arrivals(
     }
 }
 
-/// Tells when the node begins to lack blocks, and when it has them again.
+/// Notifies when the node begins to lack blocks, and when it has them again.
 async fn follow_sync(
     api: &Api,
     subscriber: &Subscriber,
@@ -228,7 +228,7 @@ async fn follow_sync(
     }
 }
 
-/// As geth tells that it begins.
+/// geth's notification that syncing has begun.
 #[derive(Serialize)]
 struct SyncNotification {
     syncing: bool,

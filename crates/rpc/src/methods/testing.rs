@@ -54,7 +54,7 @@ fn build(
     let mut built = build_block(&spec, &parent.view, &parent.header, &attributes, &candidates)
         .map_err(|error| failed(&error))?;
     if given.is_some() && built.included.len() < candidates.len() {
-        // As a given block it says which transaction breaks what rule.
+        // Executing them as a fixed block names the transaction and the rule that it breaks.
         let header = next_header(&spec, &parent.header, &attributes);
         execute_block(&spec, &parent.view, &header, &candidates, &[], withdrawals)
             .map_err(|error| failed(&error))?;

@@ -138,7 +138,7 @@ fn env_of(tx: &Transaction) -> TxEnv {
     tx.as_ref().to_tx_env()
 }
 
-/// Of a transaction that is in a block.
+/// Converts an error from the replay of an included transaction.
 fn replay_error(error: RunError) -> RpcError {
     match error {
         RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
@@ -146,13 +146,13 @@ fn replay_error(error: RunError) -> RpcError {
     }
 }
 
-/// The remaining size of all traces of one answer.
+/// The remaining size of all traces of one response.
 struct TraceBudget {
-    /// Of `vmTrace`, which keeps every step.
+    /// Steps for `vmTrace`, which keeps every step.
     steps: u64,
-    /// Of struct logs, bytes.
+    /// Bytes of struct logs.
     text: usize,
-    /// Of memory and input that are copied.
+    /// Bytes of copied memory and input.
     bytes: usize,
     scripts: Scripts,
 }
@@ -170,7 +170,7 @@ impl Default for TraceBudget {
 }
 
 impl TraceBudget {
-    /// With room for tracers in JavaScript.
+    /// Creates a budget that allows tracers in JavaScript.
     fn with_scripts(api: &Api) -> Self {
         Self { scripts: Scripts::new(api.script_host.clone()), ..Self::default() }
     }
@@ -222,7 +222,7 @@ where
     Ok((tracer, ran))
 }
 
-/// Ends a run of which more steps would be kept than an answer can have.
+/// Ends a run of which more steps would be kept than a response can have.
 struct StepLimit {
     left: u64,
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const NOTICED_MIN: Duration = Duration::from_secs(1);
 /// Longest one.
 const NOTICED_MAX: Duration = Duration::from_secs(10);
-/// What asks less often does not ask regularly.
+/// Probes further apart than this are not treated as periodic.
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// How late a probe may be.
 const PROBE_SLACK: Duration = Duration::from_millis(300);
@@ -27,7 +27,7 @@ pub enum Drain {
     For(Duration),
 }
 
-/// The answers to `/readyz`: whether the node is stopping, and how often it is asked.
+/// The state behind `/readyz`: whether the node is stopping, and how often it is probed.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     stopping: AtomicBool,
@@ -52,7 +52,7 @@ impl Probes {
         *last = Some(Probe { at, interval });
     }
 
-    /// Answers 503 from now on; returns for how long the node should go on serving.
+    /// Makes `/readyz` return 503; returns for how long the node should go on serving.
     pub(crate) fn begin_drain(&self, drain: Drain, now: Instant) -> Duration {
         self.stopping.store(true, Ordering::Relaxed);
         match drain {

@@ -5,12 +5,12 @@ use crate::{context::api::Api, pages::drain::Probes};
 use blockraft_api::Role;
 use serde::Serialize;
 
-/// The answer of `GET /readyz`.
+/// The result of `GET /readyz`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Health {
     pub(crate) ready: bool,
-    /// What is wrong; empty when the node is ready.
+    /// Why the node is not ready; empty when the node is ready.
     reasons: Vec<String>,
     node_id: u64,
     role: Role,

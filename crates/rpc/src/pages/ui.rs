@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 /// Time between two events.
 const EVENT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the page may do: run its own files, and ask nodes.
+/// The content security policy: the page may run its own files and call nodes.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
     connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -40,7 +40,7 @@ struct File {
     packed: OnceLock<CompressedFile>,
 }
 
-/// What is made of a file when it is first asked for.
+/// The compressed form and the tag of a file, computed at its first request.
 struct CompressedFile {
     gzip: Bytes,
     etag: HeaderValue,
@@ -116,7 +116,7 @@ impl Ui {
         Self { api, seats: Arc::new(Semaphore::new(UI_WATCHER_COUNT_MAX)) }
     }
 
-    /// Answers for the page's paths. Events end when `closing` is cancelled.
+    /// Serves the page's paths. Events end when `closing` is cancelled.
     pub(crate) fn answer<B>(
         &self,
         request: &http::Request<B>,
@@ -153,7 +153,7 @@ impl Ui {
 struct Watcher {
     api: Arc<Api>,
     closing: CancellationToken,
-    /// Sequence number of the last block that it was told of; `None` before the first event.
+    /// Sequence number of the last block that it was sent; `None` before the first event.
     last_block: Option<u64>,
     _seat: OwnedSemaphorePermit,
 }

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 /// A request as hyper reads it.
 pub(crate) type HttpRequest = http::Request<Incoming>;
 
-/// The text of a request, which waits in memory until it is answered.
+/// The text of a request, charged to its connection until it has a response.
 pub(crate) struct RequestText {
     pub(crate) bytes: Vec<u8>,
     held: Option<MemoryReservation>,

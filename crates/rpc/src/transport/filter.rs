@@ -1,4 +1,4 @@
-//! HTTP below JSON-RPC: access checks, probes, and the headers that say which state an answer comes from.
+//! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response comes from.
 
 use crate::{
     config::MetricsSource,
@@ -19,7 +19,7 @@ use std::{net::IpAddr, sync::Arc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Headers of every answer: the last block here, the term, and this node's part in it.
+/// Headers of every response: the last block here, the term, and this node's part in it.
 pub(crate) const BLOCK: HeaderName = HeaderName::from_static("x-blockraft-block");
 pub(crate) const TERM: HeaderName = HeaderName::from_static("x-blockraft-term");
 pub(crate) const ROLE: HeaderName = HeaderName::from_static("x-blockraft-role");
@@ -69,7 +69,7 @@ impl HttpFilter {
             return None;
         }
         match request.uri().path() {
-            // What balancers ask that know nothing better.
+            // The default probe of many load balancers.
             "/" if !is_upgrade_request(request) => Some(page(StatusCode::OK, "text/plain", "")),
             "/livez" => Some(page(StatusCode::OK, "application/json", r#"{"live":true}"#)),
             "/readyz" => {

@@ -11,13 +11,13 @@ use soketto::{
 use std::{io, sync::Arc};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// What a client sends.
+/// A message or control frame from a client.
 pub(crate) enum ClientMessage {
     /// A whole message.
     Message(RequestText),
-    /// To be answered with a pong of the same content.
+    /// Needs a pong with the same payload.
     Ping(Vec<u8>),
-    /// The answer to a ping.
+    /// The response to a ping.
     Pong,
     /// The client's last frame, with its code if it has one.
     Close(Option<[u8; 2]>),
@@ -214,7 +214,7 @@ mod tests {
         bytes
     }
 
-    /// What a server reads of these bytes when they arrive in pieces of `piece`, 20 bytes a message at most.
+    /// Returns the messages that a server reads from these bytes when they arrive in pieces of `piece`, 20 bytes a message at most.
     async fn read(bytes: &[u8], piece: usize) -> Vec<String> {
         let place = Connections::new(1, CancellationToken::new()).open().expect("it is the first");
         let pieces = bytes.chunks(piece).map(|piece| Ok::<_, io::Error>(io::Cursor::new(piece)));

@@ -8,7 +8,7 @@ use blockraft_primitives::limits::RPC_BLOCK_WAIT_MS;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use std::time::Duration;
 
-/// How new the state has to be that answers a request.
+/// How recent the state must be for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Freshness {
     /// `x-blockraft-min-block`: the state of this block, or a later one.
@@ -22,7 +22,7 @@ pub(crate) const MIN_BLOCK: HeaderName = HeaderName::from_static("x-blockraft-mi
 pub(crate) const CONSISTENCY: HeaderName = HeaderName::from_static("x-blockraft-consistency");
 
 impl Freshness {
-    /// What a request asks for; the error names a header that cannot be read.
+    /// Parses the headers; the error names a header that cannot be read.
     pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Self, String> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("?").trim().to_owned();
         let min_block = match headers.get(MIN_BLOCK).map(text) {
@@ -72,7 +72,7 @@ fn number(text: &str) -> Option<u64> {
     }
 }
 
-/// The answer to a request that asks for a newer state than there is here.
+/// The response to a request that asks for a newer state than there is here.
 pub(crate) fn stale_state_error(reason: &str) -> RpcError {
     RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
 }

@@ -60,7 +60,7 @@ pub enum RpcServerError {
     Listen {
         /// The address asked for.
         addr: SocketAddr,
-        /// What the system said.
+        /// The system's error.
         source: io::Error,
     },
     /// An origin that is no header value.
@@ -74,7 +74,7 @@ pub enum RpcServerError {
     Certificate(#[from] CertificateError),
 }
 
-/// The door: see [`RpcServer::start`].
+/// The entry point: see [`RpcServer::start`].
 #[derive(Debug)]
 pub struct RpcServer;
 
@@ -256,12 +256,12 @@ impl RunningRpc {
         self.public.admit.notify_one();
     }
 
-    /// Tells the configured terminal of every block from now on, for as long as it is polled.
+    /// Sends a line for every block to the configured terminal, for as long as it is polled.
     pub fn tell_activity(&self) -> impl Future<Output = ()> + Send + 'static {
         self.api.clone().tell_activity()
     }
 
-    /// Answers calls that other members got from their clients.
+    /// Returns a handle for calls that other members forward, and for calls within this process.
     pub fn member_calls(&self) -> MemberCalls {
         self.public.calls.clone()
     }
@@ -289,7 +289,7 @@ impl RunningRpc {
     }
 
     /// Closes the Engine API's port and breaks its connections: a consensus client turns to another node when its connection
-    /// breaks, not when it gets an error, so calls under way are not answered.
+    /// breaks, not when it gets an error, so running calls get no response.
     pub fn stop_engine(&self) {
         if let Some(engine) = &self.engine {
             engine.stop.connections.cancel();
@@ -305,7 +305,7 @@ impl RunningRpc {
         }
     }
 
-    /// Takes no more requests; those under way are answered. Stopping twice changes nothing.
+    /// Takes no more requests; running ones finish. Stopping twice changes nothing.
     pub fn stop(&self) {
         self.stop_engine();
         self.public.stop.requests.cancel();

@@ -1,4 +1,4 @@
-//! One port: from a new connection to the answer of its last request.
+//! One port: from a new connection to the response of its last request.
 
 use super::{
     auth::TokenCheck,
@@ -43,11 +43,11 @@ const JSON: &str = "application/json; charset=utf-8";
 const GZIP_BYTES_MIN: usize = 8 * 1024;
 /// Pause after a connection that could not be accepted: the process may have too many files open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
-/// What a client gets while every connection is busy.
+/// The response to a new client while every connection is busy.
 const ALL_BUSY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
-/// A port and all that answers there.
+/// A port with its rules, methods and connections.
 pub(crate) struct Port {
     pub(super) filter: HttpFilter,
     pub(super) auth: Option<TokenCheck>,
@@ -205,7 +205,7 @@ impl Port {
     }
 }
 
-/// Answers JSON-RPC with the headers of CORS, which other clients than browsers do not need.
+/// Serves JSON-RPC with CORS headers, which only browsers need.
 fn answer_browser<'a>(
     port: &'a Port,
     cors: &CorsLayer,
@@ -216,7 +216,7 @@ fn answer_browser<'a>(
     cors.layer(tower::service_fn(calls)).oneshot(request).map(|Ok(response)| response).boxed()
 }
 
-/// Answers JSON-RPC, by HTTP or by a WebSocket that begins here.
+/// Serves a JSON-RPC request over HTTP, or upgrades to a WebSocket.
 async fn answer_calls(
     port: &Port,
     request: HttpRequest,
@@ -314,7 +314,7 @@ fn is_json(request: &HttpRequest) -> bool {
         .any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The answer to a request that was not read to its end.
+/// The response to a request that was not read to its end.
 fn body_error_response(reason: &BodyError, bytes_max: usize) -> HttpResponse {
     match reason {
         BodyError::TooLong => {

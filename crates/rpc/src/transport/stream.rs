@@ -1,5 +1,5 @@
 //! A client's socket, with or without TLS. It notes when bytes move, gives up on a client that takes nothing for too long,
-//! and gives one that is still sending the time to read the answer.
+//! and gives one that is still sending the time to read the response.
 
 use crate::context::connections::Connection;
 use std::{
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-/// How long a client may go on sending a request that is answered already.
+/// How long a client may go on sending a request that already has a response.
 const LINGER: Duration = Duration::from_secs(10);
 /// Bytes that have to move for a client to count as one that reads or sends.
 const MOVED_BYTES: usize = 16 * 1024;
@@ -127,7 +127,7 @@ impl AsyncWrite for Stream {
         self.check_write(context, flushed)
     }
 
-    /// Closes the way to the client. What a client sends after that would reset the connection and might take the answer
+    /// Closes the sending side. Input that arrives later would reset the connection and might take the response
     /// with it, so it is read and dropped, for a while.
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.linger.is_none() {

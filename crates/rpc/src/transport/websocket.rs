@@ -1,4 +1,4 @@
-//! One WebSocket from its handshake to its close. Calls run side by side, as far as the client reads their answers.
+//! One WebSocket from its handshake to its close. Calls run side by side, as far as the client reads their responses.
 
 use super::{
     body::{HttpRequest, RequestText},
@@ -34,7 +34,7 @@ const CLOSE_TIME: Duration = Duration::from_secs(1);
 /// Close code 1012: the service restarts, and the client should connect again.
 const SERVICE_RESTART: [u8; 2] = 1012_u16.to_be_bytes();
 
-/// Answers a request for a WebSocket. The connection's task goes on with [`serve`].
+/// Responds to a WebSocket handshake. The connection's task goes on with [`serve`].
 pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(response) => {
@@ -138,7 +138,7 @@ async fn write(
     Ok(())
 }
 
-/// Answers one message, then begins the subscriptions that it asked for.
+/// Responds to one message, then starts the subscriptions that it asked for.
 async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
     let _busy = session.connection.begin_call();
     let message = Arc::new(Message::new(session.clone()));

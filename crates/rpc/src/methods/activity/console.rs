@@ -72,7 +72,7 @@ static LOGS: LazyLock<BTreeMap<Selector, DynSolType>> = LazyLock::new(|| {
     logs
 });
 
-/// What a call to the console says; `None` if it is none.
+/// Returns the text of a call to the console; `None` for any other input.
 fn read_log(input: &[u8]) -> Option<String> {
     let (selector, data) = input.split_first_chunk::<4>()?;
     let DynSolValue::Tuple(values) = LOGS.get(selector)?.abi_decode_params(data).ok()? else {

@@ -56,7 +56,7 @@ pub(super) fn v1(_: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBody
     })
 }
 
-/// With the block access list, as long as it is kept.
+/// Returns a body of the second version, with its access list unless that is pruned.
 pub(super) fn v2(api: &Api, block: &SealedBlock) -> RpcResult<ExecutionPayloadBodyV2> {
     let block_access_list = api.store.access_list(block.number())?;
     Ok(ExecutionPayloadBodyV2 { block_access_list, ..v1(api, block)?.into() })

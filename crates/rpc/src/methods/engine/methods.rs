@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The answer to `engine_exchangeCapabilities`.
+/// The result of `engine_exchangeCapabilities`.
 const CAPABILITIES: [&str; 24] = [
     "engine_forkchoiceUpdatedV1",
     "engine_forkchoiceUpdatedV2",
@@ -169,7 +169,7 @@ async fn new_payload(
     engine.ask(|reply| EngineCall::NewPayload { hash, block, access_list, reply }).await
 }
 
-/// The head moves first: attributes that are wrong do not take that back.
+/// The head moves first: invalid attributes do not undo that.
 async fn forkchoice_updated(
     api: Arc<Api>,
     engine: Engine,
@@ -212,7 +212,7 @@ async fn get_payload(
 }
 
 impl Engine {
-    /// Hands a call to the node and waits for its answer. One that others hold up for too long is given up: the node does not
+    /// Hands a call to the node and waits for its result. A call that waits too long for its turn is cancelled: the node does not
     /// begin it any more. Once begun, a payload may take as long as its execution does.
     async fn ask<T>(&self, call: impl FnOnce(EngineReply<T>) -> EngineCall) -> RpcResult<T> {
         let stopping = || EngineError::Unavailable("the node is shutting down".to_owned());

@@ -66,7 +66,7 @@ pub(super) enum PayloadError {
     Transaction {
         /// Place in the block.
         index: usize,
-        /// What is wrong.
+        /// The decoder's error.
         problem: String,
     },
     /// Not the bytes of a block access list.
@@ -75,15 +75,15 @@ pub(super) enum PayloadError {
     /// More than a header can say.
     #[error("base fee {0} does not fit 64 bits")]
     BaseFee(U256),
-    /// Of another block.
+    /// The payload's hash is not that of its header.
     #[error("block hash mismatch: the payload says {got}, its header has {expected}")]
     BlockHash {
         /// In the payload.
         got: B256,
-        /// Of the header.
+        /// Computed from the header.
         expected: B256,
     },
-    /// What the consensus client has blobs of is not what the transactions name.
+    /// The expected versioned hashes differ from those of the transactions.
     #[error("expected blob versioned hashes do not match the transactions' own")]
     VersionedHashes,
 }
@@ -163,7 +163,7 @@ fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, PayloadError> {
     raw.iter().enumerate().map(decode).collect()
 }
 
-/// The answer of the newest `engine_getPayload` that the block's fork has.
+/// The result of the newest `engine_getPayload` that the block's fork has.
 pub(crate) fn newest_answer(
     payload: &BuiltPayload,
     spec: &ChainSpec,
@@ -179,7 +179,7 @@ pub(crate) fn newest_answer(
     encode_payload(payload, version, fork)
 }
 
-/// The answer of `engine_getPayloadV<version>`, which must be one for blocks of `fork`.
+/// The result of `engine_getPayloadV<version>`, which must be one for blocks of `fork`.
 pub(super) fn encode_payload(
     built: &BuiltPayload,
     version: u8,
@@ -230,13 +230,13 @@ pub(super) fn encode_payload(
     }
 }
 
-/// With one proof a blob (EIP-4844). The builder takes no other sidecars before Osaka.
+/// Returns the blobs with one proof each (EIP-4844). The builder takes no other sidecars before Osaka.
 fn blob_proofs(built: &BuiltPayload) -> BlobsBundleV1 {
     let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip4844);
     BlobsBundleV1::new(sidecars.cloned())
 }
 
-/// With a proof for each cell (EIP-7594). The builder takes no other sidecars from Osaka on.
+/// Returns the blobs with a proof for each cell (EIP-7594). The builder takes no other sidecars from Osaka on.
 fn cell_proofs(built: &BuiltPayload) -> BlobsBundleV2 {
     let sidecars = built.blobs.iter().filter_map(BlobTransactionSidecarVariant::as_eip7594);
     BlobsBundleV2::new(sidecars.cloned())

@@ -1,4 +1,4 @@
-//! What a block looked at and changed, step by step (EIP-7928).
+//! Block access lists: the reads and writes of each step of a block (EIP-7928).
 
 use crate::{
     context::api::Api,

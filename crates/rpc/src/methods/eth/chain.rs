@@ -1,4 +1,4 @@
-//! What chain this is and how far it is.
+//! The chain's identity and height.
 
 use crate::{
     context::api::Api,

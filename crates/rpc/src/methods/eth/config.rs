@@ -28,7 +28,7 @@ const BY_TIME: [Fork; 10] = [
     Fork::Amsterdam,
 ];
 
-/// The answer of `eth_config`.
+/// The result of `eth_config`.
 #[derive(Debug, Serialize)]
 struct Config {
     /// `None` where no fork that begins at a time has come.

@@ -47,7 +47,7 @@ impl Arrivals {
         }
     }
 
-    /// Moves what the chain has published into the queue. Beyond the limit, the oldest transactions give way.
+    /// Moves what the chain has published into the queue. Beyond the limit, the oldest transactions are evicted.
     fn receive(&mut self) {
         while let Some(receiver) = &mut self.receiver {
             match receiver.try_recv() {

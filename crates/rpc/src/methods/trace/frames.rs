@@ -107,7 +107,7 @@ impl Erc7562Record<'_> {
         }
         Ok(match self.changed.get(&address) {
             Some(account) if account.is_created() => 0,
-            // With the transaction's own delegations (EIP-7702).
+            // The code includes the transaction's own delegations (EIP-7702).
             Some(account) => code_of(self.state, &account.info)?.len(),
             None => code_of(self.state, &info(self.state, address)?)?.len(),
         })

@@ -213,7 +213,7 @@ fn trace(
     }
 }
 
-/// The same with the tracers of a `muxTracer`. Each has a run of its own, so that it answers as it does alone.
+/// Runs a transaction once under each tracer of a `muxTracer`, so that each gives the trace that it gives alone.
 fn trace_with_each(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,
@@ -238,7 +238,7 @@ fn trace_with_each(
     Ok((raw_json(&traces)?, ran))
 }
 
-/// The same with one of the library's tracers.
+/// Runs a transaction under one of revm-inspectors' tracers.
 fn trace_built_in(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,
@@ -321,7 +321,7 @@ fn invalid_config(error: impl std::fmt::Display) -> RpcError {
     RpcError::invalid_params(error.to_string())
 }
 
-/// What copies memory and input, in tracers that do.
+/// Returns the inspector that copies memory and input, if the tracer has one.
 fn recorder(tracer: &mut DebugInspector) -> Option<&mut TracingInspector> {
     match tracer {
         DebugInspector::CallTracer(recorder, _)

@@ -314,7 +314,7 @@ fn reward_actions<'a>(
     })
 }
 
-/// The same, by kind.
+/// Returns the kind and amount of each reward of a block.
 pub(crate) fn rewards<'a>(
     spec: &ChainSpec,
     block: &'a SealedBlock,

@@ -13,7 +13,7 @@ use revm::{
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// What of the settings the library does not know or answers otherwise.
+/// Options that revm-inspectors lacks, or treats differently from geth.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Options {
@@ -32,7 +32,7 @@ impl Options {
         config.clone().from_value().map_err(|error| RpcError::invalid_params(error.to_string()))
     }
 
-    /// The answer as geth gives it: `frame` is the library's, `changed` what the transaction left on `state`.
+    /// Returns geth's form of the library's `frame`. `changed` holds the transaction's changes to `state`.
     pub(super) fn complete(
         self,
         frame: PreStateFrame,

@@ -75,7 +75,7 @@ enum Message {
 /// Balance, nonce and code hash; `None` where there is no account.
 type AccountAnswer = Option<(U256, u64, B256)>;
 
-/// Runs the scripts of one answer, in a host that starts with the first of them.
+/// Runs the scripts of one response, in a host that starts with the first of them.
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
     /// The program that hosts scripts; without it there are none.
@@ -197,9 +197,9 @@ impl ScriptHost {
         }
     }
 
-    /// Why the host does not answer.
+    /// Returns the error for a host that does not respond.
     fn exit_error(&mut self) -> RpcError {
-        // One that still runs has said what no host says.
+        // A host that still runs has sent an invalid message.
         let _ = self.process.kill();
         let signal = self.process.wait().ok().and_then(|status| status.signal());
         RpcError::server(match signal {
@@ -232,7 +232,7 @@ fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Res
     output.flush()
 }
 
-/// The next line as a message; `None` at the end, and for a line that is none or too long for an answer.
+/// The next line as a message; `None` at the end, and for a line that is none or too long for a response.
 fn read_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
     let mut line = Vec::new();
     input.take(RPC_RESPONSE_BYTES_MAX.into()).read_until(b'\n', &mut line).ok()?;

@@ -1,5 +1,5 @@
 //! geth's struct logger: every step of a run. Steps are written as text when they are made, so that a long trace takes no
-//! more memory than its answer.
+//! more memory than its response.
 
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
@@ -29,7 +29,7 @@ pub(super) struct StructLogs {
     text: Vec<u8>,
     depth: u64,
     step: Option<Step>,
-    /// What contracts have read and written.
+    /// The slots that each contract has read or written.
     storage: AddressMap<BTreeMap<B256, B256>>,
 }
 
@@ -43,7 +43,7 @@ struct Step {
     state_gas_spent: i64,
 }
 
-/// The answer of `debug_traceTransaction` without a tracer. What belongs to Amsterdam is absent before it.
+/// The result of `debug_traceTransaction` without a tracer. Amsterdam's fields are absent before that fork.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Frame {

@@ -1,4 +1,4 @@
-//! What simulated blocks changed, for the state root.
+//! The state changes of simulated blocks, for the state root.
 
 use crate::methods::eth::evm::CallState;
 use alloy_primitives::Address;

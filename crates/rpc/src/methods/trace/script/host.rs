@@ -22,7 +22,7 @@ use std::{
     io::{BufRead, Write},
 };
 
-/// What stands around every script.
+/// The JavaScript that wraps every script.
 const GUARD: &str = include_str!("guard.js");
 
 /// Runs transactions under scripts for the node at the other end, until it is gone. The caller limits the process.
@@ -80,7 +80,7 @@ impl fmt::Debug for Node {
     }
 }
 
-/// The node does not answer any more.
+/// The node has stopped responding.
 #[derive(Debug, thiserror::Error)]
 #[error("the node is gone")]
 struct PipeError;
