@@ -138,7 +138,7 @@ fn logs(store: &Store, blocks: u64, report: &mut Report) -> anyhow::Result<()> {
             }
             let query = whole(addresses, topics);
             let start = seconds(ClockId::CLOCK_THREAD_CPUTIME_ID);
-            let candidates = store.blocks_with_logs(&query)?;
+            let candidates = store.blocks_with_logs(&query)?.collect::<Result<Vec<_>, _>>()?;
             for number in &candidates {
                 black_box(store.block(*number)?);
             }

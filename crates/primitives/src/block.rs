@@ -12,6 +12,9 @@ use alloy_primitives::{B256, Bloom, BloomInput, Bytes};
 use alloy_rlp::{Encodable, length_of_length};
 use std::sync::Arc;
 
+/// Gas of a transaction that runs no code.
+const TRANSFER_GAS: u64 = 21_000;
+
 /// A decoded transaction whose sender is known. Recovery happens once, at the gateway.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
@@ -72,6 +75,13 @@ impl SealedBlock {
     pub fn gas_used_by(&self, index: usize) -> u64 {
         let before = index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
         self.receipts[index].cumulative_gas_used - before
+    }
+
+    /// Whether the transaction at `index` only moved ether: it ran no code, so it reached no account but its recipient.
+    pub fn is_plain_transfer(&self, index: usize) -> bool {
+        let before = index.checked_sub(1).map_or(0, |i| self.receipts[i].cumulative_gas_used);
+        self.receipts[index].cumulative_gas_used.checked_sub(before) == Some(TRANSFER_GAS)
+            && self.transactions[index].input().is_empty()
     }
 
     /// How many logs the block's earlier transactions emitted: the log index of the first log of `index`.

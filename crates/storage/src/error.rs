@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// An error of the store. All but [`Self::is_full`] ones mean that this node must stop.
+/// An error of the store. An error of a write means that this node must stop, unless [`Self::is_full`].
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file operation failed.
@@ -149,6 +149,17 @@ pub enum StorageError {
         /// The block that the chain is at.
         expected: u64,
     },
+    /// The block is below the first one that the store has.
+    #[error("block {number} is not kept: the blocks here begin at {first}")]
+    BlockPruned {
+        /// The block that was asked for.
+        number: u64,
+        /// The first block beside the genesis block.
+        first: u64,
+    },
+    /// A part of the index was damaged and is being made again from the blocks. The text is geth's.
+    #[error("transaction indexing is in progress")]
+    IndexIncomplete,
     /// The chain cannot go back so far.
     #[error("cannot go back to block {to}: the history begins at {oldest}, the head is {head}")]
     Unwind {

@@ -31,6 +31,10 @@ mod store;
 mod tables;
 mod types;
 
+pub use chain::record::BlockRecord;
+pub use chain::repair::{BlockScrub, BlockSource};
+pub use chain::search::{BlockSearch, Order};
+pub use chain::upkeep::Sealing;
 pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
 pub use datadir::machine::{ProcessUse, free_disk_bytes, memory_limit_bytes};
@@ -38,6 +42,7 @@ pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;
 pub use state::shard::ScanCounts;
+pub use store::compact::{Compaction, compact};
 pub use store::head_changes::HeadChangeGuard;
 pub use store::maintenance::{EnvironmentSize, Maintenance, TableSizes};
 pub use store::staging::Staging;

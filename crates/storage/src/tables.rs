@@ -31,23 +31,19 @@ pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
 /// Tables of the log environment.
 pub(crate) const LOG_TABLES: &[Table] = &[LOG_ENTRIES, LOG_META];
 
-// The chain.
+// The chain. The first six tables are those of format 3, and empty once their blocks are sealed: see `chain/format3.rs`.
 
-/// `block (8)` -> `hash (32), header RLP`. The hash is kept so that it is not computed again.
+/// `block (8)` -> `hash (32), header RLP`.
 pub(crate) const HEADERS: Table = Table { name: "headers", slot: 0 };
-/// `block (8)` -> the transactions with their senders, as `encode_transactions` has them; the ommers; from
-/// Shanghai on the withdrawals. See `body.rs`.
+/// `block (8)` -> the body, see `body.rs`.
 pub(crate) const BODIES: Table = Table { name: "bodies", slot: 1 };
-/// `block (8)` -> the receipts, as in a `Block` entry.
+/// `block (8)` -> the receipts, as `encode_receipts` has them.
 pub(crate) const RECEIPTS: Table = Table { name: "receipts", slot: 2 };
-/// `block hash (32)` -> `block (8)`. Blocks are asked for by hash.
+/// `block hash (32)` -> `block (8)`.
 pub(crate) const BLOCK_HASHES: Table = Table { name: "block_hashes", slot: 3 };
-/// `transaction hash (32)` -> `block (8), index (4)`. Transactions and receipts are asked for by hash.
+/// `transaction hash (32)` -> `block (8), index (4)`.
 pub(crate) const TRANSACTIONS: Table = Table { name: "transactions", slot: 4 };
-/// `section (4), fingerprint (8), block within section (2)` -> nothing. Which blocks hold a log with an
-/// address or topic, without reading receipts. A section is `LOG_SECTION_BLOCKS` blocks, so that
-/// writes stay together; a fingerprint is the first bytes of a hash, so that keys stay small: the
-/// index may name a block too many, never one too few.
+/// `section (4), fingerprint (8), block within section (2)` -> nothing. Not read.
 pub(crate) const LOG_INDEX: Table = Table { name: "log_index", slot: 5 };
 /// `admission id (8)` -> pool record. The replicated pool at the applied position.
 pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
@@ -61,6 +57,18 @@ pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
 /// only where it holds something: members of earlier releases do not know it.
 pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
 
+/// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are not sealed yet. Parts:
+/// 0. `hash (32), header RLP`. The hash is kept so that it is not computed again.
+/// 1. The transactions with their senders, the ommers, and from Shanghai on the withdrawals. See `body.rs`.
+/// 2. The receipts, as `encode_receipts` has them; then the index keys (6 each) of the accounts that only code has changed.
+/// 3. All index keys of the block (6 each), from which a start fills the index in memory.
+pub(crate) const BLOCKS: Table = Table { name: "blocks", slot: 9 };
+/// `last block (8)` -> `postcard of catalog::Listed, crc32c (4)`. The segment files in `chain/segments/`.
+pub(crate) const SEGMENTS: Table = Table { name: "segment_list", slot: 10 };
+/// `extent` -> which blocks lie where; `runs` -> the files of the index; `head` -> a copy of the last header. Each with a
+/// checksum, see `catalog.rs`.
+pub(crate) const BLOCK_META: Table = Table { name: "block_meta", slot: 11 };
+
 /// Tables of the chain environment.
 pub(crate) const CHAIN_TABLES: &[Table] = &[
     HEADERS,
@@ -72,13 +80,13 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
     POOL,
     CHAIN_META,
     ACCESS_LISTS,
+    BLOCKS,
+    SEGMENTS,
+    BLOCK_META,
 ];
 
 /// Those that a snapshot begins with.
 pub(crate) const SNAPSHOT_CHAIN_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
-
-/// Blocks in one section of the log index.
-pub(crate) const LOG_SECTION_BLOCKS: u64 = 1024;
 
 // A state shard.
 

@@ -23,6 +23,8 @@ pub struct Identity {
 pub struct StoreOptions {
     /// How many blocks below the head keep a readable state; `u64::MAX` keeps all of them.
     pub history_blocks: u64,
+    /// How many of the last blocks are kept, with their receipts; `u64::MAX` keeps all. A block whose state is kept stays.
+    pub blocks_kept: u64,
     /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its disk has, but for
     /// small disks.
     pub map_bytes_max: usize,
@@ -35,6 +37,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             history_blocks: limits::HISTORY_BLOCK_COUNT_DEFAULT,
+            blocks_kept: u64::MAX,
             map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
             is_durable: true,
         }

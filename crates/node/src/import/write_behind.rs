@@ -4,7 +4,7 @@ use crate::clock::Stopwatch;
 use blockraft_primitives::limits::{
     IMPORT_WRITE_BLOCK_COUNT, IMPORT_WRITE_KEY_COUNT, IMPORT_WRITE_QUEUE_LEN_MAX,
 };
-use blockraft_storage::{Backlog, StorageError, Store};
+use blockraft_storage::{Backlog, Sealing, StorageError, Store};
 use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -42,7 +42,10 @@ impl WriteBehind {
                 state.stop
             };
             let writing = Stopwatch::start();
-            let written = store.persist();
+            let written = store.persist().and_then(|_| {
+                while store.maintain_blocks(Sealing::Full)? {}
+                Ok(())
+            });
             let failed = written.is_err();
             {
                 let mut state = self.state.lock();

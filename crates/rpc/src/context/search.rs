@@ -1,11 +1,11 @@
-//! Where in the chain something happened, found by halving the states that are kept.
+//! Finds where in the chain something happened, by bisection.
 
 use crate::{context::api::Api, error::RpcResult};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
-use blockraft_primitives::{SealedBlock, StateError, StateReader, Transaction};
-use blockraft_storage::StateView;
-use std::sync::Arc;
+use blockraft_primitives::{SealedBlock, StateError, StateReader};
+use blockraft_storage::{StateView, StorageError};
+use std::{ops::Range, sync::Arc};
 
 impl Api {
     /// The first block whose state `holds`; `None` if the head's does not. What holds once must hold in all
@@ -41,14 +41,46 @@ impl Api {
         sender: Address,
         nonce: u64,
     ) -> RpcResult<Option<(Arc<SealedBlock>, usize)>> {
-        let is_used = |view: &StateView| {
-            Ok(view.account(sender)?.is_some_and(|account| account.nonce > nonce))
-        };
-        let Some(number) = self.first_block(is_used)? else { return Ok(None) };
-        let Some(block) = self.store.block(number)? else { return Ok(None) };
-        let is_it = |tx: &Transaction| tx.signer() == sender && tx.nonce() == nonce;
+        let head = self.store.head_number();
+        if self.store.view(head)?.account(sender)?.is_none_or(|account| account.nonce <= nonce) {
+            return Ok(None);
+        }
+        let first = self.store.first_block()?;
+        let mut blocks = first..head + 1;
+        while !blocks.is_empty() {
+            let middle = blocks.start + (blocks.end - blocks.start) / 2;
+            let Some((block, sent)) = self.first_sent(sender, middle..blocks.end)? else {
+                blocks.end = middle;
+                continue;
+            };
+            let nonce_of = |index: usize| block.transactions[index].nonce();
+            match sent.iter().find(|index| nonce_of(**index) == nonce) {
+                Some(index) => return Ok(Some((block, *index))),
+                None if nonce_of(sent[0]) > nonce => blocks.end = middle,
+                None => blocks.start = block.number() + 1,
+            }
+        }
+        if blocks.start == first && first > self.store.genesis().header.number {
+            return Err(StorageError::BlockPruned { number: first - 1, first }.into());
+        }
         // An authorization (EIP-7702) uses a nonce without a transaction of the account.
-        let index = block.transactions.iter().position(is_it);
-        Ok(index.map(|index| (block, index)))
+        Ok(None)
+    }
+
+    /// The first block of a range with transactions of the sender, and their places there.
+    fn first_sent(
+        &self,
+        sender: Address,
+        blocks: Range<u64>,
+    ) -> RpcResult<Option<(Arc<SealedBlock>, Vec<usize>)>> {
+        for number in self.store.blocks_with_sender(sender, blocks)? {
+            let Some(block) = self.store.block(number?)? else { continue };
+            let is_sent = |index: &usize| block.transactions[*index].signer() == sender;
+            let sent: Vec<usize> = (0..block.transactions.len()).filter(is_sent).collect();
+            if !sent.is_empty() {
+                return Ok(Some((block, sent)));
+            }
+        }
+        Ok(None)
     }
 }

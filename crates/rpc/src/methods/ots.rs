@@ -14,6 +14,7 @@ use crate::{
         trace::{calls_of_block, calls_of_transaction, rewards, run_again},
     },
 };
+use alloy_consensus::Transaction as _;
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use alloy_rpc_types_eth::{BlockTransactions, Header};
@@ -26,20 +27,22 @@ use alloy_rpc_types_trace::{
 };
 use blockraft_api::Quantity;
 use blockraft_primitives::{
-    SealedBlock, StateReader,
+    SealedBlock, StateReader, Transaction,
     limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
 };
-use blockraft_storage::StateView;
+use blockraft_storage::{Order, StateView};
 use revm::context::result::ExecutionResult;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The version of the interface that the explorer asks for first.
 const API_LEVEL: u64 = 8;
 /// The time after which a search returns a short page; the rest of a call's time is for the block that is running.
 const SEARCH_TIME: Duration = Duration::from_millis(RPC_EVM_TIMEOUT_MS / 2);
+/// Blocks in which a contract's creation is looked for: its address may have been paid before.
+const CREATION_BLOCK_COUNT_MAX: usize = 64;
 
 pub(crate) fn register(module: &mut Module) {
     module.add(Run::Inline, "ots_getApiLevel", |_, ()| Ok(API_LEVEL));
@@ -196,9 +199,7 @@ fn details(api: &Api, id: BlockId) -> RpcResult<Option<BlockDetails>> {
         }
     }
     issuance.issuance = issuance.block_reward + issuance.uncle_reward;
-    let paid =
-        |index| U256::from(block.gas_used_by(index)) * U256::from(block.effective_gas_price(index));
-    let fees = (0..block.transactions.len()).map(paid).sum();
+    let fees = (0..block.transactions.len()).map(|index| fee(&block, index)).sum();
     Ok(Some(BlockDetails::new(convert::block(&block, false), issuance, fees)))
 }
 
@@ -260,7 +261,7 @@ fn search_before(
     let next = api.store.head_number() + 1;
     let first_page = below == 0 || below >= next;
     let end = if first_page { next } else { below };
-    let (found, all) = search(api, address, (1..end).rev(), size, cancel)?;
+    let (found, all) = search(api, address, (1..end, Order::Descending), size, cancel)?;
     page(api, found, (first_page, all))
 }
 
@@ -271,7 +272,8 @@ fn search_after(
     cancel: &CancelToken,
 ) -> RpcResult<FoundTransactions> {
     let size = page_size(size);
-    let (mut found, all) = search(api, address, above + 1..=api.store.head_number(), size, cancel)?;
+    let (mut found, all) =
+        search(api, address, (above.saturating_add(1)..u64::MAX, Order::Ascending), size, cancel)?;
     found.reverse();
     page(api, found, (all, above == 0))
 }
@@ -282,38 +284,94 @@ fn page_size(Quantity(size): Quantity) -> usize {
 
 type BlockMatches = (Arc<SealedBlock>, BTreeSet<usize>);
 
-/// Looks through blocks until the page is complete; whole blocks, so it may have a few transactions more. Also returns
+/// Looks through the blocks that the index has for the account until the page is complete; whole blocks, so it may have a few transactions more. Also returns
 /// whether all blocks were looked through.
 fn search(
     api: &Api,
     address: Address,
-    blocks: impl Iterator<Item = u64>,
+    (blocks, order): (Range<u64>, Order),
     enough: usize,
     cancel: &CancelToken,
 ) -> RpcResult<(Vec<BlockMatches>, bool)> {
     let (mut found, mut count) = (Vec::new(), 0);
     let started = Instant::now();
-    for number in blocks {
+    for number in api.store.blocks_with_account(address, blocks, order)? {
         if is_page_complete(count, enough, started.elapsed()) {
             return Ok((found, false));
         }
         if cancel.is_set() {
             return Err(timeout_error());
         }
-        let Some(block) = api.store.block(number)? else { continue };
-        if block.transactions.is_empty() {
-            continue;
-        }
-        let calls = calls_of_block(api, &block, cancel)?.into_iter();
-        let involved = calls.filter(|call| call.contains_address(address));
-        let indices: BTreeSet<usize> =
-            involved.filter_map(|call| call.transaction_position).map(|i| i as usize).collect();
+        let Some(block) = api.store.block(number?)? else { continue };
+        let indices = involving(api, &block, address, cancel)?;
         count += indices.len();
         if !indices.is_empty() {
             found.push((block, indices));
         }
     }
     Ok((found, true))
+}
+
+/// Returns the places of a block's transactions that involve an account. The block runs again only where code may have
+/// reached the account, and only while its state is kept.
+fn involving(
+    api: &Api,
+    block: &SealedBlock,
+    address: Address,
+    cancel: &CancelToken,
+) -> RpcResult<BTreeSet<usize>> {
+    let mut all = 0..block.transactions.len();
+    let is_named = |index: &usize| {
+        let tx = &block.transactions[*index];
+        tx.signer() == address
+            || tx.to() == Some(address)
+            || creates(tx, address)
+            || block.receipts[*index].logs.iter().any(|log| log.address == address)
+    };
+    let mut indices: BTreeSet<usize> = all.clone().filter(is_named).collect();
+    let needs_calls = block.number() > api.store.oldest_state()
+        && all.any(|index| !block.is_plain_transfer(index) && !indices.contains(&index))
+        && !is_explained_by(api, block, address, &indices)?;
+    if needs_calls {
+        let calls = calls_of_block(api, block, cancel)?.into_iter();
+        let involved = calls.filter(|call| call.contains_address(address));
+        indices.extend(involved.filter_map(|call| call.transaction_position).map(|i| i as usize));
+    }
+    Ok(indices)
+}
+
+/// Whether the account has no code, and the transactions at `indices` explain the change of its balance in the block.
+fn is_explained_by(
+    api: &Api,
+    block: &SealedBlock,
+    address: Address,
+    indices: &BTreeSet<usize>,
+) -> RpcResult<bool> {
+    let before = api.store.view(block.number() - 1)?.account(address)?;
+    let after = api.store.view_with(block.number(), None)?.account(address)?;
+    let mut balance = before.map_or(U256::ZERO, |account| account.balance);
+    for &index in indices {
+        let tx = &block.transactions[index];
+        let has_moved = block.receipts[index].status.coerce_status();
+        let value = if has_moved { tx.value() } else { U256::ZERO };
+        if tx.signer() == address {
+            balance = balance.wrapping_sub(value).wrapping_sub(fee(block, index));
+        }
+        if tx.to() == Some(address) {
+            balance = balance.wrapping_add(value);
+        }
+    }
+    Ok(!indices.is_empty()
+        && after.is_some_and(|account| !account.has_code() && account.balance == balance))
+}
+
+fn creates(tx: &Transaction, address: Address) -> bool {
+    tx.is_create() && tx.signer().create(tx.nonce()) == address
+}
+
+/// What a transaction paid for its gas, wei.
+fn fee(block: &SealedBlock, index: usize) -> U256 {
+    U256::from(block.gas_used_by(index)) * U256::from(block.effective_gas_price(index))
 }
 
 /// Whether a search ends with `count` transactions. The explorer continues from the last one of a page, so it takes a short
@@ -345,7 +403,12 @@ fn contract_creator(
 ) -> RpcResult<Option<ContractCreator>> {
     let has_code =
         |view: &StateView| Ok(view.account(address)?.is_some_and(|account| account.has_code()));
-    let Some(number) = api.first_block(has_code)? else { return Ok(None) };
+    let number = match api.first_block(has_code) {
+        Ok(Some(number)) => number,
+        Ok(None) => return Ok(None),
+        // The state of that time is pruned.
+        Err(error) => return creating_transaction(api, address)?.map(Some).ok_or(error),
+    };
     let Some(block) = api.store.block(number)?.filter(|block| block.number() > 0) else {
         return Ok(None);
     };
@@ -358,6 +421,18 @@ fn contract_creator(
         let Action::Create(action) = call.trace.action else { return None };
         Some(ContractCreator { hash: call.transaction_hash?, creator: action.from })
     }))
+}
+
+/// Finds the transaction that created a contract directly, among the first blocks that name it. It needs no state.
+fn creating_transaction(api: &Api, address: Address) -> RpcResult<Option<ContractCreator>> {
+    let blocks = api.store.blocks_with_account(address, 0..u64::MAX, Order::Ascending)?;
+    for number in blocks.take(CREATION_BLOCK_COUNT_MAX) {
+        let Some(block) = api.store.block(number?)? else { continue };
+        if let Some(tx) = block.transactions.iter().find(|tx| creates(tx, address)) {
+            return Ok(Some(ContractCreator { hash: *tx.tx_hash(), creator: tx.signer() }));
+        }
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

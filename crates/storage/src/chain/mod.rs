@@ -1,28 +1,38 @@
-//! The chain environment: blocks, their indices, the pool, and how far all of it has come.
+//! The chain environment: blocks, their index, the pool, and how far all of it has come.
+//!
+//! New blocks go into a table, in the MDBX transaction that moves the position. Background work seals them into segments
+//! and runs (`upkeep.rs`); `blocks.rs` reads them from wherever they are.
 
+pub(crate) mod blocks;
 pub(crate) mod body;
-pub(crate) mod log_index;
+mod cache;
+mod catalog;
+mod checksum;
+mod file;
+mod format3;
+mod format3_rows;
+mod index;
+mod keys;
+mod merge;
 pub(crate) mod recent;
+pub(crate) mod record;
+pub(crate) mod repair;
+mod run;
+pub(crate) mod search;
+mod segment;
+pub(crate) mod upkeep;
 
 use crate::{
-    LogQuery, StorageError, TransactionLocation,
-    chain::body::{Body, decode_body, encode_body},
-    mdbx::{
-        codec::decode_u64,
-        env::{Env, ReadTx, WriteTx},
-    },
-    tables::{
-        ACCESS_LISTS, BLOCK_HASHES, BODIES, CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, HEADERS,
-        POOL, RECEIPTS, TRANSACTIONS,
-    },
+    BlockRecord, StorageError,
+    chain::blocks::Blocks,
+    mdbx::env::{Env, WriteTx},
+    tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
     types::PoolEffect,
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{B256, Bytes};
-use alloy_rlp::{Decodable, Encodable};
+use alloy_primitives::B256;
 use blockraft_primitives::{
-    AppliedPosition, Development, Finality, PoolRecord, SealedBlock, SettingsRecord,
-    decode_receipts, encode_receipts, limits::ACCESS_LIST_BLOCK_COUNT,
+    AppliedPosition, CommittedBlock, Development, Finality, PoolRecord, SettingsRecord,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -37,7 +47,8 @@ const DEVELOPMENT: &[u8] = b"development";
 /// The open chain environment.
 #[derive(Debug)]
 pub(crate) struct Chain {
-    env: Env,
+    env: Arc<Env>,
+    pub(crate) blocks: Arc<Blocks>,
     /// As of the state machine in memory. It reaches the disk with the next write.
     pub(crate) finality: Mutex<Finality>,
 }
@@ -57,9 +68,10 @@ pub(crate) struct ChainMeta {
 
 impl Chain {
     pub(crate) fn open(path: &Path, map_bytes_max: usize) -> Result<Self, StorageError> {
-        let env = Env::open(path, CHAIN_TABLES, SyncMode::Durable, map_bytes_max)?;
+        let env = Arc::new(Env::open(path, CHAIN_TABLES, SyncMode::Durable, map_bytes_max)?);
         let finality = read_finality(&env)?;
-        Ok(Self { env, finality: Mutex::new(finality) })
+        let blocks = Blocks::open(env.clone(), read_meta(&env)?.map(|meta| meta.head.0))?;
+        Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -68,9 +80,7 @@ impl Chain {
 
     /// The position of the chain; `None` if it was never written.
     pub(crate) fn meta(&self) -> Result<Option<ChainMeta>, StorageError> {
-        let tx = self.env.read()?;
-        let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
-        ChainMeta::decode(&bytes, &format!("{} meta", self.env.path().display())).map(Some)
+        read_meta(&self.env)
     }
 
     /// The settings from the log; none in a directory of an earlier release.
@@ -97,16 +107,13 @@ impl Chain {
     /// development state, and moves the position: all or nothing, durably. `pool` is sorted by id, one effect an id.
     pub(crate) fn write(
         &self,
-        blocks: &[&SealedBlock],
-        access_lists: &[(u64, &Bytes)],
+        blocks: &[&CommittedBlock],
         pool: &[PoolEffect<'_>],
         (settings, development): (Option<&SettingsRecord>, Option<&Development>),
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
         let tx = self.env.write()?;
-        write_blocks(&tx, blocks)?;
-        write_access_lists(&tx, access_lists)?;
-        log_index::write(&tx, blocks.iter().copied())?;
+        self.blocks.append(&tx, blocks)?;
         write_pool(&tx, pool)?;
         if let Some(settings) = settings {
             let json = serde_json::to_vec(settings).expect("settings are plain data");
@@ -120,36 +127,24 @@ impl Chain {
         tx.commit()
     }
 
-    /// Deletes the blocks above `meta`'s head up to `last`, changes the pool, and moves the position back:
-    /// all or nothing, durably. The log index keeps its postings: it may name a block too many.
+    /// Deletes the blocks above `meta`'s head, changes the pool, and moves the position back: all or nothing, durably.
     pub(crate) fn truncate(
         &self,
-        last: u64,
         pool: &[PoolEffect<'_>],
         development: Option<&Development>,
         meta: &ChainMeta,
     ) -> Result<(), StorageError> {
-        let gone: Vec<Arc<SealedBlock>> = (meta.head.0 + 1..=last)
-            .map(|number| {
-                let missing = || StorageError::corrupt("headers", "a block is missing");
-                self.block(number)?.ok_or_else(missing)
-            })
-            .collect::<Result<_, _>>()?;
-        let tx = self.env.write()?;
-        for block in &gone {
-            let key = block.number().to_be_bytes();
-            for table in [HEADERS, BODIES, RECEIPTS, ACCESS_LISTS] {
-                tx.delete(table, &key)?;
-            }
-            tx.delete(BLOCK_HASHES, block.hash().as_slice())?;
-            for transaction in &block.transactions {
-                tx.delete(TRANSACTIONS, transaction.tx_hash().as_slice())?;
-            }
-        }
-        write_pool(&tx, pool)?;
-        write_development(&tx, development)?;
-        self.write_state(&tx, meta)?;
-        tx.commit()
+        self.blocks.truncate(meta.head.0, |tx| {
+            write_pool(tx, pool)?;
+            write_development(tx, development)?;
+            self.write_state(tx, meta)
+        })
+    }
+
+    /// Appends blocks to a chain that is being built, durably. Behind the genesis block they may begin at any number.
+    #[allow(dead_code, reason = "transfers and restores build chains")]
+    pub(crate) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+        self.blocks.append_records(records)
     }
 
     /// Finality may be newer than the position: the entries in between say the same again.
@@ -177,70 +172,19 @@ impl Chain {
     }
 
     pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-        header(&self.env.read()?, number)
+        self.blocks.header(number)
     }
 
     /// A block's hash, without decoding its header.
     pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
-        let tx = self.env.read()?;
-        let value = tx.get(HEADERS, &number.to_be_bytes())?;
-        Ok(value.and_then(|value| value.get(..32).map(B256::from_slice)))
+        self.blocks.hash(number)
     }
+}
 
-    pub(crate) fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
-        let tx = self.env.read()?;
-        let value = tx.get(BLOCK_HASHES, hash.as_slice())?;
-        value.map(|value| decode_u64("block_hashes", &value)).transpose()
-    }
-
-    pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
-        let tx = self.env.read()?;
-        let key = number.to_be_bytes();
-        let Some(header) = header(&tx, number)? else { return Ok(None) };
-        let missing =
-            |table| StorageError::corrupt(format!("{table} of block {number}"), "missing");
-        let corrupt = |table, error: blockraft_primitives::EntryError| {
-            StorageError::corrupt(format!("{table} of block {number}"), error.to_string())
-        };
-        let body = tx.get(BODIES, &key)?.ok_or_else(|| missing("body"))?;
-        let receipts = tx.get(RECEIPTS, &key)?.ok_or_else(|| missing("receipts"))?;
-        let body = decode_body(&body).map_err(|e| corrupt("body", e))?;
-        let receipts = decode_receipts(&receipts).map_err(|e| corrupt("receipts", e))?;
-        let Body { transactions, ommers, withdrawals } = body;
-        Ok(Some(Arc::new(SealedBlock { header, transactions, receipts, ommers, withdrawals })))
-    }
-
-    /// The block access list of a block, RLP.
-    pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
-        let tx = self.env.read()?;
-        let value = tx.get(ACCESS_LISTS, &number.to_be_bytes())?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    pub(crate) fn transaction(
-        &self,
-        hash: &B256,
-    ) -> Result<Option<TransactionLocation>, StorageError> {
-        let tx = self.env.read()?;
-        let value = tx.get(TRANSACTIONS, hash.as_slice())?;
-        value
-            .map(|value| {
-                let (block, index) = value.split_at_checked(8).unwrap_or_default();
-                let index = index
-                    .try_into()
-                    .map_err(|_| StorageError::corrupt("transactions", "not a location"))?;
-                Ok(TransactionLocation {
-                    block: decode_u64("transactions", block)?,
-                    index: u32::from_be_bytes(index) as usize,
-                })
-            })
-            .transpose()
-    }
-
-    /// As [`crate::Store::blocks_with_logs`], of the blocks on disk.
-    pub(crate) fn blocks_with_logs(&self, query: &LogQuery) -> Result<Vec<u64>, StorageError> {
-        log_index::candidates(&self.env.read()?, query)
-    }
+fn read_meta(env: &Env) -> Result<Option<ChainMeta>, StorageError> {
+    let tx = env.read()?;
+    let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
+    ChainMeta::decode(&bytes, &format!("{} meta", env.path().display())).map(Some)
 }
 
 /// What a consensus client last called safe and final; nothing in a directory of an earlier release.
@@ -274,48 +218,6 @@ fn write_development(
     development.map_or(Ok(()), |state| tx.put(CHAIN_META, DEVELOPMENT, &state.to_bytes()))
 }
 
-/// Lists that are too old go as new ones come.
-fn write_access_lists(tx: &WriteTx<'_>, lists: &[(u64, &Bytes)]) -> Result<(), StorageError> {
-    let mut table = tx.cursor(ACCESS_LISTS)?;
-    for (number, list) in lists {
-        table.put(&number.to_be_bytes(), list)?;
-        if let Some(old) = number.checked_sub(ACCESS_LIST_BLOCK_COUNT) {
-            table.delete(&old.to_be_bytes())?;
-        }
-    }
-    Ok(())
-}
-
-fn write_blocks(tx: &WriteTx<'_>, blocks: &[&SealedBlock]) -> Result<(), StorageError> {
-    let mut hashes = Vec::new();
-    let mut transactions = Vec::new();
-    let mut headers = tx.cursor(HEADERS)?;
-    let mut bodies = tx.cursor(BODIES)?;
-    let mut receipts = tx.cursor(RECEIPTS)?;
-    for block in blocks {
-        let number = block.number();
-        let key = number.to_be_bytes();
-        let mut header = block.hash().to_vec();
-        block.header.inner().encode(&mut header);
-        headers.put(&key, &header)?;
-        bodies.put(&key, &encode_body(block))?;
-        receipts.put(&key, &encode_receipts(&block.receipts))?;
-        hashes.push((block.hash(), key));
-        for (index, transaction) in block.transactions.iter().enumerate() {
-            let mut location = [0; 12];
-            location[..8].copy_from_slice(&key);
-            location[8..].copy_from_slice(&(index as u32).to_be_bytes());
-            transactions.push((*transaction.tx_hash(), location));
-        }
-    }
-    hashes.sort_unstable();
-    transactions.sort_unstable();
-    let mut table = tx.cursor(BLOCK_HASHES)?;
-    hashes.iter().try_for_each(|(hash, key)| table.put(hash.as_slice(), key))?;
-    let mut table = tx.cursor(TRANSACTIONS)?;
-    transactions.iter().try_for_each(|(hash, location)| table.put(hash.as_slice(), location))
-}
-
 impl ChainMeta {
     /// The bytes on disk and in a snapshot's header: format version, postcard.
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -336,17 +238,6 @@ impl ChainMeta {
         }
         postcard::from_bytes(state).map_err(|error| StorageError::corrupt(place, error.to_string()))
     }
-}
-
-fn header(tx: &ReadTx<'_>, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
-    let Some(value) = tx.get(HEADERS, &number.to_be_bytes())? else { return Ok(None) };
-    let place = || format!("header of block {number}");
-    let (hash, mut rlp) = value
-        .split_at_checked(32)
-        .ok_or_else(|| StorageError::corrupt(place(), "value is too short"))?;
-    let header = Header::decode(&mut rlp)
-        .map_err(|error| StorageError::corrupt(place(), error.to_string()))?;
-    Ok(Some(Sealed::new_unchecked(header, B256::from_slice(hash))))
 }
 
 #[cfg(test)]

@@ -17,8 +17,12 @@ use std::{
 };
 use tempfile::TempDir;
 
-const OPTIONS: StoreOptions =
-    StoreOptions { history_blocks: 0, map_bytes_max: 1 << 28, is_durable: true };
+const OPTIONS: StoreOptions = StoreOptions {
+    history_blocks: 0,
+    blocks_kept: u64::MAX,
+    map_bytes_max: 1 << 28,
+    is_durable: true,
+};
 
 fn one_file(dir: &TempDir) -> Folder {
     Folder { file_bytes: FILE_BYTES, ..small_files(dir.path()) }

@@ -1,8 +1,8 @@
 //! One generation of chain and state: what is on disk, and what is applied on top of it in memory.
 
 use crate::{
-    AppliedStep, Backlog, LogQuery, StorageError, StoreOptions, TransactionLocation,
-    chain::{Chain, ChainMeta, log_index, recent::RecentBlocks},
+    AppliedStep, Backlog, StorageError, StoreOptions, TransactionLocation,
+    chain::{Chain, ChainMeta, recent::RecentBlocks},
     datadir::{DirLock, Generation},
     state::{
         overlay::Overlay,
@@ -14,7 +14,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
 use blockraft_keccak::hash_all;
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, SealedBlock, StateDiff, StateError,
+    Account, AppliedPosition, ClusterGenesis, CommittedBlock, SealedBlock, StateDiff, StateError,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -78,11 +78,13 @@ impl Database {
         let meta = ChainMeta {
             genesis: genesis.hash(),
             shards: genesis.options.shards,
-            head: (0, genesis.hash()),
+            head: (genesis.header.number, genesis.hash()),
             applied: AppliedPosition::default(),
         };
         let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
-        chain.write(&[&block], &[], &[], (None, None), &meta)
+        let block =
+            CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
+        chain.write(&[&block], &[], (None, None), &meta)
     }
 
     /// Opens a generation and takes back what its shards have and its chain does not.
@@ -126,7 +128,7 @@ impl Database {
             head.ok_or_else(|| StorageError::corrupt(place(), "the head block is missing"))?;
         // Most requests are for the head. If its body cannot be read, they report that.
         let mut recent = RecentBlocks::default();
-        if let Ok(Some(block)) = chain.block(head.number) {
+        if let Ok(Some(block)) = chain.blocks.block(head.number) {
             recent.insert(block);
         }
         let live = CurrentState {
@@ -208,7 +210,8 @@ impl Database {
             Ok::<_, StorageError>(header.difficulty.is_zero())
         };
         // Block 0 may say anything. Once the difficulty is zero, it stays so.
-        let (mut first, mut end) = (1, self.durable.read().head.0 + 1);
+        let (mut first, mut end) =
+            (self.chain.blocks.range()?.start, self.durable.read().head.0 + 1);
         let head = end - 1;
         while first < end {
             let middle = first + (end - first) / 2;
@@ -309,14 +312,15 @@ impl Database {
         if let Some(number) = self.recent.read().number_of(hash) {
             return Ok(Some(number));
         }
-        self.chain.number_of(hash)
+        self.chain.blocks.number_of(hash)
     }
 
     pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
+        self.check_retained(number)?;
         if let Some(block) = self.recent.read().block(number) {
             return Ok(Some(block.clone()));
         }
-        self.chain.block(number)
+        self.chain.blocks.block(number)
     }
 
     /// See [`crate::Store::access_list`]. Memory first: what leaves it is on disk by then.
@@ -328,7 +332,7 @@ impl Database {
                 return Ok(block.access_list.clone());
             }
         }
-        self.chain.access_list(number)
+        self.chain.blocks.access_list(number)
     }
 
     pub(crate) fn transaction(
@@ -338,31 +342,7 @@ impl Database {
         if let Some(location) = self.recent.read().transaction(hash) {
             return Ok(Some(location));
         }
-        self.chain.transaction(hash)
-    }
-
-    /// See [`crate::Store::blocks_with_logs`]. Memory first: what leaves it is on disk by then.
-    pub(crate) fn blocks_with_logs(&self, query: &LogQuery) -> Result<Vec<u64>, StorageError> {
-        let (head, queued) = {
-            let live = self.live.read();
-            let steps = live.queue.iter().filter(|step| step.block.is_some());
-            (live.head.number, steps.cloned().collect::<Vec<_>>())
-        };
-        let query = LogQuery { to: query.to.min(head), ..query.clone() };
-        if query.from > query.to {
-            return Ok(Vec::new());
-        }
-        let mut blocks = self.chain.blocks_with_logs(&query)?;
-        for block in queued.iter().filter_map(|step| step.block.as_ref()).map(|block| &block.block)
-        {
-            let asked_for = (query.from..=query.to).contains(&block.number());
-            if asked_for && log_index::matches(&query, block) {
-                blocks.push(block.number());
-            }
-        }
-        blocks.sort_unstable();
-        blocks.dedup();
-        Ok(blocks)
+        self.chain.blocks.transaction(hash)
     }
 
     pub(crate) fn shard(&self, hashed: &B256) -> &Shard {

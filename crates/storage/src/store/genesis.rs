@@ -31,7 +31,8 @@ pub(crate) fn write_state(
         }
     }
     for (_, shard) in shards {
-        shard.write(&[], &[], Marker { number: 0, hash: genesis.hash(), oldest: 0 })?;
+        let number = genesis.header.number;
+        shard.write(&[], &[], Marker { number, hash: genesis.hash(), oldest: number })?;
         shard.env().sync()?;
     }
     Ok(())

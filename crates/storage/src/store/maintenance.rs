@@ -33,8 +33,6 @@ const REBUILT: &str = "repair.tmp";
 const FETCHED: &str = "fetched.snapshot.tmp";
 /// Suffix of replaced shards.
 const REPLACED: &str = ".damaged";
-/// Headers whose hashes a quick check computes.
-const HEADERS_CHECKED: u64 = 1024;
 
 /// Bytes of log entries that a check holds at a time.
 const LOG_BYTES_CHECKED: usize = 4 << 20;
@@ -47,7 +45,7 @@ pub struct Maintenance {
     identity: Identity,
     options: StoreOptions,
     log: RaftLog,
-    chain: Chain,
+    pub(super) chain: Chain,
     meta: ChainMeta,
     head: Sealed<Header>,
     generation: Generation,
@@ -209,6 +207,7 @@ impl Maintenance {
         let chain = self.generation.chain();
         let mut chain = size_of_env("chain".to_owned(), &chain, self.chain.env(), CHAIN_TABLES);
         chain.block = Some(self.meta.head.0);
+        chain.tables.extend(self.chain.blocks.file_sizes().unwrap_or_default());
         let shards = self.shards.iter().enumerate().map(|(index, shard)| {
             let (name, path) = (format!("state-{index:02}"), self.generation.shard(index));
             match shard {
@@ -232,8 +231,8 @@ impl Maintenance {
         [log, chain].into_iter().chain(shards).collect()
     }
 
-    /// Checks quickly for damage: shards that cannot be opened or are at another block than the chain, headers under
-    /// a wrong hash, and log entries with a wrong checksum.
+    /// Checks quickly for damage: shards that cannot be opened or are at another block than the chain, the newest
+    /// blocks, files of blocks that are missing or cut short, and log entries with a wrong checksum.
     pub fn check(&self) -> Vec<Damage> {
         let mut damage: Vec<Damage> = self
             .shards
@@ -243,27 +242,8 @@ impl Maintenance {
             .filter_map(|(index, shard)| Some((index, shard.as_ref().err()?)))
             .map(|(index, problem)| Damage::of_shard(index, problem))
             .collect();
-        let mut child: Option<Sealed<Header>> = None;
-        for number in (self.head.number.saturating_sub(HEADERS_CHECKED)..=self.head.number).rev() {
-            let wrong = |problem: &str| Damage {
-                table: Some("headers"),
-                block: Some(number),
-                ..Damage::of_chain(problem)
-            };
-            match self.chain.header(number) {
-                Err(error) => damage.push(wrong(&error.to_string())),
-                Ok(None) => damage.push(wrong("missing")),
-                Ok(Some(header)) => {
-                    if header.hash_slow() != header.hash() {
-                        damage.push(wrong("is not what its hash says"));
-                    }
-                    if child.is_some_and(|child| child.parent_hash != header.hash()) {
-                        damage.push(wrong("is not the parent of the block after it"));
-                    }
-                    child = Some(header);
-                }
-            }
-        }
+        let blocks = self.chain.blocks.check();
+        damage.extend(blocks.unwrap_or_else(|error| vec![Damage::of_chain(error.to_string())]));
         damage.extend(self.check_log().err().map(|error| Damage {
             table: Some(LOG_ENTRIES.name),
             ..Damage::of_chain(error.to_string())

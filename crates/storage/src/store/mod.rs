@@ -1,6 +1,8 @@
 //! An open data directory: the door of this crate.
 
+pub(crate) mod blocks;
 pub(crate) mod changes;
+pub(crate) mod compact;
 pub(crate) mod database;
 pub(crate) mod evidence;
 pub(crate) mod genesis;
@@ -13,9 +15,8 @@ pub(crate) mod unwind;
 pub(crate) mod view;
 
 use crate::{
-    AccountVisitor, AppliedStep, Backlog, Damage, Identity, LogQuery, NamedAccount, NamedSlot,
-    PersistReport, RaftLog, SnapshotFile, StateView, StorageError, StoreOptions,
-    TransactionLocation,
+    AccountVisitor, AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport,
+    RaftLog, SnapshotFile, StateView, StorageError, StoreOptions, TransactionLocation,
     chain::Chain,
     datadir::{
         DataDir, DirLock, Generation,
@@ -380,7 +381,10 @@ impl Store {
         self.database().number_of(hash)
     }
 
-    /// A whole block.
+    /// A whole block; `None` above the head.
+    ///
+    /// # Errors
+    /// [`StorageError::BlockPruned`] below [`Self::first_block`].
     pub fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
         self.database().block(number)
     }
@@ -394,12 +398,6 @@ impl Store {
     /// The block and index of a transaction.
     pub fn transaction(&self, hash: &B256) -> Result<Option<TransactionLocation>, StorageError> {
         self.database().transaction(hash)
-    }
-
-    /// Blocks that may hold logs that a query asks for, ascending. All that do are among them. A
-    /// block that meets the query's parts with different logs is among them too.
-    pub fn blocks_with_logs(&self, query: &LogQuery) -> Result<Vec<u64>, StorageError> {
-        self.database().blocks_with_logs(query)
     }
 
     /// The values at `number` of all that changed after it: on top of the head's state they give the

@@ -11,7 +11,7 @@ use crate::{
     store::database::{Database, HashedDiffs, ShardWork},
     types::PoolEffect,
 };
-use blockraft_primitives::{AdmissionId, PoolChange, SealedBlock, StateDiff};
+use blockraft_primitives::{AdmissionId, CommittedBlock, PoolChange, StateDiff};
 use rayon::prelude::*;
 use std::sync::{Arc, atomic::Ordering};
 
@@ -53,14 +53,12 @@ impl Database {
             return Ok(PersistReport { applied: durable.applied, blocks: 0, keys: 0 });
         };
         let committed = || steps.iter().filter_map(|step| step.block.as_ref());
-        let blocks: Vec<&SealedBlock> = committed().map(|block| &*block.block).collect();
+        let blocks: Vec<&CommittedBlock> = committed().collect();
         let diffs: Vec<(u64, &StateDiff)> =
             committed().map(|block| (block.block.number(), &*block.diff)).collect();
-        let access_lists = committed()
-            .filter_map(|block| Some((block.block.number(), block.access_list.as_ref()?)))
-            .collect::<Vec<_>>();
         let keys = diffs.iter().map(|(_, diff)| diff.key_count()).sum();
-        let head = blocks.last().map_or(durable.head, |block| (block.number(), block.hash()));
+        let head =
+            blocks.last().map_or(durable.head, |last| (last.block.number(), last.block.hash()));
         let pool = net_pool_effects(steps, durable.applied.next_admission);
         let settings = steps.iter().rev().find_map(|step| step.settings.as_deref());
         let development = steps.iter().rev().find_map(|step| step.development.as_deref());
@@ -70,7 +68,7 @@ impl Database {
         fail::fail_point!("persist-shards-synced", |_| Err(StorageError::Injected {
             point: "persist-shards-synced"
         }));
-        self.chain.write(&blocks, &access_lists, &pool, (settings, development), &meta)?;
+        self.chain.write(&blocks, &pool, (settings, development), &meta)?;
         fail::fail_point!("persist-chain-written", |_| Err(StorageError::Injected {
             point: "persist-chain-written"
         }));

@@ -17,7 +17,7 @@ use crate::{
     datadir::{self, DataDir, DirLock, Generation, TEMPORARY, disk},
     mdbx::env::{Env, ReadTx},
     store::database::Database,
-    tables::{ACCESS_LISTS, CHAIN_TABLES, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
+    tables::{ACCESS_LISTS, CHAIN_TABLES, POOL, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
 };
 use alloy_primitives::{B256, Keccak256};
 use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
@@ -64,7 +64,15 @@ pub(crate) fn write(dir: &DataDir, database: &Database) -> Result<SnapshotFile, 
         let mut out = HashingWriter::create(&temporary)?;
         out.write(&MAGIC)?;
         out.field(&meta.encode())?;
-        out.tables(&chain, SNAPSHOT_CHAIN_TABLES)?;
+        let (of_blocks, others) = SNAPSHOT_CHAIN_TABLES.split_at(POOL.slot);
+        for &table in of_blocks {
+            database
+                .chain
+                .blocks
+                .write_rows(&chain, table, &mut |key, value| out.row(key, value))?;
+            out.length(0)?;
+        }
+        out.tables(&chain, others)?;
         shards.iter().try_for_each(|shard| out.tables(shard, SHARD_TABLES))?;
         if chain.cursor(ACCESS_LISTS)?.first()?.is_some() {
             out.tables(&chain, &[ACCESS_LISTS])?;
@@ -352,15 +360,19 @@ impl<'a> HashingWriter<'a> {
         self.write(bytes)
     }
 
+    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
+        self.length(key.len())?;
+        self.length(value.len())?;
+        self.write(key)?;
+        self.write(value)
+    }
+
     fn tables(&mut self, tx: &ReadTx<'_>, tables: &[Table]) -> Result<(), StorageError> {
         for &table in tables {
             let mut cursor = tx.cursor(table)?;
             let mut next = cursor.first()?;
             while let Some((key, value)) = next {
-                self.length(key.len())?;
-                self.length(value.len())?;
-                self.write(&key)?;
-                self.write(&value)?;
+                self.row(&key, &value)?;
                 next = cursor.next()?;
             }
             self.length(0)?;

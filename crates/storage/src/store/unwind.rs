@@ -96,7 +96,6 @@ impl Database {
         let (applied, development) = (step.applied.clone(), step.development.clone());
         let steps = [Arc::new(step)];
         let effects = net_pool_effects(&steps, durable.applied.next_admission);
-        let last = durable.head.0;
         let meta = ChainMeta { head: (to, hash), applied: applied.clone(), ..durable };
 
         self.unwinds.push(to);
@@ -106,7 +105,7 @@ impl Database {
             live.applied = applied;
         }
         self.recent.write().truncate(to);
-        self.chain.truncate(last, &effects, development.as_deref(), &meta)?;
+        self.chain.truncate(&effects, development.as_deref(), &meta)?;
         fail::fail_point!("unwind-chain-written", |_| Err(StorageError::Injected {
             point: "unwind-chain-written"
         }));

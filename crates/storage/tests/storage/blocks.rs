@@ -6,8 +6,8 @@ use blockraft_primitives::{
     AdmissionId, AppliedPosition, LogPosition, PoolChange, PoolRecord, SealedBlock,
 };
 use blockraft_storage::{
-    AppliedStep, Backlog, Identity, LogQuery, LogRecord, Maintenance, PersistReport, StorageError,
-    Store, init,
+    AppliedStep, Backlog, Identity, LogQuery, LogRecord, Maintenance, PersistReport, Sealing,
+    StorageError, Store, init,
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
@@ -29,14 +29,20 @@ fn the_log_index_never_misses_a_block() {
     chain.init(dir.path());
     let store = Store::open_with(dir.path(), options(8)).unwrap();
     let mut rng = SmallRng::seed_from_u64(2);
-    // More than one section, the end of it in memory.
+    // Two segments, the table, and the end in memory.
     for block in 1..=2100u64 {
         let step = chain.extend_with(Default::default());
         store.apply(step);
         if block % 500 == 0 {
             store.persist().unwrap();
         }
+        if block == 500 || block == 1500 {
+            while store.maintain_blocks(Sealing::All).unwrap() {}
+        }
     }
+    let search = |query: &LogQuery| -> Vec<u64> {
+        store.blocks_with_logs(query).unwrap().map(Result::unwrap).collect()
+    };
     let mut some = |count: usize, of: usize| -> Vec<usize> {
         (0..rng.random_range(0..=count)).map(|_| rng.random_range(0..of)).collect()
     };
@@ -53,7 +59,7 @@ fn the_log_index_never_misses_a_block() {
                 indices.into_iter().map(|i| topics()[i]).collect()
             }),
         };
-        let found = store.blocks_with_logs(&query).unwrap();
+        let found = search(&query);
         assert!(found.is_sorted_by(|a, b| a < b));
         let range = query.from..=query.to.min(2100);
         assert!(found.iter().all(|block| range.contains(block)));
@@ -68,9 +74,9 @@ fn the_log_index_never_misses_a_block() {
     assert!(named < exact * 3, "the index names {named} blocks where {exact} have the logs");
     let nowhere =
         LogQuery { from: 0, to: u64::MAX, addresses: vec![Address::ZERO], ..Default::default() };
-    assert_eq!(store.blocks_with_logs(&nowhere).unwrap(), Vec::<u64>::new());
+    assert_eq!(search(&nowhere), Vec::<u64>::new());
     let backwards = LogQuery { from: 9, to: 3, ..Default::default() };
-    assert_eq!(store.blocks_with_logs(&backwards).unwrap(), Vec::<u64>::new());
+    assert_eq!(search(&backwards), Vec::<u64>::new());
 }
 
 #[test]

@@ -42,8 +42,11 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
     let mut chain = Chain::new(31, 2);
     let datadir = disk.path().join("data");
     chain.init(&datadir);
-    let options =
-        StoreOptions { history_blocks: u64::MAX, map_bytes_max: 1 << 28, is_durable: true };
+    let options = StoreOptions {
+        history_blocks: u64::MAX,
+        map_bytes_max: 1 << 28,
+        ..StoreOptions::default()
+    };
     let store = Store::open_with(&datadir, options).unwrap();
     for _ in 0..20 {
         store.apply(chain.extend());

@@ -8,6 +8,7 @@ mod crash;
 mod full_disk;
 mod lock;
 mod retry;
+mod segments;
 mod snapshots;
 mod state;
 mod unwind;

@@ -2,13 +2,14 @@
 
 use crate::{
     context::api::Api,
+    error::RpcResult,
     methods::module::{Module, Run},
 };
 use alloy_primitives::{B256, U64};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Inline, "eth_capabilities", |api, ()| Ok(capabilities(api)));
+    module.add(Run::Inline, "eth_capabilities", |api, ()| capabilities(api));
 }
 
 #[derive(Debug, Serialize)]
@@ -44,18 +45,18 @@ enum DeleteStrategy {
     Window { retention_blocks: U64 },
 }
 
-/// Blocks and receipts stay for good; states for as long as the operator wants.
-fn capabilities(api: &Api) -> Capabilities {
-    let head = api.store.head();
-    let kept = Resource { disabled: false, oldest_block: U64::ZERO, delete_strategy: None };
-    let history = api.store.history_blocks();
-    let window = DeleteStrategy::Window { retention_blocks: U64::from(history) };
-    let state = Resource {
-        oldest_block: U64::from(api.store.oldest_state()),
-        delete_strategy: (history != u64::MAX).then_some(window),
-        ..kept
+/// States and blocks each stay for as long as the operator wants.
+fn capabilities(api: &Api) -> RpcResult<Capabilities> {
+    let resource = |oldest: u64, retention: u64| Resource {
+        disabled: false,
+        oldest_block: U64::from(oldest),
+        delete_strategy: (retention != u64::MAX)
+            .then(|| DeleteStrategy::Window { retention_blocks: U64::from(retention) }),
     };
-    Capabilities {
+    let head = api.store.head();
+    let kept = resource(api.store.first_block()?, api.store.blocks_kept());
+    let state = resource(api.store.oldest_state(), api.store.history_blocks());
+    Ok(Capabilities {
         head: Head { number: U64::from(head.number), hash: head.hash() },
         state,
         tx: kept,
@@ -63,5 +64,5 @@ fn capabilities(api: &Api) -> Capabilities {
         receipts: kept,
         blocks: kept,
         stateproofs: state,
-    }
+    })
 }

@@ -125,12 +125,16 @@ impl Api {
         to: u64,
         cancel: &CancelToken,
     ) -> RpcResult<Vec<Log>> {
-        check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
+        // The index makes the cost of an address or a topic follow the results, not the range.
+        if filter.filter.address.is_empty() && !filter.filter.has_topics() {
+            check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
+        }
         let (mut logs, mut data_bytes) = (Vec::new(), 0);
         for number in self.store.blocks_with_logs(&filter.query(from, to))? {
             if cancel.is_set() {
                 return Err(read_timeout_error());
             }
+            let number = number?;
             let Some(block) = self.store.block(number)? else { continue };
             let before = logs.len();
             logs.extend(filter.matching_logs(&block));
@@ -175,6 +179,7 @@ impl Api {
             if cancel.is_set() {
                 return Err(read_timeout_error());
             }
+            let number = number?;
             let Some(block) = self.store.block(number)? else { continue };
             let of_block: Vec<Log> = filter.matching_logs(&block).collect();
             let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();

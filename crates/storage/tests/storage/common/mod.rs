@@ -3,10 +3,10 @@
 #![allow(unreachable_pub, reason = "the tests beside this module use all of it")]
 
 use alloy_consensus::{
-    Eip658Value, Header, Sealable, SignableTransaction, TxEip1559, TxEnvelope,
+    Eip658Value, Header, Sealable, SignableTransaction, TxEip1559, TxEnvelope, proofs,
     transaction::Recovered,
 };
-use alloy_eips::eip4895::Withdrawal;
+use alloy_eips::eip4895::{Withdrawal, Withdrawals};
 use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, Log, LogData, Signature, TxKind, U256, keccak256,
 };
@@ -24,7 +24,7 @@ pub const MAP_BYTES: usize = 1 << 30;
 pub const IDENTITY: Identity = Identity { cluster_id: B256::repeat_byte(0xc1), node_id: 7 };
 
 pub fn options(history_blocks: u64) -> StoreOptions {
-    StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, is_durable: true }
+    StoreOptions { history_blocks, map_bytes_max: MAP_BYTES, ..StoreOptions::default() }
 }
 
 pub fn addresses() -> Vec<Address> {
@@ -115,21 +115,29 @@ impl Chain {
         let transactions: Vec<Transaction> =
             (0..self.rng.random_range(0..4)).map(|_| self.random_transaction()).collect();
         let receipts: Vec<Receipt> = transactions.iter().map(|_| self.random_receipt()).collect();
-        let header = Header {
-            number,
-            parent_hash: self.blocks[number as usize - 1].hash(),
-            extra_data: Bytes::copy_from_slice(&self.rng.random::<[u8; 8]>()),
-            ..Default::default()
-        };
         let ommer =
             |difficulty: u8| Header { difficulty: U256::from(difficulty), ..Header::default() };
         let ommers: Vec<Header> = (0..self.rng.random_range(0..3)).map(ommer).collect();
         let withdrawal = |index| Withdrawal { index, amount: 7, ..Default::default() };
         let withdrawals = self.rng.random_range(0..3);
-        let withdrawals = self
+        let withdrawals: Option<Withdrawals> = self
             .rng
             .random_bool(0.5)
             .then(|| (0..withdrawals).map(withdrawal).collect::<Vec<_>>().into());
+        let header = Header {
+            number,
+            parent_hash: self.blocks[number as usize - 1].hash(),
+            extra_data: Bytes::copy_from_slice(&self.rng.random::<[u8; 8]>()),
+            transactions_root: blockraft_primitives::transactions_root(&transactions),
+            receipts_root: blockraft_primitives::receipts_root(&transactions, &receipts),
+            base_fee_per_gas: Some(7),
+            logs_bloom: blockraft_primitives::bloom_of(&receipts),
+            ommers_hash: proofs::calculate_ommers_root(&ommers),
+            withdrawals_root: withdrawals
+                .as_ref()
+                .map(|list| proofs::calculate_withdrawals_root(list)),
+            ..Default::default()
+        };
         let block =
             SealedBlock { header: header.seal_slow(), transactions, receipts, ommers, withdrawals };
         let block = Arc::new(block);

@@ -1,0 +1,466 @@
+//! The stored blocks: reading them from wherever they lie, appending, and unwinding.
+//!
+//! Every read verifies checksums. A block that fails is noted for `repair.rs`, and the reader gets an error.
+
+use super::{
+    cache::Cache,
+    catalog::{self, Extent, HEAD},
+    format3,
+    index::{Index, IndexRun},
+    keys::{self, Key},
+    record::{self, BlockRecord, Part, Values},
+    run::Posting,
+    segment::SegmentReader,
+    upkeep::Upkeep,
+};
+use crate::{
+    StorageError, TransactionLocation,
+    datadir::sync_dir,
+    mdbx::env::{Env, ReadTx, WriteTx},
+    tables::{ACCESS_LISTS, BLOCK_META, BLOCKS, SEGMENTS},
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::{
+    CommittedBlock, SealedBlock,
+    limits::{
+        ACCESS_LIST_BLOCK_COUNT, BLOCK_CACHE_BYTES_MAX, BLOCK_CACHE_COUNT_MAX,
+        DAMAGED_BLOCK_COUNT_MAX,
+    },
+};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    fs,
+    ops::Range,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+/// The folder of segments and runs, within the chain's.
+const FOLDER: &str = "segments";
+/// Memory of a decoded block, as a multiple of its stored size.
+const DECODED_FACTOR: usize = 4;
+
+/// The blocks of one chain environment, with their index.
+#[derive(Debug)]
+pub(crate) struct Blocks {
+    pub(super) env: Arc<Env>,
+    pub(super) segments: SegmentReader,
+    pub(super) index: Index,
+    /// Held by everything that lists or deletes a file, and taken before the environment's write transaction.
+    pub(super) upkeep: Mutex<Upkeep>,
+    /// Blocks that a read or a scrub has found damaged.
+    pub(super) damaged: Mutex<BTreeSet<u64>>,
+    /// Counts unwinds: a block that was read before one may not be the chain's any more.
+    pub(super) unwinds: AtomicU64,
+    /// Whether the other members were asked for the missing older blocks, and none has them.
+    pub(crate) are_older_unavailable: AtomicBool,
+    /// By the count of unwinds and the number. A request by hash reads its block twice.
+    decoded: Cache<(u64, u64), SealedBlock>,
+}
+
+/// Where a block lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    Table,
+    Segment(u64),
+    Format3,
+}
+
+impl Blocks {
+    /// Opens the blocks of a chain whose last block is `head`, and takes over the tables of format 3.
+    pub(super) fn open(env: Arc<Env>, head: Option<u64>) -> Result<Self, StorageError> {
+        let folder = env.path().join(FOLDER);
+        if !folder.exists() {
+            fs::create_dir(&folder).map_err(|error| StorageError::io(&folder, error))?;
+            sync_dir(env.path())?;
+        }
+        head.map_or(Ok(()), |head| format3::adopt(&env, head))?;
+        let extent = Extent::read(&env.read()?)?;
+        let blocks = Self {
+            env,
+            segments: SegmentReader::new(&folder),
+            index: Index::default(),
+            upkeep: Mutex::new(Upkeep::new(extent.next_file)),
+            damaged: Mutex::default(),
+            are_older_unavailable: AtomicBool::new(false),
+            unwinds: AtomicU64::new(0),
+            decoded: Cache::new(BLOCK_CACHE_COUNT_MAX, BLOCK_CACHE_BYTES_MAX),
+        };
+        // A damaged list of runs is an empty one: the index is made again.
+        let runs = catalog::runs(&blocks.env.read()?)?.unwrap_or_default();
+        let runs = runs.into_iter().map(|run| IndexRun::open(run.clone(), blocks.run_path(run.id)));
+        blocks.index.publish(extent, runs.collect());
+        blocks.index.load(blocks.postings_in_table(extent.table..extent.end)?);
+        Ok(blocks)
+    }
+
+    /// The number of the genesis block: 0, but for a chain that continues another.
+    pub(crate) fn genesis(&self) -> Result<u64, StorageError> {
+        Ok(Extent::read(&self.env.read()?)?.genesis)
+    }
+
+    /// The stored blocks beside the genesis block.
+    pub(crate) fn range(&self) -> Result<Range<u64>, StorageError> {
+        let extent = Extent::read(&self.env.read()?)?;
+        Ok(extent.first..extent.end)
+    }
+
+    /// The first block that is not in a segment, beside the genesis block.
+    pub(crate) fn sealed_end(&self) -> Result<u64, StorageError> {
+        Ok(Extent::read(&self.env.read()?)?.sealed)
+    }
+
+    /// Returns a header; `None` above the last block and below the genesis block.
+    ///
+    /// # Errors
+    /// [`StorageError::BlockPruned`] below the first block, as from all reads here.
+    pub(crate) fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StorageError> {
+        self.read_header(number, record::decode_header)
+    }
+
+    /// Returns a block's hash, without decoding its header.
+    pub(crate) fn hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
+        self.read_header(number, record::decode_hash)
+    }
+
+    pub(crate) fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StorageError> {
+        let key = (self.unwinds.load(Ordering::Acquire), number);
+        if let Some(block) = self.decoded.get(&key) {
+            return Ok(Some(block));
+        }
+        self.read(number, |tx, place| {
+            let values = self.values(tx, &self.segments, place, number)?;
+            let bytes: usize = values.iter().map(|value| value.len()).sum();
+            let (block, _) = record::decode(number, &values)?;
+            Ok(self.decoded.insert(key, block, DECODED_FACTOR * bytes))
+        })
+    }
+
+    /// Returns the block access list of a block, RLP.
+    pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
+        let list = self.read(number, |tx, place| {
+            let Some(list) = stored_access_list(tx, number)? else { return Ok(None) };
+            let header = self.value(tx, &self.segments, place, number, Part::Header)?;
+            record::verify_access_list(record::decode_header(number, &header)?.inner(), &list)?;
+            Ok(Some(list))
+        });
+        list.map(Option::flatten)
+    }
+
+    /// See [`crate::Store::block_records`].
+    pub(crate) fn records(
+        &self,
+        blocks: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<BlockRecord>, StorageError> {
+        let (mut records, mut bytes) = (Vec::<BlockRecord>::new(), 0);
+        for number in blocks {
+            let record = match self.record(&self.segments, number) {
+                Ok(Some(record)) => record,
+                Err(error) if records.is_empty() => return Err(error),
+                Ok(None) | Err(_) => break,
+            };
+            bytes += record.size_bytes();
+            // Another parent means that the chain was unwound between two reads.
+            let ends =
+                |last: &BlockRecord| bytes > bytes_max || last.hash() != record.parent_hash();
+            if records.last().is_some_and(ends) {
+                break;
+            }
+            records.push(record);
+        }
+        Ok(records)
+    }
+
+    pub(crate) fn number_of(&self, hash: &B256) -> Result<Option<u64>, StorageError> {
+        let check = |number| {
+            let found = unless_pruned(self.hash(number))?;
+            Ok::<_, StorageError>((found == Some(*hash)).then_some(number))
+        };
+        // The tables of format 3 come first: they are cleared after the index has taken over.
+        let listed = format3::number_of(&self.env.read()?, hash)?;
+        for number in listed.into_iter().chain([self.genesis()?]) {
+            if let Some(number) = check(number)? {
+                return Ok(Some(number));
+            }
+        }
+        self.index.lookup(keys::block_hash(hash), check)
+    }
+
+    pub(crate) fn transaction(
+        &self,
+        hash: &B256,
+    ) -> Result<Option<TransactionLocation>, StorageError> {
+        let check = |number| {
+            let Some(block) = unless_pruned(self.block(number))? else { return Ok(None) };
+            let index = block.transactions.iter().position(|tx| tx.tx_hash() == hash);
+            Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
+        };
+        let listed = format3::block_of_transaction(&self.env.read()?, hash)?;
+        match listed.map(check).transpose()?.flatten() {
+            Some(location) => Ok(Some(location)),
+            None => self.index.lookup(keys::transaction(hash), check),
+        }
+    }
+
+    /// Writes blocks that follow the last one.
+    pub(super) fn append(
+        &self,
+        tx: &WriteTx<'_>,
+        blocks: &[&CommittedBlock],
+    ) -> Result<(), StorageError> {
+        blocks.first().map_or(Ok(()), |first| set_genesis_if_empty(tx, first.block.number()))?;
+        for (at, CommittedBlock { block, diff, access_list }) in blocks.iter().enumerate() {
+            let (values, keys) = record::encode(block, diff);
+            self.put(tx, block.number(), &values, &keys, access_list.as_ref())?;
+            if at + 1 == blocks.len() {
+                set_head(tx, block.number(), &values[0])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the blocks above `head`, in one MDBX transaction with `also`. A segment is not rewritten: it counts for
+    /// fewer blocks.
+    pub(crate) fn truncate(
+        &self,
+        head: u64,
+        also: impl FnOnce(&WriteTx<'_>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let (mut upkeep, end) = (self.upkeep.lock(), head + 1);
+        let (before, segments) = {
+            let tx = self.env.read()?;
+            (Extent::read(&tx)?, catalog::segments(&tx, end)?)
+        };
+        let header = self.read_header(head, |number, value| {
+            Part::Header.verify(number, value).map(|_| value.to_vec())
+        })?;
+        let header = header.ok_or_else(|| StorageError::corrupt("blocks", "a block is missing"))?;
+        let postings = self.postings_in_table(before.table.max(end)..before.end)?;
+        let mut runs = self.index.runs();
+        runs.iter_mut().for_each(|run| run.listed.blocks.end = run.listed.blocks.end.min(end));
+        let (gone, cut): (Vec<_>, Vec<_>) =
+            segments.into_iter().partition(|segment| segment.blocks.start >= end);
+
+        let tx = self.env.write()?;
+        also(&tx)?;
+        for table in [BLOCKS, ACCESS_LISTS, SEGMENTS].into_iter().chain(format3::BLOCK_TABLES) {
+            catalog::delete_rows(&tx, table, end..u64::MAX)?;
+        }
+        for mut segment in cut {
+            segment.blocks.end = end;
+            catalog::list_segment(&tx, &segment)?;
+        }
+        set_head(&tx, head, &header)?;
+        if end < before.sealed {
+            upkeep.abandon_merge();
+        }
+        self.commit(&upkeep, tx, runs, &gone, |extent| {
+            for bound in [&mut extent.first, &mut extent.sealed, &mut extent.table] {
+                *bound = end.min(*bound);
+            }
+        })?;
+        self.unwinds.fetch_add(1, Ordering::AcqRel);
+        self.index.remove(&postings);
+        Ok(())
+    }
+
+    /// Writes the rows of one block. Its postings are visible at once: a search checks them against the block.
+    pub(super) fn put(
+        &self,
+        tx: &WriteTx<'_>,
+        number: u64,
+        values: &Values,
+        keys: &[Key],
+        access_list: Option<&Bytes>,
+    ) -> Result<(), StorageError> {
+        put_values(tx, number, values)?;
+        let mut encoded = Vec::new();
+        keys::encode(keys, &mut encoded);
+        tx.put(BLOCKS, &Part::Keys.key(number), &Part::Keys.with_checksum(number, encoded))?;
+        if let Some(list) = access_list {
+            tx.put(ACCESS_LISTS, &number.to_be_bytes(), list)?;
+            let expired = (number + 1).saturating_sub(ACCESS_LIST_BLOCK_COUNT);
+            catalog::delete_rows(tx, ACCESS_LISTS, 0..expired)?;
+        }
+        self.index.insert(number, keys);
+        Ok(())
+    }
+
+    pub(super) fn record(
+        &self,
+        segments: &SegmentReader,
+        number: u64,
+    ) -> Result<Option<BlockRecord>, StorageError> {
+        self.read(number, |tx, place| {
+            let values = self.values(tx, segments, place, number)?;
+            BlockRecord::new(number, values, stored_access_list(tx, number)?)
+        })
+    }
+
+    /// Returns the values of a block as they are stored; a missing row is an empty value.
+    pub(super) fn values(
+        &self,
+        tx: &ReadTx<'_>,
+        segments: &SegmentReader,
+        place: Place,
+        number: u64,
+    ) -> Result<Values, StorageError> {
+        if place == Place::Format3 {
+            return format3::values(tx, number);
+        }
+        let [header, body, receipts] =
+            Part::STORED.map(|part| self.value(tx, segments, place, number, part));
+        Ok([header?, body?, receipts?])
+    }
+
+    /// Returns the index keys of a block in the table, from their row if that is intact.
+    pub(super) fn keys_in_table(
+        &self,
+        tx: &ReadTx<'_>,
+        number: u64,
+    ) -> Result<Vec<Key>, StorageError> {
+        let row = self.value(tx, &self.segments, Place::Table, number, Part::Keys)?;
+        if let Ok(bytes) = Part::Keys.verify(number, &row) {
+            return Ok(keys::decode(bytes));
+        }
+        self.note_damage(number);
+        Ok(record::derive_keys(number, &self.values(tx, &self.segments, Place::Table, number)?))
+    }
+
+    pub(super) fn note_damage(&self, number: u64) {
+        let mut damaged = self.damaged.lock();
+        if damaged.len() < DAMAGED_BLOCK_COUNT_MAX {
+            damaged.insert(number);
+        }
+    }
+
+    pub(super) fn run_path(&self, id: u64) -> PathBuf {
+        self.segments.folder().join(format!("{id:010}.index"))
+    }
+
+    /// Runs `read` on a stored block, and notes the block as damaged if that fails.
+    pub(super) fn read<T>(
+        &self,
+        number: u64,
+        read: impl Fn(&ReadTx<'_>, Place) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let attempt = || {
+            let tx = self.env.read()?;
+            place(&tx, number)?.map(|place| read(&tx, place)).transpose()
+        };
+        let result = match attempt() {
+            // The segment may have been deleted or replaced since the transaction began.
+            Err(StorageError::Io { .. }) => attempt(),
+            result => result,
+        };
+        if matches!(result, Err(StorageError::Corrupt { .. } | StorageError::Io { .. })) {
+            self.note_damage(number);
+        }
+        result
+    }
+
+    pub(super) fn value(
+        &self,
+        tx: &ReadTx<'_>,
+        segments: &SegmentReader,
+        place: Place,
+        number: u64,
+        part: Part,
+    ) -> Result<Bytes, StorageError> {
+        match place {
+            Place::Table => {
+                let row = tx.get(BLOCKS, &part.key(number))?;
+                Ok(row.map(|row| Bytes::copy_from_slice(&row)).unwrap_or_default())
+            }
+            Place::Segment(id) => segments.value(id, number, part),
+            Place::Format3 if part == Part::Header => format3::header(tx, number),
+            Place::Format3 => Ok(format3::values(tx, number)?[part as usize].clone()),
+        }
+    }
+
+    fn read_header<T>(
+        &self,
+        number: u64,
+        decode: impl Fn(u64, &[u8]) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let read = self.read(number, |tx, place| {
+            decode(number, &self.value(tx, &self.segments, place, number, Part::Header)?)
+        });
+        read.or_else(|error| {
+            // The checksum covers the number, so the copy passes for the head alone.
+            let tx = self.env.read()?;
+            let copy = tx.get(BLOCK_META, HEAD)?.and_then(|copy| decode(number, &copy).ok());
+            copy.map(Some).ok_or(error)
+        })
+    }
+
+    fn postings_in_table(&self, blocks: Range<u64>) -> Result<Vec<Posting>, StorageError> {
+        let (tx, mut postings) = (self.env.read()?, Vec::new());
+        for number in blocks {
+            postings.extend(self.keys_in_table(&tx, number)?.into_iter().map(|key| (key, number)));
+        }
+        Ok(postings)
+    }
+}
+
+/// Returns where a block lies; `None` if the chain has no such block.
+pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, StorageError> {
+    let extent = Extent::read(tx)?;
+    if number >= extent.end || number < extent.genesis {
+        Ok(None)
+    } else if number == extent.genesis || number >= extent.table {
+        Ok(Some(Place::Table))
+    } else if number >= extent.sealed {
+        Ok(Some(Place::Format3))
+    } else if number >= extent.first {
+        Ok(Some(Place::Segment(catalog::segment_of(tx, number)?.id)))
+    } else {
+        Err(StorageError::BlockPruned { number, first: extent.first })
+    }
+}
+
+pub(super) fn put_values(
+    tx: &WriteTx<'_>,
+    number: u64,
+    values: &Values,
+) -> Result<(), StorageError> {
+    let mut table = tx.cursor(BLOCKS)?;
+    Part::STORED
+        .iter()
+        .zip(values)
+        .try_for_each(|(part, value)| table.put(&part.key(number), value))
+}
+
+/// Records that the first block that a chain gets is its genesis block.
+pub(super) fn set_genesis_if_empty(tx: &WriteTx<'_>, number: u64) -> Result<(), StorageError> {
+    let set = |extent: &mut Extent| {
+        if extent.end == 0 {
+            extent.genesis = number;
+            extent.begin_at(number + 1);
+        }
+    };
+    Extent::update(tx, set).map(drop)
+}
+
+/// Records the last block.
+pub(super) fn set_head(tx: &WriteTx<'_>, number: u64, header: &[u8]) -> Result<(), StorageError> {
+    Extent::update(tx, |extent| extent.end = number + 1)?;
+    tx.put(BLOCK_META, HEAD, header)
+}
+
+fn stored_access_list(tx: &ReadTx<'_>, number: u64) -> Result<Option<Bytes>, StorageError> {
+    Ok(tx.get(ACCESS_LISTS, &number.to_be_bytes())?.map(|list| Bytes::copy_from_slice(&list)))
+}
+
+fn unless_pruned<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(StorageError::BlockPruned { .. }) => Ok(None),
+        read => read,
+    }
+}

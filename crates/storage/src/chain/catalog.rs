@@ -1,0 +1,122 @@
+//! The rows that say where blocks lie: in which table or file. They change in the MDBX transaction that moves the blocks.
+
+use super::checksum;
+use crate::{
+    StorageError,
+    mdbx::env::{ReadTx, WriteTx},
+    tables::{BLOCK_META, SEGMENTS},
+};
+use serde::{Deserialize, Serialize};
+use std::{borrow::Cow, ops::Range};
+
+const EXTENT: &[u8] = b"extent";
+const RUNS: &[u8] = b"runs";
+/// A second copy of the last header, without which a node could neither start nor be repaired.
+pub(super) const HEAD: &[u8] = b"head";
+
+/// The stored blocks, by place. The genesis block stays in the table for good.
+///
+/// ```text
+/// genesis | pruned | first .. segments | sealed .. tables of format 3 | table .. table of blocks | end
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) genesis: u64,
+    pub(super) first: u64,
+    pub(super) sealed: u64,
+    pub(super) table: u64,
+    pub(super) end: u64,
+    /// No listed file has this id or a higher one.
+    pub(super) next_file: u64,
+}
+
+/// A listed segment or run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Listed {
+    pub(super) id: u64,
+    /// The blocks for which the file counts. It may hold more, which were unwound or pruned.
+    pub(super) blocks: Range<u64>,
+    pub(super) bytes: u64,
+    /// Postings of a run; zero for a segment.
+    pub(super) postings: u64,
+}
+
+impl Extent {
+    pub(super) const EMPTY: Self =
+        Self { genesis: 0, first: 1, sealed: 1, table: 1, end: 0, next_file: 0 };
+
+    pub(super) fn read(tx: &ReadTx<'_>) -> Result<Self, StorageError> {
+        Self::decode(tx.get(BLOCK_META, EXTENT)?)
+    }
+
+    /// Makes the blocks behind the genesis block begin at `first`.
+    pub(super) fn begin_at(&mut self, first: u64) {
+        [self.first, self.sealed, self.table] = [first; 3];
+    }
+
+    /// Changes the row and returns its new value.
+    pub(super) fn update(
+        tx: &WriteTx<'_>,
+        change: impl FnOnce(&mut Self),
+    ) -> Result<Self, StorageError> {
+        let mut extent = Self::decode(tx.get(BLOCK_META, EXTENT)?)?;
+        change(&mut extent);
+        tx.put(BLOCK_META, EXTENT, &checksum::encode(EXTENT, &extent))?;
+        Ok(extent)
+    }
+
+    fn decode(row: Option<Cow<'_, [u8]>>) -> Result<Self, StorageError> {
+        row.map_or(Some(Self::EMPTY), |row| checksum::decode(EXTENT, &row)).ok_or_else(|| {
+            StorageError::corrupt("the extent of the blocks", "it does not match its checksum")
+        })
+    }
+}
+
+/// Returns the segment that holds a block.
+pub(super) fn segment_of(tx: &ReadTx<'_>, number: u64) -> Result<Listed, StorageError> {
+    let row = tx.cursor(SEGMENTS)?.seek(&number.to_be_bytes())?;
+    let listed = row.and_then(|(key, value)| checksum::decode::<Listed>(&key, &value));
+    listed.filter(|listed| listed.blocks.contains(&number)).ok_or_else(|| {
+        StorageError::corrupt("the list of segments", format!("it lacks block {number}"))
+    })
+}
+
+/// Returns the segments from the one that holds block `from` on, without those whose rows are damaged.
+pub(super) fn segments(tx: &ReadTx<'_>, from: u64) -> Result<Vec<Listed>, StorageError> {
+    let mut table = tx.cursor(SEGMENTS)?;
+    let mut segments = Vec::new();
+    let mut next = table.seek(&from.to_be_bytes())?;
+    while let Some((key, value)) = next {
+        segments.extend(checksum::decode::<Listed>(&key, &value));
+        next = table.next()?;
+    }
+    Ok(segments)
+}
+
+pub(super) fn list_segment(tx: &WriteTx<'_>, segment: &Listed) -> Result<(), StorageError> {
+    let key = (segment.blocks.end - 1).to_be_bytes();
+    tx.put(SEGMENTS, &key, &checksum::encode(&key, segment))
+}
+
+/// Returns the runs in the order of their blocks; `None` if the row is damaged.
+pub(super) fn runs(tx: &ReadTx<'_>) -> Result<Option<Vec<Listed>>, StorageError> {
+    Ok(tx.get(BLOCK_META, RUNS)?.map_or(Some(Vec::new()), |row| checksum::decode(RUNS, &row)))
+}
+
+pub(super) fn list_runs(tx: &WriteTx<'_>, runs: &[&Listed]) -> Result<(), StorageError> {
+    tx.put(BLOCK_META, RUNS, &checksum::encode(RUNS, &runs))
+}
+
+/// Deletes the rows of a table whose keys begin with a block of the range.
+pub(super) fn delete_rows(
+    tx: &WriteTx<'_>,
+    table: crate::tables::Table,
+    blocks: Range<u64>,
+) -> Result<(), StorageError> {
+    let (start, end) = (blocks.start.to_be_bytes(), blocks.end.to_be_bytes());
+    let mut cursor = tx.cursor(table)?;
+    while cursor.seek(&start)?.is_some_and(|(key, _)| *key < end[..]) {
+        cursor.delete_here()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! Values that end with a CRC-32C. The checksum also covers the value's key, so a value under another key fails too.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+/// Length of a checksum, bytes.
+pub(super) const CHECKSUM_BYTES: usize = 4;
+
+/// Appends the checksum to `bytes`.
+pub(super) fn append(key: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.extend(of(key, &bytes));
+    bytes
+}
+
+/// Returns a value without its checksum; `None` if the checksum is wrong.
+pub(super) fn verify<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
+    let (bytes, checksum) = value.split_last_chunk()?;
+    (of(key, bytes) == *checksum).then_some(bytes)
+}
+
+/// Encodes a value as postcard with a checksum.
+pub(super) fn encode(key: &[u8], value: &impl Serialize) -> Vec<u8> {
+    append(key, postcard::to_stdvec(value).expect("numbers and bytes always serialise"))
+}
+
+/// Reads [`encode`] back; `None` if the bytes are damaged.
+pub(super) fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Option<T> {
+    postcard::from_bytes(verify(key, value)?).ok()
+}
+
+fn of(key: &[u8], bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    crc32c::crc32c_append(crc32c::crc32c(key), bytes).to_be_bytes()
+}

@@ -1,0 +1,121 @@
+//! Files that are written once: pieces with checksums, then a trailer that describes them.
+//!
+//! A file counts only once the chain's environment lists it, so it needs no temporary name.
+
+use super::checksum::{self, CHECKSUM_BYTES};
+use crate::{StorageError, datadir::sync_dir};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{
+    fs::File,
+    io::{self, BufWriter, Write},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+const BUFFER_BYTES: usize = 256 * 1024;
+/// Bytes after which a long file is synced on the way: one sync of all of it would hold up the Raft log's.
+const SYNC_BYTES: u64 = 16 << 20;
+const LENGTH_BYTES: u64 = 4;
+
+/// A file that is being written.
+#[derive(Debug)]
+pub(super) struct FileWriter {
+    path: PathBuf,
+    file: BufWriter<File>,
+    len: u64,
+}
+
+impl FileWriter {
+    pub(super) fn create(path: PathBuf) -> Result<Self, StorageError> {
+        let file = File::create(&path).map_err(|error| StorageError::io(&path, error))?;
+        Ok(Self { path, file: BufWriter::with_capacity(BUFFER_BYTES, file), len: 0 })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.file.write_all(bytes).map_err(|error| StorageError::io(&self.path, error))?;
+        let before = self.len;
+        self.len += bytes.len() as u64;
+        if before / SYNC_BYTES == self.len / SYNC_BYTES { Ok(()) } else { self.sync() }
+    }
+
+    /// Writes the trailer and makes the file durable. Returns its size.
+    pub(super) fn finish(
+        mut self,
+        format: &[u8],
+        trailer: &impl Serialize,
+    ) -> Result<u64, StorageError> {
+        let trailer = checksum::encode(format, trailer);
+        self.write(&trailer)?;
+        self.write(&(trailer.len() as u32).to_be_bytes())?;
+        self.sync()?;
+        sync_dir(self.path.parent().unwrap_or(&self.path))?;
+        Ok(self.len)
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_data());
+        synced.map_err(|error| StorageError::io(&self.path, error))
+    }
+}
+
+/// A finished file.
+#[derive(Debug)]
+pub(super) struct FileReader {
+    path: PathBuf,
+    file: File,
+}
+
+impl FileReader {
+    /// Opens a file and reads its trailer.
+    pub(super) fn open<T: DeserializeOwned>(
+        path: PathBuf,
+        format: &[u8],
+    ) -> Result<(Self, T), StorageError> {
+        let file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
+        let len = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
+        let reader = Self { path, file };
+        let damaged = || reader.corrupt("its end is damaged");
+        let end = len.checked_sub(LENGTH_BYTES).ok_or_else(damaged)?;
+        let length = reader.read(end, LENGTH_BYTES as usize)?;
+        let length = length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte));
+        let start = end.checked_sub(length).ok_or_else(damaged)?;
+        let trailer = checksum::decode(format, &reader.read(start, length as usize)?);
+        let trailer = trailer.ok_or_else(damaged)?;
+        Ok((reader, trailer))
+    }
+
+    /// Reads a piece whose checksum has its offset as key, and returns it without the checksum.
+    pub(super) fn read_checked(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
+        let mut bytes = self.read(offset, len)?;
+        if checksum::verify(&offset.to_be_bytes(), &bytes).is_none() {
+            return Err(
+                self.corrupt(format!("the bytes from {offset} do not match their checksum"))
+            );
+        }
+        bytes.truncate(len - CHECKSUM_BYTES);
+        Ok(bytes)
+    }
+
+    pub(super) fn corrupt(&self, problem: impl Into<String>) -> StorageError {
+        StorageError::corrupt(self.path.display().to_string(), problem)
+    }
+
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
+        let mut bytes = vec![0; len];
+        match self.file.read_exact_at(&mut bytes, offset) {
+            Ok(()) => Ok(bytes),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(self.corrupt("it ends too early"))
+            }
+            Err(error) => Err(StorageError::io(&self.path, error)),
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! The index of hashes, logs and accounts: which blocks have a key.
+//!
+//! Sealed blocks are listed in runs, which cover ranges of blocks that do not overlap. The postings of the blocks in the
+//! table are held in memory and read from their rows at a start. So no write goes to a random page.
+
+use super::{
+    catalog::{Extent, Listed},
+    keys::{Key, UNINDEXED},
+    run::{Posting, Run},
+};
+use crate::{Order, StorageError};
+use parking_lot::RwLock;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
+
+/// Blocks that one look at the postings in memory returns at most.
+const BATCH_BLOCKS: usize = 256;
+/// Postings that are removed from memory under one lock.
+const REMOVED_AT_ONCE: usize = 4096;
+/// Steps after which a search returns a block that does not match, so that its caller can give up.
+const SEARCH_STEPS_MAX: usize = 1 << 16;
+
+/// A listed run and its file.
+#[derive(Clone, Debug)]
+pub(super) struct IndexRun {
+    pub(super) listed: Listed,
+    file: Arc<RunFile>,
+}
+
+#[derive(Debug)]
+struct RunFile {
+    run: Option<Run>,
+    /// The first error. A run that has one is dropped and made again from its segments.
+    damage: OnceLock<String>,
+}
+
+impl IndexRun {
+    pub(super) fn open(listed: Listed, path: PathBuf) -> Self {
+        let file = match Run::open(path) {
+            Ok(run) => RunFile { run: Some(run), damage: OnceLock::new() },
+            Err(error) => RunFile { run: None, damage: error.to_string().into() },
+        };
+        Self { listed, file: Arc::new(file) }
+    }
+
+    pub(super) fn damage(&self) -> Option<&String> {
+        self.file.damage.get()
+    }
+
+    /// Reads from the run, and marks it as damaged if that fails.
+    pub(super) fn read<T>(
+        &self,
+        read: impl FnOnce(&Run) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let run = self.file.run.as_ref().ok_or(StorageError::IndexIncomplete)?;
+        read(run).map_err(|error| {
+            self.file.damage.get_or_init(|| error.to_string());
+            StorageError::IndexIncomplete
+        })
+    }
+}
+
+/// Where the postings of a range of blocks are.
+#[derive(Clone, Debug)]
+enum Source {
+    Run(IndexRun),
+    /// The run was damaged and has not been made again yet.
+    Missing,
+    /// Blocks of format 3 have no postings until they are sealed.
+    Format3,
+    Memory,
+}
+
+type Spans = Arc<[(Range<u64>, Source)]>;
+
+/// The index of one chain.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    state: RwLock<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// In the order of their blocks.
+    spans: Spans,
+    memory: BTreeSet<Posting>,
+}
+
+impl Index {
+    /// Makes a new list of runs visible.
+    pub(super) fn publish(&self, extent: Extent, runs: Vec<IndexRun>) {
+        let (mut spans, mut next) = (Vec::new(), extent.first);
+        for run in runs {
+            let blocks = run.listed.blocks.clone();
+            spans.push((next..blocks.start, Source::Missing));
+            next = blocks.end;
+            spans.push((blocks, Source::Run(run)));
+        }
+        spans.push((next..extent.sealed, Source::Missing));
+        spans.push((extent.sealed..extent.table, Source::Format3));
+        spans.push((extent.table..u64::MAX, Source::Memory));
+        spans.retain(|(blocks, _)| !blocks.is_empty());
+        self.state.write().spans = spans.into();
+    }
+
+    pub(super) fn runs(&self) -> Vec<IndexRun> {
+        let run = |(_, source): &(_, Source)| match source {
+            Source::Run(run) => Some(run.clone()),
+            _ => None,
+        };
+        self.state.read().spans.iter().filter_map(run).collect()
+    }
+
+    /// Returns the highest range of sealed blocks that no run covers.
+    pub(super) fn missing(&self) -> Option<Range<u64>> {
+        let state = self.state.read();
+        let span = state.spans.iter().rfind(|(_, source)| matches!(source, Source::Missing));
+        span.map(|(blocks, _)| blocks.clone())
+    }
+
+    pub(super) fn is_format_3(&self, number: u64) -> bool {
+        let holds = |(blocks, source): &(Range<u64>, Source)| {
+            matches!(source, Source::Format3) && blocks.contains(&number)
+        };
+        self.state.read().spans.iter().any(holds)
+    }
+
+    /// Replaces the postings in memory.
+    pub(super) fn load(&self, postings: Vec<Posting>) {
+        self.state.write().memory = postings.into_iter().collect();
+    }
+
+    pub(super) fn insert(&self, number: u64, keys: &[Key]) {
+        self.state.write().memory.extend(keys.iter().map(|key| (*key, number)));
+    }
+
+    pub(super) fn remove(&self, postings: &[Posting]) {
+        for postings in postings.chunks(REMOVED_AT_ONCE) {
+            let mut state = self.state.write();
+            for posting in postings {
+                state.memory.remove(posting);
+            }
+        }
+    }
+
+    /// Calls `check` for the blocks with a key, newest first, until it returns something. Leaves out blocks of format 3.
+    ///
+    /// # Errors
+    /// Nothing was found, and a part of the index or a block with the key cannot be read.
+    pub(super) fn lookup<T>(
+        &self,
+        key: Key,
+        mut check: impl FnMut(u64) -> Result<Option<T>, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let (spans, memory) = self.view(key, &(0..u64::MAX), Order::Descending);
+        let mut failure = None;
+        for (blocks, source) in spans.iter().rev() {
+            let found = match source {
+                Source::Format3 => continue,
+                source => source.find(key, blocks, Order::Descending, &memory),
+            };
+            for number in found.map_err(|error| failure = Some(error)).unwrap_or_default() {
+                match check(number) {
+                    Ok(None) => {}
+                    Ok(found) => return Ok(found),
+                    Err(error) => failure = Some(error),
+                }
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+
+    /// Returns the first blocks of a range that may have a key, in `order`. Empty only if there is none.
+    pub(super) fn find(
+        &self,
+        key: Key,
+        blocks: &Range<u64>,
+        order: Order,
+    ) -> Result<Vec<u64>, StorageError> {
+        let (spans, memory) = self.view(key, blocks, order);
+        for (span, source) in order.take(spans.iter(), usize::MAX) {
+            let part = span.start.max(blocks.start)..span.end.min(blocks.end);
+            if !part.is_empty() {
+                let found = source.find(key, &part, order, &memory)?;
+                if !found.is_empty() {
+                    return Ok(found);
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Reads the spans and the postings in memory under one lock: sealing moves postings from one to the other.
+    fn view(&self, key: Key, blocks: &Range<u64>, order: Order) -> (Spans, Vec<u64>) {
+        let state = self.state.read();
+        let table = state.spans.last().map_or(0, |(blocks, _)| blocks.start);
+        let start = blocks.start.max(table).min(blocks.end);
+        let postings = state.memory.range((key, start)..(key, blocks.end));
+        (state.spans.clone(), order.take(postings.map(|(_, block)| *block), BATCH_BLOCKS))
+    }
+}
+
+impl Source {
+    fn find(
+        &self,
+        key: Key,
+        blocks: &Range<u64>,
+        order: Order,
+        memory: &[u64],
+    ) -> Result<Vec<u64>, StorageError> {
+        match self {
+            Self::Run(run) => run.read(|run| run.find(key, blocks, order)),
+            Self::Missing => Err(StorageError::IndexIncomplete),
+            Self::Format3 => Ok(order.take(blocks.clone(), BATCH_BLOCKS)),
+            Self::Memory => Ok(memory.to_vec()),
+        }
+    }
+}
+
+/// A search for the blocks that have one key of each of several lists. It leaps from one list's next block to the
+/// other's, so its cost follows the rarest list.
+#[derive(Debug)]
+pub(super) struct Search {
+    constraints: Vec<Vec<KeyCursor>>,
+    /// The blocks that have not been passed yet.
+    blocks: Range<u64>,
+    order: Order,
+}
+
+#[derive(Debug)]
+struct KeyCursor {
+    key: Key,
+    /// The next blocks with the key; `None` after the last.
+    ahead: Option<VecDeque<u64>>,
+}
+
+impl Search {
+    pub(super) fn new(constraints: &[Vec<Key>], blocks: Range<u64>, order: Order) -> Self {
+        let cursor = |key: &Key| KeyCursor { key: *key, ahead: Some(VecDeque::new()) };
+        let cursors = |keys: &Vec<Key>| keys.iter().chain(&[UNINDEXED]).map(cursor).collect();
+        Self { constraints: constraints.iter().map(cursors).collect(), blocks, order }
+    }
+
+    pub(super) fn next(&mut self, index: &Index) -> Result<Option<u64>, StorageError> {
+        let mut agreeing = 0;
+        for at in (0..self.constraints.len()).cycle().take(SEARCH_STEPS_MAX) {
+            if self.blocks.is_empty() || agreeing == self.constraints.len() {
+                break;
+            }
+            // The part of the range from this list's next block on.
+            let mut rest = 0..0;
+            for cursor in &mut self.constraints[at] {
+                let from_here = match (cursor.peek(index, &self.blocks, self.order)?, self.order) {
+                    (None, _) => continue,
+                    (Some(block), Order::Ascending) => block..self.blocks.end,
+                    (Some(block), Order::Descending) => self.blocks.start..block + 1,
+                };
+                if from_here.end - from_here.start > rest.end - rest.start {
+                    rest = from_here;
+                }
+            }
+            agreeing = if rest == self.blocks { agreeing + 1 } else { 1 };
+            self.blocks = rest;
+        }
+        Ok(match self.order {
+            Order::Ascending => self.blocks.next(),
+            Order::Descending => self.blocks.next_back(),
+        })
+    }
+}
+
+impl KeyCursor {
+    /// Returns the first block of the range with the key. The range only shrinks from call to call.
+    fn peek(
+        &mut self,
+        index: &Index,
+        blocks: &Range<u64>,
+        order: Order,
+    ) -> Result<Option<u64>, StorageError> {
+        let Some(ahead) = &mut self.ahead else { return Ok(None) };
+        while ahead.front().is_some_and(|block| !blocks.contains(block)) {
+            ahead.pop_front();
+        }
+        if ahead.is_empty() {
+            *ahead = index.find(self.key, blocks, order)?.into();
+        }
+        let next = ahead.front().copied();
+        if next.is_none() {
+            self.ahead = None;
+        }
+        Ok(next)
+    }
+}

@@ -1,0 +1,147 @@
+//! The keys under which the index lists a block.
+//!
+//! A key is a fingerprint of 48 bits. The index may therefore name a block too many, never one too few: readers check
+//! every hit against the block.
+
+use crate::LogQuery;
+use alloy_consensus::Transaction as _;
+use alloy_primitives::{Address, B256, TxKind};
+use blockraft_primitives::{SealedBlock, StateDiff};
+
+/// A fingerprint of something that a block holds.
+pub(super) type Key = u64;
+
+/// Lists the blocks that were damaged when they were indexed. Every search includes them.
+pub(super) const UNINDEXED: Key = 0;
+
+const KEY_BYTES: usize = 6;
+
+/// Kinds of keys; 0 to 3 are topics by position.
+const LOG_ADDRESS: u8 = 4;
+const ANY_LOG: u8 = 5;
+const BLOCK: u8 = 6;
+const TRANSACTION: u8 = 7;
+const SENDER: u8 = 8;
+const ACCOUNT: u8 = 9;
+
+pub(super) fn block_hash(hash: &B256) -> Key {
+    fingerprint(BLOCK, hash.as_slice())
+}
+
+pub(super) fn transaction(hash: &B256) -> Key {
+    fingerprint(TRANSACTION, hash.as_slice())
+}
+
+/// Returns the keys of a block, sorted. `touched` is the result of [`touched`].
+pub(super) fn of_block(block: &SealedBlock, touched: &[Key]) -> Vec<Key> {
+    let mut keys = [&[block_hash(&block.hash())], touched, &of_logs_in(block)].concat();
+    for tx in &block.transactions {
+        let recipient = match tx.kind() {
+            TxKind::Call(to) => to,
+            TxKind::Create => tx.signer().create(tx.nonce()),
+        };
+        keys.push(transaction(tx.tx_hash()));
+        keys.push(fingerprint(SENDER, tx.signer().as_slice()));
+        keys.push(fingerprint(ACCOUNT, recipient.as_slice()));
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Returns the keys of a block's logs, sorted.
+pub(super) fn of_logs_in(block: &SealedBlock) -> Vec<Key> {
+    let mut keys = Vec::new();
+    let any_log = fingerprint(ANY_LOG, &[]);
+    for log in block.receipts.iter().flat_map(|receipt| &receipt.logs) {
+        keys.extend([any_log, fingerprint(LOG_ADDRESS, log.address.as_slice())]);
+        keys.extend((0..).zip(log.topics()).map(|(at, topic)| fingerprint(at, topic.as_slice())));
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// Returns the keys of the accounts that a block's code may have reached: those that changed and that no transaction
+/// names. They cannot be derived from the block, so they are stored with it.
+pub(super) fn touched(block: &SealedBlock, diff: &StateDiff) -> Vec<Key> {
+    if (0..block.transactions.len()).all(|index| block.is_plain_transfer(index)) {
+        return Vec::new();
+    }
+    let parties = block.transactions.iter().flat_map(|tx| [Some(tx.signer()), tx.to()]);
+    let mut parties: Vec<Address> = parties.flatten().collect();
+    parties.sort_unstable();
+    let changed = diff.accounts.iter().map(|account| account.address);
+    let others = changed.filter(|address| parties.binary_search(address).is_err());
+    others.map(|address| fingerprint(ACCOUNT, address.as_slice())).collect()
+}
+
+/// Returns the constraints of a search for logs: a block must have one key of each list.
+pub(super) fn of_logs(query: &LogQuery) -> Vec<Vec<Key>> {
+    let addresses = query.addresses.iter().map(|a| fingerprint(LOG_ADDRESS, a.as_slice()));
+    let mut constraints: Vec<Vec<Key>> = vec![addresses.collect()];
+    for (at, topics) in (0..).zip(&query.topics) {
+        constraints.push(topics.iter().map(|topic| fingerprint(at, topic.as_slice())).collect());
+    }
+    constraints.retain(|keys| !keys.is_empty());
+    if constraints.is_empty() {
+        constraints.push(vec![fingerprint(ANY_LOG, &[])]);
+    }
+    constraints
+}
+
+/// Returns the constraints of a search for an account's transactions.
+pub(super) fn of_account(address: &Address) -> Vec<Vec<Key>> {
+    vec![[SENDER, ACCOUNT, LOG_ADDRESS].map(|kind| fingerprint(kind, address.as_slice())).to_vec()]
+}
+
+/// Returns the constraints of a search for the transactions that an account has sent.
+pub(super) fn of_sender(address: &Address) -> Vec<Vec<Key>> {
+    vec![vec![fingerprint(SENDER, address.as_slice())]]
+}
+
+pub(super) fn encode(keys: &[Key], out: &mut Vec<u8>) {
+    keys.iter().for_each(|key| out.extend_from_slice(&key.to_le_bytes()[..KEY_BYTES]));
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Vec<Key> {
+    let key = |bytes: &[u8]| bytes.iter().rev().fold(0, |key, byte| key << 8 | Key::from(*byte));
+    bytes.chunks_exact(KEY_BYTES).map(key).collect()
+}
+
+/// Mixes the value word by word with the finaliser of SplitMix64. A collision costs one needless read of a block, so a
+/// cryptographic hash would buy nothing.
+fn fingerprint(kind: u8, value: &[u8]) -> Key {
+    let mix = |mut x: u64| {
+        x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        x ^ (x >> 31)
+    };
+    let mut state = mix(kind.into());
+    for chunk in value.chunks(8) {
+        let mut word = [0; 8];
+        word[..chunk.len()].copy_from_slice(chunk);
+        state = mix(state ^ u64::from_le_bytes(word));
+    }
+    state >> (64 - 8 * KEY_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::hex;
+
+    #[test]
+    fn fingerprints_and_their_bytes_are_frozen() {
+        let keys = [
+            fingerprint(ANY_LOG, &[]),
+            of_sender(&Address::repeat_byte(0x11))[0][0],
+            transaction(&B256::repeat_byte(0x22)),
+        ];
+        let mut bytes = Vec::new();
+        encode(&keys, &mut bytes);
+        assert_eq!(hex::encode(&bytes), "89a30c3b03637fb5135beed671cf999b1048");
+        assert_eq!(decode(&bytes), keys);
+    }
+}

@@ -1,0 +1,122 @@
+//! Merging of runs, which keeps their number logarithmic in the number of postings.
+
+use super::{
+    catalog::Listed,
+    index::IndexRun,
+    run::{Posting, RunWriter},
+};
+use crate::StorageError;
+use std::{ops::Range, path::PathBuf};
+
+/// Runs that are merged into one.
+const WIDTHS: Range<usize> = 4..7;
+/// Smaller runs count as this many postings.
+const POSTINGS_MIN: u64 = 1 << 16;
+/// No merge makes a larger run, about 7 GB: it bounds the free space that a merge needs.
+const POSTINGS_MAX: u64 = 1 << 30;
+/// Postings that one step of a merge handles.
+const STEP_POSTINGS: usize = 1 << 19;
+
+/// Chooses adjacent runs to merge: the smallest group in which no run is more than half. Every merge so at least doubles
+/// the run that a posting is in.
+pub(super) fn choose(runs: &[&Listed]) -> Option<Range<usize>> {
+    let size = |group: &Range<usize>| {
+        let runs = runs.get(group.clone())?;
+        let sizes = || runs.iter().map(|run| run.postings.max(POSTINGS_MIN));
+        let (total, largest) = (sizes().sum::<u64>(), sizes().max()?);
+        let is_whole = runs.windows(2).all(|pair| pair[0].blocks.end == pair[1].blocks.start);
+        (is_whole && 2 * largest <= total && total <= POSTINGS_MAX).then_some(total)
+    };
+    let groups = (0..runs.len()).flat_map(|at| WIDTHS.map(move |width| at..at + width));
+    let sized = groups.filter_map(|group| Some((size(&group)?, group)));
+    sized.min_by_key(|(size, _)| *size).map(|(_, group)| group)
+}
+
+/// A merge in progress. It goes in steps, so that sealing and a stop need not wait for its end.
+#[derive(Debug)]
+pub(super) struct Merge {
+    pub(super) id: u64,
+    pub(super) path: PathBuf,
+    inputs: Vec<Input>,
+    writer: RunWriter,
+}
+
+#[derive(Debug)]
+struct Input {
+    run: IndexRun,
+    next_leaf: u64,
+    /// The rest of the current leaf, last posting first.
+    rest: Vec<Posting>,
+}
+
+impl Merge {
+    pub(super) fn begin(id: u64, path: PathBuf, runs: &[IndexRun]) -> Result<Self, StorageError> {
+        let writer = RunWriter::create(path.clone(), runs[0].listed.blocks.start)?;
+        let input = |run: &IndexRun| Input { run: run.clone(), next_leaf: 0, rest: Vec::new() };
+        Ok(Self { id, path, inputs: runs.iter().map(input).collect(), writer })
+    }
+
+    /// Merges some postings. Returns whether all are merged.
+    pub(super) fn step(&mut self) -> Result<bool, StorageError> {
+        for _ in 0..STEP_POSTINGS {
+            let mut least: Option<(Posting, usize)> = None;
+            for (at, input) in self.inputs.iter_mut().enumerate() {
+                if let Some(next) = input.peek()?
+                    && least.is_none_or(|(least, _)| next < least)
+                {
+                    least = Some((next, at));
+                }
+            }
+            let Some((posting, at)) = least else { return Ok(true) };
+            self.inputs[at].rest.pop();
+            self.writer.push(posting)?;
+        }
+        Ok(false)
+    }
+
+    /// Completes the file.
+    pub(super) fn finish(self) -> Result<Listed, StorageError> {
+        let blocks = |input: &Input| input.run.listed.blocks.clone();
+        let blocks = blocks(&self.inputs[0]).start..blocks(&self.inputs[self.inputs.len() - 1]).end;
+        let (postings, bytes) = self.writer.finish()?;
+        Ok(Listed { id: self.id, blocks, bytes, postings })
+    }
+}
+
+impl Input {
+    /// Returns the next posting, leaving out those of blocks that were unwound or pruned.
+    fn peek(&mut self) -> Result<Option<Posting>, StorageError> {
+        while self.rest.is_empty() && self.next_leaf < self.run.read(|run| Ok(run.leaves()))? {
+            self.rest = self.run.read(|run| run.page(self.next_leaf))?;
+            self.rest.retain(|(_, block)| self.run.listed.blocks.contains(block));
+            self.rest.reverse();
+            self.next_leaf += 1;
+        }
+        Ok(self.rest.last().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::{Rng, SeedableRng, rngs::SmallRng};
+
+    #[test]
+    fn runs_stay_few_and_postings_are_rewritten_a_few_times() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let (mut runs, mut sealed, mut rewritten) = (Vec::<Listed>::new(), 0, 0);
+        for segment in 0..3000 {
+            let postings = if rng.random() { 8192 } else { rng.random_range(8192..400_000) };
+            sealed += postings;
+            runs.push(Listed { id: 0, blocks: segment..segment + 1, bytes: 0, postings });
+            while let Some(group) = choose(&runs.iter().collect::<Vec<_>>()) {
+                let blocks = runs[group.start].blocks.start..runs[group.end - 1].blocks.end;
+                let postings = runs[group.clone()].iter().map(|run| run.postings).sum();
+                rewritten += postings;
+                runs.splice(group, [Listed { id: 0, blocks, bytes: 0, postings }]);
+            }
+            assert!(runs.len() <= 20, "{} runs after {segment} segments", runs.len());
+        }
+        assert!(rewritten <= 9 * sealed, "{rewritten} postings rewritten for {sealed}");
+    }
+}

@@ -1,0 +1,220 @@
+//! A block as it is stored: three values with a checksum each. They are the same bytes in the table, in a segment and
+//! between members, so one checksum protects them from their first write on.
+
+use super::{
+    body::{Body, decode_body, encode_body},
+    checksum::{self, CHECKSUM_BYTES},
+    keys::{self, Key},
+};
+use crate::StorageError;
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{B256, Bytes, keccak256};
+use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
+use blockraft_primitives::{SealedBlock, StateDiff, decode_receipts, encode_receipts};
+
+/// Version of [`BlockRecord::encode_all`].
+const RECORDS_VERSION: u8 = 1;
+
+/// A value of a stored block. See `tables::BLOCKS` for the bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Header,
+    Body,
+    Receipts,
+    /// The block's index keys. Segments do not hold them.
+    Keys,
+}
+
+/// Header, body and receipts with their checksums, which have not been verified.
+pub(super) type Values = [Bytes; 3];
+
+/// An intact block as members store and exchange it, with its access list where that is kept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockRecord {
+    pub(super) header: Sealed<Header>,
+    pub(super) values: Values,
+    pub(super) access_list: Option<Bytes>,
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+struct WireRecord {
+    number: u64,
+    header: Bytes,
+    body: Bytes,
+    receipts: Bytes,
+    /// Empty for none: the RLP of an empty list has a byte.
+    access_list: Bytes,
+}
+
+impl Part {
+    /// The parts of [`Values`], in order.
+    pub(super) const STORED: [Self; 3] = [Self::Header, Self::Body, Self::Receipts];
+
+    pub(super) fn key(self, number: u64) -> [u8; 9] {
+        let mut key = [self as u8; 9];
+        key[..8].copy_from_slice(&number.to_be_bytes());
+        key
+    }
+
+    pub(super) fn with_checksum(self, number: u64, bytes: Vec<u8>) -> Bytes {
+        checksum::append(&self.key(number), bytes).into()
+    }
+
+    /// Returns a value without its checksum.
+    pub(super) fn verify(self, number: u64, value: &[u8]) -> Result<&[u8], StorageError> {
+        checksum::verify(&self.key(number), value)
+            .ok_or_else(|| self.corrupt(number, "it is missing or does not match its checksum"))
+    }
+
+    fn corrupt(self, number: u64, problem: impl ToString) -> StorageError {
+        let name = ["header", "body", "list of receipts", "list of index keys"][self as usize];
+        StorageError::corrupt(format!("the {name} of block {number}"), problem.to_string())
+    }
+}
+
+impl BlockRecord {
+    /// Verifies stored values.
+    pub(super) fn new(
+        number: u64,
+        values: Values,
+        access_list: Option<Bytes>,
+    ) -> Result<Self, StorageError> {
+        let header = decode_header(number, &values[0])?;
+        Part::Body.verify(number, &values[1])?;
+        Part::Receipts.verify(number, &values[2])?;
+        access_list.as_ref().map_or(Ok(()), |list| verify_access_list(&header, list))?;
+        Ok(Self { header, values, access_list })
+    }
+
+    /// The block's number.
+    pub fn number(&self) -> u64 {
+        self.header.number
+    }
+
+    /// The block's hash.
+    pub fn hash(&self) -> B256 {
+        self.header.hash()
+    }
+
+    /// The hash of the block's parent.
+    pub fn parent_hash(&self) -> B256 {
+        self.header.parent_hash
+    }
+
+    /// Decodes the block.
+    pub fn block(&self) -> Result<SealedBlock, StorageError> {
+        Ok(decode(self.number(), &self.values)?.0)
+    }
+
+    /// The size of the record, bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.values.iter().chain(&self.access_list).map(|value| value.len()).sum()
+    }
+
+    /// Encodes records for another member or a backup: a version, then RLP.
+    pub fn encode_all(records: &[Self]) -> Vec<u8> {
+        let wire = |record: &Self| {
+            let [header, body, receipts] = record.values.clone();
+            let access_list = record.access_list.clone().unwrap_or_default();
+            WireRecord { number: record.number(), header, body, receipts, access_list }
+        };
+        let mut out = vec![RECORDS_VERSION];
+        records.iter().map(wire).collect::<Vec<_>>().encode(&mut out);
+        out
+    }
+
+    /// Reads [`Self::encode_all`] back and verifies the checksums.
+    pub fn decode_all(bytes: &[u8]) -> Result<Vec<Self>, StorageError> {
+        let place = "a list of blocks";
+        let (&version, rlp) =
+            bytes.split_first().ok_or_else(|| StorageError::corrupt(place, "it is empty"))?;
+        if version != RECORDS_VERSION {
+            let (got, expected) = (version.into(), RECORDS_VERSION.into());
+            return Err(StorageError::Version { place: place.to_owned(), got, expected });
+        }
+        let records: Vec<WireRecord> = alloy_rlp::decode_exact(rlp)
+            .map_err(|error| StorageError::corrupt(place, error.to_string()))?;
+        let verify = |WireRecord { number, header, body, receipts, access_list }| {
+            let access_list = Some(access_list).filter(|list| !list.is_empty());
+            Self::new(number, [header, body, receipts], access_list)
+        };
+        records.into_iter().map(verify).collect()
+    }
+
+    /// Fails unless each record is the parent of the next and the last has the hash `last`.
+    pub(super) fn check_chain(records: &[Self], last: B256) -> Result<(), StorageError> {
+        let mut expected = last;
+        for record in records.iter().rev() {
+            if record.hash() != expected {
+                let problem = format!("its hash is {}, expected {expected}", record.hash());
+                return Err(Part::Header.corrupt(record.number(), problem));
+            }
+            expected = record.parent_hash();
+        }
+        Ok(())
+    }
+}
+
+/// Returns the values and the index keys of a new block.
+pub(super) fn encode(block: &SealedBlock, diff: &StateDiff) -> (Values, Vec<Key>) {
+    let (number, touched) = (block.number(), keys::touched(block, diff));
+    let mut header = block.hash().to_vec();
+    block.header.inner().encode(&mut header);
+    let mut receipts = encode_receipts(&block.receipts);
+    keys::encode(&touched, &mut receipts);
+    let values = [
+        Part::Header.with_checksum(number, header),
+        Part::Body.with_checksum(number, encode_body(block)),
+        Part::Receipts.with_checksum(number, receipts),
+    ];
+    (values, keys::of_block(block, &touched))
+}
+
+/// Verifies and decodes a block. Also returns the keys of the accounts that it touched.
+pub(super) fn decode(
+    number: u64,
+    values: &Values,
+) -> Result<(SealedBlock, Vec<Key>), StorageError> {
+    let header = decode_header(number, &values[0])?;
+    let Body { transactions, ommers, withdrawals } =
+        decode_body(Part::Body.verify(number, &values[1])?)
+            .map_err(|error| Part::Body.corrupt(number, error))?;
+    let bytes = Part::Receipts.verify(number, &values[2])?;
+    let mut touched = bytes;
+    alloy_rlp::Header::decode_bytes(&mut touched, true)
+        .map_err(|error| Part::Receipts.corrupt(number, error))?;
+    let receipts = decode_receipts(&bytes[..bytes.len() - touched.len()])
+        .map_err(|error| Part::Receipts.corrupt(number, error))?;
+    Ok((SealedBlock { header, transactions, receipts, ommers, withdrawals }, keys::decode(touched)))
+}
+
+/// Verifies and decodes a header.
+pub(super) fn decode_header(number: u64, value: &[u8]) -> Result<Sealed<Header>, StorageError> {
+    let hash = decode_hash(number, value)?;
+    let header = Header::decode(&mut &value[B256::len_bytes()..value.len() - CHECKSUM_BYTES])
+        .map_err(|error| Part::Header.corrupt(number, error))?;
+    Ok(Sealed::new_unchecked(header, hash))
+}
+
+/// Verifies a header and returns its hash.
+pub(super) fn decode_hash(number: u64, value: &[u8]) -> Result<B256, StorageError> {
+    let hash = Part::Header.verify(number, value)?.first_chunk();
+    hash.map(B256::from).ok_or_else(|| Part::Header.corrupt(number, "it is too short"))
+}
+
+/// Derives the index keys of a stored block; [`keys::UNINDEXED`] if it is damaged.
+pub(super) fn derive_keys(number: u64, values: &Values) -> Vec<Key> {
+    match decode(number, values) {
+        Ok((block, touched)) => keys::of_block(&block, &touched),
+        Err(_) => vec![keys::UNINDEXED],
+    }
+}
+
+/// An access list needs no checksum: the header has its hash.
+pub(super) fn verify_access_list(header: &Header, list: &[u8]) -> Result<(), StorageError> {
+    if header.block_access_list_hash.is_none_or(|hash| hash == keccak256(list)) {
+        return Ok(());
+    }
+    let place = format!("the access list of block {}", header.number);
+    Err(StorageError::corrupt(place, "it does not match the hash in the header"))
+}

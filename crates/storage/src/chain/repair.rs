@@ -1,0 +1,260 @@
+//! Finding damage in stored blocks and in their index, and replacing damaged blocks with another member's.
+
+use super::{
+    blocks::{self, Blocks, Place},
+    catalog::{self, Extent},
+    format3,
+    keys::UNINDEXED,
+    record::{self, BlockRecord, Part},
+    segment::SegmentReader,
+    upkeep::put_access_lists,
+};
+use crate::{
+    Damage, Order, StorageError, TableSizes,
+    tables::{BLOCKS, SEGMENTS},
+};
+use std::{collections::VecDeque, ops::Range, sync::atomic::Ordering};
+
+/// Blocks, and their bytes, after which a step of the scrub ends.
+const STEP_BLOCKS: u64 = 1024;
+const STEP_BYTES: usize = 4 << 20;
+/// Pages of the index that a step reads.
+const STEP_PAGES: u64 = 1024;
+/// The name of the index in reports.
+const INDEX: &str = "index";
+
+/// The position of a scrub of blocks and index. The default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BlockScrub {
+    /// The next block.
+    pub block: u64,
+    /// Once all blocks are read: a block of the run that is being read, and the next page.
+    page: Option<(u64, u64)>,
+}
+
+/// Asks other members for consecutive blocks from the start of a range. Returns none if no member has them.
+pub type BlockSource<'a> = dyn FnMut(Range<u64>) -> Vec<BlockRecord> + 'a;
+
+impl Blocks {
+    /// See [`crate::Store::scrub_blocks`].
+    pub(crate) fn scrub(
+        &self,
+        at: &mut BlockScrub,
+        damage: &mut Vec<Damage>,
+    ) -> Result<bool, StorageError> {
+        let Some((block, page)) = at.page else {
+            let (genesis, stored) = (self.genesis()?, self.range()?);
+            let start = if at.block <= genesis { genesis } else { at.block.max(stored.start) };
+            let end =
+                if start == genesis { start + 1 } else { stored.end.min(start + STEP_BLOCKS) };
+            at.block = self.scrub_blocks(start..end, damage);
+            if at.block >= stored.end {
+                at.page = Some((0, 0));
+            }
+            return Ok(true);
+        };
+        let runs = self.index.runs();
+        let Some(run) = runs.iter().find(|run| run.listed.blocks.end > block) else {
+            damage
+                .extend(self.index.missing().map(|blocks| index_damage(&blocks, "it is missing")));
+            return Ok(false);
+        };
+        let is_done = run.read(|run| {
+            (page..run.pages().min(page + STEP_PAGES)).try_for_each(|at| run.page(at).map(drop))?;
+            Ok(page + STEP_PAGES >= run.pages())
+        });
+        damage.extend(run.damage().map(|problem| index_damage(&run.listed.blocks, problem)));
+        at.page = Some(match is_done {
+            Ok(false) if run.damage().is_none() => (block, page + STEP_PAGES),
+            _ => (run.listed.blocks.end, 0),
+        });
+        Ok(true)
+    }
+
+    /// Checks quickly: the blocks in the table and at least the last thousand, and that every file opens.
+    pub(crate) fn check(&self) -> Result<Vec<Damage>, StorageError> {
+        let extent = Extent::read(&self.env.read()?)?;
+        let mut damage = Vec::new();
+        let reader = SegmentReader::new(self.segments.folder());
+        let mut next = extent.table.min(extent.end.saturating_sub(STEP_BLOCKS)).max(extent.first);
+        for segment in catalog::segments(&self.env.read()?, 0)? {
+            if let Err(error) = reader.check(segment.id) {
+                self.note_damage(segment.blocks.start);
+                damage.push(block_damage(SEGMENTS.name, segment.blocks.start, error.to_string()));
+            }
+        }
+        while next < extent.end {
+            next = self.scrub_blocks(next..extent.end, &mut damage);
+        }
+        for run in self.index.runs() {
+            damage.extend(run.damage().map(|problem| index_damage(&run.listed.blocks, problem)));
+        }
+        Ok(damage)
+    }
+
+    /// The sizes of the segments and of the runs, as if they were tables of blocks and of postings.
+    pub(crate) fn file_sizes(&self) -> Result<Vec<TableSizes>, StorageError> {
+        let (segments, runs) = (catalog::segments(&self.env.read()?, 0)?, self.index.runs());
+        Ok(vec![
+            TableSizes {
+                name: "segments",
+                entries: segments.iter().map(|s| s.blocks.end - s.blocks.start).sum(),
+                bytes: segments.iter().map(|segment| segment.bytes).sum(),
+            },
+            TableSizes {
+                name: INDEX,
+                entries: runs.iter().map(|run| run.listed.postings).sum(),
+                bytes: runs.iter().map(|run| run.listed.bytes).sum(),
+            },
+        ])
+    }
+
+    /// The number of blocks that are known to be damaged.
+    pub(crate) fn damaged_count(&self) -> usize {
+        self.damaged.lock().len()
+    }
+
+    /// See [`crate::Store::heal_blocks`].
+    pub(crate) fn heal(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
+        let (mut below, mut healed, mut failure) = (u64::MAX, 0, None);
+        // Newest first: a block is checked against its child.
+        loop {
+            let Some(number) = self.damaged.lock().range(..below).next_back().copied() else {
+                return failure.map_or(Ok(healed), Err);
+            };
+            let blocks = self.rewritten_with(number)?;
+            below = blocks.as_ref().map_or(number, |blocks| blocks.start);
+            match blocks.as_ref().map_or(Ok(true), |blocks| self.rewrite(blocks.clone(), source)) {
+                Ok(true) => {
+                    let mut damaged = self.damaged.lock();
+                    let before = damaged.len();
+                    damaged.retain(|block| !(below..=number).contains(block));
+                    healed += blocks.map_or(0, |_| (before - damaged.len()) as u64);
+                }
+                Ok(false) => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+    }
+
+    /// Reads blocks from the disk, not from a cache, until a step's bytes are read. Returns the next block.
+    fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<Damage>) -> u64 {
+        let reader = SegmentReader::new(self.segments.folder());
+        let (mut bytes, mut previous) = (0, None);
+        for number in blocks.clone() {
+            if bytes >= STEP_BYTES {
+                return number;
+            }
+            let place = self.env.read().and_then(|tx| blocks::place(&tx, number)).ok().flatten();
+            let keys = || {
+                self.read(number, |tx, place| {
+                    if place != Place::Table {
+                        return Ok(());
+                    }
+                    let row = self.value(tx, &reader, place, number, Part::Keys)?;
+                    Part::Keys.verify(number, &row).map(drop)
+                })
+            };
+            match self.record(&reader, number).and_then(|record| keys().map(|_| record)) {
+                Ok(record) => bytes += record.map_or(0, |record| record.size_bytes()),
+                Err(StorageError::BlockPruned { .. }) => {}
+                Err(error) => {
+                    let is_table = matches!(place, Some(Place::Table | Place::Format3));
+                    let table = if is_table { BLOCKS } else { SEGMENTS };
+                    // A damaged frame or file fails for each of its blocks.
+                    let problem = error.to_string();
+                    if previous.as_ref() != Some(&problem) {
+                        damage.push(block_damage(table.name, number, problem.clone()));
+                    }
+                    previous = Some(problem);
+                }
+            }
+        }
+        blocks.end.max(blocks.start)
+    }
+
+    /// Returns the blocks that are rewritten to heal one: its segment, or itself. `None` if it is not stored any more.
+    fn rewritten_with(&self, number: u64) -> Result<Option<Range<u64>>, StorageError> {
+        let extent = Extent::read(&self.env.read()?)?;
+        if (extent.first..extent.sealed).contains(&number) {
+            return Ok(Some(self.segment_around(number)?.0));
+        }
+        let is_stored = number == extent.genesis || (extent.sealed..extent.end).contains(&number);
+        Ok(is_stored.then_some(number..number + 1))
+    }
+
+    /// Writes blocks again, the damaged ones from `source`. Returns `false` if it lacks one, or the blocks have moved.
+    fn rewrite(
+        &self,
+        blocks: Range<u64>,
+        source: &mut BlockSource<'_>,
+    ) -> Result<bool, StorageError> {
+        let unwinds = self.unwinds.load(Ordering::Acquire);
+        let Some(records) = self.gather(blocks.clone(), source) else { return Ok(false) };
+        let last = match self.header(blocks.end) {
+            Ok(Some(child)) => Some(child.parent_hash),
+            _ => self.hash(blocks.end - 1)?,
+        };
+        BlockRecord::check_chain(&records, last.unwrap_or_default())?;
+        self.with_upkeep(|upkeep| {
+            let has_moved = self.unwinds.load(Ordering::Acquire) != unwinds
+                || self.rewritten_with(blocks.start)?.as_ref() != Some(&blocks);
+            if has_moved {
+                return Ok(false);
+            }
+            let extent = Extent::read(&self.env.read()?)?;
+            let (mut runs, mut gone) = (self.index.runs(), None);
+            let is_sealed = (extent.first..extent.sealed).contains(&blocks.start);
+            let segment = is_sealed.then(|| self.write_segment(upkeep, &records)).transpose()?;
+            if is_sealed {
+                gone = self.segment_around(blocks.start)?.1;
+                // A run that was made without these blocks is made again.
+                runs.retain(|run| {
+                    let found = run.read(|run| run.find(UNINDEXED, &blocks, Order::Ascending));
+                    found.is_ok_and(|found| found.is_empty())
+                });
+                upkeep.abandon_merge();
+            }
+            let (tx, number, values) = (self.env.write()?, blocks.start, &records[0].values);
+            if let Some(segment) = segment {
+                catalog::delete_rows(&tx, SEGMENTS, blocks.clone())?;
+                catalog::list_segment(&tx, &segment)?;
+            } else if (extent.sealed..extent.table).contains(&number) {
+                format3::put(&tx, number, values)?;
+            } else {
+                self.put(&tx, number, values, &record::derive_keys(number, values), None)?;
+                self.index.remove(&[(UNINDEXED, number)]);
+            }
+            put_access_lists(&tx, &records, extent.end)?;
+            self.commit(upkeep, tx, runs, gone.as_slice(), |_| {})?;
+            Ok(true)
+        })
+    }
+
+    /// Returns the records of a range: the own ones that are intact, the others from `source`.
+    fn gather(&self, blocks: Range<u64>, source: &mut BlockSource<'_>) -> Option<Vec<BlockRecord>> {
+        let reader = SegmentReader::new(self.segments.folder());
+        let mut fetched = VecDeque::<BlockRecord>::new();
+        let record = |number| {
+            let copy = fetched.pop_front();
+            if let Ok(own) = self.record(&reader, number) {
+                return own;
+            }
+            let copy = copy.or_else(|| {
+                fetched = source(number..blocks.end).into();
+                fetched.pop_front()
+            });
+            copy.filter(|copy| copy.number() == number)
+        };
+        blocks.clone().map(record).collect()
+    }
+}
+
+fn block_damage(table: &'static str, number: u64, problem: String) -> Damage {
+    Damage { table: Some(table), block: Some(number), ..Damage::of_chain(problem) }
+}
+
+fn index_damage(blocks: &Range<u64>, problem: &str) -> Damage {
+    let problem = format!("{problem} (up to block {}; it is made again)", blocks.end - 1);
+    block_damage(INDEX, blocks.start, problem)
+}

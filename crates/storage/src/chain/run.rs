@@ -1,0 +1,241 @@
+//! Runs: files of sorted postings, each of which says that a block has a key.
+//!
+//! ```text
+//! leaf pages    postings
+//! fence pages   the first posting of each leaf
+//! trailer       the first posting of each fence page
+//! page          count (2), postings, zeros, checksum (4); 4,096 bytes
+//! posting       varints: key less the previous key; block less the previous block if the key is the same, else less the base
+//! ```
+//! The trailer is held in memory, so a lookup reads two pages in a run of any size.
+
+use super::{
+    checksum::{self, CHECKSUM_BYTES},
+    file::{FileReader, FileWriter},
+    keys::Key,
+};
+use crate::{Order, StorageError};
+use serde::{Deserialize, Serialize};
+use std::{ops::Range, path::PathBuf};
+
+const PAGE_BYTES: usize = 4096;
+const COUNT_BYTES: usize = 2;
+/// Two varints of 48 and 64 bits.
+const POSTING_BYTES_MAX: usize = 7 + 10;
+/// Postings that always fit into a page.
+const FENCES_PER_PAGE: usize = (PAGE_BYTES - COUNT_BYTES - CHECKSUM_BYTES) / POSTING_BYTES_MAX;
+/// Names the format in the checksum of the trailer.
+const FORMAT: &[u8] = b"run 1";
+
+/// A key and a block that has it.
+pub(super) type Posting = (Key, u64);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Trailer {
+    /// No posting has a lower block.
+    base: u64,
+    leaves: u64,
+    top: Vec<Posting>,
+}
+
+/// Writes a run from postings in ascending order.
+#[derive(Debug)]
+pub(super) struct RunWriter {
+    file: FileWriter,
+    base: u64,
+    page: Vec<u8>,
+    page_count: u16,
+    previous: Option<Posting>,
+    fences: Vec<Posting>,
+    postings: u64,
+}
+
+impl RunWriter {
+    /// Creates a run whose postings name no block below `base`.
+    pub(super) fn create(path: PathBuf, base: u64) -> Result<Self, StorageError> {
+        let (file, page) = (FileWriter::create(path)?, vec![0; COUNT_BYTES]);
+        Ok(Self { file, base, page, page_count: 0, previous: None, fences: vec![], postings: 0 })
+    }
+
+    pub(super) fn push(&mut self, posting: Posting) -> Result<(), StorageError> {
+        if self.page.len() + POSTING_BYTES_MAX + CHECKSUM_BYTES > PAGE_BYTES {
+            self.end_page()?;
+        }
+        if self.page_count == 0 {
+            self.fences.push(posting);
+        }
+        self.encode(posting);
+        self.postings += 1;
+        Ok(())
+    }
+
+    /// Completes the file and syncs it. Returns the number of its postings and its size.
+    pub(super) fn finish(mut self) -> Result<(u64, u64), StorageError> {
+        self.end_page()?;
+        let fences = std::mem::take(&mut self.fences);
+        let mut trailer = Trailer { base: self.base, leaves: fences.len() as u64, top: Vec::new() };
+        for page in fences.chunks(FENCES_PER_PAGE) {
+            trailer.top.push(page[0]);
+            page.iter().for_each(|fence| self.encode(*fence));
+            self.end_page()?;
+        }
+        Ok((self.postings, self.file.finish(FORMAT, &trailer)?))
+    }
+
+    fn encode(&mut self, posting @ (key, block): Posting) {
+        assert!(self.previous < Some(posting), "postings are written in ascending order");
+        let (previous_key, previous_block) = self.previous.unwrap_or((0, self.base));
+        let from = if key == previous_key { previous_block } else { self.base };
+        for mut number in [key - previous_key, block - from] {
+            while number >= 0x80 {
+                self.page.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            self.page.push(number as u8);
+        }
+        self.page_count += 1;
+        self.previous = Some(posting);
+    }
+
+    fn end_page(&mut self) -> Result<(), StorageError> {
+        if self.page_count == 0 {
+            return Ok(());
+        }
+        let mut page = std::mem::replace(&mut self.page, vec![0; COUNT_BYTES]);
+        page[..COUNT_BYTES].copy_from_slice(&self.page_count.to_be_bytes());
+        page.resize(PAGE_BYTES - CHECKSUM_BYTES, 0);
+        (self.page_count, self.previous) = (0, None);
+        self.file.write(&checksum::append(&self.file.len().to_be_bytes(), page))
+    }
+}
+
+/// An open run.
+#[derive(Debug)]
+pub(super) struct Run {
+    file: FileReader,
+    trailer: Trailer,
+}
+
+impl Run {
+    pub(super) fn open(path: PathBuf) -> Result<Self, StorageError> {
+        let (file, trailer) = FileReader::open(path, FORMAT)?;
+        Ok(Self { file, trailer })
+    }
+
+    /// The number of leaves, which are the first pages.
+    pub(super) fn leaves(&self) -> u64 {
+        self.trailer.leaves
+    }
+
+    pub(super) fn pages(&self) -> u64 {
+        self.trailer.leaves + self.trailer.top.len() as u64
+    }
+
+    /// Returns the first blocks of a range that have a key, in `order`: those of one page. Empty only if there is none.
+    pub(super) fn find(
+        &self,
+        key: Key,
+        blocks: &Range<u64>,
+        order: Order,
+    ) -> Result<Vec<u64>, StorageError> {
+        let wanted = (key, blocks.start)..(key, blocks.end);
+        let postings = match order {
+            Order::Descending => match self.last_leaf_before(wanted.end)? {
+                Some(leaf) => self.page(leaf)?,
+                None => Vec::new(),
+            },
+            Order::Ascending => {
+                let leaf = self.last_leaf_before(wanted.start)?.unwrap_or(0);
+                let mut postings = Vec::new();
+                for leaf in leaf..self.leaves().min(leaf + 2) {
+                    postings = self.page(leaf)?;
+                    if postings.last() >= Some(&wanted.start) {
+                        break;
+                    }
+                }
+                postings
+            }
+        };
+        let found = postings.into_iter().filter(|posting| wanted.contains(posting));
+        Ok(order.take(found.map(|(_, block)| block), usize::MAX))
+    }
+
+    /// Reads a page.
+    pub(super) fn page(&self, page: u64) -> Result<Vec<Posting>, StorageError> {
+        let bytes = self.file.read_checked(page * PAGE_BYTES as u64, PAGE_BYTES)?;
+        let count = u16::from_be_bytes([bytes[0], bytes[1]]);
+        let mut rest = bytes[COUNT_BYTES..].iter();
+        let mut varint = || {
+            let mut number = 0;
+            for (shift, byte) in (0..u64::BITS).step_by(7).zip(&mut rest) {
+                number |= u64::from(byte & 0x7f) << shift;
+                if byte & 0x80 == 0 {
+                    break;
+                }
+            }
+            number
+        };
+        let (mut key, mut block) = (0, self.trailer.base);
+        let next = |_| {
+            let step = varint();
+            key += step;
+            block = if step == 0 { block } else { self.trailer.base } + varint();
+            (key, block)
+        };
+        Ok((0..count).map(next).collect())
+    }
+
+    /// Returns the last leaf whose first posting is below `target`.
+    fn last_leaf_before(&self, target: Posting) -> Result<Option<u64>, StorageError> {
+        let last_before = |fences: &[Posting]| {
+            fences.partition_point(|fence| *fence < target).checked_sub(1).map(|at| at as u64)
+        };
+        let Some(page) = last_before(&self.trailer.top) else { return Ok(None) };
+        let within = last_before(&self.page(self.leaves() + page)?);
+        Ok(within.map(|within| page * FENCES_PER_PAGE as u64 + within))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::{Rng, SeedableRng, rngs::SmallRng};
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn a_run_finds_what_a_sorted_set_finds() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let dir = tempfile::tempdir().unwrap();
+        // The largest has more than one fence page.
+        for count in [0, 1, 700, 130_000] {
+            let frequent: [Key; 3] = [0, 1 << 47, (1 << 48) - 1];
+            let mut postings = BTreeSet::new();
+            for _ in 0..count {
+                let key = match rng.random_ratio(1, 20) {
+                    true => frequent[rng.random_range(0..3)],
+                    false => rng.random::<u64>() >> 16,
+                };
+                postings.insert((key, rng.random_range(500..1 << 30)));
+            }
+            let path = dir.path().join(count.to_string());
+            let mut writer = RunWriter::create(path.clone(), 500).unwrap();
+            postings.iter().for_each(|posting| writer.push(*posting).unwrap());
+            writer.finish().unwrap();
+            let run = Run::open(path).unwrap();
+            assert_eq!(run.trailer.top.len() > 1, count == 130_000);
+            let leaves: Vec<_> = (0..run.leaves()).map(|leaf| run.page(leaf).unwrap()).collect();
+            assert!(leaves.iter().flatten().eq(&postings));
+            let edges = leaves.iter().flat_map(|leaf| [leaf[0], leaf[leaf.len() - 1]]);
+            for (key, block) in edges.chain(frequent.map(|key| (key, 1 << 29))) {
+                for blocks in [0..block, 0..block + 1, block..u64::MAX, block + 1..u64::MAX] {
+                    for order in [Order::Ascending, Order::Descending] {
+                        let found = run.find(key, &blocks, order).unwrap();
+                        let all = postings.range((key, blocks.start)..(key, blocks.end));
+                        let expected = order.take(all.map(|p| p.1), found.len().max(1));
+                        assert_eq!(found, expected, "{key} {blocks:?} {order:?}");
+                    }
+                }
+            }
+        }
+    }
+}

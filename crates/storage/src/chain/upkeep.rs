@@ -1,0 +1,425 @@
+//! Background work on the stored blocks: sealing, indexing, merging and pruning, one bounded step at a time.
+//!
+//! Every step writes and syncs its new files, then lists them in one MDBX transaction, then deletes the files that they
+//! replace. A crash leaves at most files that are not listed, and the first step after a start deletes those.
+
+use super::{
+    blocks::{Blocks, Place, set_genesis_if_empty, set_head},
+    catalog::{self, Extent, Listed},
+    format3,
+    index::IndexRun,
+    keys::UNINDEXED,
+    merge::{self, Merge},
+    record::{self, BlockRecord},
+    run::{Posting, RunWriter},
+    segment::SegmentWriter,
+};
+use crate::{
+    StorageError,
+    datadir::{self, disk},
+    mdbx::env::WriteTx,
+    tables::{ACCESS_LISTS, BLOCKS, SEGMENTS},
+};
+use blockraft_primitives::limits::{
+    ACCESS_LIST_BLOCK_COUNT, LEADER_DISK_BYTES_MIN, SEGMENT_BLOCK_COUNT_MAX, SEGMENT_BYTES,
+};
+use std::{collections::BTreeSet, ops::Range, path::Path};
+
+/// Which blocks background work moves into segments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sealing {
+    /// Those that fill a segment.
+    Full,
+    /// All, also if the last segment is small.
+    All,
+}
+
+/// The state of the background work.
+#[derive(Debug)]
+pub(super) struct Upkeep {
+    next_file: u64,
+    merge: Option<Merge>,
+    /// Whether the folder holds no unlisted file beside the merge's.
+    is_swept: bool,
+}
+
+impl Upkeep {
+    pub(super) fn new(next_file: u64) -> Self {
+        Self { next_file, merge: None, is_swept: false }
+    }
+
+    /// Gives up the merge in progress, whose runs are about to change.
+    pub(super) fn abandon_merge(&mut self) {
+        if let Some(merge) = self.merge.take() {
+            remove(&merge.path);
+        }
+    }
+
+    fn file_id(&mut self) -> u64 {
+        self.next_file += 1;
+        self.next_file - 1
+    }
+}
+
+impl Blocks {
+    /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether there was any to do.
+    pub(crate) fn maintain(&self, sealing: Sealing, keep_from: u64) -> Result<bool, StorageError> {
+        self.with_upkeep(|upkeep| {
+            if !upkeep.is_swept {
+                self.sweep(upkeep)?;
+            }
+            Ok(self.prune(upkeep, keep_from)?
+                || self.drop_damaged_runs(upkeep)?
+                || self.reindex(upkeep)?
+                || self.seal(upkeep, sealing)?
+                || self.clear_format_3()?
+                || self.merge(upkeep)?)
+        })
+    }
+
+    /// Appends blocks from elsewhere, durably. Behind the genesis block they may begin at any number.
+    pub(super) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
+        BlockRecord::check_chain(records, last.hash())?;
+        let end = self.range()?.end;
+        let begins_anew = end == self.genesis()? + 1 && first.number() > end;
+        let parent = end.checked_sub(1).map(|parent| self.hash(parent)).transpose()?.flatten();
+        let follows =
+            parent.is_none_or(|hash| first.number() == end && hash == first.parent_hash());
+        if !begins_anew && !follows {
+            let problem = format!("it does not follow the {end} blocks that are stored");
+            return Err(StorageError::corrupt(format!("block {}", first.number()), problem));
+        }
+        self.with_upkeep(|upkeep| {
+            let tx = self.env.write()?;
+            set_genesis_if_empty(&tx, first.number())?;
+            for record in records {
+                let keys = record::derive_keys(record.number(), &record.values);
+                self.put(&tx, record.number(), &record.values, &keys, record.access_list.as_ref())?;
+            }
+            set_head(&tx, last.number(), &last.values[0])?;
+            self.commit(upkeep, tx, self.index.runs(), &[], |extent| {
+                if begins_anew {
+                    extent.begin_at(first.number());
+                }
+            })?;
+            while self.seal(upkeep, Sealing::Full)? || self.merge(upkeep)? {}
+            Ok(())
+        })
+    }
+
+    /// See [`crate::Store::write_older_blocks`].
+    pub(crate) fn prepend(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+        let Some(start) = records.first().map(BlockRecord::number) else { return Ok(()) };
+        self.with_upkeep(|upkeep| {
+            let Range { start: first, end } = self.range()?;
+            let is_missing = start > self.genesis()?;
+            let child = self.header(first)?.filter(|_| is_missing);
+            let child = child.ok_or_else(|| StorageError::corrupt("blocks", "none is missing"))?;
+            BlockRecord::check_chain(records, child.parent_hash)?;
+            let segment = self.write_segment(upkeep, records)?;
+            let mut runs = self.index.runs();
+            runs.insert(0, self.write_run(upkeep, start..first, postings_of(records))?);
+            let tx = self.env.write()?;
+            catalog::list_segment(&tx, &segment)?;
+            put_access_lists(&tx, records, end)?;
+            self.commit(upkeep, tx, runs, &[], |extent| extent.first = start)
+        })
+    }
+
+    /// Runs work that writes files. After a failure it deletes what was written: the disk may be full.
+    pub(super) fn with_upkeep<T>(
+        &self,
+        work: impl FnOnce(&mut Upkeep) -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
+        let mut upkeep = self.upkeep.lock();
+        work(&mut upkeep).inspect_err(|error| {
+            upkeep.abandon_merge();
+            upkeep.is_swept = false;
+            if error.is_full() {
+                // The next step tries again.
+                let _ = self.sweep(&mut upkeep);
+            }
+        })
+    }
+
+    /// Commits a change of the files: lists `runs`, changes the extent, and deletes the segments `gone` and the runs
+    /// that are not listed any more.
+    pub(super) fn commit(
+        &self,
+        upkeep: &Upkeep,
+        tx: WriteTx<'_>,
+        mut runs: Vec<IndexRun>,
+        gone: &[Listed],
+        change: impl FnOnce(&mut Extent),
+    ) -> Result<(), StorageError> {
+        let extent = Extent::update(&tx, |extent| {
+            extent.next_file = upkeep.next_file;
+            change(extent);
+        })?;
+        for run in &mut runs {
+            run.listed.blocks.start = run.listed.blocks.start.max(extent.first);
+        }
+        runs.retain(|run| !run.listed.blocks.is_empty());
+        runs.sort_by_key(|run| run.listed.blocks.start);
+        catalog::list_runs(&tx, &runs.iter().map(|run| &run.listed).collect::<Vec<_>>())?;
+        fail::fail_point!("blocks-files-written", |_| Err(StorageError::Injected {
+            point: "blocks-files-written"
+        }));
+        tx.commit()?;
+        let mut replaced = self.index.runs();
+        replaced.retain(|old| runs.iter().all(|run| run.listed.id != old.listed.id));
+        self.index.publish(extent, runs);
+        fail::fail_point!("blocks-files-listed", |_| Err(StorageError::Injected {
+            point: "blocks-files-listed"
+        }));
+        replaced.iter().for_each(|run| remove(&self.run_path(run.listed.id)));
+        for segment in gone {
+            remove(&self.segments.path(segment.id));
+            self.segments.close_files();
+        }
+        Ok(())
+    }
+
+    /// Writes a segment of consecutive records, of which there is at least one.
+    pub(super) fn write_segment(
+        &self,
+        upkeep: &mut Upkeep,
+        records: &[BlockRecord],
+    ) -> Result<Listed, StorageError> {
+        self.require_room(records.iter().map(|record| record.size_bytes() as u64).sum())?;
+        let id = upkeep.file_id();
+        let mut writer = SegmentWriter::create(self.segments.path(id))?;
+        records.iter().try_for_each(|record| writer.push(record.number(), &record.values))?;
+        let blocks = records[0].number()..records[0].number() + records.len() as u64;
+        Ok(Listed { id, blocks, bytes: writer.finish()?, postings: 0 })
+    }
+
+    /// Moves the oldest blocks of the tables into a segment, and their postings into a run. Damaged values move as they
+    /// are, with their wrong checksums.
+    fn seal(&self, upkeep: &mut Upkeep, sealing: Sealing) -> Result<bool, StorageError> {
+        let (extent, table_bytes) = {
+            let tx = self.env.read()?;
+            (Extent::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
+        };
+        let start = extent.sealed;
+        let (place, limit) = match start < extent.table {
+            true => (Place::Format3, extent.table),
+            false => (Place::Table, extent.end),
+        };
+        let is_due = place == Place::Format3
+            || sealing == Sealing::All
+            || table_bytes >= SEGMENT_BYTES
+            || limit >= start + SEGMENT_BLOCK_COUNT_MAX;
+        if start >= limit || !is_due {
+            return Ok(false);
+        }
+        self.require_room(SEGMENT_BYTES)?;
+        let id = upkeep.file_id();
+        let mut writer = SegmentWriter::create(self.segments.path(id))?;
+        let (mut end, mut bytes, mut postings) = (start, 0, Vec::new());
+        while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < SEGMENT_BYTES {
+            let tx = self.env.read()?;
+            let values = self.values(&tx, &self.segments, place, end)?;
+            let keys = match place {
+                Place::Table => self.keys_in_table(&tx, end)?,
+                _ => record::derive_keys(end, &values),
+            };
+            drop(tx);
+            if keys == [UNINDEXED] {
+                self.note_damage(end);
+            }
+            postings.extend(keys.into_iter().map(|key| (key, end)));
+            bytes += values.iter().map(|value| value.len() as u64).sum::<u64>();
+            writer.push(end, &values)?;
+            end += 1;
+        }
+        let segment = Listed { id, blocks: start..end, bytes: writer.finish()?, postings: 0 };
+        postings.sort_unstable();
+        let mut runs = self.index.runs();
+        runs.push(self.write_run(upkeep, start..end, postings.clone())?);
+
+        let tx = self.env.write()?;
+        catalog::list_segment(&tx, &segment)?;
+        for table in [BLOCKS].into_iter().chain(format3::BLOCK_TABLES) {
+            catalog::delete_rows(&tx, table, start..end)?;
+        }
+        self.commit(upkeep, tx, runs, &[], |extent| {
+            (extent.sealed, extent.table) = (end, extent.table.max(end));
+        })?;
+        self.index.remove(&postings);
+        tracing::debug!(first = start, last = end - 1, bytes = segment.bytes, "sealed blocks");
+        Ok(true)
+    }
+
+    fn clear_format_3(&self) -> Result<bool, StorageError> {
+        let extent = Extent::read(&self.env.read()?)?;
+        Ok(extent.sealed == extent.table && format3::clear(&self.env)?)
+    }
+
+    /// Deletes the first segment if all its blocks are below `keep_from`.
+    fn prune(&self, upkeep: &mut Upkeep, keep_from: u64) -> Result<bool, StorageError> {
+        let extent = Extent::read(&self.env.read()?)?;
+        if extent.first >= extent.sealed.min(keep_from) {
+            return Ok(false);
+        }
+        let segment = self.segment_around(extent.first)?;
+        let end = segment.0.end;
+        if end > keep_from {
+            return Ok(false);
+        }
+        let tx = self.env.write()?;
+        catalog::delete_rows(&tx, SEGMENTS, 0..end)?;
+        catalog::delete_rows(&tx, ACCESS_LISTS, 0..end)?;
+        let runs = self.index.runs();
+        self.commit(upkeep, tx, runs, segment.1.as_slice(), |extent| extent.first = end)?;
+        Ok(true)
+    }
+
+    /// Returns the blocks of the segment that holds a sealed block, and the segment unless its row is damaged.
+    pub(super) fn segment_around(
+        &self,
+        number: u64,
+    ) -> Result<(Range<u64>, Option<Listed>), StorageError> {
+        let tx = self.env.read()?;
+        if let Ok(segment) = catalog::segment_of(&tx, number) {
+            return Ok((segment.blocks.clone(), Some(segment)));
+        }
+        let (extent, segments) = (Extent::read(&tx)?, catalog::segments(&tx, 0)?);
+        let (below, above) =
+            segments.split_at(segments.partition_point(|s| s.blocks.end <= number));
+        let start = below.last().map_or(extent.first, |segment| segment.blocks.end);
+        Ok((start..above.first().map_or(extent.sealed, |segment| segment.blocks.start), None))
+    }
+
+    fn drop_damaged_runs(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+        let (damaged, intact): (Vec<_>, Vec<_>) =
+            self.index.runs().into_iter().partition(|run| run.damage().is_some());
+        if damaged.is_empty() {
+            return Ok(false);
+        }
+        for damage in damaged.iter().filter_map(IndexRun::damage) {
+            tracing::warn!(%damage, "a part of the index is damaged and is made again");
+        }
+        upkeep.abandon_merge();
+        self.commit(upkeep, self.env.write()?, intact, &[], |_| {})?;
+        Ok(true)
+    }
+
+    /// Makes a run for the newest segment that has none.
+    fn reindex(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+        let Some(missing) = self.index.missing() else { return Ok(false) };
+        let blocks = self.segment_around(missing.end - 1)?.0.start.max(missing.start)..missing.end;
+        let mut postings = Vec::new();
+        for number in blocks.clone() {
+            let keys = match self.record(&self.segments, number) {
+                Ok(Some(record)) => record::derive_keys(number, &record.values),
+                Ok(None) | Err(_) => vec![UNINDEXED],
+            };
+            postings.extend(keys.into_iter().map(|key| (key, number)));
+        }
+        let mut runs = self.index.runs();
+        runs.push(self.write_run(upkeep, blocks, postings)?);
+        self.commit(upkeep, self.env.write()?, runs, &[], |_| {})?;
+        Ok(true)
+    }
+
+    fn merge(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+        let mut runs = self.index.runs();
+        let Some(merge) = &mut upkeep.merge else {
+            let listed: Vec<&Listed> = runs.iter().map(|run| &run.listed).collect();
+            let Some(group) = merge::choose(&listed) else { return Ok(false) };
+            self.require_room(listed[group.clone()].iter().map(|run| run.bytes).sum())?;
+            let id = upkeep.file_id();
+            upkeep.merge = Some(Merge::begin(id, self.run_path(id), &runs[group])?);
+            return Ok(true);
+        };
+        match merge.step() {
+            Ok(false) => {}
+            Ok(true) => {
+                let merged = upkeep.merge.take().expect("it has just made a step").finish()?;
+                runs.retain(|run| !merged.blocks.contains(&run.listed.blocks.start));
+                let path = self.run_path(merged.id);
+                runs.push(IndexRun::open(merged, path));
+                self.commit(upkeep, self.env.write()?, runs, &[], |_| {})?;
+            }
+            // The next step drops the damaged run.
+            Err(StorageError::IndexIncomplete) => upkeep.abandon_merge(),
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    fn write_run(
+        &self,
+        upkeep: &mut Upkeep,
+        blocks: Range<u64>,
+        mut postings: Vec<Posting>,
+    ) -> Result<IndexRun, StorageError> {
+        postings.sort_unstable();
+        let id = upkeep.file_id();
+        let mut writer = RunWriter::create(self.run_path(id), blocks.start)?;
+        postings.into_iter().try_for_each(|posting| writer.push(posting))?;
+        let (postings, bytes) = writer.finish()?;
+        Ok(IndexRun::open(Listed { id, blocks, bytes, postings }, self.run_path(id)))
+    }
+
+    /// Deletes the files that are not listed. Spares all segments while the list lacks one: its row may be damaged.
+    fn sweep(&self, upkeep: &mut Upkeep) -> Result<(), StorageError> {
+        upkeep.abandon_merge();
+        let (extent, segments, runs) = {
+            let tx = self.env.read()?;
+            (Extent::read(&tx)?, catalog::segments(&tx, 0)?, catalog::runs(&tx)?)
+        };
+        let blocks: u64 = segments.iter().map(|s| s.blocks.end - s.blocks.start).sum();
+        if blocks == extent.sealed - extent.first {
+            let runs = runs.iter().flatten().map(|run| self.run_path(run.id));
+            let segments = segments.iter().map(|segment| self.segments.path(segment.id));
+            let listed: BTreeSet<_> = runs.chain(segments).collect();
+            let is_ours =
+                |path: &Path| path.extension().is_some_and(|e| e == "blocks" || e == "index");
+            let files = datadir::list(self.segments.folder())?;
+            files.iter().filter(|p| is_ours(p) && !listed.contains(*p)).for_each(|p| remove(p));
+        }
+        upkeep.is_swept = true;
+        Ok(())
+    }
+
+    /// Background work leaves the last free space to the log.
+    fn require_room(&self, bytes: u64) -> Result<(), StorageError> {
+        disk::require(self.segments.folder(), bytes + LEADER_DISK_BYTES_MIN)
+    }
+}
+
+/// Writes the access lists of those records that are young enough in a chain of `end` blocks.
+pub(super) fn put_access_lists(
+    tx: &WriteTx<'_>,
+    records: &[BlockRecord],
+    end: u64,
+) -> Result<(), StorageError> {
+    for record in records {
+        let key = record.number().to_be_bytes();
+        match record.access_list.as_ref() {
+            Some(list) if record.number() + ACCESS_LIST_BLOCK_COUNT >= end => {
+                tx.put(ACCESS_LISTS, &key, list)?;
+            }
+            _ => drop(tx.delete(ACCESS_LISTS, &key)?),
+        }
+    }
+    Ok(())
+}
+
+fn postings_of(records: &[BlockRecord]) -> Vec<Posting> {
+    let of_record = |record: &BlockRecord| {
+        let number = record.number();
+        record::derive_keys(number, &record.values).into_iter().map(move |key| (key, number))
+    };
+    records.iter().flat_map(of_record).collect()
+}
+
+/// Deletes a file that is not listed. If that fails, the sweep after the next start tries again.
+fn remove(path: &Path) {
+    if let Err(error) = datadir::remove_dir(path) {
+        tracing::warn!(%error, "could not delete a file that is no longer needed");
+    }
+}

@@ -1,0 +1,193 @@
+//! The store's blocks as a whole: which it has, searches, their exchange with other members, and background work.
+
+use super::{Store, database::Database};
+use crate::{
+    BlockRecord, BlockScrub, BlockSearch, BlockSource, Damage, LogQuery, Maintenance, Order,
+    Sealing, StorageError, chain::search::Wanted,
+};
+use alloy_primitives::Address;
+use std::{ops::Range, sync::atomic::Ordering};
+
+/// Blocks below a state whose hashes the EVM can ask for.
+const BLOCK_HASH_WINDOW: u64 = 256;
+
+impl Store {
+    /// The lowest block from which on all are served: the genesis block where none is missing. That one is always kept.
+    pub fn first_block(&self) -> Result<u64, StorageError> {
+        let database = self.database();
+        let first = database.chain.blocks.range()?.start.max(database.retained_from());
+        Ok(if first > database.genesis.header.number + 1 {
+            first
+        } else {
+            database.genesis.header.number
+        })
+    }
+
+    /// How many of the last blocks are kept; `u64::MAX` for all.
+    pub fn blocks_kept(&self) -> u64 {
+        self.database().options.blocks_kept
+    }
+
+    /// Searches for the blocks with logs that a query asks for, in ascending order. A block that meets the query's parts
+    /// with different logs is among them.
+    ///
+    /// # Errors
+    /// [`StorageError::BlockPruned`] if the range has pruned blocks.
+    pub fn blocks_with_logs(&self, query: &LogQuery) -> Result<BlockSearch, StorageError> {
+        let (number, first) =
+            (query.from.max(self.genesis().header.number + 1), self.first_block()?);
+        if number < first && number <= query.to {
+            return Err(StorageError::BlockPruned { number, first });
+        }
+        self.search(Wanted::Logs(query), query.from..query.to.saturating_add(1), Order::Ascending)
+    }
+
+    /// Searches the kept blocks of a range for those in which an account sends or receives a transaction, is created,
+    /// emits a log, or is changed by code.
+    pub fn blocks_with_account(
+        &self,
+        address: Address,
+        blocks: Range<u64>,
+        order: Order,
+    ) -> Result<BlockSearch, StorageError> {
+        self.search(Wanted::Account(address), blocks, order)
+    }
+
+    /// Searches the kept blocks of a range for those with a transaction from an account, in ascending order.
+    pub fn blocks_with_sender(
+        &self,
+        address: Address,
+        blocks: Range<u64>,
+    ) -> Result<BlockSearch, StorageError> {
+        self.search(Wanted::Sender(address), blocks, Order::Ascending)
+    }
+
+    /// Returns consecutive blocks on disk from the start of a range: as many as fit into `bytes_max`, and the first in
+    /// any case. They end early at the last block on disk and before a damaged one.
+    ///
+    /// # Errors
+    /// The first block is pruned or damaged.
+    pub fn block_records(
+        &self,
+        blocks: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<BlockRecord>, StorageError> {
+        self.database().chain.blocks.records(blocks, bytes_max)
+    }
+
+    /// The blocks that this store would keep and does not have, because it joined without them or once kept fewer.
+    pub fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
+        let database = self.database();
+        let end = database.chain.blocks.range()?.start;
+        Ok(database.stored_from().clamp(database.genesis.header.number + 1, end)..end)
+    }
+
+    /// Whether blocks are missing that other members may still supply.
+    pub fn awaits_older_blocks(&self) -> bool {
+        !self.database().chain.blocks.are_older_unavailable.load(Ordering::Relaxed)
+            && self.missing_blocks().is_ok_and(|missing| !missing.is_empty())
+    }
+
+    /// Records that no member supplies [`Self::missing_blocks`]: until a restart they count as pruned.
+    pub fn stop_awaiting_older_blocks(&self) {
+        self.database().chain.blocks.are_older_unavailable.store(true, Ordering::Relaxed);
+    }
+
+    /// Writes consecutive blocks that end where [`Self::missing_blocks`] ends, as one segment.
+    ///
+    /// # Errors
+    /// [`StorageError::Corrupt`] unless they are the ancestors of the first stored block.
+    pub fn write_older_blocks(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
+        self.database().chain.blocks.prepend(records)
+    }
+
+    /// Does one step of background work on the blocks: it prunes, seals, indexes or merges for a fraction of a second.
+    /// Returns whether there was any to do. After an error nothing is lost, and the call may be repeated.
+    pub fn maintain_blocks(&self, sealing: Sealing) -> Result<bool, StorageError> {
+        let database = self.database();
+        // A transfer or a backup may be reading the oldest blocks.
+        let is_held = database.history_holds.load(Ordering::Acquire) > 0;
+        database.chain.blocks.maintain(sealing, if is_held { 0 } else { database.stored_from() })
+    }
+
+    /// Reads the next few megabytes of blocks or index from the disk and adds what is damaged to `damage`. Returns
+    /// `false` at the end. Damaged blocks wait for [`Self::heal_blocks`]; [`Self::maintain_blocks`] remakes the index.
+    pub fn scrub_blocks(
+        &self,
+        at: &mut BlockScrub,
+        damage: &mut Vec<Damage>,
+    ) -> Result<bool, StorageError> {
+        self.database().chain.blocks.scrub(at, damage)
+    }
+
+    /// The number of blocks that reads and scrubs have found damaged and that are not healed yet.
+    pub fn damaged_block_count(&self) -> usize {
+        self.database().chain.blocks.damaged_count()
+    }
+
+    /// Replaces the damaged blocks that `source` has intact copies of, and returns their number. A copy must have the
+    /// hash that this chain has for it.
+    pub fn heal_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
+        self.database().chain.blocks.heal(source)
+    }
+
+    fn search(
+        &self,
+        wanted: Wanted<'_>,
+        blocks: Range<u64>,
+        order: Order,
+    ) -> Result<BlockSearch, StorageError> {
+        let database = self.database();
+        // Memory first: a block that leaves it is on disk by then.
+        let (head, queued) = {
+            let live = database.live.read();
+            (live.head.number, live.queue.iter().filter_map(|step| step.block.clone()).collect())
+        };
+        let blocks = blocks.start.max(self.first_block()?)..blocks.end.min(head + 1);
+        Ok(BlockSearch::new(database.chain.blocks.clone(), wanted, blocks, order, queued))
+    }
+}
+
+impl Maintenance {
+    /// Reads all blocks and the whole index, and returns what is damaged. `progress` gets the next block.
+    pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
+        let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+        while self.chain.blocks.scrub(&mut at, &mut damage)? {
+            progress(at.block);
+        }
+        Ok(damage)
+    }
+
+    /// Heals what [`Self::scrub_blocks`] has found: blocks from `source`, the index from the blocks. Returns the number of
+    /// healed blocks.
+    pub fn repair_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
+        let healed = self.chain.blocks.heal(source)?;
+        while self.chain.blocks.maintain(Sealing::Full, 0)? {}
+        Ok(healed)
+    }
+}
+
+impl Database {
+    /// Fails for a block that `blocks_kept` leaves out. Its segment may still be there, but clients see one clear limit.
+    pub(super) fn check_retained(&self, number: u64) -> Result<(), StorageError> {
+        let first = self.retained_from();
+        if (self.genesis.header.number + 1..first).contains(&number) {
+            return Err(StorageError::BlockPruned { number, first });
+        }
+        Ok(())
+    }
+
+    /// The lowest block that is served. A block whose state is kept stays: the chain can be unwound to it.
+    fn retained_from(&self) -> u64 {
+        if self.options.blocks_kept == u64::MAX {
+            return 0;
+        }
+        let end = self.live.read().head.number + 1;
+        end.saturating_sub(self.options.blocks_kept).min(self.oldest_state())
+    }
+
+    /// The lowest block that stays on disk.
+    fn stored_from(&self) -> u64 {
+        self.retained_from().saturating_sub(BLOCK_HASH_WINDOW)
+    }
+}

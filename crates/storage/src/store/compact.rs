@@ -1,0 +1,106 @@
+//! Giving space back: an MDBX file never shrinks by itself.
+
+use crate::{
+    Sealing, StorageError, Store, StoreOptions,
+    datadir::{self, disk},
+    mdbx::env::Env,
+    tables::{CHAIN_TABLES, SHARD_TABLES, Table},
+};
+use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
+use serde::Serialize;
+use signet_libmdbx::SyncMode;
+use std::path::Path;
+
+/// The folder in which an environment is copied, within its own.
+const COPY: &str = "compact.tmp";
+const DATA_FILE: &str = "mdbx.dat";
+/// Bytes that one MDBX transaction of the copy writes.
+const COPIED_AT_ONCE: usize = 64 << 20;
+
+/// The space that chain and state take on the disk, bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Compaction {
+    /// Before the compaction.
+    pub bytes_before: u64,
+    /// After it.
+    pub bytes_after: u64,
+}
+
+/// Seals all blocks, then replaces each environment of chain and state with a copy that has no free pages. It may be
+/// interrupted at any point. `progress` gets a line for each step.
+///
+/// # Errors
+/// [`StorageError::Locked`] while a node runs; [`StorageError::NoRoom`] if a copy does not fit beside its original.
+pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, StorageError> {
+    let options = StoreOptions::default();
+    let store = Store::open_with(datadir, options)?;
+    let (generation, lock) = (store.database().generation.clone(), store.inner.lock.clone());
+    let shards = (0..usize::from(store.genesis().options.shards)).map(|at| generation.shard(at));
+    let environments: Vec<_> = [(generation.chain(), CHAIN_TABLES)]
+        .into_iter()
+        .chain(shards.map(|p| (p, SHARD_TABLES)))
+        .collect();
+    let size = || environments.iter().map(|(path, _)| disk_bytes(path)).sum::<Result<u64, _>>();
+    let bytes_before = size()?;
+    let mut reported = None;
+    while store.maintain_blocks(Sealing::All)? {
+        let (sealed, head) = (store.database().chain.blocks.sealed_end()?, store.head_number());
+        let tenth = Some(10 * sealed / (head + 1));
+        if std::mem::replace(&mut reported, tenth) != tenth {
+            progress(&format!("{} of {head} blocks are in segments", sealed - 1));
+        }
+    }
+    drop(store);
+    for (path, tables) in &environments {
+        progress(&format!("copying {}", path.display()));
+        let copy = path.join(COPY);
+        datadir::remove_dir(&copy)?;
+        let replaced = copy_environment(path, &copy, tables, options)
+            .and_then(|()| datadir::rename(&copy.join(DATA_FILE), &path.join(DATA_FILE)));
+        datadir::remove_dir(&copy)?;
+        replaced?;
+    }
+    drop(lock);
+    Ok(Compaction { bytes_before, bytes_after: size()? })
+}
+
+/// Copies all tables in the order of their keys, which fills every page. Both are closed when this returns.
+fn copy_environment(
+    from: &Path,
+    to: &Path,
+    tables: &[Table],
+    options: StoreOptions,
+) -> Result<(), StorageError> {
+    let source = Env::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
+    let read = source.read()?;
+    let sizes = tables.iter().map(|table| read.table_size(*table).map(|size| size.bytes));
+    disk::require(from, sizes.sum::<Result<u64, _>>()? + LEADER_DISK_BYTES_MIN)?;
+    let target = Env::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
+    for &table in tables {
+        let mut rows = read.cursor(table)?;
+        let mut next = rows.first()?;
+        while next.is_some() {
+            let tx = target.write()?;
+            let (mut cursor, mut bytes) = (tx.cursor(table)?, 0);
+            while let Some((key, value)) = next.take_if(|_| bytes < COPIED_AT_ONCE) {
+                cursor.append(&key, &value)?;
+                bytes += key.len() + value.len();
+                next = rows.next()?;
+            }
+            drop(cursor);
+            tx.commit()?;
+        }
+    }
+    target.sync()
+}
+
+/// The space of the files in a folder and below it. Parts of a file that were never written do not count.
+fn disk_bytes(path: &Path) -> Result<u64, StorageError> {
+    use std::os::unix::fs::MetadataExt;
+    let metadata = path.metadata().map_err(|error| StorageError::io(path, error))?;
+    match metadata.is_dir() {
+        true => datadir::list(path)?.iter().map(|path| disk_bytes(path)).sum(),
+        false => Ok(metadata.blocks() * 512),
+    }
+}

@@ -1,0 +1,268 @@
+//! Blocks in segments against a model: sealing, unwinding, pruning, damage, crashes and format 3.
+
+use crate::common::{Chain, addresses, options, passes_in_own_process};
+use alloy_consensus::Transaction as _;
+use blockraft_storage::{
+    AppliedStep, BlockRecord, BlockScrub, Damage, LogQuery, Order, Sealing, StorageError, Store,
+    StoreOptions, compact,
+};
+use rand::Rng;
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+use tempfile::TempDir;
+
+fn open(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
+    let dir = TempDir::new().unwrap();
+    chain.init(dir.path());
+    let store = Store::open_with(dir.path(), options).unwrap();
+    (dir, store)
+}
+
+fn seal(store: &Store) {
+    while store.maintain_blocks(Sealing::All).unwrap() {}
+}
+
+/// Applies the chain's blocks up to each of `ends`, and seals at all but the last.
+fn fill(store: &Store, chain: &mut Chain, ends: &[u64]) {
+    for end in ends {
+        seal(store);
+        while chain.head() < *end {
+            chain.extend();
+        }
+        let steps = &chain.steps[store.head_number() as usize..*end as usize];
+        steps.iter().for_each(|step| store.apply(step.clone()));
+        store.persist().unwrap();
+    }
+}
+
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(dir.join("chain/segments")).unwrap().map(|file| file.unwrap().path());
+    let mut files: Vec<_> = files.filter(|path| path.extension().unwrap() == extension).collect();
+    files.sort();
+    files
+}
+
+fn scrub(store: &Store) -> Vec<Damage> {
+    let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+    while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
+    damage
+}
+
+fn flip(path: &Path, offset: u64) {
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 4], offset).unwrap();
+}
+
+fn heal(store: &Store, peer: &Store) {
+    let mut source = |blocks| {
+        let sent = BlockRecord::encode_all(&peer.block_records(blocks, 3000).unwrap());
+        BlockRecord::decode_all(&sent).unwrap()
+    };
+    store.heal_blocks(&mut source).unwrap();
+    while store.maintain_blocks(Sealing::Full).unwrap() {}
+}
+
+/// Every block from `first` on reads as in the model, and searches find all of an account's blocks, in order.
+fn check(chain: &Chain, store: &Store, first: u64) {
+    (first..=chain.head()).for_each(|number| chain.check_block(store, number));
+    assert_eq!(store.block(chain.head() + 1).unwrap(), None);
+    for address in addresses().into_iter().step_by(6) {
+        let search = |order| -> Vec<u64> {
+            let found = store.blocks_with_account(address, 0..u64::MAX, order).unwrap();
+            found.map(Result::unwrap).collect()
+        };
+        let found = search(Order::Ascending);
+        assert!(found.is_sorted_by(|a, b| a < b));
+        assert!(found.iter().rev().eq(&search(Order::Descending)));
+        for block in &chain.blocks[first as usize..] {
+            let mut txs = block.transactions.iter();
+            let is_party = txs.any(|tx| tx.signer() == address || tx.to() == Some(address));
+            assert!(!is_party || found.contains(&block.number()), "block {}", block.number());
+        }
+    }
+}
+
+/// Every read gives the model's value or an error.
+fn check_nothing_wrong_is_served(chain: &Chain, store: &Store) {
+    for block in &chain.blocks {
+        let number = block.number();
+        assert!(store.block(number).ok().is_none_or(|got| got.as_ref() == Some(block)));
+        assert!(store.header(number).ok().is_none_or(|got| got.as_ref() == Some(&block.header)));
+        assert!(store.number_of(&block.hash()).ok().is_none_or(|got| got == Some(number)));
+        for tx in &block.transactions {
+            let found = store.transaction(tx.tx_hash()).ok();
+            assert!(found.is_none_or(|at| at.map(|at| at.block) == Some(number)));
+        }
+    }
+}
+
+#[test]
+fn sealing_unwinding_and_restarts_in_any_order_keep_the_chain() {
+    let mut chain = Chain::new(1, 1);
+    let (dir, mut store) = open(&chain, options(u64::MAX));
+    for _ in 0..80 {
+        match chain.rng.random_range(0..8) {
+            0 => {
+                let to = chain.head() - chain.rng.random_range(0..=chain.head().min(12));
+                store.unwind(to, AppliedStep::blank(store.applied())).unwrap();
+                chain.steps.truncate(to as usize);
+                chain.states.truncate(to as usize + 1);
+                for gone in chain.blocks.split_off(to as usize + 1) {
+                    assert_eq!(store.number_of(&gone.hash()).unwrap(), None);
+                    let mut txs = gone.transactions.iter();
+                    assert!(txs.all(|tx| store.transaction(tx.tx_hash()).unwrap().is_none()));
+                }
+            }
+            1 => {
+                store.persist().unwrap();
+                drop(store);
+                store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+                check(&chain, &store, 0);
+            }
+            2..5 => {
+                store.persist().unwrap();
+                // It may stop in the middle of a merge.
+                for _ in 0..chain.rng.random_range(1..4) {
+                    store.maintain_blocks(Sealing::All).unwrap();
+                }
+            }
+            _ => (0..4).for_each(|_| store.apply(chain.extend())),
+        }
+    }
+    check(&chain, &store, 0);
+    seal(&store);
+    assert_eq!(scrub(&store), []);
+    assert!(files(dir.path(), "index").len() < 4 && files(dir.path(), "blocks").len() >= 4);
+}
+
+#[test]
+fn a_flipped_bit_in_any_file_is_found_never_served_and_healed() {
+    let mut chain = Chain::new(2, 1);
+    let (_peer_dir, peer) = open(&chain, options(8));
+    fill(&peer, &mut chain, &[20]);
+    let (dir, store) = open(&chain, options(8));
+    fill(&store, &mut chain, &[8, 16, 20]);
+    drop(store);
+    for (extension, fifth) in
+        ["blocks", "index"].into_iter().flat_map(|e| (0..=6).map(move |at| (e, at)))
+    {
+        let file = &files(dir.path(), extension)[0];
+        match fifth {
+            6 => fs::remove_file(file).unwrap(),
+            _ => flip(file, (fs::metadata(file).unwrap().len() - 1) * fifth / 5),
+        }
+        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        check_nothing_wrong_is_served(&chain, &store);
+        assert_ne!(scrub(&store), [], "{extension} {fifth}");
+        heal(&store, &peer);
+        assert_eq!((scrub(&store), store.damaged_block_count()), (vec![], 0));
+        check(&chain, &store, 0);
+    }
+}
+
+#[test]
+fn a_damaged_row_does_not_stop_sealing_and_is_healed_by_this_chain_alone() {
+    let (mut chain, mut other) = (Chain::new(3, 1), Chain::new(4, 1));
+    let (_peer_dir, peer) = open(&chain, options(8));
+    let (_other_dir, stranger) = open(&other, options(8));
+    fill(&peer, &mut chain, &[12]);
+    fill(&stranger, &mut other, &[12]);
+    let with_tx = chain.blocks.iter().find(|block| !block.transactions.is_empty()).unwrap();
+    let in_body = with_tx.transactions[0].nonce().to_be_bytes().to_vec();
+    let in_headers = [5, 12].map(|number| chain.blocks[number].header.extra_data.to_vec());
+    for (bytes, is_sealed) in
+        [(&in_body, false), (&in_body, true), (&in_headers[0], true), (&in_headers[1], false)]
+    {
+        let (dir, store) = open(&chain, options(8));
+        fill(&store, &mut chain, &[12]);
+        drop(store);
+        let path = dir.path().join("chain/mdbx.dat");
+        let mut stored = vec![0; 1 << 20];
+        fs::File::open(&path).unwrap().read_at(&mut stored, 0).unwrap();
+        // The first is the row; the head's header has a copy behind it.
+        let places = stored.windows(8).enumerate().filter(|(_, window)| window == bytes);
+        flip(&path, places.map(|(at, _)| at as u64).next().unwrap());
+        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        if is_sealed {
+            seal(&store);
+        }
+        check_nothing_wrong_is_served(&chain, &store);
+        assert_eq!(scrub(&store).len(), 1);
+        let refused = store.heal_blocks(&mut |blocks| stranger.block_records(blocks, 1).unwrap());
+        assert!(matches!(refused, Err(StorageError::Corrupt { .. })), "{refused:?}");
+        heal(&store, &peer);
+        assert_eq!(scrub(&store), []);
+        check(&chain, &store, 0);
+    }
+}
+
+#[test]
+fn pruned_blocks_are_an_error_and_can_be_brought_back() {
+    let mut chain = Chain::new(5, 1);
+    let (_peer_dir, peer) = open(&chain, options(4));
+    fill(&peer, &mut chain, &[40]);
+    let (dir, store) = open(&chain, StoreOptions { blocks_kept: 10, ..options(4) });
+    fill(&store, &mut chain, &[20, 40, 305, 310]);
+    seal(&store);
+    assert_eq!(store.first_block().unwrap(), 301);
+    assert!(matches!(store.block(300), Err(StorageError::BlockPruned { number: 300, first: 301 })));
+    assert!(matches!(store.header(40), Err(StorageError::BlockPruned { .. })));
+    let logs = |from| store.blocks_with_logs(&LogQuery { from, to: 310, ..LogQuery::default() });
+    assert!(logs(0).is_err() && logs(301).is_ok());
+    assert_eq!((files(dir.path(), "blocks").len(), store.missing_blocks().unwrap()), (2, 41..41));
+    chain.check_block(&store, 0);
+    check(&chain, &store, 301);
+    drop(store);
+
+    let store = Store::open_with(dir.path(), options(4)).unwrap();
+    assert_eq!(store.missing_blocks().unwrap(), 1..41);
+    let older = |blocks| store.write_older_blocks(&peer.block_records(blocks, usize::MAX).unwrap());
+    assert!(older(1..40).is_err());
+    older(25..41).and_then(|()| older(1..25)).unwrap();
+    seal(&store);
+    assert_eq!((store.first_block().unwrap(), scrub(&store)), (0, vec![]));
+    check(&chain, &store, 0);
+}
+
+#[test]
+fn a_crash_around_the_listing_of_files_loses_and_leaks_nothing() {
+    if passes_in_own_process() {
+        return;
+    }
+    for point in ["blocks-files-written", "blocks-files-listed"] {
+        let mut chain = Chain::new(6, 1);
+        let (dir, mut store) = open(&chain, options(8));
+        fill(&store, &mut chain, &[3, 6, 9, 12]);
+        // First in the sealing of the fourth segment, then in the merge of the four runs.
+        for _ in 0..2 {
+            fail::cfg(point, "return").unwrap();
+            while store.maintain_blocks(Sealing::All).is_ok_and(|worked| worked) {}
+            fail::remove(point);
+            drop(store);
+            store = Store::open_with(dir.path(), options(8)).unwrap();
+            check(&chain, &store, 0);
+            store.maintain_blocks(Sealing::All).unwrap();
+        }
+        seal(&store);
+        assert_eq!((files(dir.path(), "blocks").len(), files(dir.path(), "index").len()), (4, 1));
+        check(&chain, &store, 0);
+    }
+}
+
+#[test]
+fn compaction_keeps_chain_and_state() {
+    let mut chain = Chain::new(7, 2);
+    let (dir, store) = open(&chain, options(u64::MAX));
+    fill(&store, &mut chain, &[10, 30]);
+    drop(store);
+    compact(dir.path(), |_| {}).unwrap();
+    let store = Store::open_with(dir.path(), options(u64::MAX)).unwrap();
+    assert_eq!(files(dir.path(), "blocks").len(), 2);
+    fill(&store, &mut chain, &[33]);
+    chain.check_store(&store, 0);
+}
