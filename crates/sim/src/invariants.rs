@@ -7,6 +7,7 @@ use blockraft_primitives::{ClusterGenesis, NodeId, SealedBlock, Settings};
 use blockraft_protocol::Pool;
 use std::sync::Arc;
 
+mod log_is_held;
 mod no_acked_tx_lost;
 mod nonces_contiguous;
 mod one_block_at_a_height;
@@ -35,7 +36,7 @@ pub(crate) enum Fact<'a> {
         hash: B256,
         error: String,
     },
-    /// A node's state machine stands at this log index, by an entry, a restart or a snapshot.
+    /// A node's state machine stands at this log index, by an entry, a restart or a transfer.
     At {
         node: NodeId,
         index: u64,
@@ -72,6 +73,19 @@ pub(crate) enum Fact<'a> {
         index: u64,
         settings: &'a Settings,
         block: Option<&'a Arc<SealedBlock>>,
+    },
+    /// A process, by node and incarnation, was asked to keep its log behind `index`.
+    Held {
+        process: (NodeId, u64),
+        member: NodeId,
+        index: u64,
+        until: u64,
+    },
+    /// A process has cut its log up to `index`.
+    Cut {
+        process: (NodeId, u64),
+        index: u64,
+        now: u64,
     },
     /// The run is over: faults had stopped and every client had a final answer, or the time was up.
     End(&'a FinalState<'a>),
@@ -111,6 +125,7 @@ impl Invariants {
             Box::new(serial_equivalence::SerialEquivalence),
             Box::new(settings_hold::SettingsHold::default()),
             Box::new(time_holds::TimeHolds),
+            Box::new(log_is_held::LogIsHeld::default()),
             Box::new(progress::Progress),
         ])
     }

@@ -25,6 +25,7 @@ mod producer;
 mod raft;
 mod rng;
 mod trace;
+mod transfer;
 mod workload;
 mod world;
 
@@ -56,6 +57,8 @@ pub enum Mutant {
     /// A machine that lost its log comes back under its old id. It waits for the log before it votes, but leads at once
     /// when it comes to entries of a cluster in which it was alone.
     OldIdLeadsInReplay,
+    /// Members cut their logs whatever a transfer holds.
+    HoldsIgnored,
 }
 
 /// The options of a run.

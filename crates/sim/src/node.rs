@@ -12,6 +12,7 @@ use crate::{
     raft::{Message, Output, Raft},
     rng::Rng,
     trace::Trace,
+    transfer::{Transfer, TransferMessage},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ClusterGenesis, NodeId};
@@ -74,6 +75,7 @@ pub(crate) enum Packet {
         term: u64,
         message: Message,
     },
+    Transfer(TransferMessage),
     /// `Request::Submit`, encoded.
     Submit {
         attempt: u64,
@@ -170,6 +172,7 @@ pub(crate) struct Node {
     pub(crate) chain: Chain,
     pub(crate) producer: Producer,
     pub(crate) gateway: Gateway,
+    pub(crate) transfer: Transfer,
     pub(crate) running: bool,
     /// Counts starts of the process. Events that an earlier process scheduled are ignored.
     pub(crate) incarnation: u64,
@@ -202,6 +205,7 @@ impl Node {
             raft: Raft::new(id, founded, mutant),
             producer: Producer::new(genesis.options.block_time_ms, chain.head()),
             gateway: Gateway::default(),
+            transfer: Transfer::default(),
             chain,
             genesis,
             running: false,
@@ -227,11 +231,13 @@ impl Node {
         self.running = false;
         self.incarnation += 1;
         self.raft.crash(rng);
+        self.transfer.crash();
     }
 
     /// Erases the disk of a crashed node.
     pub(crate) fn wipe(&mut self) {
         self.raft.wipe();
+        self.transfer = Transfer::default();
         self.id = self.raft.id();
         self.chain.stored = DiskState::genesis(&self.genesis);
     }
@@ -314,18 +320,17 @@ impl Node {
     ) -> Result<(), String> {
         match packet {
             Packet::Raft { term, message } => {
-                let snapshot = match &message {
-                    Message::Snapshot { stored, members } if term >= self.raft.term() => {
-                        Some((stored.clone(), members.clone()))
-                    }
+                let offer = match message {
+                    Message::Offer { index } if term >= self.raft.term() => Some(index),
                     _ => None,
                 };
                 self.raft.receive(from, term, message, ctx.now, ctx.rng);
-                if let Some((stored, members)) = snapshot {
-                    self.install(&stored, members, ctx)?;
+                if let Some(index) = offer {
+                    self.on_offer(index, ctx)?;
                 }
                 self.fail_lost_proposals(ctx);
             }
+            Packet::Transfer(message) => self.on_transfer(from, message, ctx),
             Packet::Submit { attempt, request } => {
                 self.on_peer_submission(from, attempt, &request, ctx)
             }
@@ -339,7 +344,7 @@ impl Node {
         Ok(())
     }
 
-    fn install(
+    pub(crate) fn install(
         &mut self,
         stored: &DiskState,
         members: Rc<Members>,
@@ -348,7 +353,7 @@ impl Node {
         if stored.position.0 > self.chain.position.0 {
             ctx.observer
                 .trace
-                .line(ctx.now, self.id, || format!("snapshot at {:?}", stored.position));
+                .line(ctx.now, self.id, || format!("transfer installed at {:?}", stored.position));
             self.chain = Chain::open(self.genesis.clone(), stored.clone(), self.mutant_of_chain())?;
             self.report_position(ctx);
             ctx.schedule(0..=2, NodeEvent::Progress);
@@ -381,13 +386,6 @@ impl Node {
                     }
                     self.check_barrier(ctx);
                     ctx.schedule(0..=3, NodeEvent::RoleChanged);
-                }
-                Output::NeedSnapshot { to } => {
-                    let stored = Rc::new(self.chain.stored.clone());
-                    let members = self.raft.members_at(stored.position.0);
-                    let message = Message::Snapshot { stored, members };
-                    let packet = Packet::Raft { term: self.raft.term(), message };
-                    ctx.out.push(Effect::Send { to, packet });
                 }
             }
         }
@@ -481,7 +479,7 @@ impl Node {
         self.chain.store(count);
         let stored = self.chain.stored.position.0;
         if stored > self.raft.base_index() + self.log_kept + LOG_SLACK {
-            self.raft.compact(stored - self.log_kept);
+            self.cut_log(stored - self.log_kept, ctx);
         }
         ctx.schedule(50..=400, NodeEvent::Store);
     }

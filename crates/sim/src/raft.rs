@@ -1,13 +1,12 @@
 //! A small Raft, enough to be wrong in the ways that a real one is: terms and elections, commit on a
 //! quorum, entries of a deposed leader that are lost or survive, a tail that is not synced yet,
-//! followers that are caught up by a snapshot, and members that change. Like openraft, it elects the only voter at once.
+//! followers that are caught up by a transfer, and members that change. Like openraft, it elects the only voter at once.
 //!
 //! It stands in for openraft and is no part of what is tested; its own safety is watched by the invariants
 //! `one_leader_per_term` and `pools_equal`.
 
 use crate::{
     Mutant,
-    chain::DiskState,
     members::{LeaderView, Members},
     rng::Rng,
 };
@@ -54,9 +53,9 @@ pub(crate) enum Message {
         matches: bool,
         index: u64,
     },
-    Snapshot {
-        stored: Rc<DiskState>,
-        members: Rc<Members>,
+    /// The log begins behind `index`: pull the state.
+    Offer {
+        index: u64,
     },
     /// Leadership is handed over.
     TakeOver,
@@ -74,10 +73,6 @@ pub(crate) enum Output {
     Sync,
     /// Role, term or known leader changed.
     Role,
-    /// This follower needs entries that the log does not have any more.
-    NeedSnapshot {
-        to: NodeId,
-    },
 }
 
 /// Machines of the largest cluster.
@@ -403,8 +398,7 @@ impl Raft {
         let end = self.last_index();
         let prev_index = *self.next.entry(peer).or_insert(end) - 1;
         let Some(prev_term) = self.term_at(prev_index) else {
-            self.out.push(Output::NeedSnapshot { to: peer });
-            return;
+            return self.send(peer, Message::Offer { index: self.base.0 });
         };
         let skip = (prev_index - self.base.0) as usize;
         let entries = self.entries.iter().skip(skip).take(APPEND_ENTRY_COUNT_MAX).cloned();
@@ -509,7 +503,7 @@ impl Raft {
                 }
             }
             Message::Introduction => {}
-            Message::Snapshot { .. } => {
+            Message::Offer { .. } => {
                 if current {
                     self.follow(term, Some(from));
                     self.reset_election(now, rng);
@@ -557,6 +551,8 @@ impl Raft {
 
     fn on_append_reply(&mut self, from: NodeId, matches: bool, index: u64) {
         let end = self.last_index() + 1;
+        // Pulled state may be ahead of a deposed leader.
+        let index = index.min(end - 1);
         let next = self.next.get(&from).copied().unwrap_or(end);
         let mut matched = self.matched.get(&from).copied().unwrap_or_default();
         if !matches && index < matched && self.mutant.is_some() {

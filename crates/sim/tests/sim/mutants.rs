@@ -23,6 +23,7 @@ fn every_planted_bug_is_found() {
         (Mutant::TailLostAfterAck, LOST_ENTRY),
         (Mutant::OldIdWithoutLog, &lost_log),
         (Mutant::OldIdLeadsInReplay, &lost_log),
+        (Mutant::HoldsIgnored, &["log_is_held"]),
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {

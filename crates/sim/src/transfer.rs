@@ -1,0 +1,126 @@
+//! A member that the log does not reach pulls the state of any other one. That takes a while, and all members hold their logs for it.
+
+use crate::{
+    Mutant,
+    chain::DiskState,
+    invariants::Fact,
+    members::Members,
+    node::{Context, Effect, Node, Packet},
+    raft::MACHINE_COUNT_MAX,
+};
+use blockraft_primitives::NodeId;
+use std::{collections::BTreeMap, rc::Rc};
+
+/// How long a hold lasts.
+const HOLD_MS: u64 = 800;
+/// How long a donor may take to respond.
+const PULL_TIMEOUT_MS: u64 = 100;
+
+/// A message of a transfer, beside the leader's offer.
+#[derive(Clone, Debug)]
+pub(crate) enum TransferMessage {
+    Pull,
+    State {
+        stored: Rc<DiskState>,
+        members: Rc<Members>,
+    },
+    /// Keep the log behind this index.
+    Hold(u64),
+}
+
+/// A node's part in transfers.
+#[derive(Debug, Default)]
+pub(crate) struct Transfer {
+    /// On disk.
+    download: Option<Download>,
+    pull_at: u64,
+    /// Index and expiry by member. In memory.
+    holds: BTreeMap<NodeId, (u64, u64)>,
+}
+
+#[derive(Debug)]
+struct Download {
+    stored: Rc<DiskState>,
+    members: Rc<Members>,
+    /// The time at which it is whole and checked.
+    ready_at: u64,
+}
+
+impl Transfer {
+    /// Drops what a crash loses.
+    pub(crate) fn crash(&mut self) {
+        self.holds.clear();
+    }
+}
+
+impl Node {
+    /// The leader's log begins behind `index`.
+    pub(crate) fn on_offer(&mut self, index: u64, ctx: &mut Context<'_>) -> Result<(), String> {
+        if self.chain.position.0 >= index {
+            self.transfer.download = None;
+            self.raft.mark_applied(index);
+            return Ok(());
+        }
+        let (now, term) = (ctx.now, self.raft.term());
+        self.transfer.download.take_if(|download| download.stored.position.0 < index);
+        let is_ready = |it: &mut Download| it.ready_at <= now && it.stored.position.1 <= term;
+        if let Some(Download { stored, members, .. }) = self.transfer.download.take_if(is_ready) {
+            return self.install(&stored, members, ctx);
+        }
+        if self.transfer.download.is_none() && self.transfer.pull_at <= now {
+            self.transfer.pull_at = now + PULL_TIMEOUT_MS;
+            let to = ctx.rng.below(MACHINE_COUNT_MAX);
+            ctx.out.push(Effect::Send { to, packet: Packet::Transfer(TransferMessage::Pull) });
+        }
+        self.renew_hold(ctx);
+        Ok(())
+    }
+
+    pub(crate) fn on_transfer(
+        &mut self,
+        from: NodeId,
+        message: TransferMessage,
+        ctx: &mut Context<'_>,
+    ) {
+        match message {
+            TransferMessage::Pull => {
+                let stored = Rc::new(self.chain.stored.clone());
+                let members = self.raft.members_at(stored.position.0);
+                let packet = Packet::Transfer(TransferMessage::State { stored, members });
+                ctx.out.push(Effect::Send { to: from, packet });
+            }
+            TransferMessage::State { stored, members } if self.transfer.download.is_none() => {
+                let longest = [0, 100, 1500][ctx.rng.index(3)];
+                let ready_at = ctx.now + ctx.rng.within(0..=longest);
+                self.transfer.download = Some(Download { stored, members, ready_at });
+                self.renew_hold(ctx);
+            }
+            TransferMessage::Hold(index) if index >= self.raft.base_index() => {
+                let (process, until) = ((self.id, self.incarnation), ctx.now + HOLD_MS);
+                ctx.observer.observe(&Fact::Held { process, member: from, index, until });
+                self.transfer.holds.insert(from, (index, until));
+            }
+            TransferMessage::State { .. } | TransferMessage::Hold(_) => {}
+        }
+    }
+
+    /// Cuts the log up to `wanted`, but not beyond a hold.
+    pub(crate) fn cut_log(&mut self, wanted: u64, ctx: &mut Context<'_>) {
+        let obeys = self.mutant != Some(Mutant::HoldsIgnored);
+        let holds = self.transfer.holds.values().filter(|(_, until)| obeys && *until > ctx.now);
+        let index = holds.map(|(index, _)| *index).fold(wanted, u64::min);
+        ctx.observer.observe(&Fact::Cut {
+            process: (self.id, self.incarnation),
+            index,
+            now: ctx.now,
+        });
+        self.raft.compact(index);
+    }
+
+    fn renew_hold(&self, ctx: &mut Context<'_>) {
+        let Some(download) = &self.transfer.download else { return };
+        let packet = Packet::Transfer(TransferMessage::Hold(download.stored.position.0));
+        ctx.out
+            .extend((0..MACHINE_COUNT_MAX).map(|to| Effect::Send { to, packet: packet.clone() }));
+    }
+}
