@@ -1,7 +1,7 @@
 //! Why a node does not start, or stops.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{EntryError, NodeId, StateError};
+use blockraft_primitives::{AdmissionId, EntryError, NodeId, StateError};
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -39,7 +39,20 @@ pub enum NodeError {
     },
     /// The machine belongs to another cluster than the one that this node has founded.
     #[error("the node has founded a chain apart from its cluster")]
-    FoundedApart,
+    FoundedApart {
+        /// The next admission id of that chain for as long as no client has used it.
+        unused_at: AdmissionId,
+    },
+    /// A majority has gone on with other blocks, as it does after a member's disk was set back to an older image.
+    #[error(
+        "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
+    )]
+    OtherChain {
+        /// The leader's number.
+        leader: u64,
+        /// The first height at which the chains may differ.
+        from: u64,
+    },
     /// The id leaves no room to tell the logs of one machine apart.
     #[error("node id {0} is too great for a new log: choose one below 4294967296")]
     NodeIdTooGreat(u64),
@@ -53,7 +66,7 @@ pub enum NodeError {
     #[error(transparent)]
     Rpc(#[from] blockraft_rpc::RpcServerError),
     /// A committed entry does not decode.
-    #[error("committed log entry cannot be applied: {0}")]
+    #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
     Entry(#[from] EntryError),
     /// A committed block names what the pool does not hold.
     #[error("committed block cannot be applied: {0}")]
@@ -166,6 +179,10 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// The way back into the cluster for a node that does not give its chain up by itself.
+    pub const REJOIN_HINT: &str =
+        "stop it and remove its data directory, and it joins when it starts again";
+
     /// Whether this node's state is not the chain's: [`crate::maintenance::heal`] may help.
     pub const fn is_wrong_state(&self) -> bool {
         matches!(

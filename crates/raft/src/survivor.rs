@@ -40,13 +40,13 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
 }
 
 /// The members as of what is applied.
-pub fn members_at(applied: &AppliedPosition) -> Result<BTreeSet<NodeId>, StorageError> {
+pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>, StorageError> {
     if applied.membership.is_empty() {
-        return Ok(BTreeSet::new());
+        return Ok(BTreeMap::new());
     }
     let read = decode::<StoredMembership>(&applied.membership);
     let membership = read.map_err(|error| corrupt("the membership", &error))?;
-    Ok(membership.membership().nodes().map(|(id, _)| *id).collect())
+    Ok(membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect())
 }
 
 /// All members that a log speaks of, and whether it goes back to the founding of the cluster.

@@ -16,7 +16,11 @@ use blockraft_node::{
 use blockraft_primitives::node_number;
 use blockraft_storage::StoreOptions;
 use std::{num::NonZeroU64, path::Path, process::ExitCode};
+use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
+
+/// A node whose chain differs again so soon after it has joined anew ends instead.
+const REJOIN_PAUSE_MIN: std::time::Duration = std::time::Duration::from_secs(60);
 
 pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let args = match &args.config {
@@ -56,16 +60,31 @@ fn warn_of_open_port(config: &NodeConfig) {
 }
 
 /// Runs a node until a signal asks it to stop or it fails. One whose state is not the chain's is healed and
-/// started again, once; so is one that has founded a chain apart from its cluster, without that chain.
-pub(crate) async fn serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
+/// started again, once; one whose chain is not its cluster's joins again without that chain.
+pub(crate) async fn serve(
+    mut config: NodeConfig,
+    exit_with_parent: bool,
+) -> anyhow::Result<ExitCode> {
+    let mut outvoted_at: Option<Instant> = None;
     let error = loop {
-        match start_and_serve(config.clone(), exit_with_parent).await {
+        let error = match start_and_serve(config.clone(), exit_with_parent).await {
             Ok(code) => return Ok(code),
-            Err(error) if matches!(error.downcast_ref(), Some(NodeError::FoundedApart)) => {
-                maintenance::reset_to_genesis(&config.datadir).await?;
+            Err(error) => error,
+        };
+        let unused_at = match error.downcast_ref() {
+            Some(NodeError::FoundedApart { unused_at }) => Some(*unused_at),
+            Some(NodeError::OtherChain { .. }) => {
+                let before = outvoted_at.replace(Instant::now());
+                if before.is_some_and(|at| at.elapsed() < REJOIN_PAUSE_MIN) {
+                    return Err(error.context("joining anew has not helped: compare the members' releases and genesis files"));
+                }
+                None
             }
-            Err(error) => break error,
-        }
+            _ => break error,
+        };
+        maintenance::reset_to_genesis(&config.datadir, unused_at).await?;
+        config.raft.bootstrap = false;
+        tracing::warn!("this node joins its cluster anew");
     };
     if !error.downcast_ref::<NodeError>().is_some_and(NodeError::is_wrong_state) {
         return Err(error);

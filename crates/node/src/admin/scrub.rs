@@ -8,7 +8,7 @@
 use crate::{
     chain::{Chain, past_trie},
     clock::Stopwatch,
-    cluster::fitness::Fitness,
+    cluster::faults::{Fault, Faults},
     error::NodeError,
 };
 use alloy_primitives::B256;
@@ -17,10 +17,7 @@ use blockraft_raft::{RaftNode, RaftStatus, Spawner};
 use blockraft_storage::Store;
 use blockraft_trie::SubtrieRoot;
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::{oneshot, watch},
-    time::sleep,
-};
+use tokio::{sync::oneshot, time::sleep};
 
 /// The speed of the scrub.
 #[derive(Clone, Copy, Debug)]
@@ -52,10 +49,8 @@ pub(crate) struct Scrub {
     pub(crate) raft: RaftNode,
     pub(crate) spawner: Spawner,
     pub(crate) pace: Pace,
-    /// The damage found, for health checks.
-    pub(crate) fault: watch::Sender<Option<String>>,
-    /// Keeps a member with damage from leading.
-    pub(crate) fitness: Arc<Fitness>,
+    /// Receives the damage found.
+    pub(crate) faults: Faults,
     /// Ends the node.
     pub(crate) failed: oneshot::Sender<NodeError>,
 }
@@ -166,8 +161,7 @@ impl Scrub {
             "THE STATE ON DISK IS DAMAGED: this node will not lead; stop it and run `blockraft db repair`"
         );
         let fault = format!("the state on disk is damaged: {damage}");
-        self.fitness.forbid_leading(fault.clone());
-        self.fault.send_replace(Some(fault));
+        self.faults.set(Fault::Damage, Some(fault));
         let mut status = self.raft.status();
         let is_irreplaceable = |now: &RaftStatus| {
             now.is_leader() && !now.members.iter().any(|m| m.voter && m.id != now.id)

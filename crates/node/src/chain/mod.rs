@@ -130,7 +130,15 @@ impl Chain {
         let stopwatch = Stopwatch::start();
         let entry = match self.own_entries.take(bytes) {
             Some(entry) => entry,
-            None => LogEntry::decode(bytes)?,
+            None => match LogEntry::decode(bytes) {
+                Ok(entry) => entry,
+                Err(error) if block_check::may_be_newer(&error) => return Err(error.into()),
+                Err(error) => {
+                    tracing::error!(index, "log entry refused: {error}");
+                    self.apply_blank(applied);
+                    return Ok(Outcome::Block { accepted: false });
+                }
+            },
         };
         let outcome = match entry {
             LogEntry::Admit(batch) => self.apply_admit(applied, index, &batch),
@@ -218,7 +226,7 @@ impl Chain {
         }
         let settings = self.store.settings();
         if !settings.hold_for(entry.pool_index) {
-            tracing::info!(
+            tracing::debug!(
                 number = entry.header.number,
                 "block left out: it was made before the settings changed, and is made again"
             );
@@ -236,6 +244,12 @@ impl Chain {
         }
         if let Some(fork) = settings.missing_fork(entry.header.number, entry.header.timestamp) {
             return Err(NodeError::MissingFork { fork: fork.to_owned() });
+        }
+        if let Err(reason) = self.check_block(&settings, &head, &entry) {
+            let builder = origin_of(&entry.header).map(|(_, builder)| builder);
+            tracing::error!(number = entry.header.number, builder, "block refused: {reason}");
+            self.apply_blank(applied);
+            return Ok(Outcome::Block { accepted: false });
         }
         let committed = self.timelines.now();
         let hash = entry.header.hash_slow();
@@ -443,6 +457,7 @@ fn read_account(view: &StateView, sender: Address, failed: &mut Option<StateErro
     })
 }
 
+mod block_check;
 mod build;
 mod contracts;
 mod development;

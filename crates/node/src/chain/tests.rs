@@ -20,6 +20,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 mod development;
 mod long_blocks;
+mod refused;
 mod shared_roots;
 mod witness;
 

@@ -2,7 +2,10 @@
 //! otherwise it waits until a cluster takes it in ([`crate::cluster::reconcile`]).
 
 use crate::{
-    cluster::introduction::{Introducer, Introduction},
+    cluster::{
+        faults::{Fault, Faults},
+        introduction::{Introducer, Introduction},
+    },
     error::NodeError,
 };
 use alloy_primitives::B256;
@@ -42,7 +45,7 @@ pub(crate) fn check_members(
     let is_known = |ids: &BTreeSet<NodeId>| {
         configured.keys().all(|number| ids.iter().any(|id| node_number(*id) == *number))
     };
-    if log.bounds()?.last.is_none() || is_known(&members_at(&applied)?) {
+    if log.bounds()?.last.is_none() || is_known(&members_at(&applied)?.into_keys().collect()) {
         return Ok(());
     }
     let (ever, is_whole) = members_ever(&log)?;
@@ -75,6 +78,7 @@ pub(crate) struct FoundingTask {
     pub(crate) raft: RaftNode,
     pub(crate) transport: Transport,
     pub(crate) introducer: Arc<Introducer>,
+    pub(crate) faults: Faults,
     /// It may found a cluster.
     pub(crate) is_founder: bool,
     /// No earlier cluster can know it, so it need not listen for one.
@@ -114,8 +118,12 @@ impl FoundingTask {
                     Err(error) => error.to_string(),
                 },
                 Plan::Join(address) => match self.introducer.ask(&address).await {
-                    Ok(_) => {
-                        "the cluster has a log: this node waits until it is taken in".to_owned()
+                    Ok(leader) => {
+                        let advice = not_added(&own, &leader);
+                        self.faults.set(Fault::NotMember, advice.clone());
+                        advice.unwrap_or_else(|| {
+                            "the cluster has a log: this node waits until it is taken in".to_owned()
+                        })
                     }
                     Err(error) => format!("the cluster's leader does not answer: {error}"),
                 },
@@ -146,6 +154,22 @@ impl FoundingTask {
     fn has_listened(&self, own: &Introduction, began: Instant) -> bool {
         self.is_standalone || own.founders.len() > 1 || began.elapsed() >= LISTENING
     }
+}
+
+/// The command that adds this node, if the leader's membership has no place for it.
+fn not_added(own: &Introduction, leader: &Introduction) -> Option<String> {
+    let number = node_number(own.id);
+    let is_missing = !leader.members.keys().any(|id| node_number(*id) == number);
+    let place = own.address.as_ref().map_or_else(
+        || "RAFT-ADDRESS/RPC-ADDRESS".to_owned(),
+        |at| format!("{}/{}", at.raft_addr, at.rpc_addr),
+    );
+    is_missing.then(|| {
+        format!(
+            "node {number} is not a member of the cluster that node {} runs: there, run `blockraft member add {number}={place}`",
+            node_number(leader.id)
+        )
+    })
 }
 
 /// The answers of the other first members, by number.

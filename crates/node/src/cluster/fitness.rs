@@ -1,21 +1,22 @@
-//! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and its state is the chain's.
+//! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and it has no fault against leading.
 //!
-//! Members tell each other every second, and once more before a new leader makes its first block: a block's time never
-//! goes back. A leader that is not fit hands over to a member that is. Where there is none, nothing is written until there
-//! is one again.
-//!
-//! The same message names the newest version of log entries that a member reads. No member writes a newer one than all read.
+//! Members probe each other every second, and once more before a new leader builds its first block, because a block's time never
+//! goes back. The responses also feed [`Programs`] and [`ChainComparison`]. A leader that is not fit hands over to a member that
+//! is. While there is none, nothing is written.
 
+use super::{
+    capabilities::Capabilities,
+    comparison::{ChainComparison, ChainPoint},
+    faults::{Fault, Faults},
+    probe::{Condition, Details, Probe, ProbeResponse},
+    programs::{Probed, Programs},
+};
 use crate::{
     chain::{Chain, persister::Persistence},
     clock::{BlockClock, WallClock},
-    peers::{Kind, Malformed, PeerError, PeerRequest, Peers, wire},
+    peers::{Peers, wire},
 };
-use blockraft_primitives::{
-    ENTRY_VERSION, FIRST_VERSION, NodeId,
-    limits::{LEADER_DISK_BYTES_MIN, PEER_ANSWER_WAIT_MS},
-    node_number,
-};
+use blockraft_primitives::{ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
 use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
 use blockraft_raft::RaftStatus;
 use bytes::Bytes;
@@ -24,53 +25,17 @@ use futures::{
     stream::{FuturesUnordered, StreamExt},
 };
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::MissedTickBehavior};
 
-/// Time between two looks.
+/// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a member says when it is asked, postcard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Condition {
-    /// Its wall clock.
-    unix_ms: u64,
-    is_fit: bool,
-    /// The newest version of log entries that it reads.
-    entry_version: u8,
-}
-
-/// Asks a member for its [`Condition`].
-struct Probe;
-
-impl PeerRequest for Probe {
-    const KIND: Kind = Kind::Fitness;
-    type Response = Condition;
-
-    fn timeout(&self) -> Duration {
-        Duration::from_millis(PEER_ANSWER_WAIT_MS)
-    }
-
-    fn encode(&self) -> Bytes {
-        Bytes::new()
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<Condition, Malformed> {
-        wire::from_postcard(&bytes)
-    }
-}
-
-/// What a member's answer says of its clock.
+/// A member's clock, as its response reports it.
 enum PeerClock {
     /// Milliseconds that it is ahead of this member's.
     Ahead(i64),
-    /// The member is of the first release, which does not know the question.
+    /// The member runs the first release, which does not report its clock.
     Untold,
 }
 
@@ -81,10 +46,10 @@ enum Impediment {
     Clock { ahead_ms: i64 },
     /// Its disk has only `free` bytes left.
     Disk { free: u64 },
-    /// What is applied cannot be persisted.
+    /// Applied entries cannot be persisted.
     Full,
-    /// What an operator has to mend first.
-    Lasting(String),
+    /// A fault that another task reports.
+    Fault(String),
 }
 
 impl fmt::Display for Impediment {
@@ -97,12 +62,12 @@ impl fmt::Display for Impediment {
             }
             Self::Disk { free } => write!(f, "its disk has {} MiB left: make room", free >> 20),
             Self::Full => f.write_str("its disk is full: make room"),
-            Self::Lasting(reason) => f.write_str(reason),
+            Self::Fault(reason) => f.write_str(reason),
         }
     }
 }
 
-/// What this member knows of its own fitness and the others'.
+/// The fitness of this member and of the other voters.
 #[derive(Debug)]
 pub(crate) struct Fitness {
     chain: Arc<Chain>,
@@ -110,39 +75,41 @@ pub(crate) struct Fitness {
     raft: watch::Receiver<RaftStatus>,
     peers: Peers,
     clock: BlockClock,
-    /// Why this member does not lead any more.
-    ruled_out: Mutex<Option<String>>,
+    faults: Faults,
+    programs: Arc<Programs>,
+    comparison: Arc<ChainComparison>,
     /// Sent again every second for as long as there is one.
     impediment: watch::Sender<Option<Impediment>>,
     /// Other voters that are fit.
     fit: Mutex<BTreeSet<NodeId>>,
-    /// The newest version of log entries that each other member reads, as it last said: silence changes nothing.
-    entry_versions: Mutex<BTreeMap<NodeId, u8>>,
 }
 
 impl Fitness {
-    pub(crate) fn new(chain: Arc<Chain>, persistence: Arc<Persistence>, peers: Peers) -> Self {
+    pub(crate) fn new(
+        chain: Arc<Chain>,
+        persistence: Arc<Persistence>,
+        peers: Peers,
+        faults: Faults,
+        programs: Arc<Programs>,
+        comparison: Arc<ChainComparison>,
+    ) -> Self {
         Self {
             chain,
             persistence,
             raft: peers.raft.status(),
             peers,
             clock: BlockClock::start(),
-            ruled_out: Mutex::default(),
+            faults,
+            programs,
+            comparison,
             impediment: watch::Sender::new(None),
             fit: Mutex::default(),
-            entry_versions: Mutex::default(),
         }
     }
 
     /// The clock that blocks are made by.
     pub(crate) fn clock(&self) -> BlockClock {
         self.clock.clone()
-    }
-
-    /// This member does not lead any more.
-    pub(crate) fn forbid_leading(&self, reason: String) {
-        *self.ruled_out.lock() = Some(reason);
     }
 
     /// Changes when fitness does, and every second while this member is not fit.
@@ -161,40 +128,44 @@ impl Fitness {
 
     /// Whether a member may be of an earlier release, which would stop at an entry of the newest version.
     pub(crate) fn has_older_members(&self) -> bool {
-        // Settings are written only once all members read them.
-        let has_settings = self.chain.store.settings().record().genesis.is_some();
-        let (versions, status) = (self.entry_versions.lock(), self.raft.borrow());
-        let mut others = status.members.iter().filter(|member| member.id != status.id);
-        others.any(|member| match versions.get(&member.id) {
-            Some(version) => *version < ENTRY_VERSION,
-            // Only the first release gave a member its machine's number as its id.
-            None => !has_settings && node_number(member.id) == member.id,
-        })
+        self.programs.has_older_members()
     }
 
-    /// Asks all other members every second.
+    /// Probes all other members every second, and follows this member's faults.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut seconds = tokio::time::interval(INTERVAL);
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            seconds.tick().await;
-            let clock = self.compare_clocks(false).await;
-            self.update(clock);
-            self.ask_learners().await;
-        }
+        let mut faults = self.faults.subscribe();
+        let rounds = async {
+            loop {
+                seconds.tick().await;
+                let (clock, ()) = tokio::join!(self.compare_clocks(false), self.probe_learners());
+                self.comparison.end_round();
+                self.update(clock);
+            }
+        };
+        let changes = async {
+            while faults.changed().await.is_ok() {
+                self.update(ClockVerdict::Unknown);
+            }
+        };
+        tokio::join!(rounds, changes);
     }
 
-    /// Learns the versions of the members that do not vote, and forgets those of members that were removed.
-    async fn ask_learners(&self) {
+    /// Probes the members that do not vote, and forgets the programs of members that were removed.
+    async fn probe_learners(&self) {
         let status = self.raft.borrow().clone();
-        self.entry_versions.lock().retain(|id, _| status.members.iter().any(|m| m.id == *id));
+        self.programs.retain(|id| status.members.iter().any(|member| member.id == id));
         let learners = status.members.iter().filter(|m| !m.voter && m.id != status.id);
-        join_all(learners.map(|learner| self.ask(learner.id, self.clock.read()))).await;
+        join_all(learners.map(|learner| self.probe(learner.id, self.clock.read()))).await;
     }
 
-    /// Whether this member is fit now: for a new leader, which waits for no more answers than it needs. `None` when too few
-    /// voters have told their clocks.
+    /// Whether this member is fit now, for a new leader, which waits for no more responses than it needs. `None` while too few
+    /// voters have reported their clocks, or the search for a second cluster goes on.
     pub(crate) async fn check_now(&self) -> Option<bool> {
+        if self.faults.has(Fault::Searching) {
+            return None;
+        }
         let clock = self.compare_clocks(true).await;
         (clock != ClockVerdict::Unknown).then(|| self.update(clock))
     }
@@ -208,8 +179,8 @@ impl Fitness {
                 known.filter(|known| matches!(known, Impediment::Clock { .. }))
             }
         };
-        let ruled_out = || self.ruled_out.lock().clone().map(Impediment::Lasting);
-        let found = wrong_clock.or_else(ruled_out).or_else(|| self.find_lack_of_room());
+        let fault = || self.faults.against_leading().map(Impediment::Fault);
+        let found = wrong_clock.or_else(fault).or_else(|| self.find_lack_of_room());
         let is_fit = found.is_none();
         metrics::gauge!("blockraft_leader_fit").set(f64::from(u8::from(is_fit)));
         self.impediment.send_if_modified(|known| {
@@ -227,12 +198,23 @@ impl Fitness {
         is_fit
     }
 
-    /// Responds to another member.
-    pub(crate) fn respond(&self) -> Bytes {
+    /// Responds to another member's probe. It never refuses one, because a refusal identifies the first release.
+    pub(crate) fn respond(&self, request: &[u8]) -> Bytes {
+        // The second release sends no bytes.
+        let probe: Probe = wire::from_json(request).unwrap_or_default();
+        let store = &self.chain.store;
+        let point = ChainPoint::of(store);
+        let details = Details {
+            capabilities: Capabilities::own().clone(),
+            point,
+            last_log_index: self.raft.borrow().last_log_index.unwrap_or(0).max(point.index),
+            is_confirmed: self.comparison.is_confirmed(),
+            block_hash: probe.block.and_then(|number| Some(store.header(number).ok()??.hash())),
+        };
         let is_fit = self.impediment.borrow().is_none();
         let unix_ms = BlockClock::wall_clock_ms();
         let condition = Condition { unix_ms, is_fit, entry_version: ENTRY_VERSION };
-        wire::to_postcard(&condition)
+        ProbeResponse { condition, details: Some(details) }.encode()
     }
 
     /// Compares this member's clock with those of all voters that answer soon, or only until a majority confirms it. One that
@@ -245,7 +227,7 @@ impl Fitness {
             (status.id, voters.map(|member| member.id).collect::<Vec<_>>())
         };
         let others = voters.iter().filter(|id| **id != own_id);
-        let mut answers: FuturesUnordered<_> = others.map(|id| self.ask(*id, reading)).collect();
+        let mut answers: FuturesUnordered<_> = others.map(|id| self.probe(*id, reading)).collect();
         let (mut clocks, mut unable) = (Vec::new(), 0);
         while !(until_confirmed && is_clock_confirmed(&clocks, voters.len()))
             && let Some(answer) = answers.next().await
@@ -267,29 +249,43 @@ impl Fitness {
         verdict
     }
 
-    /// Asks a member, notes its fitness and version, and compares its clock with a reading of this member's. `None` if it is
+    /// Probes a member, records its fitness and chain, and compares its clock with a reading of this member's. `None` if it is
     /// silent.
-    async fn ask(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
+    async fn probe(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
         let sent_ms = self.clock.unix_ms(reading);
-        let response = self.peers.ask(peer, &Probe).await;
-        let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
-        let (is_fit, version, clock) = match response {
-            Ok(Condition { unix_ms, is_fit, entry_version }) => {
-                let ahead_ms = unix_ms.cast_signed() - middle_ms.cast_signed();
-                (is_fit, entry_version, PeerClock::Ahead(ahead_ms))
-            }
-            Err(PeerError::Refused(_)) => (true, FIRST_VERSION, PeerClock::Untold),
-            Err(_) => {
-                self.fit.lock().remove(&peer);
-                return None;
-            }
+        let probed = match self.programs.is_still_first_release(peer) {
+            true => Probed::FirstRelease,
+            false => self.programs.probe(peer).await,
         };
-        self.entry_versions.lock().insert(peer, version);
-        match is_fit {
+        let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
+        let found = match probed {
+            Probed::Response(ProbeResponse { condition, details }) => {
+                match details {
+                    Some(details) => self.comparison.observe_details(peer, &details),
+                    None => _ = self.compare_status(peer).await,
+                }
+                let ahead_ms = condition.unix_ms.cast_signed() - middle_ms.cast_signed();
+                Some((condition.is_fit, PeerClock::Ahead(ahead_ms)))
+            }
+            Probed::FirstRelease => {
+                self.compare_status(peer).await.then_some((true, PeerClock::Untold))
+            }
+            Probed::Silent => None,
+        };
+        if found.is_none() {
+            self.comparison.forget(peer);
+        }
+        match matches!(found, Some((true, _))) && !self.programs.is_excluded(peer) {
             true => self.fit.lock().insert(peer),
             false => self.fit.lock().remove(&peer),
         };
-        Some(clock)
+        found.map(|(_, clock)| clock)
+    }
+
+    /// Compares the chain of a member of an earlier release by its status. Returns whether it responded.
+    async fn compare_status(&self, peer: NodeId) -> bool {
+        let status = self.peers.status(peer).await;
+        status.map(|status| self.comparison.observe(peer, ChainPoint::from(&status))).is_some()
     }
 
     fn find_lack_of_room(&self) -> Option<Impediment> {
@@ -297,7 +293,7 @@ impl Fitness {
             return Some(Impediment::Full);
         }
         let was_fit = self.impediment.borrow().is_none();
-        // So that it does not change all the time.
+        // Hysteresis keeps the verdict from flapping.
         let needed = if was_fit { LEADER_DISK_BYTES_MIN } else { 2 * LEADER_DISK_BYTES_MIN };
         match self.chain.store.disk_space() {
             Ok(space) => (space.free < needed).then_some(Impediment::Disk { free: space.free }),
@@ -343,11 +339,5 @@ mod tests {
         ] {
             assert_eq!(impediment.to_string(), text);
         }
-    }
-
-    #[test]
-    fn bytes_on_the_wire_are_frozen() {
-        let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
-        wire::golden(Kind::Fitness, "response", &wire::to_postcard(&condition));
     }
 }

@@ -1,5 +1,5 @@
-//! What nodes tell of themselves before they are members of one cluster: first members that found one together, machines
-//! that have lost their log, and the leader that takes those in.
+//! Introductions between nodes that may not be members of one cluster: first members that found one together, machines that
+//! have lost their log, were restored or have moved, and the leader that takes those in.
 
 use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
@@ -28,6 +28,25 @@ pub(crate) struct Introduction {
     pub(crate) members: BTreeMap<NodeId, String>,
     /// The leader that it knows of.
     pub(crate) leader: Option<NodeId>,
+    /// Decides which of two sole members keeps its chain.
+    #[serde(default, skip_serializing_if = "Usage::is_default")]
+    pub(crate) usage: Usage,
+}
+
+/// How far a sole member has served clients. The default, which earlier releases imply, takes precedence over all others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Usage {
+    /// It acknowledges nothing at present.
+    pub(crate) is_held: bool,
+    /// No client has used its chain since it was founded or restored.
+    pub(crate) is_unused: bool,
+}
+
+impl Usage {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl PeerRequest for Introduction {
@@ -48,39 +67,63 @@ impl PeerRequest for Introduction {
 }
 
 impl Introduction {
+    /// Whether the node is the only member of its cluster.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.members.keys().eq([&self.id])
+    }
+
     /// Whether this node has founded a cluster alone although the other's cluster has its machine at this address.
     fn is_apart_from(&self, other: &Self) -> bool {
         let is_this_machine = |(id, address): (&NodeId, &String)| {
-            let own = self.address.as_ref().map(|member| &member.raft_addr);
-            *id != self.id && node_number(*id) == node_number(self.id) && own == Some(address)
+            let mut own = self
+                .address
+                .iter()
+                .map(|member| &member.raft_addr)
+                .chain(self.members.get(&self.id));
+            *id != self.id
+                && node_number(*id) == node_number(self.id)
+                && own.any(|own| own == address)
         };
-        self.members.len() == 1
+        self.is_alone()
             && !other.members.contains_key(&self.id)
             && other.members.iter().any(is_this_machine)
     }
 }
 
-/// Introduces this node to others, and remembers those without a log that have introduced themselves.
+/// Introduces this node to others, and remembers the addresses of those that have introduced themselves.
 #[derive(Debug)]
 pub(crate) struct Introducer {
     peers: Peers,
-    /// What `--members` says.
+    /// The members in `--members`.
     configured: BTreeMap<u64, Member>,
+    /// The addresses that this node listens at, if they name one host.
+    listening: Option<Member>,
+    /// The addresses that nodes without a log have announced.
     visitors: Mutex<BTreeMap<NodeId, Option<Member>>>,
-    /// The member that has told of this machine's cluster, where this node has founded another one.
-    apart_from: watch::Sender<Option<NodeId>>,
+    /// The addresses that members have announced, where the membership has others.
+    moved: Mutex<BTreeMap<NodeId, Member>>,
+    usage: Mutex<Usage>,
+    /// Receives a node whose cluster has this machine, while this node is the sole member of another one.
+    apart_from: watch::Sender<Option<Introduction>>,
 }
 
 impl Introducer {
     pub(crate) fn new(
         peers: Peers,
         configured: BTreeMap<u64, Member>,
-        apart_from: watch::Sender<Option<NodeId>>,
+        listening: Option<Member>,
+        apart_from: watch::Sender<Option<Introduction>>,
     ) -> Self {
-        Self { peers, configured, visitors: Mutex::default(), apart_from }
+        let (visitors, moved, usage) = Default::default();
+        Self { peers, configured, listening, visitors, moved, usage, apart_from }
     }
 
-    /// What `--members` says.
+    /// Sets the usage that this node reports.
+    pub(crate) fn set_usage(&self, usage: Usage) {
+        *self.usage.lock() = usage;
+    }
+
+    /// The members in `--members`.
     pub(crate) fn configured_members(&self) -> &BTreeMap<u64, Member> {
         &self.configured
     }
@@ -92,10 +135,15 @@ impl Introducer {
         let members = status.members.iter().map(|m| (m.id, m.member.raft_addr.clone()));
         Introduction {
             id: status.id,
-            address: self.configured.get(&node_number(status.id)).cloned(),
+            address: self
+                .configured
+                .get(&node_number(status.id))
+                .or(self.listening.as_ref())
+                .cloned(),
             founders: self.configured.keys().copied().collect(),
             members: members.collect(),
-            leader: status.leader,
+            leader: status.leader.filter(|_| !status.is_cut_off),
+            usage: *self.usage.lock(),
         }
     }
 
@@ -118,7 +166,12 @@ impl Introducer {
         let visitor: Introduction = wire::from_json(request)?;
         let own = self.own();
         if own.is_apart_from(&visitor) {
-            self.apart_from.send_replace(Some(visitor.id));
+            self.apart_from.send_replace(Some(visitor.clone()));
+        }
+        if let Some((known, announced)) = own.members.get(&visitor.id).zip(visitor.address.as_ref())
+            && *known != announced.raft_addr
+        {
+            self.moved.lock().insert(visitor.id, announced.clone());
         }
         let mut visitors = self.visitors.lock();
         if !visitor.members.is_empty() {
@@ -140,6 +193,11 @@ impl Introducer {
         let visitors = self.visitors.lock();
         let of_number = visitors.iter().filter(|(id, _)| node_number(**id) == number);
         of_number.filter_map(|(_, address)| address.clone()).collect()
+    }
+
+    /// Takes the address that a member has announced, if the membership has another one.
+    pub(crate) fn take_move(&self, id: NodeId) -> Option<Member> {
+        self.moved.lock().remove(&id)
     }
 
     /// Forgets a newcomer that belongs to the cluster now.
@@ -181,6 +239,7 @@ mod tests {
             founders: [1, 2].into(),
             members: [(1, "a:1".to_owned()), (2, "b:1".to_owned())].into(),
             leader: Some(1),
+            usage: Usage::default(),
         };
         wire::golden(Kind::Introduction, "request", &introduction.encode());
         assert_eq!(Introduction::decode_response(introduction.encode()), Ok(introduction));

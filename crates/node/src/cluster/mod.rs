@@ -1,9 +1,16 @@
 //! This member's place in its cluster: bootstrap, membership, fitness, status and settings.
 
 pub(crate) mod bootstrap;
+pub(crate) mod capabilities;
+pub(crate) mod comparison;
+pub(crate) mod cut_off;
+pub(crate) mod faults;
 pub(crate) mod fitness;
 pub(crate) mod introduction;
 pub mod membership;
+pub(crate) mod outvoted;
+pub(crate) mod probe;
+pub(crate) mod programs;
 pub(crate) mod reconcile;
 pub mod settings;
 pub(crate) mod split_brain;

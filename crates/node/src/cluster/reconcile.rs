@@ -1,4 +1,4 @@
-//! What a leader does for its cluster without an operator. It finishes changes of the membership that were cut off, takes in
+//! The changes of the membership that a leader makes without an operator. It finishes changes of the membership that were cut off, takes in
 //! machines that have lost their log, lets them vote in the place of what they were before, and notes where members have
 //! moved to.
 
@@ -25,7 +25,7 @@ pub(crate) struct MembershipTask {
     introducer: Arc<Introducer>,
     /// Members that are at the membership's address, whatever `--members` says.
     settled: BTreeSet<NodeId>,
-    /// What was last said of each node, by its number.
+    /// The last refusal that was logged for each node, by its number.
     told: BTreeMap<u64, String>,
 }
 
@@ -90,15 +90,14 @@ impl MembershipTask {
         self.visit_missing(status).await
     }
 
-    /// Looks for a member where `--members` expects it, unless it is where the membership says.
+    /// Looks for a member at the address that it has announced or that `--members` names, unless it is where the membership says.
     async fn follow_move(&mut self, member: &MemberStatus) -> Result<(), MembershipChangeError> {
         let configured = self.introducer.configured_members().get(&node_number(member.id));
-        let Some(expected) = configured.filter(|c| c.raft_addr != member.member.raft_addr) else {
+        let configured = configured.filter(|_| !self.settled.contains(&member.id)).cloned();
+        let expected = self.introducer.take_move(member.id).or(configured);
+        let Some(expected) = expected.filter(|at| at.raft_addr != member.member.raft_addr) else {
             return Ok(());
         };
-        if self.settled.contains(&member.id) {
-            return Ok(());
-        }
         let is_at = async |address: &str| {
             self.transport.identify(address).await.is_ok_and(|found| found == member.id)
         };

@@ -1,6 +1,10 @@
 //! Settings of a running cluster. An operator asks any member; the leader puts
 //! what was set into the log. The first one that reaches all members writes down what its genesis file says.
 
+use super::{
+    capabilities::Capabilities,
+    programs::{Probed, Programs},
+};
 use crate::{
     chain::{Chain, missing_contracts},
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
@@ -8,7 +12,7 @@ use crate::{
 use alloy_primitives::Address;
 use blockraft_primitives::{
     ClusterOptions, ClusterVersion, LogEntry, NodeId, SettingsChange, SettingsContent,
-    SettingsEntry, fork_keys, limits::LEADER_WAIT_MS, node_number, runs_fork,
+    SettingsEntry, fork_keys, limits::LEADER_WAIT_MS, node_number,
 };
 use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
 use bytes::Bytes;
@@ -94,49 +98,10 @@ pub(crate) enum Reply {
 /// A request between members about settings.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    /// Which forks can you run? Answered with their keys.
+    /// Asks for the keys of the forks that the member can run. Only the second release sends it.
     Forks,
-    /// Put this into the log, if you lead. Answered with a [`Reply`].
+    /// Asks the leader to put a change into the log. The response is a [`Reply`].
     Set(SettingsChange),
-    /// Asks whether the member's program has this version. One that has not cannot read the request.
-    HasVersion(ClusterVersion),
-}
-
-/// Asks a member for the keys of the forks that it can run.
-struct KnownForks;
-
-impl PeerRequest for KnownForks {
-    const KIND: Kind = Kind::Settings;
-    type Response = Vec<String>;
-
-    fn timeout(&self) -> Duration {
-        RELEASE_TIMEOUT
-    }
-
-    fn encode(&self) -> Bytes {
-        wire::to_json(&Request::Forks)
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<Vec<String>, Malformed> {
-        wire::from_json(&bytes)
-    }
-}
-
-impl PeerRequest for ClusterVersion {
-    const KIND: Kind = Kind::Settings;
-    type Response = bool;
-
-    fn timeout(&self) -> Duration {
-        RELEASE_TIMEOUT
-    }
-
-    fn encode(&self) -> Bytes {
-        wire::to_json(&Request::HasVersion(*self))
-    }
-
-    fn decode_response(bytes: Bytes) -> Result<bool, Malformed> {
-        wire::from_json(&bytes)
-    }
 }
 
 impl PeerRequest for SettingsChange {
@@ -166,10 +131,8 @@ impl LeaderRequest for SettingsChange {
 
 /// How long a change may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member may take to say what it can do.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// First pause before a leader asks again whether all members are there.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Longest pause before a leader asks again whether all members are there.
 const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -178,6 +141,7 @@ const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
+    pub(crate) programs: Arc<Programs>,
     /// The chain is for development, whatever the genesis in this node's directory says.
     pub(crate) development: bool,
 }
@@ -195,7 +159,7 @@ impl SettingsService {
             Err(LeaderError::NoLeader) => Reply::NotLeader,
             Err(LeaderError::Peer(PeerError::Refused(_))) => {
                 let leader = self.peers.raft.status().borrow().leader;
-                Reply::Refused(old_release_reason(leader.map_or(0, node_number)))
+                Reply::Refused(old_release_reason(leader.map_or(0, node_number), "these settings"))
             }
             Err(error) => {
                 Reply::Refused(format!("{error}: look at the settings before you ask again"))
@@ -206,9 +170,8 @@ impl SettingsService {
     /// Responds to another member.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         Ok(match wire::from_json(request)? {
-            Request::Forks => wire::to_json(&own_forks()),
+            Request::Forks => wire::to_json(&fork_keys().collect::<Vec<_>>()),
             Request::Set(change) => wire::to_json(&self.set(&change).await),
-            Request::HasVersion(version) => wire::to_json(&(version <= ClusterVersion::LATEST)),
         })
     }
 
@@ -226,17 +189,22 @@ impl SettingsService {
             if status.wait_for(|status| status.is_leader()).await.is_err() {
                 return;
             }
-            if lacks_version() && self.all_have(ClusterVersion::LATEST).await {
-                // Refused or lost: the next turn tells.
-                let _ = self.propose(SettingsContent::Version(ClusterVersion::LATEST)).await;
-            }
-            let is_current = |member: &MemberRelease| member.release == Release::Current;
-            if lacks_genesis() && self.members().await.iter().all(is_current) {
+            let members = self.probe_members().await;
+            let mut contents = Vec::new();
+            contents.extend(
+                lacks_version().then_some(SettingsContent::Version(ClusterVersion::LATEST)),
+            );
+            if lacks_genesis() {
                 let agreed = store.settings().record().genesis.clone();
                 let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
                 options.development |= self.development;
-                // Refused or lost: the next turn tells.
-                let _ = self.propose(SettingsContent::Genesis(options)).await;
+                contents.push(SettingsContent::Genesis(options));
+            }
+            for content in contents {
+                if self.check_programs(&members, &content).is_ok() {
+                    // If it is refused or lost, the next turn proposes it again.
+                    let _ = self.propose(content).await;
+                }
             }
             sleep(pause).await;
             pause = (2 * pause).min(MEMBERS_PAUSE_MAX);
@@ -252,21 +220,13 @@ impl SettingsService {
         if let Err(reason) = store.settings().check(change, &store.head()) {
             return Reply::Refused(reason.to_string());
         }
-        let members = self.members().await;
-        if let Some(old) = members.iter().find(|member| member.release == Release::Older) {
-            return Reply::Refused(old_release_reason(old.id));
+        let (members, content) =
+            (self.probe_members().await, SettingsContent::Change(change.clone()));
+        if let Err(reason) = self.check_programs(&members, &content) {
+            return Reply::Refused(reason);
         }
-        // The first settings are written once all members have said that they read them.
-        if store.settings().record().genesis.is_none()
-            && let Some(silent) = members.iter().find(|member| member.release == Release::Unknown)
-        {
-            return Reply::Refused(format!(
-                "node {} does not answer, and may run a release without settings: start or remove it first",
-                silent.id
-            ));
-        }
-        match timeout(COMMIT_TIMEOUT, self.propose(SettingsContent::Change(change.clone()))).await {
-            Ok(Ok(true)) => Reply::Done(Box::new(self.settings(members))),
+        match timeout(COMMIT_TIMEOUT, self.propose(content)).await {
+            Ok(Ok(true)) => Reply::Done(Box::new(self.settings(&members))),
             Ok(Ok(false)) => Reply::Refused(
                 "the chain has moved on meanwhile: look at the settings, and ask again".to_owned(),
             ),
@@ -278,12 +238,33 @@ impl SettingsService {
         }
     }
 
-    /// Returns whether every member, learners included, says that its program has this version.
-    async fn all_have(&self, version: ClusterVersion) -> bool {
-        let status = self.peers.raft.status().borrow().clone();
-        let others = status.members.iter().filter(|member| member.id != status.id);
-        let answers = others.map(|member| self.peers.ask(member.id, &version));
-        futures::future::join_all(answers).await.iter().all(|answer| matches!(answer, Ok(true)))
+    /// Refuses an entry that a member's program may not be able to run. A silent member counts as having what the log requires
+    /// already, since it would be excluded otherwise, and with it all that came with the first settings.
+    fn check_programs(
+        &self,
+        members: &[ProbedMember],
+        content: &SettingsContent,
+    ) -> Result<(), String> {
+        let needed = Capabilities::needed_for(content);
+        let required = Capabilities::needed_by(self.chain.store.settings().record());
+        for (id, reported) in members {
+            let number = node_number(*id);
+            match reported {
+                Some(reported) => {
+                    if let Some(missing) = reported.lacks(&needed) {
+                        return Err(old_release_reason(number, &missing));
+                    }
+                }
+                None => {
+                    if let Some(missing) = required.implied().lacks(&needed) {
+                        return Err(format!(
+                            "node {number} does not answer, and may run a release without {missing}: start or remove it first"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether the entry counts.
@@ -295,13 +276,14 @@ impl SettingsService {
     }
 
     async fn show(&self) -> ClusterSettings {
-        self.settings(self.members().await)
+        self.settings(&self.probe_members().await)
     }
 
-    fn settings(&self, members: Vec<MemberRelease>) -> ClusterSettings {
+    fn settings(&self, members: &[ProbedMember]) -> ClusterSettings {
         let (settings, next_block) =
             (self.chain.store.settings(), self.chain.store.head().number + 1);
         let options = settings.at(next_block);
+        let forks = settings.forks_after(&self.chain.store.head());
         let waits = |change: &&SettingsChange| change.from_block > Some(next_block);
         ClusterSettings {
             next_block,
@@ -314,7 +296,7 @@ impl SettingsService {
             forks: settings.forks(),
             set: settings.set_at(next_block),
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
-            members,
+            members: members.iter().map(|member| release(member, &forks)).collect(),
             missing_contracts: missing_contracts(&self.chain.store).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the contracts that blocks call could not be looked for");
                 Vec::new()
@@ -322,39 +304,36 @@ impl SettingsService {
         }
     }
 
-    /// The abilities of all members, including this one.
-    async fn members(&self) -> Vec<MemberRelease> {
+    /// Asks all members for the features of their programs.
+    async fn probe_members(&self) -> Vec<ProbedMember> {
         let status = self.peers.raft.status().borrow().clone();
-        let forks = self.chain.store.settings().forks_after(&self.chain.store.head());
-        let members =
-            status.members.iter().map(|member| self.release(member.id, status.id, &forks));
-        futures::future::join_all(members).await
-    }
-
-    /// Asks a member whether it can run the scheduled forks.
-    async fn release(&self, id: NodeId, own_id: NodeId, forks: &[String]) -> MemberRelease {
-        let (release, known) = match id == own_id {
-            true => (Release::Current, own_forks()),
-            false => match self.peers.ask(id, &KnownForks).await {
-                Ok(known) => (Release::Current, known),
-                Err(PeerError::Refused(_)) => (Release::Older, Vec::new()),
-                // It may know them all.
-                Err(_) => (Release::Unknown, forks.to_vec()),
-            },
+        let probe = async |id: NodeId| {
+            let is_silent =
+                id != status.id && matches!(self.programs.probe(id).await, Probed::Silent);
+            (id, self.programs.capabilities(id).filter(|_| !is_silent))
         };
-        let missing_forks = forks.iter().filter(|key| !known.contains(key)).cloned().collect();
-        MemberRelease { id: node_number(id), release, missing_forks }
+        futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await
     }
 }
 
-/// Why nothing is set while a member is of an earlier release: it would stop at the entry.
-fn old_release_reason(number: u64) -> String {
-    format!("node {number} runs a release without settings: install a newer one there first")
+/// A member, and the features of its program unless it is silent.
+type ProbedMember = (NodeId, Option<Capabilities>);
+
+/// Describes a member's program in view of the forks that are scheduled.
+fn release((id, reported): &ProbedMember, forks: &[String]) -> MemberRelease {
+    let release = match reported {
+        Some(reported) if reported.has_settings() => Release::Current,
+        Some(_) => Release::Older,
+        None => Release::Unknown,
+    };
+    let is_missing = |key: &&String| reported.as_ref().is_some_and(|reported| !reported.has(key));
+    let missing_forks = forks.iter().filter(is_missing).cloned().collect();
+    MemberRelease { id: node_number(*id), release, missing_forks }
 }
 
-/// Forks that this release can run, by their keys of a genesis file.
-fn own_forks() -> Vec<String> {
-    fork_keys().filter(|key| runs_fork(key)).map(str::to_owned).collect()
+/// The refusal of an entry at which a member of an earlier release would stop.
+fn old_release_reason(number: u64, missing: &str) -> String {
+    format!("node {number} runs a release without {missing}: install a newer one there first")
 }
 
 #[cfg(test)]
@@ -363,7 +342,7 @@ mod tests {
 
     #[test]
     fn bytes_on_the_wire_are_frozen() {
-        wire::golden(Kind::Settings, "forks_request", &KnownForks.encode());
+        wire::golden(Kind::Settings, "forks_request", &wire::to_json(&Request::Forks));
         let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
         let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
         wire::golden(Kind::Settings, "set_request", &change.encode());

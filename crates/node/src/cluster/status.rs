@@ -5,6 +5,10 @@
 //! answer counts for three seconds; one that comes after a longer silence says what the member has to reach before it counts
 //! as being in sync again.
 
+use super::{
+    comparison::{ChainComparison, ChainPoint},
+    faults::Faults,
+};
 use crate::{chain::Chain, peers::Peers};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, RaftStatus};
@@ -21,7 +25,7 @@ use tokio::{
 const ANSWER_VALID: Duration = Duration::from_secs(3);
 /// Time from one question to the next.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// The same while this member may lack blocks, or no member has answered.
+/// Time from one question to the next while this member is not ready.
 const ASK_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 /// Blocks that may be on their way to a member that has all it needed.
 const NEAR_BLOCK_COUNT: u64 = 8;
@@ -35,7 +39,7 @@ struct Position {
     block: u64,
 }
 
-/// What a leader says of itself.
+/// A leader's response: how far it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Answer {
     leader: NodeId,
@@ -43,7 +47,7 @@ struct Answer {
     position: Position,
 }
 
-/// What follows from the answers so far.
+/// Whether this member is in sync, from the responses so far.
 #[derive(Debug, Default)]
 struct SyncState {
     last: Option<Answer>,
@@ -106,13 +110,16 @@ impl SyncState {
     }
 }
 
-/// The task that asks, and publishes what follows.
+/// The leader's response, with its head if it is another member.
+type PendingAnswer = BoxFuture<'static, Option<(Answer, Option<ChainPoint>)>>;
+
+/// The task that asks the leader, and publishes the status.
 pub(crate) struct StatusTask {
     pub(crate) raft: RaftNode,
     pub(crate) peers: Peers,
     pub(crate) chain: Arc<Chain>,
-    /// What is wrong with this member itself.
-    pub(crate) faults: watch::Receiver<Option<String>>,
+    pub(crate) faults: Faults,
+    pub(crate) comparison: Arc<ChainComparison>,
     pub(crate) published: watch::Sender<ClusterStatus>,
 }
 
@@ -124,13 +131,16 @@ impl StatusTask {
     }
 
     /// Runs until Raft has stopped.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
         let mut raft = self.raft.status();
+        let mut faults = self.faults.subscribe();
+        // The index that was applied here when the leader changed. A leader below it lacks entries that this member has applied.
+        let mut floor = 0;
         let mut standing = SyncState::default();
         let (mut leader, mut is_asking) = (None, false);
         let mut leader_change = None;
         let mut followers = BTreeSet::new();
-        let mut answer: BoxFuture<'static, Option<Answer>> = pending().boxed();
+        let mut answer: PendingAnswer = pending().boxed();
         let mut ask_at = Instant::now();
         loop {
             let status = raft.borrow_and_update().clone();
@@ -143,18 +153,20 @@ impl StatusTask {
             }
             // A new leader is asked at once: the member is not ready before its answer.
             if leader != status.leader {
-                leader = status.leader;
+                (leader, floor) = (status.leader, self.position().index);
                 (is_asking, answer, ask_at) = (false, pending().boxed(), Instant::now());
             }
             self.publish(&standing, &status);
             tokio::select! {
                 changed = raft.changed() => if changed.is_err() { return },
-                // Without a sender nothing can be wrong any more.
-                Ok(()) = self.faults.changed() => {}
+                Ok(()) = faults.changed() => {}
                 answered = &mut answer => {
                     (is_asking, answer) = (false, pending().boxed());
-                    if let Some(answered) = answered {
-                        standing.add_answer(answered, self.position());
+                    if let Some((answered, point)) = answered.filter(|(answered, _)| answered.position.index >= floor) {
+                        // Read before the comparison, so that the member is not in sync with a head that was not compared.
+                        let own = self.position();
+                        point.into_iter().for_each(|point| self.comparison.observe(answered.leader, point));
+                        standing.add_answer(answered, own);
                     }
                     record_lag(&status, &standing, self.position(), &mut followers);
                 }
@@ -174,14 +186,14 @@ impl StatusTask {
         position(&self.chain)
     }
 
-    /// What the leader has, where it is one: this member where a majority confirms it, or another one that says so.
-    fn ask(&self, leader: NodeId, own_id: NodeId) -> BoxFuture<'static, Option<Answer>> {
+    /// Asks for the position of the leader: of this member if a majority confirms it, or of another one that reports that it leads.
+    fn ask(&self, leader: NodeId, own_id: NodeId) -> PendingAnswer {
         let asked_at = Instant::now();
         if leader == own_id {
             let (raft, chain) = (self.raft.clone(), self.chain.clone());
             return async move {
                 timeout(ANSWER_VALID, raft.barrier()).await.ok()?.ok()?;
-                Some(Answer { leader, asked_at, position: position(&chain) })
+                Some((Answer { leader, asked_at, position: position(&chain) }, None))
             }
             .boxed();
         }
@@ -189,18 +201,15 @@ impl StatusTask {
         async move {
             let status = peers.status(leader).await?;
             let position = Position { index: status.applied_index, block: status.head_number };
-            (status.leader == Some(node_number(leader))).then_some(Answer {
-                leader,
-                asked_at,
-                position,
-            })
+            let answer = (Answer { leader, asked_at, position }, Some(ChainPoint::from(&status)));
+            (status.leader == Some(node_number(leader))).then_some(answer)
         }
         .boxed()
     }
 
     fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
         let mut status = standing.status(raft, Instant::now(), self.position());
-        status.fault = self.faults.borrow().clone();
+        status.fault = self.faults.first().or_else(|| raft.stall.map(|stall| stall.to_string()));
         let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
         let block = self.chain.store.head().number;
         if before.is_empty() && !now.is_empty() {

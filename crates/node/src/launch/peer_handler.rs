@@ -76,7 +76,7 @@ impl PeerServices {
             }
             Kind::Introduction => async move { self.introducer.respond(&payload) }.boxed(),
             Kind::Settings => async move { self.settings.respond(&payload).await }.boxed(),
-            Kind::Fitness => async move { Ok(self.fitness.respond()) }.boxed(),
+            Kind::Fitness => async move { Ok(self.fitness.respond(&payload)) }.boxed(),
             Kind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
             Kind::Committed => {
                 async move { self.raft.barrier().await.map(encode_index).map_err(refused) }.boxed()

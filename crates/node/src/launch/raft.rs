@@ -3,16 +3,28 @@
 use crate::{
     NodeConfig,
     chain::{Chain, application::ChainApplication, persister::Persistence},
+    cluster::programs::{ProgramGate, Programs},
     error::NodeError,
     peers::Peers,
 };
-use blockraft_raft::{Handler, RaftConfig, RaftNode, Spawner, Transport, TransportConfig};
-use std::{net::SocketAddr, sync::Arc};
+use blockraft_primitives::{AdmissionId, NodeId};
+use blockraft_raft::{
+    Handler, Member, RaftConfig, RaftNode, Spawner, Transport, TransportConfig, members_at,
+};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
+
+/// The backup that a node begins with, at its first start after a restore.
+pub(super) struct Restored {
+    /// The members of the cluster that the backup was taken in.
+    pub(super) members: BTreeMap<NodeId, Member>,
+    pub(super) next_admission: AdmissionId,
+}
 
 /// Raft and the transport below it.
 pub(super) struct Consensus {
     pub(super) peers: Peers,
+    pub(super) restored: Option<Restored>,
     listener: TcpListener,
     address: SocketAddr,
 }
@@ -26,6 +38,12 @@ impl Consensus {
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
         let identity = *chain.store.identity();
+        // Raft replaces the backup's membership as soon as it runs.
+        let stored = chain.store.applied();
+        let members = members_at(&stored)?;
+        let is_restored = !members.is_empty() && !members.contains_key(&identity.node_id);
+        let restored =
+            is_restored.then_some(Restored { members, next_admission: stored.next_admission });
         let (applied, progress) =
             watch::channel(chain.store.applied().position.map_or(0, |position| position.index));
         let application = Arc::new(ChainApplication {
@@ -49,13 +67,18 @@ impl Consensus {
             spawner.clone(),
         )
         .await?;
-        Ok(Self { peers: Peers { transport, raft, progress }, listener, address })
+        Ok(Self { peers: Peers { transport, raft, progress }, restored, listener, address })
     }
 
     /// Responds to other members from now on; `data` serves all that is not Raft's own.
-    pub(super) fn serve(self, data: Arc<dyn Handler>) -> Result<(), NodeError> {
-        let Self { peers, listener, address } = self;
-        let served = peers.transport.serve(listener, peers.raft.handler(data));
+    pub(super) fn serve(
+        self,
+        programs: Arc<Programs>,
+        data: Arc<dyn Handler>,
+    ) -> Result<(), NodeError> {
+        let Self { peers, listener, address, .. } = self;
+        let gate = ProgramGate { programs, inner: peers.raft.handler(data) };
+        let served = peers.transport.serve(listener, Arc::new(gate));
         served.map(drop).map_err(|source| NodeError::Listen { address, source })
     }
 }

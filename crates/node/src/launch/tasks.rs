@@ -3,7 +3,7 @@
 use super::{
     chain_mode,
     peer_handler::{PeerHandler, PeerServices},
-    raft::Consensus,
+    raft::{Consensus, Restored},
 };
 use crate::{
     NodeConfig,
@@ -20,8 +20,17 @@ use crate::{
     },
     chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
     cluster::{
-        bootstrap::FoundingTask, fitness::Fitness, introduction::Introducer,
-        reconcile::MembershipTask, settings::SettingsService, split_brain::SplitWatcher,
+        bootstrap::FoundingTask,
+        comparison::ChainComparison,
+        cut_off::CutOffTask,
+        faults::Faults,
+        fitness::Fitness,
+        introduction::Introducer,
+        outvoted::OutvotedTask,
+        programs::Programs,
+        reconcile::MembershipTask,
+        settings::SettingsService,
+        split_brain::{SplitWatcher, is_own_chain},
         status::StatusTask,
     },
     development::DevelopmentService,
@@ -33,10 +42,11 @@ use crate::{
     },
 };
 use blockraft_execution::Watchdog;
-use blockraft_primitives::limits::SUBMISSION_QUEUE_LEN_MAX;
-use blockraft_raft::{RaftNode, Spawner};
+use blockraft_primitives::{AdmissionId, limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
+use blockraft_raft::{Member, RaftNode, Spawner};
 use blockraft_rpc::{ClusterStatus, MemberCalls, Submission};
 use std::{
+    collections::BTreeSet,
     future::Future,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -73,6 +83,7 @@ struct Launcher<'a> {
     peers: &'a Peers,
     spawner: &'a Spawner,
     mode: ChainMode,
+    faults: Faults,
 }
 
 impl Tasks {
@@ -86,17 +97,26 @@ impl Tasks {
     ) -> Result<Self, NodeError> {
         let (chain, peers) = (&builder.chain, consensus.peers.clone());
         let mode = chain_mode(config, &chain.store);
-        let launcher = Launcher { config, builder, chain, peers: &peers, spawner, mode };
+        let faults = Faults::default();
+        let programs = Arc::new(Programs::new(chain.store.clone(), peers.clone(), faults.clone()));
+        let comparison = Arc::new(ChainComparison::new(
+            chain.store.clone(),
+            mode,
+            peers.raft.status(),
+            faults.clone(),
+        ));
+        let launcher = Launcher { config, builder, chain, peers: &peers, spawner, mode, faults };
 
-        let (cluster, fault) = launcher.start_status();
-        let fitness = launcher.start_fitness(persistence);
-        let (introducer, founded_apart) = launcher.start_membership(&fitness, &fault);
-        let settings = launcher.start_settings();
+        let (introducer, split) = launcher.start_membership(consensus.restored.as_ref());
+        let founded_apart = launcher.start_watch_for_other_chains(split, &comparison);
+        let cluster = launcher.start_status(&comparison);
+        let fitness = launcher.start_fitness(persistence, &programs, comparison);
+        let settings = launcher.start_settings(&programs);
         let executor = launcher.start_executor();
         launcher.start_work_sharing();
         let producer = launcher.start_producer(&fitness);
         let submissions = launcher.start_gateway(&producer);
-        let scrub_failed = launcher.start_scrub(&fitness, fault);
+        let scrub_failed = launcher.start_scrub();
         launcher.start_operator_socket(&settings);
         let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
@@ -106,19 +126,22 @@ impl Tasks {
         };
 
         let calls = Arc::<OnceLock<MemberCalls>>::default();
-        consensus.serve(Arc::new(PeerHandler(Arc::new(PeerServices {
-            chain: chain.clone(),
-            cluster: cluster.clone(),
-            raft: peers.raft.clone(),
-            producer: producer.clone(),
-            executor,
-            settings,
-            development: development.clone(),
-            introducer,
-            fitness: fitness.clone(),
-            reporter: reporter.clone(),
-            calls: calls.clone(),
-        }))))?;
+        consensus.serve(
+            programs,
+            Arc::new(PeerHandler(Arc::new(PeerServices {
+                chain: chain.clone(),
+                cluster: cluster.clone(),
+                raft: peers.raft.clone(),
+                producer: producer.clone(),
+                executor,
+                settings,
+                development: development.clone(),
+                introducer,
+                fitness: fitness.clone(),
+                reporter: reporter.clone(),
+                calls: calls.clone(),
+            }))),
+        )?;
         Ok(Self {
             mode,
             raft: peers.raft.clone(),
@@ -137,62 +160,145 @@ impl Tasks {
 }
 
 impl Launcher<'_> {
-    /// Starts the task that decides on readiness. Returns its status, and the sender for faults of this member.
-    fn start_status(&self) -> (watch::Receiver<ClusterStatus>, watch::Sender<Option<String>>) {
-        let (published, cluster) = StatusTask::channel();
-        let (fault, faults) = watch::channel(None);
-        let (raft, peers) = (self.peers.raft.clone(), self.peers.clone());
-        let status = StatusTask { raft, peers, chain: self.chain.clone(), faults, published };
-        self.spawner.spawn_critical("status task", status.run());
-        (cluster, fault)
-    }
-
-    /// Starts the task that decides whether this member may lead.
-    fn start_fitness(&self, persistence: &Arc<Persistence>) -> Arc<Fitness> {
-        let fitness = Fitness::new(self.chain.clone(), persistence.clone(), self.peers.clone());
-        let fitness = Arc::new(fitness);
-        self.spawner.spawn_critical("comparison of clocks", fitness.clone().watch());
-        fitness
-    }
-
-    /// Starts the tasks that found a cluster, reconcile its membership and watch for a second one.
-    fn start_membership(
-        &self,
-        fitness: &Arc<Fitness>,
-        fault: &watch::Sender<Option<String>>,
-    ) -> (Arc<Introducer>, oneshot::Receiver<NodeError>) {
+    /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also returns the task that looks
+    /// for a second cluster, which holds clients back from now on.
+    fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {
         let (options, Peers { raft, transport, .. }) = (&self.config.raft, self.peers);
         let (apart_from, heard_of) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
-        let introducer = Arc::new(Introducer::new(self.peers.clone(), configured, apart_from));
+        let introducer =
+            Introducer::new(self.peers.clone(), configured, self.listening(), apart_from);
+        let introducer = Arc::new(introducer);
         let founding = FoundingTask {
             raft: raft.clone(),
             transport: transport.clone(),
             introducer: introducer.clone(),
+            faults: self.faults.clone(),
             is_founder: options.bootstrap,
             is_standalone: options.is_standalone || self.mode == ChainMode::ReadOnly,
         };
         spawn_guarded(self.spawner, "founding task", founding.run());
         let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
         spawn_guarded(self.spawner, "upkeep of the membership", reconcile.run());
-        let (failed, founded_apart) = oneshot::channel();
+        let cut_off = CutOffTask {
+            raft: raft.status(),
+            introducer: introducer.clone(),
+            faults: self.faults.clone(),
+        };
+        spawn_guarded(self.spawner, "search for the leader", cut_off.run());
+
+        // A backup can be restored again; an imported chain and a consensus client's may be the only copy.
+        let is_replaceable = is_own_chain(&self.chain.store);
+        let unused_at = match restored {
+            Some(restored) => Some(restored.next_admission),
+            None => is_replaceable.then(AdmissionId::default),
+        };
         let split = SplitWatcher {
             store: self.chain.store.clone(),
-            is_driven: self.mode == ChainMode::ConsensusClient,
+            introducer: introducer.clone(),
+            addresses: self.other_addresses(restored),
+            unused_at: unused_at.filter(|_| self.mode.builds_blocks()),
             heard_of,
-            fitness: fitness.clone(),
-            fault: fault.clone(),
-            failed,
+            faults: self.faults.clone(),
         };
-        spawn_guarded(self.spawner, "watch for a second cluster", split.run());
-        (introducer, founded_apart)
+        split.hold_clients();
+        (introducer, split)
+    }
+
+    /// The addresses that this node listens at, if they name one host.
+    fn listening(&self) -> Option<Member> {
+        let (raft, mut rpc) = (self.config.raft.listen, self.config.rpc.listen);
+        if rpc.ip().is_unspecified() {
+            rpc.set_ip(raft.ip());
+        }
+        let member = Member { raft_addr: raft.to_string(), rpc_addr: rpc.to_string() };
+        (!raft.ip().is_unspecified()).then_some(member)
+    }
+
+    /// The addresses of the other members in `--members`, and in a backup that was restored at one of its members' addresses. A
+    /// backup that is restored elsewhere is a copy beside its cluster.
+    fn other_addresses(&self, restored: Option<&Restored>) -> BTreeSet<String> {
+        let status = self.peers.raft.status().borrow().clone();
+        let own = status.members.iter().find(|member| member.id == status.id);
+        let is_own =
+            |member: &Member| own.is_some_and(|own| own.member.raft_addr == member.raft_addr);
+        let former = restored
+            .map(|restored| &restored.members)
+            .filter(|members| members.values().any(is_own));
+        let former = former
+            .into_iter()
+            .flat_map(|members| members.values())
+            .filter(|member| !is_own(member));
+        let configured =
+            self.config.raft.members.iter().filter(|(number, _)| *number != node_number(status.id));
+        let others = configured.map(|(_, member)| member).chain(former);
+        others.map(|member| member.raft_addr.clone()).collect()
+    }
+
+    /// Starts the task that ends the node when its chain is not its cluster's.
+    fn start_watch_for_other_chains(
+        &self,
+        split: SplitWatcher,
+        comparison: &Arc<ChainComparison>,
+    ) -> oneshot::Receiver<NodeError> {
+        let outvoted = OutvotedTask {
+            chain: self.chain.clone(),
+            peers: self.peers.clone(),
+            comparison: comparison.clone(),
+            faults: self.faults.clone(),
+        };
+        let (failed, failure) = oneshot::channel();
+        spawn_guarded(self.spawner, "watch for other chains", async move {
+            let error = tokio::select! {
+                error = split.run() => error,
+                error = outvoted.run() => error,
+            };
+            // Without a receiver the node is stopping already.
+            let _ = failed.send(error);
+        });
+        failure
+    }
+
+    /// Starts the task that decides on readiness.
+    fn start_status(&self, comparison: &Arc<ChainComparison>) -> watch::Receiver<ClusterStatus> {
+        let (published, cluster) = StatusTask::channel();
+        let status = StatusTask {
+            raft: self.peers.raft.clone(),
+            peers: self.peers.clone(),
+            chain: self.chain.clone(),
+            faults: self.faults.clone(),
+            comparison: comparison.clone(),
+            published,
+        };
+        self.spawner.spawn_critical("status task", status.run());
+        cluster
+    }
+
+    /// Starts the task that probes the other members and decides whether this one may lead.
+    fn start_fitness(
+        &self,
+        persistence: &Arc<Persistence>,
+        programs: &Arc<Programs>,
+        comparison: Arc<ChainComparison>,
+    ) -> Arc<Fitness> {
+        let fitness = Arc::new(Fitness::new(
+            self.chain.clone(),
+            persistence.clone(),
+            self.peers.clone(),
+            self.faults.clone(),
+            programs.clone(),
+            comparison,
+        ));
+        self.spawner.spawn_critical("probing of members", fitness.clone().watch());
+        fitness
     }
 
     /// Starts the task that writes the first settings to the log.
-    fn start_settings(&self) -> SettingsService {
+    fn start_settings(&self, programs: &Arc<Programs>) -> SettingsService {
         let settings = SettingsService {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
+            programs: programs.clone(),
             development: self.mode == ChainMode::Development,
         };
         self.chain.report_settings();
@@ -277,19 +383,14 @@ impl Launcher<'_> {
     }
 
     /// Starts the task that checks the state on disk.
-    fn start_scrub(
-        &self,
-        fitness: &Arc<Fitness>,
-        fault: watch::Sender<Option<String>>,
-    ) -> oneshot::Receiver<NodeError> {
+    fn start_scrub(&self) -> oneshot::Receiver<NodeError> {
         let (failed, scrub_failed) = oneshot::channel();
         let scrub = Scrub {
             chain: self.chain.clone(),
             raft: self.peers.raft.clone(),
             spawner: self.spawner.clone(),
             pace: Pace::default(),
-            fault,
-            fitness: fitness.clone(),
+            faults: self.faults.clone(),
             failed,
         };
         self.spawner.spawn_critical("scrub", scrub.run());

@@ -81,16 +81,27 @@ impl Pool {
         }
     }
 
+    /// Returns the error that [`Self::include`] would fail with, without changing anything.
+    pub fn check_block(&self, entry: &BlockEntry) -> Result<(), IncludeError> {
+        entry.transactions.iter().try_for_each(|id| self.resolve_one(entry, *id).map(drop))
+    }
+
     fn resolve(&self, entry: &BlockEntry) -> Result<Vec<Transaction>, IncludeError> {
+        let ids = entry.transactions.iter();
+        ids.map(|id| self.resolve_one(entry, *id).map(without_sidecar)).collect()
+    }
+
+    fn resolve_one(
+        &self,
+        entry: &BlockEntry,
+        id: AdmissionId,
+    ) -> Result<&Transaction, IncludeError> {
         let number = entry.header.number;
-        let resolve = |&id: &AdmissionId| {
-            let tx = self.by_id(id).ok_or(IncludeError::Unknown { number, id })?;
-            match nonce_after(&entry.diff, tx.signer()) {
-                Some(next) if next > tx.nonce() => Ok(without_sidecar(tx)),
-                _ => Err(IncludeError::NonceUnused { number, id }),
-            }
-        };
-        entry.transactions.iter().map(resolve).collect()
+        let tx = self.by_id(id).ok_or(IncludeError::Unknown { number, id })?;
+        match nonce_after(&entry.diff, tx.signer()) {
+            Some(next) if next > tx.nonce() => Ok(tx),
+            _ => Err(IncludeError::NonceUnused { number, id }),
+        }
     }
 
     /// Removes a transaction. An unknown id was already removed as stale.

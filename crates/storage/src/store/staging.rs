@@ -47,6 +47,13 @@ impl Staging {
     pub fn adopt(self) -> Result<(), StorageError> {
         self.dir.forget_genesis()?;
         datadir::remove_dir(&self.dir.snapshots())?;
+        // A later generation of the old chain would be opened instead of the new chain's first.
+        for entry in datadir::list(self.dir.root())? {
+            let name = entry.file_name().unwrap_or_default().to_string_lossy();
+            if matches!(&*name, "CURRENT" | "HOLD") || name.starts_with("generation-") {
+                datadir::remove_dir(&entry)?;
+            }
+        }
         datadir::remove_dir(&self.path.join(datadir::LOCK))?;
         self.dir.adopt_init()
     }

@@ -19,4 +19,5 @@ mod settings;
 mod slots;
 mod snapshot;
 mod timeline;
+mod two_chains;
 mod upgrade;

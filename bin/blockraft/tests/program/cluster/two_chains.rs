@@ -1,0 +1,172 @@
+//! Operators' mistakes that could make two chains of one, and members that lose touch with their cluster.
+
+use crate::cluster::{
+    distributed::leader,
+    harness::{
+        Devnet, Node, assert_same_chain, block_number, call, eventually, free_ports, receipt, run,
+        signal, transfer,
+    },
+};
+use alloy_primitives::{Address, B256};
+use serde_json::Value;
+use std::{fs, path::Path, process::Command, time::Duration};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn start(dir: &Path, block_time: &str) -> Devnet {
+    Devnet::start_with(&dir.join("net"), &["--block-time", block_time], &[("BLOCKRAFT_DRAIN", "0")])
+}
+
+async fn status(node: &Node) -> Option<Value> {
+    call(&node.client(), "blockraft_status", vec![]).await.ok()
+}
+
+async fn is_ready(node: &Node) -> bool {
+    let is_ready =
+        |s: Value| s["leader"].is_u64() && s["fault"].is_null() && s["syncing"].is_null();
+    status(node).await.is_some_and(is_ready)
+}
+
+async fn until_ready(node: &Node) {
+    eventually("it is ready", PATIENCE, async || is_ready(node).await.then_some(())).await;
+}
+
+async fn until_fault(node: &Node, text: &str) {
+    let has_it = async || status(node).await?["fault"].as_str()?.contains(text).then_some(());
+    eventually(text, PATIENCE, has_it).await;
+}
+
+/// Kills a node and waits until its port has closed.
+async fn kill(node: &mut Node) {
+    node.kill();
+    eventually("it has ended", PATIENCE, async || status(node).await.is_none().then_some(())).await;
+}
+
+async fn lead(net: &mut Devnet, id: u64) {
+    if leader(net).await != id {
+        run(&net.node(id).datadir, &["member", "move-leader", &id.to_string()]).unwrap();
+    }
+}
+
+/// Sends the first transfer of a key, and waits for its receipt.
+async fn pay(net: &mut Devnet, id: u64, key: usize) -> (B256, String) {
+    let (hash, raw) = transfer(&net.keys[key], 0, Address::repeat_byte(1));
+    let client = net.node(id).client();
+    call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.unwrap();
+    receipt(&client, hash).await;
+    (hash, raw)
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Replaces a node's data by a backup, under the cluster's name and at the node's own addresses.
+fn restore(node: &Node, backup: &Path) {
+    let old = node.datadir.with_extension("old");
+    fs::rename(&node.datadir, &old).unwrap();
+    let member = format!("{}={}/{}", node.id, node.raft, node.url.trim_start_matches("http://"));
+    let genesis = old.join("genesis.json");
+    let [backup, genesis] = [backup, &genesis].map(|path| path.to_str().unwrap());
+    let restore = ["snapshot", "restore", backup, "--genesis", genesis, "--member", &member];
+    run(&node.datadir, &restore).unwrap();
+    for file in ["node.toml", "node.log"] {
+        fs::copy(old.join(file), node.datadir.join(file)).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_anew() {
+    // Without a block time the chains differ only in that this member is ahead.
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0");
+    pay(&mut net, 1, 0).await;
+    lead(&mut net, 1).await;
+    let image = dir.path().join("image");
+    signal(net.node(2).pid, "STOP");
+    copy(&net.node(2).datadir, &image);
+    signal(net.node(2).pid, "CONT");
+    kill(net.node(3)).await;
+    let (lost, raw) = pay(&mut net, 1, 1).await;
+    // A backup makes the member write what it has applied.
+    let backup = dir.path().join("backup");
+    run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+    kill(net.node(1)).await;
+    kill(net.node(2)).await;
+    fs::remove_dir_all(&net.node(2).datadir).unwrap();
+    fs::rename(&image, &net.node(2).datadir).unwrap();
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(2)).await;
+
+    net.node(1).restart();
+    until_ready(net.node(1)).await;
+    let found =
+        call(&net.node(1).client(), "eth_getTransactionByHash", vec![lost.to_string().into()])
+            .await;
+    assert_eq!(found.unwrap(), Value::Null, "it was ready with the other chain");
+    let evidence = fs::read_dir(net.node(1).datadir.join("evidence")).unwrap();
+    let saved: Vec<_> =
+        evidence.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    assert_eq!(saved, [format!("{raw}\n")]);
+    pay(&mut net, 1, 1).await;
+    assert_same_chain(&net.nodes.iter().map(Node::client).collect::<Vec<_>>()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0");
+    pay(&mut net, 1, 0).await;
+    lead(&mut net, 1).await;
+    let backup = dir.path().join("backup");
+    run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+    pay(&mut net, 1, 1).await;
+
+    // On one member of the living cluster: its first transaction is the cluster's.
+    kill(net.node(3)).await;
+    restore(net.node(3), &backup);
+    net.node(3).restart();
+    let (hash, raw) = transfer(&net.keys[2], 0, Address::repeat_byte(1));
+    let client = net.node(3).client();
+    let send =
+        async || call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await.ok();
+    eventually("it takes a transaction", PATIENCE, send).await;
+    receipt(&net.node(1).client(), hash).await;
+
+    // On all members: one goes on, and the others say how they join it.
+    for node in &mut net.nodes {
+        kill(node).await;
+        let _ = fs::remove_dir_all(node.datadir.with_extension("old"));
+        restore(node, &backup);
+    }
+    net.node(2).restart();
+    until_ready(net.node(2)).await;
+    for id in [1, 3] {
+        net.node(id).restart();
+        until_fault(net.node(id), &format!("blockraft member add {id}=")).await;
+    }
+    let node = net.node(1);
+    let member = format!("1={}/{}", node.raft, node.url.trim_start_matches("http://"));
+    run(&net.node(2).datadir, &["member", "add", &member]).unwrap();
+    until_ready(net.node(1)).await;
+    assert_eq!(block_number(&net.node(1).client()).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_moves_is_taken_back_and_one_that_is_removed_is_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0");
+    lead(&mut net, 1).await;
+    let node = net.node(3);
+    kill(node).await;
+    let (config, moved) = (node.datadir.join("node.toml"), format!("127.0.0.1:{}", free_ports(1)));
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace(&node.raft, &moved)).unwrap();
+    node.restart();
+    let (hash, _) = pay(&mut net, 1, 0).await;
+    receipt(&net.node(3).client(), hash).await;
+    assert_eq!(status(net.node(1)).await.unwrap()["members"][2]["raftAddr"], moved);
+
+    run(&net.node(1).datadir, &["member", "remove", "3"]).unwrap();
+    until_fault(net.node(3), "node 3 was removed from its cluster").await;
+}

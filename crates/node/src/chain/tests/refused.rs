@@ -1,0 +1,68 @@
+//! Entries that cannot be applied are refused, and the chain goes on.
+
+use super::*;
+use blockraft_primitives::{
+    AdmissionId, BlockEntry, ClusterVersion, LogEntry, SettingsChange, SettingsContent,
+    SettingsEntry,
+};
+
+fn is_accepted(world: &mut World, entry: &[u8]) -> bool {
+    let applied = world.applied();
+    let outcome = world.chain.apply(applied, entry).unwrap();
+    matches!(outcome, Outcome::Block { accepted: true })
+}
+
+fn set(world: &mut World, content: SettingsContent) {
+    let after = world.chain.store.settings().record().index;
+    let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content }));
+    assert!(is_accepted(world, &entry.encode()));
+}
+
+#[test]
+fn a_block_that_breaks_the_settings_or_the_forks_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0), ("cancun", 0)], 1);
+    set(&mut world, SettingsContent::Version(ClusterVersion::V2));
+    let options = world.chain.store.genesis().agreed_options();
+    set(&mut world, SettingsContent::Genesis(options));
+    let (gas_limit, fee_recipient) = (Some(90_000_000), Some(Address::repeat_byte(3)));
+    let change = SettingsChange { gas_limit, fee_recipient, ..SettingsChange::default() };
+    set(&mut world, SettingsContent::Change(change));
+    world.admit_some();
+    let first = world.build();
+    world.apply_block(&first.entry);
+
+    let proposal = world.build();
+    let edits: [fn(&mut BlockEntry); 8] = [
+        |block| block.header.timestamp -= 2,
+        |block| block.header.gas_limit -= 1,
+        |block| block.header.base_fee_per_gas = Some(1),
+        |block| block.header.beneficiary = Address::ZERO,
+        |block| block.header.excess_blob_gas = Some(1 << 17),
+        |block| block.header.parent_beacon_block_root = None,
+        |block| block.header.requests_hash = Some(B256::ZERO),
+        |block| block.transactions.push(AdmissionId(1 << 20)),
+    ];
+    for (row, edit) in edits.into_iter().enumerate() {
+        let mut block = BlockEntry::clone(&proposal.content);
+        edit(&mut block);
+        let head = world.chain.store.head();
+        assert!(world.chain.check_block(&world.chain.store.settings(), &head, &block).is_err());
+        assert!(!is_accepted(&mut world, &block.encode_entry()), "row {row}");
+    }
+    assert!(!is_accepted(&mut world, &proposal.entry[..proposal.entry.len() / 2]));
+    world.apply_block(&proposal.entry);
+    assert_eq!(world.chain.store.head().number, 2);
+}
+
+#[test]
+fn an_entry_of_a_newer_release_is_never_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    let setting = b"\x04\x05{\"after\":0,\"content\":{\"change\":{\"later\":1}}}";
+    for entry in [&[99, 1][..], &[4, 99], setting] {
+        let applied = world.applied();
+        let error = world.chain.apply(applied, entry).unwrap_err().to_string();
+        assert!(error.contains("may need a newer release"), "{error}");
+    }
+}

@@ -1,0 +1,69 @@
+//! A member that no leader contacts. It introduces itself to the others, so that the leader learns its address if it has moved,
+//! and so that it learns if it was removed.
+
+use super::{
+    faults::{Fault, Faults},
+    introduction::{Introducer, Introduction},
+};
+use blockraft_primitives::node_number;
+use blockraft_raft::RaftStatus;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{sync::watch, time::sleep};
+
+/// Pause between two rounds of introductions.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The task of every member; it acts while the member is cut off.
+pub(crate) struct CutOffTask {
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    pub(crate) introducer: Arc<Introducer>,
+    pub(crate) faults: Faults,
+}
+
+impl CutOffTask {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        loop {
+            sleep(PAUSE).await;
+            let status = self.raft.borrow().clone();
+            if status.last_log_index.is_none() {
+                continue;
+            }
+            if !status.is_cut_off {
+                self.faults.set(Fault::NotMember, None);
+            } else if let Some(leader) = self.find_leader().await {
+                let removal = removal(&self.introducer.own(), &leader);
+                if self.faults.set(Fault::NotMember, removal.clone()) {
+                    tracing::error!("{}", removal.unwrap_or_default());
+                }
+            }
+        }
+    }
+
+    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name.
+    async fn find_leader(&self) -> Option<Introduction> {
+        let own = self.introducer.own();
+        let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
+        let others =
+            own.members.iter().filter(|(id, _)| **id != own.id).map(|(_, address)| address);
+        let addresses: BTreeSet<_> = others.chain(configured).collect();
+        let asked = addresses.into_iter().map(|address| self.introducer.ask(address));
+        let responses = futures::future::join_all(asked).await;
+        let mut others = responses.iter().flatten().filter(|other| other.id != own.id);
+        let address = others.find_map(|other| other.members.get(&other.leader?))?;
+        let leader = self.introducer.ask(address).await.ok()?;
+        (leader.leader == Some(leader.id) && leader.id != own.id).then_some(leader)
+    }
+}
+
+/// The text for an operator, if the leader's membership has no place for this machine.
+fn removal(own: &Introduction, leader: &Introduction) -> Option<String> {
+    let number = node_number(own.id);
+    (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {
+        format!(
+            "node {number} was removed from its cluster, which node {} leads: stop it. To bring it back, remove its data \
+             directory and run `blockraft member add`",
+            node_number(leader.id)
+        )
+    })
+}

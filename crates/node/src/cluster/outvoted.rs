@@ -1,0 +1,95 @@
+//! A member whose chain is not the majority's. It saves the transactions that only it may have, and the node then joins its
+//! cluster again with an empty data directory.
+
+use super::{
+    comparison::ChainComparison,
+    faults::{Fault, Faults},
+    probe::Probe,
+    split_brain::is_own_chain,
+};
+use crate::{chain::Chain, error::NodeError, peers::Peers};
+use alloy_eips::Encodable2718;
+use alloy_primitives::hex;
+use blockraft_primitives::{NodeId, Transaction, node_number};
+use blockraft_storage::StorageError;
+use std::sync::Arc;
+
+/// Bytes of evidence after which no further transaction is saved.
+const EVIDENCE_BYTES_MAX: usize = 64 << 20;
+/// Blocks behind the head that are searched for the last common one.
+const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
+
+/// The task that waits until this member is outvoted.
+pub(crate) struct OutvotedTask {
+    pub(crate) chain: Arc<Chain>,
+    pub(crate) peers: Peers,
+    pub(crate) comparison: Arc<ChainComparison>,
+    pub(crate) faults: Faults,
+}
+
+impl OutvotedTask {
+    /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
+    pub(crate) async fn run(self) -> NodeError {
+        let leader = self.comparison.outvoted().await;
+        let from = self.last_common_block(leader).await + 1;
+        let chain = self.chain.clone();
+        let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
+        let evidence = match saved {
+            Ok(Ok(place)) => place,
+            Ok(Err(error)) => format!("not saved: {error}"),
+            Err(error) => format!("not saved: {error}"),
+        };
+        let error = NodeError::OtherChain { leader: node_number(leader), from };
+        tracing::error!(evidence, "{error}");
+        if is_own_chain(&self.chain.store) {
+            return error;
+        }
+        self.faults.set(Fault::SecondCluster, Some(format!("{error}: {}", NodeError::REJOIN_HINT)));
+        std::future::pending().await
+    }
+
+    /// Bisects for the last block that the leader has too. A block about which it says nothing counts as different.
+    async fn last_common_block(&self, leader: NodeId) -> u64 {
+        let store = &self.chain.store;
+        let mut high = store.head_number();
+        let mut low = high.saturating_sub(SEARCHED_BLOCK_COUNT_MAX);
+        while low < high {
+            let middle = high - (high - low) / 2;
+            let response = self.peers.ask(leader, &Probe { block: Some(middle) }).await;
+            let theirs = response.ok().and_then(|response| response.details?.block_hash);
+            let own = store.header(middle).ok().flatten().map(|header| header.hash());
+            match theirs.is_some() && theirs == own {
+                true => low = middle,
+                false => high = middle - 1,
+            }
+        }
+        low
+    }
+}
+
+/// Writes the raw transactions of the blocks from `from` on and of the pool to the evidence folder, one a line. Returns their
+/// count and the file, as text for the log.
+fn save_transactions(chain: &Chain, from: u64) -> Result<String, StorageError> {
+    let (mut text, mut count) = (String::new(), 0);
+    let mut add = |tx: &Transaction| {
+        if text.len() < EVIDENCE_BYTES_MAX {
+            text += &hex::encode_prefixed(tx.encoded_2718());
+            text.push('\n');
+            count += 1;
+        }
+    };
+    let head = chain.store.head();
+    for number in from..=head.number {
+        if let Some(block) = chain.store.block(number)? {
+            block.transactions.iter().for_each(&mut add);
+        }
+    }
+    chain.pool.read().transactions().for_each(&mut add);
+    let name = format!("other-chain-{from}-{:.8}.txt", hex::encode(head.hash()));
+    Ok(match chain.store.keep_evidence(&name, &text)? {
+        Some(path) => {
+            format!("{count} transactions that the cluster may lack are in {}", path.display())
+        }
+        None => "not saved: the evidence folder is full".to_owned(),
+    })
+}

@@ -1,0 +1,108 @@
+//! The request that members send each other every second.
+//!
+//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. The second release sends and reads only the
+//! condition, and the first refuses the request.
+
+use super::{capabilities::Capabilities, comparison::ChainPoint};
+use crate::peers::{Kind, Malformed, PeerRequest, wire};
+use alloy_primitives::B256;
+use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Asks a member for its clock, fitness, program and chain.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Probe {
+    /// Also asks for the hash of the block at this height.
+    pub(crate) block: Option<u64>,
+}
+
+/// The part of the response that the second release knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Condition {
+    /// The member's wall clock.
+    pub(crate) unix_ms: u64,
+    /// Whether it may lead.
+    pub(crate) is_fit: bool,
+    /// The newest version of log entries that it reads.
+    pub(crate) entry_version: u8,
+}
+
+/// The rest of the response. Later releases may add fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Details {
+    /// The features of the member's program.
+    pub(crate) capabilities: Capabilities,
+    /// Its head.
+    pub(crate) point: ChainPoint,
+    /// The last index of its log.
+    pub(crate) last_log_index: u64,
+    /// Whether a majority of the voters has recently had its chain.
+    pub(crate) is_confirmed: bool,
+    /// The hash that [`Probe::block`] asked for, if the member has that block.
+    pub(crate) block_hash: Option<B256>,
+}
+
+/// The response to a [`Probe`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ProbeResponse {
+    pub(crate) condition: Condition,
+    pub(crate) details: Option<Details>,
+}
+
+impl ProbeResponse {
+    /// The response's bytes.
+    pub(crate) fn encode(&self) -> Bytes {
+        let details = self.details.as_ref().map(wire::to_json).unwrap_or_default();
+        [wire::to_postcard(&self.condition), details].concat().into()
+    }
+}
+
+impl PeerRequest for Probe {
+    const KIND: Kind = Kind::Fitness;
+    type Response = ProbeResponse;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(PEER_ANSWER_WAIT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<ProbeResponse, Malformed> {
+        let (condition, rest) = postcard::take_from_bytes(&bytes).map_err(Malformed::new)?;
+        let details = (!rest.is_empty()).then(|| wire::from_json(rest)).transpose()?;
+        Ok(ProbeResponse { condition, details })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Fitness, "request", &Probe { block: Some(7) }.encode());
+        let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
+        let second_release = ProbeResponse { condition, details: None };
+        wire::golden(Kind::Fitness, "response", &second_release.encode());
+        let details = Some(Details {
+            capabilities: serde_json::from_str(r#"["settings"]"#).unwrap(),
+            point: ChainPoint { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
+            last_log_index: 10,
+            is_confirmed: true,
+            block_hash: None,
+        });
+        let current = ProbeResponse { condition, details };
+        wire::golden(Kind::Fitness, "response_with_details", &current.encode());
+        // This is how the second release reads it.
+        assert_eq!(wire::from_postcard(&current.encode()), Ok(condition));
+        for response in [second_release, current] {
+            assert_eq!(Probe::decode_response(response.encode()), Ok(response));
+        }
+    }
+}
