@@ -8,6 +8,7 @@ use crate::{
     },
     peers::Peers,
 };
+use alloy_primitives::B64;
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
 use blockraft_rpc::ClusterStatus;
 use blockraft_storage::{SnapshotFile, Store};
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     fs::{self, Permissions},
     io,
-    os::unix::fs::PermissionsExt,
+    os::unix::{fs::{PermissionsExt, symlink}, net::SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -27,6 +28,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+/// The socket's name in the data directory.
+const SOCKET: &str = "operator.sock";
 /// How long a request may take after the connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause when no connection can be taken: out of file descriptors, say.
@@ -56,7 +59,7 @@ pub struct SavedSnapshot {
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     /// No node listens there.
-    #[error("no node of this user runs on {datadir}: {source}")]
+    #[error("no node of this user runs on {datadir} ({source}): name a running member's directory with --datadir, as its owner or root")]
     NoNode {
         /// The data directory.
         datadir: PathBuf,
@@ -66,8 +69,11 @@ pub enum AskError {
     /// The connection broke, or the answer is none.
     #[error("the node did not answer, look at the cluster before you ask again: {0}")]
     NoAnswer(#[from] io::Error),
+    /// The node closed the connection, as it does on a request that it cannot read.
+    #[error("the node closed the connection: it is stopping, or its release lacks this command. Use the program that it runs, or upgrade it")]
+    Closed,
     /// Nothing could be done: there is no leader.
-    #[error("no leader is known")]
+    #[error("no leader is known: start a majority of the members. If that is lost for good, see `blockraft recover --help`")]
     NoLeader,
     /// The node or the cluster refuses.
     #[error("{0}")]
@@ -111,15 +117,39 @@ pub async fn save_snapshot(datadir: &Path) -> Result<SavedSnapshot, AskError> {
 
 async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
     let no_node = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
-    let mut stream = UnixStream::connect(path(datadir)).await.map_err(no_node)?;
+    let mut stream = UnixStream::connect(&SocketPath::new(datadir).map_err(no_node)?.path).await.map_err(no_node)?;
     stream.write_all(&line(request)).await?;
     let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer).await?;
+    if BufReader::new(stream).read_line(&mut answer).await? == 0 {
+        return Err(AskError::Closed);
+    }
     Ok(serde_json::from_str(&answer).map_err(io::Error::from)?)
 }
 
-fn path(datadir: &Path) -> PathBuf {
-    datadir.join("operator.sock")
+/// A path to a directory's socket that fits into a socket address. A longer one leads through a temporary link.
+struct SocketPath {
+    path: PathBuf,
+    link: Option<PathBuf>,
+}
+
+impl SocketPath {
+    fn new(datadir: &Path) -> io::Result<Self> {
+        let path = datadir.join(SOCKET);
+        if SocketAddr::from_pathname(&path).is_ok() {
+            return Ok(Self { path, link: None });
+        }
+        // Not the folder of `TMPDIR`, which may be as long.
+        let link = PathBuf::from(format!("/tmp/blockraft-{:x}", B64::random()));
+        symlink(std::path::absolute(datadir)?, &link)?;
+        Ok(Self { path: link.join(SOCKET), link: Some(link) })
+    }
+}
+
+impl Drop for SocketPath {
+    fn drop(&mut self) {
+        // A link that stays does no harm.
+        let _ = self.link.as_ref().map(fs::remove_file);
+    }
 }
 
 fn line(message: &impl Serialize) -> Vec<u8> {
@@ -130,11 +160,10 @@ fn line(message: &impl Serialize) -> Vec<u8> {
 
 /// Answers operators for as long as it is polled. `datadir` is this process's own.
 pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
-    let path = path(&datadir);
-    let listener = match listen(&path) {
+    let listener = match SocketPath::new(&datadir).and_then(|socket| listen(&socket.path)) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "`blockraft member` cannot reach this node");
+            tracing::warn!(datadir = %datadir.display(), %error, "`blockraft member` cannot reach this node");
             return;
         }
     };
