@@ -8,8 +8,7 @@ use crate::{
         output::{self, OutputFormat, alarm, bold, dim, printable, styled},
     },
 };
-use blockraft_api::{ClusterStatus, NodeStatus};
-use jsonrpsee::{core::client::ClientT, rpc_params};
+use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus};
 use serde::{Deserialize, Serialize};
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
 use tokio::time::timeout;
@@ -93,7 +92,7 @@ pub(crate) async fn fetch(url: &str) -> anyhow::Result<NodeStatus> {
 }
 
 async fn request(node: &Endpoint) -> anyhow::Result<NodeStatus> {
-    Ok(node.client(ANSWER_TIMEOUT)?.request("blockraft_status", rpc_params![]).await?)
+    Ok(node.client(ANSWER_TIMEOUT)?.status().await?)
 }
 
 fn table(status: &NodeStatus) -> String {

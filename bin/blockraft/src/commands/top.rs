@@ -11,9 +11,8 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_api::{BlockReport, ClusterReport};
+use blockraft_api::{BlockReport, BlockraftApiClient, ClusterReport, Quantity};
 use blockraft_primitives::limits::TIMELINE_BLOCK_COUNT_MAX;
-use jsonrpsee::{core::client::ClientT, rpc_params};
 use ratatui::{
     Terminal,
     backend::TestBackend,
@@ -88,8 +87,7 @@ impl WatchState {
         timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
         let client = node.client(ANSWER_TIMEOUT)?;
         let known = self.report.blocks.last().map_or(0, |block| block.sequence);
-        let mut report: ClusterReport =
-            client.request("blockraft_clusterReport", rpc_params![known]).await?;
+        let mut report = client.cluster_report(Some(Quantity(known))).await?;
         for block in &report.blocks {
             // A consensus client may take blocks back.
             self.blocks.truncate(self.blocks.partition_point(|old| old.number < block.number));

@@ -17,7 +17,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     fs::{self, Permissions},
     io,
-    os::unix::{fs::{PermissionsExt, symlink}, net::SocketAddr},
+    os::unix::{
+        fs::{PermissionsExt, symlink},
+        net::SocketAddr,
+    },
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -59,7 +62,9 @@ pub struct SavedSnapshot {
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     /// No node listens there.
-    #[error("no node of this user runs on {datadir} ({source}): name a running member's directory with --datadir, as its owner or root")]
+    #[error(
+        "no node of this user runs on {datadir} ({source}): name a running member's directory with --datadir, as its owner or root"
+    )]
     NoNode {
         /// The data directory.
         datadir: PathBuf,
@@ -70,10 +75,14 @@ pub enum AskError {
     #[error("the node did not answer, look at the cluster before you ask again: {0}")]
     NoAnswer(#[from] io::Error),
     /// The node closed the connection, as it does on a request that it cannot read.
-    #[error("the node closed the connection: it is stopping, or its release lacks this command. Use the program that it runs, or upgrade it")]
+    #[error(
+        "the node closed the connection: it is stopping, or its release lacks this command. Use the program that it runs, or upgrade it"
+    )]
     Closed,
     /// Nothing could be done: there is no leader.
-    #[error("no leader is known: start a majority of the members. If that is lost for good, see `blockraft recover --help`")]
+    #[error(
+        "no leader is known: start a majority of the members. If that is lost for good, see `blockraft recover --help`"
+    )]
     NoLeader,
     /// The node or the cluster refuses.
     #[error("{0}")]
@@ -117,7 +126,9 @@ pub async fn save_snapshot(datadir: &Path) -> Result<SavedSnapshot, AskError> {
 
 async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
     let no_node = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
-    let mut stream = UnixStream::connect(&SocketPath::new(datadir).map_err(no_node)?.path).await.map_err(no_node)?;
+    let mut stream = UnixStream::connect(&SocketPath::new(datadir).map_err(no_node)?.path)
+        .await
+        .map_err(no_node)?;
     stream.write_all(&line(request)).await?;
     let mut answer = String::new();
     if BufReader::new(stream).read_line(&mut answer).await? == 0 {

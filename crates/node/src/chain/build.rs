@@ -34,7 +34,7 @@ use blockraft_primitives::{
     StateReader, Transaction,
     limits::{
         BLOCK_ENTRY_BYTES_MAX, BLOCK_LOG_BYTES_MAX, BLOCK_TX_COUNT_MAX, ENGINE_BUILD_RUN_MS_MAX,
-        TX_RUN_SECONDS_MAX,
+        RPC_BLOCK_RESPONSE_BYTES_MAX, TX_RUN_SECONDS_MAX,
     },
     without_sidecar,
 };
@@ -72,6 +72,8 @@ pub(crate) struct BlockBuilder {
     pub(super) codes: CodeCache,
     /// A block whose entry would be longer is built again with fewer transactions.
     pub(super) entry_bytes_max: usize,
+    /// A block whose receipts would be longer in JSON is built again with fewer transactions, so that clients can read them.
+    pub(super) receipts_bytes_max: usize,
     /// Ends transactions that run for too long while a block is built; the node ticks it every second.
     pub(crate) watchdog: Watchdog,
     /// Set once the node can reach other members.
@@ -191,6 +193,7 @@ impl BlockBuilder {
             workers,
             codes: CodeCache::default(),
             entry_bytes_max: BLOCK_ENTRY_BYTES_MAX,
+            receipts_bytes_max: RPC_BLOCK_RESPONSE_BYTES_MAX,
             watchdog: Watchdog::new(TX_RUN_SECONDS_MAX),
             distributor: OnceLock::new(),
             root_distributor: OnceLock::new(),
@@ -243,7 +246,7 @@ impl BlockBuilder {
         proposal.inspect_err(|error| self.chain.divergence.check(error, None))
     }
 
-    /// Builds again with fewer transactions while the entry is too long for the other members.
+    /// Builds again with fewer transactions while the entry is too long for the other members, or the receipts for clients.
     fn build_within_limits(&self, order: &BuildOrder) -> Result<Proposal, NodeError> {
         let mut cut = Cut::First(BLOCK_TX_COUNT_MAX);
         loop {
@@ -251,7 +254,11 @@ impl BlockBuilder {
             let logs = proposal.content.receipts.iter().flat_map(|receipt| &receipt.logs);
             let log_bytes = logs.map(|log| log.data.data.len() + 32 * log.data.topics().len());
             let (bytes, log_bytes) = (proposal.entry.len(), log_bytes.sum::<usize>());
-            if bytes <= self.entry_bytes_max && log_bytes <= BLOCK_LOG_BYTES_MAX {
+            // A transaction is never dropped for the sake of readers.
+            let receipts = &proposal.content.receipts;
+            let is_readable =
+                receipts.len() <= 1 || json_bytes_max(receipts) <= self.receipts_bytes_max;
+            if bytes <= self.entry_bytes_max && log_bytes <= BLOCK_LOG_BYTES_MAX && is_readable {
                 return Ok(proposal);
             }
             cut = match proposal.content.transactions[..] {
@@ -259,7 +266,11 @@ impl BlockBuilder {
                 [only] => Cut::Without(only),
                 [..] => Cut::First(proposal.content.transactions.len() / 2),
             };
-            tracing::warn!(bytes, ?cut, "the log entry of a block is too long: it is built again");
+            tracing::warn!(
+                bytes,
+                ?cut,
+                "the log entry of a block, or its receipts, are too long: it is built again"
+            );
             self.chain.trie.abandon(proposal.block.header.hash())?;
         }
     }
@@ -644,4 +655,15 @@ fn report_dropped(block: &BuiltBlock, candidates: &[Transaction]) {
         };
         metrics::counter!("blockraft_block_dropped_txs_total", "reason" => label).increment(1);
     }
+}
+
+/// Returns an upper bound of the response to `eth_getBlockReceipts`, bytes.
+fn json_bytes_max(receipts: &[Receipt]) -> usize {
+    const RECEIPT_BYTES: usize = 1_200;
+    const LOG_BYTES: usize = 400;
+    const TOPIC_BYTES: usize = 69;
+    let logs = receipts.iter().flat_map(|receipt| &receipt.logs);
+    let logs =
+        logs.map(|log| LOG_BYTES + TOPIC_BYTES * log.topics().len() + 2 * log.data.data.len());
+    RECEIPT_BYTES * receipts.len() + logs.sum::<usize>()
 }

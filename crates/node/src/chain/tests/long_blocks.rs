@@ -1,4 +1,4 @@
-//! Blocks whose entries would be too long for the other members.
+//! Blocks that would be too long for the other members, or for clients.
 
 use super::*;
 
@@ -26,5 +26,19 @@ fn a_block_is_cut_below_the_limit_of_an_entry() {
         assert_eq!((proposal.content.transactions.len(), proposal.content.dropped.len()), (0, 1));
         assert_eq!(proposal.block.dropped.len(), 1);
         world.apply_block(&proposal.entry);
+    }
+}
+
+#[test]
+fn a_block_is_cut_until_its_receipts_fit_into_a_response_but_keeps_one_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 5);
+    while world.chain.pool.read().status().0 < 20 {
+        world.admit_some();
+    }
+    for (limit, counts) in [(12_000, 2..=10), (0, 1..=1)] {
+        Arc::get_mut(&mut world.builder).unwrap().receipts_bytes_max = limit;
+        let count = world.build().content.transactions.len();
+        assert!(counts.contains(&count), "{count} within {limit} bytes");
     }
 }
