@@ -126,7 +126,7 @@ pub struct StorageOptions {
     pub history_blocks: Option<u64>,
     /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
-    /// Leaves a checkpoint of the state trie when the node stops, and starts from it.
+    /// `--trie-checkpoint` was given. It has no effect, and the node says so.
     pub trie_checkpoint: bool,
     /// The chain ends with the process, so nothing of it is flushed to disk.
     pub is_temporary: bool,

@@ -41,11 +41,12 @@ pub use datadir::machine::{ProcessUse, free_disk_bytes, memory_limit_bytes};
 pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;
-pub use state::shard::ScanCounts;
+pub use state::shard::{ScanCounts, StaleKeys, TrieWrite, TrieWriteKind};
 pub use store::compact::{Compaction, compact};
 pub use store::head_changes::HeadChangeGuard;
 pub use store::maintenance::{EnvironmentSize, Maintenance, TableSizes};
 pub use store::staging::Staging;
+pub use store::trie::{TrieStore, TrieTableLock};
 pub use store::view::StateView;
 pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules};
 pub use types::{

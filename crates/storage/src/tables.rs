@@ -110,6 +110,16 @@ pub(crate) const REMOVALS: Table = Table { name: "removals", slot: 4 };
 /// that this shard is at and the oldest one that it can still show.
 pub(crate) const SHARD_META: Table = Table { name: "meta", slot: 5 };
 
-/// Tables of a state shard.
+/// The upper levels of the state trie: a cache that is rebuilt when in doubt, see `state/shard/trie.rs`.
+/// `path, one nibble a byte (2 to 127)` -> record of the trie crate. The paths of a storage trie follow the 64 nibbles of its account.
+/// `0xfe, key (32 or 64)` -> nothing: the records above this key are stale.
+/// `0xff, partition (1)` -> `block (8), sum of the records' crc32c (4), crc32c (4)`: the partition's marker.
+pub(crate) const TRIE: Table = Table { name: "trie", slot: 6 };
+
+/// The tables of a state shard that hold no derived data.
 pub(crate) const SHARD_TABLES: &[Table] =
     &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVALS, SHARD_META];
+
+/// All tables of a state shard.
+pub(crate) const ALL_SHARD_TABLES: &[Table] =
+    &[ACCOUNTS, STORAGE, CODES, REVERSE_DIFFS, REMOVALS, SHARD_META, TRIE];

@@ -5,7 +5,7 @@
 //! each: hashing a branch reads one contiguous piece instead of sixteen nodes). Freed runs are kept in
 //! a list for each length.
 
-use crate::{cold::Stub, leaf::Leaf};
+use crate::{cold::Stub, encode::NodeRef, leaf::Leaf, memory::Tick, record::Weight};
 
 /// A node of an arena: nothing, a leaf, a branch or a stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(crate) enum Kind {
     Empty,
     Leaf(u32),
     Branch(u32),
-    /// A branch that was dropped with all below it.
+    /// A node that was evicted with all below it.
     Stub(u32),
 }
 
@@ -67,11 +67,20 @@ pub(crate) struct Branch {
     pub(crate) inline: u16,
     /// The nibble of the key that this branch tells apart.
     pub(crate) depth: u8,
-    /// The arena's epoch when something below was last changed.
-    pub(crate) epoch: u8,
+    /// Zero until it is counted, and again after a change.
+    pub(crate) weight: Weight,
+    /// The tick of the last change below it.
+    pub(crate) changed: Tick,
 }
 
 impl Branch {
+    /// Notes a change below it.
+    #[inline]
+    pub(crate) const fn touch(&mut self, clock: Tick) {
+        self.weight = Weight::ZERO;
+        self.changed = clock;
+    }
+
     #[inline]
     pub(crate) const fn has(&self, nibble: usize) -> bool {
         self.mask & (1 << nibble) != 0
@@ -97,9 +106,9 @@ pub(crate) struct Arena<L: Leaf> {
     pub(crate) children: Vec<Node>,
     pub(crate) refs: Vec<[u8; 32]>,
     pub(crate) leaves: Vec<L>,
-    pub(crate) stubs: Vec<Stub<L>>,
-    /// Counts the times that cold nodes were dropped; wraps.
-    pub(crate) epoch: u8,
+    pub(crate) stubs: Vec<Stub>,
+    /// The tick of the change that is being made.
+    pub(crate) clock: Tick,
     free_stubs: Vec<u32>,
     free_leaves: Vec<u32>,
     free_branch: u32,
@@ -115,7 +124,7 @@ impl<L: Leaf> Default for Arena<L> {
             refs: Vec::new(),
             leaves: Vec::new(),
             stubs: Vec::new(),
-            epoch: 0,
+            clock: Tick::ZERO,
             free_stubs: Vec::new(),
             free_leaves: Vec::new(),
             free_branch: END_OF_LIST,
@@ -129,7 +138,7 @@ impl<L: Leaf> Arena<L> {
         self.leaves.len() - self.free_leaves.len()
     }
 
-    pub(crate) fn insert_stub(&mut self, stub: Stub<L>) -> Node {
+    pub(crate) fn insert_stub(&mut self, stub: Stub) -> Node {
         if let Some(index) = self.free_stubs.pop() {
             self.stubs[index as usize] = stub;
             return Node::stub(index);
@@ -139,9 +148,8 @@ impl<L: Leaf> Arena<L> {
         Node::stub(self.stubs.len() as u32 - 1)
     }
 
-    pub(crate) fn remove_stub(&mut self, index: u32) -> Stub<L> {
+    pub(crate) fn remove_stub(&mut self, index: u32) {
         self.free_stubs.push(index);
-        std::mem::take(&mut self.stubs[index as usize])
     }
 
     pub(crate) fn insert_leaf(&mut self, leaf: L) -> Node {
@@ -165,10 +173,22 @@ impl<L: Leaf> Arena<L> {
 
     /// A branch at `depth` whose children, in the order of their nibbles, are all dirty.
     pub(crate) fn insert_branch(&mut self, depth: usize, mask: u16, children: &[Node]) -> Node {
+        let (depth, changed) = (depth as u8, self.clock);
+        let branch = Branch { mask, dirty: mask, depth, changed, ..Branch::default() };
+        self.insert_copy(&branch, children, &[])
+    }
+
+    /// Inserts a branch of another arena, with its children in this one and their references.
+    pub(crate) fn insert_copy(
+        &mut self,
+        branch: &Branch,
+        children: &[Node],
+        refs: &[[u8; 32]],
+    ) -> Node {
         let run = self.insert_run(children.len());
         self.children[run..run + children.len()].copy_from_slice(children);
-        let (run, depth, epoch) = (run as u32, depth as u8, self.epoch);
-        let branch = Branch { run, mask, dirty: mask, inline: 0, depth, epoch };
+        self.refs[run..run + refs.len()].copy_from_slice(refs);
+        let branch = Branch { run: run as u32, ..*branch };
         let index = self.free_branch;
         if index == END_OF_LIST {
             reserve(&mut self.branches, 1);
@@ -178,6 +198,22 @@ impl<L: Leaf> Arena<L> {
         self.free_branch = self.branches[index as usize].run;
         self.branches[index as usize] = branch;
         Node::branch(index)
+    }
+
+    /// The reference to the child of `nibble`, which exists and is not dirty.
+    pub(crate) fn child_ref(&self, branch: &Branch, nibble: usize) -> NodeRef {
+        NodeRef::stored(&self.refs[branch.place(nibble)], branch.inline & (1 << nibble) != 0)
+    }
+
+    /// Sets the references to all children of a new branch.
+    pub(crate) fn set_refs(&mut self, index: u32, refs: &[NodeRef]) {
+        let branch = &mut self.branches[index as usize];
+        let mask = branch.mask;
+        for (nibble, node) in (0..16).filter(|nibble| mask & (1 << nibble) != 0).zip(refs) {
+            self.refs[branch.place(nibble)] = *node.bytes();
+            branch.inline |= u16::from(node.is_inline()) << nibble;
+        }
+        branch.dirty = 0;
     }
 
     /// Gives the branch one more child, a dirty one.
@@ -194,6 +230,7 @@ impl<L: Leaf> Arena<L> {
         branch.run = run as u32;
         branch.mask |= 1 << nibble;
         branch.dirty |= 1 << nibble;
+        branch.touch(self.clock);
     }
 
     /// Takes a child from a branch that has three or more.
@@ -210,6 +247,7 @@ impl<L: Leaf> Arena<L> {
         branch.mask &= !(1 << nibble);
         branch.dirty &= branch.mask;
         branch.inline &= branch.mask;
+        branch.touch(self.clock);
     }
 
     /// Drops the header and the run, not the children.
@@ -232,8 +270,7 @@ impl<L: Leaf> Arena<L> {
             + self.children.capacity() * size_of::<Node>()
             + self.refs.capacity() * size_of::<[u8; 32]>()
             + self.leaves.capacity() * size_of::<L>()
-            + self.stubs.capacity() * size_of::<Stub<L>>()
-            + self.stubs.iter().map(|stub| L::kept_bytes(&stub.kept)).sum::<usize>()
+            + self.stubs.capacity() * size_of::<Stub>()
             + self.free_stubs.capacity() * size_of::<u32>()
             + self.free_leaves.capacity() * size_of::<u32>()
     }

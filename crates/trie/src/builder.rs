@@ -1,9 +1,9 @@
-//! Building a trie at start, from flat state that is sorted by hash: partition by partition, on as many
-//! threads as the caller has.
+//! Builds a whole trie in memory from accounts that are sorted by hash, partition by partition.
 
 use crate::{
     StateTrie, SubtrieRoot, TrieError,
     leaf::{AccountLeaf, Extras, SlotLeaf},
+    memory::Tick,
     state_trie::hash_storages,
     storage_trie::StorageTrie,
     subtrie::{HashBuffers, Subtrie, SubtrieTop},
@@ -73,7 +73,7 @@ impl SubtrieBuilder {
     pub fn finish(self) -> BuiltSubtrie {
         let mut leaves = self.leaves;
         leaves.shrink_to_fit();
-        let mut part = Subtrie::build(leaves, self.extras);
+        let mut part = Subtrie::build(leaves, self.extras, Tick::ZERO);
         hash_storages(&mut [&mut part]);
         let mut tops = Subtrie::hash_group(&mut [&mut part], &mut HashBuffers::new());
         let top = tops.pop().expect("one top for one subtrie");
@@ -103,34 +103,6 @@ impl StateTrie {
             Ok(builder.finish())
         });
         Ok(Self::from_subtries(built.collect::<Result<Vec<_>, E>>()?))
-    }
-
-    /// The subtrie in which a proof of `key` ends, in a trie with these roots in the order of their
-    /// prefixes: not the one of the key where the key's has no neighbours, and so no node, of its own.
-    pub fn subtrie_of_proof(roots: &[SubtrieRoot], key: &B256) -> u8 {
-        let only = |roots: &[SubtrieRoot]| {
-            let mut occupied = roots.iter().filter(|root| !root.is_empty());
-            occupied.next().filter(|_| occupied.next().is_none()).map(SubtrieRoot::prefix)
-        };
-        let occupied_rows = roots.chunks(16).filter(|row| row.iter().any(|root| !root.is_empty()));
-        let row = if occupied_rows.clone().count() == 1 {
-            occupied_rows.flatten().find(|root| !root.is_empty()).map_or(0, SubtrieRoot::prefix)
-                >> 4
-        } else {
-            key.0[0] >> 4
-        };
-        let columns = roots.chunks(16).nth(usize::from(row)).unwrap_or_default();
-        only(columns).unwrap_or((row << 4) | (key.0[0] & 0x0f))
-    }
-
-    /// A trie with one whole subtrie and the roots of all `others`: enough for proofs in that subtrie.
-    pub fn of_one_subtrie(built: BuiltSubtrie, others: &[SubtrieRoot]) -> Self {
-        let mut trie = Self::default();
-        for root in others {
-            trie.accounts.replace_part(root.prefix(), Subtrie::absent(), root.top().clone());
-        }
-        trie.accounts.replace_part(built.prefix, built.part, built.top);
-        trie
     }
 
     /// Puts subtries together; those not given are empty.

@@ -1,6 +1,5 @@
 //! What can go wrong at the door.
 
-use crate::SubtrieRoot;
 use alloy_primitives::B256;
 
 /// A trie that is not what it should be, or cannot be made from what was given.
@@ -22,20 +21,10 @@ pub enum TrieError {
         /// The hashed address or slot.
         key: B256,
     },
-    /// A subtrie that came from elsewhere is not the one expected.
-    #[error("subtrie {prefix:#04x} is not the one expected: got {got:?}, expected {expected:?}")]
-    SubtrieMismatch {
-        /// First byte of its hashed addresses.
-        prefix: u8,
-        /// What was built.
-        got: Box<SubtrieRoot>,
-        /// What should have been.
-        expected: Box<SubtrieRoot>,
-    },
-    /// What was dropped cannot be read back. The trie is of no use any more.
-    #[error("flat state: {0}")]
-    FlatState(String),
-    /// What was read back is not what was dropped. The trie is of no use any more.
+    /// The source or the sink failed. A trie that was being changed is of no use any more.
+    #[error("{0}")]
+    Source(String),
+    /// The flat state below a stub does not hash to its reference. The trie is of no use any more.
     #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
     FlatStateDiffers {
         /// A hashed address or slot.
@@ -43,9 +32,6 @@ pub enum TrieError {
         /// How much of it counts.
         nibbles: usize,
     },
-    /// A checkpoint is damaged or of another state.
-    #[error("checkpoint refused: {0}")]
-    Checkpoint(&'static str),
     /// A state root needs the roots of all subtries.
     #[error("state root from {got} different subtries ({given} given), expected 256")]
     IncompleteRoots {

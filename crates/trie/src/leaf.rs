@@ -1,6 +1,11 @@
 //! The two kinds of leaves: storage slots and accounts.
 
-use crate::{encode, storage_trie::StorageTrie};
+use crate::{
+    encode,
+    memory::Tick,
+    record::{RecordUpdate, Weight},
+    storage_trie::StorageTrie,
+};
 use alloy_primitives::{B256, KECCAK256_EMPTY, U256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::Account;
@@ -11,16 +16,16 @@ pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     type SideTable: Clone + Default + std::fmt::Debug + Send + Sync;
     /// The hashed address or slot.
     fn key(&self) -> &B256;
-    /// Data of the leaves below a stub that the flat state does not have.
-    type StubData: Clone + Default + std::fmt::Debug + Send + Sync;
-    /// Adds what must be kept of this leaf to `kept`. `false` if the leaf cannot be dropped now.
-    fn keep(&self, side: &Self::SideTable, kept: &mut Self::StubData) -> bool;
-    /// Adds the data of an older stub.
-    fn keep_stub_data(_older: &Self::StubData, _kept: &mut Self::StubData) {}
-    /// Bytes that the data takes beyond its own size.
-    fn kept_bytes(_kept: &Self::StubData) -> usize {
-        0
+    /// Counts the leaf and its slots.
+    fn weight(&self, _side: &mut Self::SideTable) -> Weight {
+        Weight::ONE
     }
+    /// The tick of the last change, if the leaf has storage.
+    fn last_change(&self, _side: &Self::SideTable) -> Option<Tick> {
+        None
+    }
+    /// Adds the records of its storage that changed after `since`.
+    fn storage_records(&self, _side: &mut Self::SideTable, _since: Tick, _out: &mut RecordUpdate) {}
     /// Moves the leaf from one subtrie to another.
     fn move_to(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
         self.clone()
@@ -39,11 +44,6 @@ pub(crate) struct SlotLeaf {
 
 impl Leaf for SlotLeaf {
     type SideTable = ();
-    type StubData = ();
-
-    fn keep(&self, (): &(), (): &mut ()) -> bool {
-        true
-    }
 
     fn key(&self) -> &B256 {
         &self.key
@@ -75,29 +75,13 @@ pub(crate) struct ExtraIndex(u32);
 pub(crate) struct AccountExtra {
     code_hash: B256,
     balance_high: [u64; 2],
-    pub(crate) storage: Storage,
+    pub(crate) storage: Option<Box<StorageTrie>>,
+    /// The tick of the account's last change.
+    changed: Tick,
     /// As of the last time that storage was hashed.
     pub(crate) storage_root: B256,
     /// Whether `storage_root` must be taken again.
     pub(crate) storage_dirty: bool,
-}
-
-/// The storage of an account.
-#[derive(Clone, Debug)]
-pub(crate) enum Storage {
-    Empty,
-    /// Dropped: its root says what it was.
-    Cold,
-    Hot(Box<StorageTrie>),
-}
-
-impl Storage {
-    pub(crate) fn hot(&self) -> Option<&StorageTrie> {
-        match self {
-            Self::Hot(storage) => Some(storage),
-            _ => None,
-        }
-    }
 }
 
 impl Default for AccountExtra {
@@ -105,7 +89,8 @@ impl Default for AccountExtra {
         Self {
             code_hash: KECCAK256_EMPTY,
             balance_high: [0; 2],
-            storage: Storage::Empty,
+            storage: None,
+            changed: Tick::ZERO,
             storage_root: EMPTY_ROOT_HASH,
             storage_dirty: false,
         }
@@ -145,13 +130,17 @@ impl Extras {
         }
     }
 
+    pub(crate) fn storages_mut(&mut self) -> impl Iterator<Item = &mut StorageTrie> {
+        self.items.iter_mut().filter_map(|extra| extra.storage.as_deref_mut())
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         self.items.capacity() * size_of::<AccountExtra>()
             + (self.free.capacity() + self.dirty.capacity()) * size_of::<ExtraIndex>()
             + self
                 .items
                 .iter()
-                .filter_map(|extra| extra.storage.hot())
+                .filter_map(|extra| extra.storage.as_deref())
                 .map(StorageTrie::memory_bytes)
                 .sum::<usize>()
     }
@@ -186,29 +175,35 @@ impl AccountLeaf {
         }
     }
 
-    /// The storage of this account, to be changed. It must not be cold.
+    /// The storage of this account, to be changed.
     pub(crate) fn storage_mut<'a>(&mut self, extras: &'a mut Extras) -> &'a mut StorageTrie {
         if self.extra == ExtraIndex(0) {
             self.extra = extras.insert();
         }
         self.mark_storage_dirty(extras);
         let extra = extras.get_mut(self.extra).expect("just inserted");
-        if matches!(extra.storage, Storage::Empty) {
-            extra.storage = Storage::Hot(Box::default());
-        }
-        match &mut extra.storage {
-            Storage::Hot(storage) => storage,
-            _ => unreachable!("cold storage is read before it is changed"),
+        extra.storage.get_or_insert_default()
+    }
+
+    /// Notes a change of the account or its storage.
+    pub(crate) fn touch(&self, extras: &mut Extras, clock: Tick) {
+        if let Some(extra) = self.extra_mut(extras) {
+            extra.changed = clock;
         }
     }
 
     /// Puts storage in place that hashes to `root`.
-    pub(crate) fn set_clean_storage(&mut self, storage: Storage, root: B256, extras: &mut Extras) {
+    pub(crate) fn set_clean_storage(
+        &mut self,
+        storage: StorageTrie,
+        root: B256,
+        extras: &mut Extras,
+    ) {
         if self.extra == ExtraIndex(0) {
             self.extra = extras.insert();
         }
         let extra = extras.get_mut(self.extra).expect("just inserted");
-        extra.storage = storage;
+        extra.storage = Some(Box::new(storage));
         extra.storage_root = root;
     }
 
@@ -217,26 +212,28 @@ impl AccountLeaf {
         let had_storage = self.has_storage(extras);
         if had_storage {
             self.mark_storage_dirty(extras);
-            extras.get_mut(self.extra).expect("has storage").storage = Storage::Empty;
+            extras.get_mut(self.extra).expect("has storage").storage = None;
         }
         had_storage
     }
 
     pub(crate) fn has_storage(&self, extras: &Extras) -> bool {
-        self.extra(extras).is_some_and(|e| !matches!(e.storage, Storage::Empty))
+        self.extra(extras).is_some_and(|e| e.storage.is_some())
     }
 
-    /// The root of storage that was dropped.
-    pub(crate) fn cold_root(&self, extras: &Extras) -> Option<B256> {
-        let extra = self.extra(extras)?;
-        matches!(extra.storage, Storage::Cold).then_some(extra.storage_root)
+    /// The storage, for operations that do not change its root.
+    pub(crate) fn clean_storage_mut<'a>(
+        &self,
+        extras: &'a mut Extras,
+    ) -> Option<&'a mut StorageTrie> {
+        self.extra_mut(extras)?.storage.as_deref_mut()
     }
 
     pub(crate) fn extra<'a>(&self, extras: &'a Extras) -> Option<&'a AccountExtra> {
         extras.get(self.extra)
     }
 
-    pub(crate) fn extra_mut<'a>(&self, extras: &'a mut Extras) -> Option<&'a mut AccountExtra> {
+    fn extra_mut<'a>(&self, extras: &'a mut Extras) -> Option<&'a mut AccountExtra> {
         extras.get_mut(self.extra)
     }
 
@@ -257,27 +254,19 @@ impl AccountLeaf {
 
 impl Leaf for AccountLeaf {
     type SideTable = Extras;
-    /// Keys and storage roots of the accounts that have storage, in order.
-    type StubData = Vec<(B256, B256)>;
 
-    fn keep(&self, extras: &Extras, kept: &mut Self::StubData) -> bool {
-        let Some(extra) = self.extra(extras) else { return true };
-        match extra.storage {
-            Storage::Empty => true,
-            Storage::Cold => {
-                kept.push((self.key, extra.storage_root));
-                true
-            }
-            Storage::Hot(_) => false,
+    fn weight(&self, extras: &mut Extras) -> Weight {
+        Weight::ONE.plus(self.clean_storage_mut(extras).map_or(Weight::ZERO, StorageTrie::weight))
+    }
+
+    fn last_change(&self, extras: &Extras) -> Option<Tick> {
+        self.extra(extras).filter(|extra| extra.storage.is_some()).map(|extra| extra.changed)
+    }
+
+    fn storage_records(&self, extras: &mut Extras, since: Tick, out: &mut RecordUpdate) {
+        if let Some(storage) = self.clean_storage_mut(extras) {
+            storage.records(self.key, since, out);
         }
-    }
-
-    fn keep_stub_data(older: &Self::StubData, kept: &mut Self::StubData) {
-        kept.extend_from_slice(older);
-    }
-
-    fn kept_bytes(kept: &Self::StubData) -> usize {
-        kept.capacity() * size_of::<(B256, B256)>()
     }
 
     fn move_to(&self, from: &mut Extras, to: &mut Extras) -> Self {
@@ -299,18 +288,22 @@ impl Leaf for AccountLeaf {
     }
 
     fn encode_value(&self, extras: &Extras, out: &mut Vec<u8>) {
-        let extra = extras.get(self.extra);
-        let (root, code_hash) =
-            extra.map_or((EMPTY_ROOT_HASH, KECCAK256_EMPTY), |e| (e.storage_root, e.code_hash));
-        out.clear();
-        // At least 66 bytes of hashes and at most 9 + 33 of numbers: a list with a two-byte header.
-        out.extend_from_slice(&[0xf8, 0]);
-        encode_uint(&U256::from(self.nonce), out);
-        encode_uint(&self.account(extras).balance, out);
-        encode::string(root.as_slice(), out);
-        encode::string(code_hash.as_slice(), out);
-        out[1] = (out.len() - 2) as u8;
+        let root = extras.get(self.extra).map_or(&EMPTY_ROOT_HASH, |extra| &extra.storage_root);
+        encode_account(&self.account(extras), root, out);
     }
+}
+
+/// Writes an account as the trie stores it, replacing what `out` holds.
+#[inline]
+pub(crate) fn encode_account(account: &Account, storage_root: &B256, out: &mut Vec<u8>) {
+    out.clear();
+    // At least 66 bytes of hashes and at most 9 + 33 of numbers: a list with a two-byte header.
+    out.extend_from_slice(&[0xf8, 0]);
+    encode_uint(&U256::from(account.nonce), out);
+    encode_uint(&account.balance, out);
+    encode::string(storage_root.as_slice(), out);
+    encode::string(account.code_hash.as_slice(), out);
+    out[1] = (out.len() - 2) as u8;
 }
 
 /// RLP of a number: its bytes without leading zeros, as a string.

@@ -1,123 +1,93 @@
-//! A limit on the memory of a trie: what was left alone is dropped when it is exceeded.
+//! A trie over a source: ticks that tell which changes the disk has, flushes of records, and eviction in small steps.
 
 use crate::{
-    BuiltSubtrie, StateTrie, SubtrieBuilder,
-    cold::{Eviction, FlatState},
+    BuiltSubtrie, StateTrie, TrieSource, cold::Eviction, parallel::ROW, record::RecordUpdate,
+    source::Span,
 };
-use alloy_primitives::B256;
-use rayon::prelude::*;
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::sync::Arc;
 
-/// Approximate memory that one changed key adds, with the leaves read back around it, bytes.
-const KEY_BYTES: usize = 1024;
-/// The memory is measured when changes may have added this part of the limit.
-const SLACK: usize = 32;
+/// A moment in the life of one trie. Every branch remembers the tick of the last change below it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tick(pub u32);
 
-/// The memory limit of a trie, and the source of dropped parts.
-#[derive(Clone, Debug)]
-pub(crate) struct MemoryLimit {
-    flat: Arc<dyn FlatState>,
-    bytes_max: usize,
-    /// Keys changed since the memory was last measured.
-    pub(crate) keys_since: usize,
+impl Tick {
+    /// The tick of nodes that were read back.
+    pub(crate) const ZERO: Self = Self(0);
+    /// The tick of the nodes that a trie is opened with.
+    pub const LOADED: Self = Self(1);
 }
 
-impl MemoryLimit {
-    pub(crate) fn flat(&self) -> &dyn FlatState {
-        &*self.flat
-    }
+/// The next step of eviction: a partition, and a sixteenth of its split storage tries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EvictionCursor {
+    prefix: u8,
+    row: usize,
+}
+
+/// The result of [`StateTrie::evict`].
+#[derive(Clone, Copy, Debug)]
+pub struct EvictionStep {
+    /// The bytes that were freed.
+    pub freed_bytes: usize,
+    /// The partition that this step has finished, if it has.
+    pub finished: Option<u8>,
 }
 
 impl StateTrie {
-    /// Sets the memory limit for [`Self::shrink`]; `flat` is the state of the last block on disk. The root and all
-    /// proofs stay what they are.
-    pub fn limit_memory(&mut self, bytes_max: usize, flat: Arc<dyn FlatState>) {
-        self.memory = Some(MemoryLimit { flat, bytes_max, keys_since: usize::MAX / KEY_BYTES });
+    /// Creates a trie of loaded partitions; the others are empty. Stubs are read back from `source`.
+    pub fn open(
+        partitions: impl IntoIterator<Item = BuiltSubtrie>,
+        source: Arc<dyn TrieSource>,
+    ) -> Self {
+        let clock = Tick(Tick::LOADED.0 + 1);
+        Self { source: Some(source), clock, ..Self::from_subtries(partitions) }
     }
 
-    /// As [`Self::build`], within a memory limit from the first leaf on.
-    ///
-    /// # Errors
-    /// The first that `fill` returns.
-    pub fn build_within<E: Send>(
-        bytes_max: usize,
-        flat: Arc<dyn FlatState>,
-        fill: impl Fn(u8, &mut SubtrieBuilder) -> Result<(), E> + Sync,
-    ) -> Result<Self, E> {
-        let held = AtomicUsize::new(0);
-        let built = (0..=u8::MAX).into_par_iter().map(|prefix| {
-            let mut builder = SubtrieBuilder::new(prefix);
-            fill(prefix, &mut builder)?;
-            let mut built = builder.finish();
-            let bytes = built.memory_bytes();
-            if held.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / 2 {
-                built.drop_leaves();
-                held.fetch_sub(bytes.saturating_sub(built.memory_bytes()), Ordering::Relaxed);
-            }
-            Ok(built)
-        });
-        let mut trie = Self::from_subtries(built.collect::<Result<Vec<_>, E>>()?);
-        trie.limit_memory(bytes_max, flat);
-        // What was built first may have been kept whole.
-        trie.shrink(&BTreeSet::new());
-        Ok(trie)
+    /// Replaces the source by one with the same content below every stub.
+    pub fn set_source(&mut self, source: Arc<dyn TrieSource>) {
+        self.source = Some(source);
     }
 
-    /// Whether so much has changed that [`Self::shrink`] should be called.
-    pub fn may_exceed_limit(&self) -> bool {
-        self.memory.as_ref().is_some_and(|memory| {
-            memory.keys_since.saturating_mul(KEY_BYTES) >= memory.bytes_max / SLACK
-        })
+    /// The number of keys that were written or proved since the trie was created: the measure of its growth.
+    pub const fn touched_keys(&self) -> u64 {
+        self.touched_keys
     }
 
-    /// Brings the trie under its limit, if it has one and exceeds it: hashes what changed, then drops
-    /// what was left alone since the last time, then, if need be, all that can be dropped.
-    /// `unpersisted` are the hashed addresses of the accounts that the flat state does not hold yet as
-    /// this trie does; they stay. Between two calls the trie grows by what changes and is read back.
-    /// Returns the bytes held afterwards.
-    pub fn shrink(&mut self, unpersisted: &BTreeSet<B256>) -> usize {
+    /// Hashes what changed, and returns a tick that is not below any change so far, and below every later one.
+    pub fn tick(&mut self) -> Tick {
         self.root();
-        let mut bytes = self.memory_bytes();
-        let Some(memory) = &mut self.memory else { return bytes };
-        memory.keys_since = 0;
-        let bytes_max = memory.bytes_max;
-        for all in [false, true] {
-            // Some way below the limit, so that not every block has to shrink.
-            let goal = if all { bytes_max - bytes_max / 8 } else { bytes_max };
-            if bytes <= goal {
-                break;
-            }
-            let eviction = Eviction { pinned: unpersisted, all };
-            self.accounts.for_each_part(|part| part.evict_with_storage(&eviction));
-            bytes = self.memory_bytes();
+        let next = self.clock.0.checked_add(1).expect("a tick stands for many keys");
+        std::mem::replace(&mut self.clock, Tick(next))
+    }
+
+    /// The update that brings a partition's records from the tick `since`, or a later one, to the last [`Self::tick`], after which
+    /// the trie must not have changed.
+    pub fn records(&mut self, prefix: u8, since: Tick) -> RecordUpdate {
+        let mut update = RecordUpdate::new(&Span::partition(prefix));
+        self.accounts.part_at_mut(prefix).records(None, since, &mut update);
+        update
+    }
+
+    /// Evicts the nodes of the next partition in turn; one with large contracts takes 16 steps. The source's flat state has all changes
+    /// up to `persisted`, and its table those up to `flushed` of each partition; later ones stay. The root and all proofs stay the same.
+    pub fn evict(&mut self, persisted: Tick, flushed: &[Tick; 256]) -> EvictionStep {
+        self.root();
+        let EvictionCursor { prefix, row } = self.cursor;
+        let eviction = Eviction { persisted, flushed: flushed[usize::from(prefix)] };
+        let part = self.accounts.part_at_mut(prefix);
+        let before = part.memory_bytes() + part.side.memory_bytes();
+        if row == 0 {
+            part.evict(&eviction);
         }
-        bytes
-    }
-}
-
-impl StateTrie {
-    /// Drops all that can be dropped. The trie must be hashed, and all of it be in the flat state.
-    pub(crate) fn drop_leaves(&mut self) {
-        let none = BTreeSet::new();
-        let eviction = Eviction { pinned: &none, all: true };
-        self.accounts.for_each_part(|part| part.evict_with_storage(&eviction));
-    }
-}
-
-impl BuiltSubtrie {
-    fn memory_bytes(&self) -> usize {
-        self.part.memory_bytes() + self.part.side.memory_bytes()
-    }
-
-    /// Drops all that can be dropped: everything in it is on disk.
-    fn drop_leaves(&mut self) {
-        let none = BTreeSet::new();
-        self.part.evict_with_storage(&Eviction { pinned: &none, all: true });
+        let mut has_more = false;
+        for storage in part.side.storages_mut() {
+            has_more |= storage.evict(row, &eviction) && row + 1 < ROW;
+        }
+        self.cursor = match has_more {
+            true => EvictionCursor { prefix, row: row + 1 },
+            false => EvictionCursor { prefix: prefix.wrapping_add(1), row: 0 },
+        };
+        let freed_bytes = before.saturating_sub(part.memory_bytes() + part.side.memory_bytes());
+        EvictionStep { freed_bytes, finished: (!has_more).then_some(prefix) }
     }
 }

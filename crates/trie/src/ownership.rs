@@ -1,18 +1,16 @@
-//! Subtries as things of their own: their roots, the state root from 256 of them, and moving one from
-//! node to node.
+//! Subtries as things of their own: their roots, the state root from 256 of them.
 
 use crate::{
     StateTrie, TrieError,
-    builder::{BuiltSubtrie, SubtrieBuilder},
+    builder::BuiltSubtrie,
     encode::{self, KEY_NIBBLES, NodeRef},
     parallel::{PARTS, assemble},
     state_trie::hash_storages,
-    storage_trie::StorageTrie,
     subtrie::SubtrieTop,
 };
-use alloy_primitives::{B256, Bytes, U256};
-use alloy_rlp::{BufMut, Decodable, Encodable, Header, RlpDecodable, RlpEncodable};
-use blockraft_primitives::{Account, PartitionSet};
+use alloy_primitives::{B256, Bytes};
+use alloy_rlp::{BufMut, Decodable, Encodable, Header};
+use blockraft_primitives::PartitionSet;
 use std::collections::BTreeSet;
 
 /// The root node of a subtrie, from its owner. The state root follows from all 256. 35 bytes for a subtrie of more
@@ -23,39 +21,6 @@ pub struct SubtrieRoot {
     top: SubtrieTop,
 }
 
-/// Everything in one subtrie, sorted: what a snapshot or a repair moves.
-#[derive(Clone, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
-pub struct SubtrieExport {
-    /// First byte of the hashed addresses.
-    pub prefix: u8,
-    /// Sorted by hashed address.
-    pub accounts: Vec<ExportedAccount>,
-}
-
-/// An account with its storage.
-#[derive(Clone, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
-pub struct ExportedAccount {
-    /// keccak256 of the address.
-    pub hashed_address: B256,
-    /// Transactions sent.
-    pub nonce: u64,
-    /// In wei.
-    pub balance: U256,
-    /// keccak256 of the code.
-    pub code_hash: B256,
-    /// Sorted by hashed slot; none is zero.
-    pub slots: Vec<ExportedSlot>,
-}
-
-/// A storage slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
-pub struct ExportedSlot {
-    /// keccak256 of the slot's number.
-    pub hashed_slot: B256,
-    /// Not zero.
-    pub value: U256,
-}
-
 impl SubtrieRoot {
     pub(crate) const fn new(prefix: u8, top: SubtrieTop) -> Self {
         Self { prefix, top }
@@ -64,10 +29,6 @@ impl SubtrieRoot {
     /// First byte of the hashed addresses below.
     pub const fn prefix(&self) -> u8 {
         self.prefix
-    }
-
-    pub(crate) const fn top(&self) -> &SubtrieTop {
-        &self.top
     }
 
     /// Whether no account is there.
@@ -106,20 +67,6 @@ impl StateTrie {
         prefixes.iter().map(|p| SubtrieRoot::new(p, self.accounts.top(p).clone())).collect()
     }
 
-    /// Copies out one subtrie.
-    pub fn export_subtrie(&self, prefix: u8) -> SubtrieExport {
-        let part = &self.accounts.parts()[usize::from(prefix)];
-        let export = |leaf: &&crate::leaf::AccountLeaf| {
-            let Account { nonce, balance, code_hash } = leaf.account(&part.side);
-            let storage = leaf.extra(&part.side).and_then(|extra| extra.storage.hot());
-            let slots = storage.map_or_else(Vec::new, StorageTrie::leaves);
-            let slots = slots.iter().map(|s| ExportedSlot { hashed_slot: s.key, value: s.value });
-            let slots = slots.collect();
-            ExportedAccount { hashed_address: leaf.key, nonce, balance, code_hash, slots }
-        };
-        SubtrieExport { prefix, accounts: part.leaves().iter().map(export).collect() }
-    }
-
     /// A copy of one subtrie as it is now, to be put back by [`Self::replace_subtrie`].
     pub fn copy_subtrie(&mut self, prefix: u8) -> BuiltSubtrie {
         let SubtrieRoot { top, .. } = self.subtrie_root(prefix);
@@ -129,32 +76,6 @@ impl StateTrie {
     /// Puts a subtrie in the place of what was there.
     pub fn replace_subtrie(&mut self, built: BuiltSubtrie) {
         self.accounts.replace_part(built.prefix, built.part, built.top);
-    }
-}
-
-impl SubtrieExport {
-    /// Builds the subtrie and checks that it is the one expected.
-    ///
-    /// # Errors
-    /// Its order is broken, or its root is another.
-    pub fn build(&self, expected: &SubtrieRoot) -> Result<BuiltSubtrie, TrieError> {
-        let mut builder = SubtrieBuilder::new(self.prefix);
-        for account in &self.accounts {
-            let ExportedAccount { hashed_address, nonce, balance, code_hash, ref slots } = *account;
-            let slots = slots.iter().map(|slot| (slot.hashed_slot, slot.value));
-            builder.add_account(hashed_address, &Account { nonce, balance, code_hash }, slots)?;
-        }
-        let built = builder.finish();
-        let got = built.root();
-        if got == *expected {
-            Ok(built)
-        } else {
-            Err(TrieError::SubtrieMismatch {
-                prefix: self.prefix,
-                got: Box::new(got),
-                expected: Box::new(expected.clone()),
-            })
-        }
     }
 }
 

@@ -17,7 +17,7 @@ use rayon::prelude::*;
 /// Parts of a split trie: one for each first byte of a key.
 pub(crate) const PARTS: usize = 256;
 /// Parts that share their first nibble.
-const ROW: usize = 16;
+pub(crate) const ROW: usize = 16;
 /// Operations, and parts to hash, from which on other threads are asked to help.
 const PARALLEL_OPERATIONS: usize = 128;
 const PARALLEL_PARTS: usize = 8;
@@ -57,17 +57,6 @@ impl<L: Leaf> Forest<L> {
         }
     }
 
-    /// Builds from leaves that are sorted by key.
-    pub(crate) fn build(mut leaves: Vec<L>, side: impl Fn() -> L::SideTable) -> Self {
-        let mut parts = Vec::with_capacity(PARTS);
-        for prefix in (0..PARTS).rev() {
-            let from = leaves.partition_point(|l| usize::from(l.key().0[0]) < prefix);
-            parts.push(Subtrie::build(leaves.split_off(from), side()));
-        }
-        parts.reverse();
-        Self::from_parts(parts)
-    }
-
     pub(crate) fn part(&self, key: &B256) -> &Subtrie<L> {
         &self.parts[usize::from(key.0[0])]
     }
@@ -84,9 +73,14 @@ impl<L: Leaf> Forest<L> {
         self.parts.iter().map(Subtrie::leaf_count).sum()
     }
 
-    /// Changes all parts at the same time.
-    pub(crate) fn for_each_part(&mut self, change: impl Fn(&mut Subtrie<L>) + Sync) {
-        self.parts.par_iter_mut().for_each(&change);
+    /// The parts whose first nibble is `row`.
+    pub(crate) fn row_mut(&mut self, row: usize) -> &mut [Subtrie<L>] {
+        &mut self.parts[ROW * row..ROW * (row + 1)]
+    }
+
+    /// Top of a row as of the last hashing.
+    pub(crate) fn row_top(&self, row: usize) -> &SubtrieTop {
+        &self.rows[row]
     }
 
     /// Calls `change` for each key, in the order of the keys, with its part and its index. Parts are
@@ -239,7 +233,7 @@ pub(crate) fn assemble(tops: &[SubtrieTop]) -> B256 {
 }
 
 /// The top of what lies below `depth` nibbles, from the tops for each next nibble.
-fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
+pub(crate) fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
     let mut occupied = tops.iter().filter(|top| **top != SubtrieTop::Empty);
     let (Some(first), second) = (occupied.next(), occupied.next()) else {
         return SubtrieTop::Empty;

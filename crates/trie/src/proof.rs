@@ -3,22 +3,21 @@
 use crate::{
     StateTrie, TrieError,
     arena::Kind,
-    cold::{Accounts, Slots},
+    cold::StateContext,
     encode::{self, NodeRef, common_prefix, nibble},
-    leaf::{AccountExtra, AccountLeaf, Extras, Leaf, Storage},
-    state_trie::warm_storage,
+    leaf::{AccountLeaf, Extras, Leaf},
     storage_trie::{StorageTrie, slot_key},
     subtrie::{LEAVES_THERE, Subtrie},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
-use blockraft_primitives::{AccountProof, SlotProof};
+use blockraft_primitives::{Account, AccountProof, SlotProof};
 
 impl StateTrie {
     /// Proves an account and some of its slots against [`Self::root`]. Hashes what changed.
     ///
     /// # Errors
-    /// Something was dropped and cannot be read back.
+    /// A stub cannot be read back.
     pub fn prove(&mut self, address: Address, slots: &[U256]) -> Result<AccountProof, TrieError> {
         self.root();
         let key = keccak256(address);
@@ -33,25 +32,28 @@ impl StateTrie {
         })
     }
 
+    /// The account as of the last update.
+    ///
+    /// # Errors
+    /// A stub cannot be read back.
+    pub fn read_account(&mut self, address: Address) -> Result<Option<Account>, TrieError> {
+        self.reveal(&keccak256(address), &[])?;
+        Ok(self.account(address))
+    }
+
     /// Reads back what the ways to an account and its hashed slots need.
     pub(crate) fn reveal(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
-        let Some(memory) = &self.memory else { return Ok(()) };
-        let flat = Some(memory.flat());
-        let part = self.accounts.part_at_mut(key.0[0]);
-        let warm = |leaf: &mut AccountLeaf, extras: &mut Extras| {
-            if slots.is_empty() {
-                return Ok(false);
-            }
-            warm_storage(leaf, extras, flat)?;
-            if let Some(AccountExtra { storage: Storage::Hot(storage), .. }) =
-                leaf.extra_mut(extras)
-            {
-                let source = Slots { flat, account: *key };
-                slots.iter().try_for_each(|slot| storage.reveal(slot, &source))?;
+        self.touched_keys += 1 + slots.len() as u64;
+        let context =
+            StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
+        let reveal_slots = |leaf: &mut AccountLeaf, extras: &mut Extras| {
+            if let Some(storage) = leaf.clean_storage_mut(extras) {
+                let context = context.of_storage(*key);
+                slots.iter().try_for_each(|slot| storage.reveal(slot, &context))?;
             }
             Ok(false)
         };
-        part.upsert(key, &Accounts(flat), |_| None, warm)
+        self.accounts.part_at_mut(key.0[0]).upsert(key, &context, |_| None, reveal_slots)
     }
 }
 

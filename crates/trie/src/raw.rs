@@ -5,6 +5,7 @@ use crate::{
     cold::CompleteTrie,
     encode,
     leaf::Leaf,
+    memory::Tick,
     subtrie::{HashBuffers, Subtrie},
 };
 use alloy_primitives::{B256, Bytes, keccak256};
@@ -12,7 +13,7 @@ use alloy_trie::EMPTY_ROOT_HASH;
 use std::collections::BTreeMap;
 
 /// Why nothing is ever read for such a trie.
-const WHOLE: &str = "its nodes are never dropped";
+const WHOLE: &str = "its nodes are never evicted";
 
 /// A trie of any values under 32-byte keys.
 #[derive(Clone, Debug, Default)]
@@ -28,11 +29,6 @@ struct RawLeaf {
 
 impl Leaf for RawLeaf {
     type SideTable = ();
-    type StubData = ();
-
-    fn keep(&self, (): &(), (): &mut ()) -> bool {
-        false
-    }
 
     fn key(&self) -> &B256 {
         &self.key
@@ -49,7 +45,7 @@ impl RawTrie {
     pub fn build(values: &BTreeMap<B256, Bytes>) -> Self {
         let leaf = |(key, value): (&B256, &Bytes)| RawLeaf { key: *key, value: value.clone() };
         let leaves = values.iter().filter(|(_, value)| !value.is_empty()).map(leaf).collect();
-        Self { trie: Subtrie::build(leaves, ()) }
+        Self { trie: Subtrie::build(leaves, (), Tick::ZERO) }
     }
 
     /// Sets the value of `key`; an empty one removes it.

@@ -1,10 +1,11 @@
 //! The door: a state trie that takes diffs and yields roots.
 
 use crate::{
-    cold::{Accounts, FlatState, Slots},
+    TrieSource,
+    cold::StateContext,
     error::TrieError,
-    leaf::{AccountLeaf, Extras, Storage},
-    memory::MemoryLimit,
+    leaf::{AccountLeaf, Extras},
+    memory::{EvictionCursor, Tick},
     parallel::Forest,
     storage_trie::{self, StorageTrie, slot_key},
     subtrie::Subtrie,
@@ -13,6 +14,7 @@ use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_keccak::hash_all;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, PartitionSet, StateDiff};
+use std::sync::Arc;
 
 /// Ethereum's state trie in memory: accounts under keccak256 of their address, each with its storage
 /// under keccak256 of the slot.
@@ -22,7 +24,12 @@ use blockraft_primitives::{Account, AccountChange, AccountDiff, PartitionSet, St
 #[derive(Clone, Debug, Default)]
 pub struct StateTrie {
     pub(crate) accounts: Forest<AccountLeaf>,
-    pub(crate) memory: Option<MemoryLimit>,
+    /// `None` in a trie that is in memory whole.
+    pub(crate) source: Option<Arc<dyn TrieSource>>,
+    /// The tick of changes from now on.
+    pub(crate) clock: Tick,
+    pub(crate) cursor: EvictionCursor,
+    pub(crate) touched_keys: u64,
 }
 
 impl StateTrie {
@@ -31,12 +38,12 @@ impl StateTrie {
         Self::default()
     }
 
-    /// Writes the final values that `diff` names, of a trie without a memory limit: see [`Self::push`].
+    /// Writes the final values that `diff` names, of a trie without a source: see [`Self::push`].
     ///
     /// # Panics
-    /// When something was dropped and cannot be read back.
+    /// When a stub cannot be read back.
     pub fn update(&mut self, diff: &StateDiff) {
-        self.push(diff).expect("a trie without a memory limit reads nothing");
+        self.push(diff).expect("a trie without a source reads nothing");
     }
 
     /// Writes the final values that `diff` names, without hashing. May be called many times before
@@ -45,7 +52,7 @@ impl StateTrie {
     /// part of the state and ignored.
     ///
     /// # Errors
-    /// Something was dropped and cannot be read back; the trie is of no use any more.
+    /// A stub cannot be read back; the trie is of no use any more.
     pub fn push(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
         self.push_to(diff, &PartitionSet::ALL)
     }
@@ -62,12 +69,11 @@ impl StateTrie {
         let keys = hash_all(&diff.accounts, |change, out| {
             out.extend_from_slice(change.address.as_slice());
         });
-        if let Some(memory) = &mut self.memory {
-            memory.keys_since += diff.key_count();
-        }
-        let flat = self.memory.as_ref().map(MemoryLimit::flat);
+        self.touched_keys += diff.key_count() as u64;
+        let context =
+            StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
         self.accounts.apply(&keys, |part, key, index| match partitions.contains(key[0]) {
-            true => apply(part, key, &diff.accounts[index], flat),
+            true => apply(part, key, &diff.accounts[index], &context),
             false => Ok(()),
         })
     }
@@ -77,14 +83,13 @@ impl StateTrie {
         self.accounts.hash(hash_storages)
     }
 
-    /// The account as of the last update; of a trie of which nothing was dropped.
+    /// The account as of the last update; of a trie without stubs.
     pub fn account(&self, address: Address) -> Option<Account> {
         let (key, part) = self.part_of(address);
         part.get(&key).map(|leaf| leaf.account(&part.side))
     }
 
-    /// A storage slot as of the last update; zero where there is none. Of a trie of which nothing was
-    /// dropped.
+    /// A storage slot as of the last update; zero where there is none. Of a trie without stubs.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
         let storage = self.storage_trie(&keccak256(address));
         storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
@@ -100,12 +105,12 @@ impl StateTrie {
         Some(leaf.extra(&part.side).map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root))
     }
 
-    /// Accounts that exist.
+    /// Accounts in memory.
     pub fn account_count(&self) -> usize {
         self.accounts.leaf_count()
     }
 
-    /// Slots that are not zero. Looks at every account.
+    /// Slots that are not zero, of a trie without stubs. Looks at every account.
     pub fn slot_count(&self) -> usize {
         self.accounts
             .parts()
@@ -113,7 +118,7 @@ impl StateTrie {
             .map(|part| {
                 part.leaves()
                     .iter()
-                    .filter_map(|leaf| leaf.extra(&part.side)?.storage.hot())
+                    .filter_map(|leaf| leaf.extra(&part.side)?.storage.as_deref())
                     .map(StorageTrie::slot_count)
                     .sum::<usize>()
             })
@@ -137,7 +142,7 @@ impl StateTrie {
 
     pub(crate) fn storage_trie(&self, key: &B256) -> Option<&StorageTrie> {
         let part = self.accounts.part(key);
-        part.get(key)?.extra(&part.side)?.storage.hot()
+        part.get(key)?.extra(&part.side)?.storage.as_deref()
     }
 
     fn part_of(&self, address: Address) -> (B256, &Subtrie<AccountLeaf>) {
@@ -151,11 +156,10 @@ fn apply(
     part: &mut Subtrie<AccountLeaf>,
     key: &B256,
     diff: &AccountDiff,
-    flat: Option<&dyn FlatState>,
+    context: &StateContext<'_>,
 ) -> Result<(), TrieError> {
-    let source = Accounts(flat);
     if diff.change == AccountChange::Deleted {
-        if let Some(mut leaf) = part.remove(key, &source)? {
+        if let Some(mut leaf) = part.remove(key, context)? {
             leaf.release(&mut part.side);
         }
         return Ok(());
@@ -164,10 +168,11 @@ fn apply(
         let AccountChange::Set(account) = &diff.change else { return None };
         let mut leaf = AccountLeaf::new(*key);
         leaf.set_account(account, extras);
-        write_storage(&mut leaf, diff, extras, None).expect("a new account has nothing to read");
+        write_storage(&mut leaf, diff, extras, context).expect("a new account has nothing to read");
+        leaf.touch(extras, context.clock);
         Some(leaf)
     };
-    part.upsert(key, &source, insert, |leaf, extras| {
+    part.upsert(key, context, insert, |leaf, extras| {
         let mut changed = false;
         if let AccountChange::Set(account) = &diff.change
             && leaf.account(extras) != *account
@@ -175,7 +180,11 @@ fn apply(
             leaf.set_account(account, extras);
             changed = true;
         }
-        Ok(write_storage(leaf, diff, extras, flat)? || changed)
+        changed |= write_storage(leaf, diff, extras, context)?;
+        if changed {
+            leaf.touch(extras, context.clock);
+        }
+        Ok(changed)
     })
 }
 
@@ -184,7 +193,7 @@ fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,
     extras: &mut Extras,
-    flat: Option<&dyn FlatState>,
+    context: &StateContext<'_>,
 ) -> Result<bool, TrieError> {
     let wiped = diff.storage_wiped && leaf.wipe_storage(extras);
     // Zeros over no storage change nothing.
@@ -193,23 +202,9 @@ fn write_storage(
     {
         return Ok(wiped);
     }
-    warm_storage(leaf, extras, flat)?;
-    let source = Slots { flat, account: leaf.key };
-    leaf.storage_mut(extras).update(&diff.storage, &source)?;
+    let context = context.of_storage(leaf.key);
+    leaf.storage_mut(extras).update(&diff.storage, &context)?;
     Ok(true)
-}
-
-/// Reads back the storage of an account, if it was dropped whole.
-pub(crate) fn warm_storage(
-    leaf: &mut AccountLeaf,
-    extras: &mut Extras,
-    flat: Option<&dyn FlatState>,
-) -> Result<(), TrieError> {
-    if let Some(root) = leaf.cold_root(extras) {
-        let storage = Slots { flat, account: leaf.key }.load_all(root)?;
-        leaf.set_clean_storage(Storage::Hot(Box::new(storage)), root, extras);
-    }
-    Ok(())
 }
 
 /// Takes the storage roots of these subtries' accounts that changed.
@@ -223,8 +218,7 @@ pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
             let extra = extras.get_mut(index).expect("only extras that exist are marked");
             if std::mem::take(&mut extra.storage_dirty) {
                 extra.storage_root = EMPTY_ROOT_HASH;
-                if let Storage::Hot(storage) = std::mem::replace(&mut extra.storage, Storage::Empty)
-                {
+                if let Some(storage) = extra.storage.take() {
                     taken.push((number, index, storage));
                 }
             }
@@ -240,7 +234,7 @@ pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
         let extra = parts[number].side.get_mut(index).expect("only extras that exist are marked");
         extra.storage_root = root;
         if !storage.is_empty() {
-            extra.storage = Storage::Hot(storage);
+            extra.storage = Some(storage);
         }
     }
 }

@@ -3,9 +3,12 @@
 
 use crate::{
     TrieError,
-    cold::Slots,
+    arena::Kind,
+    cold::{Eviction, StateContext},
     leaf::SlotLeaf,
-    parallel::Forest,
+    memory::Tick,
+    parallel::{Forest, PARTS},
+    record::{RecordUpdate, Weight},
     subtrie::{HashBuffers, Subtrie},
 };
 use alloy_primitives::{B256, Bytes, U256, keccak256};
@@ -13,7 +16,7 @@ use blockraft_keccak::hash_all;
 use blockraft_primitives::SlotChange;
 use rayon::prelude::*;
 
-/// Slots from which on a storage trie is split. It stays split if it shrinks.
+/// Slots in memory from which on a storage trie is split. It stays split if it shrinks.
 const SPLIT_SLOTS: usize = 8192;
 /// Small tries that are hashed together.
 const GROUP: usize = 64;
@@ -32,20 +35,31 @@ impl Default for StorageTrie {
 }
 
 impl StorageTrie {
-    /// Builds from slots that are sorted by hash and not zero.
+    /// Builds from slots that are sorted by hash and not zero. Nothing is hashed yet.
     pub(crate) fn build(leaves: Vec<SlotLeaf>) -> Self {
-        if leaves.len() < SPLIT_SLOTS {
-            Self::Small(Subtrie::build(leaves, ()))
+        let mut trie = Subtrie::build(leaves, (), Tick::ZERO);
+        if trie.leaf_count() < SPLIT_SLOTS {
+            Self::Small(trie)
         } else {
-            Self::Split(Forest::build(leaves, || ()))
+            Self::Split(split(&mut trie))
         }
     }
 
-    /// Writes slots; zero removes one. What was dropped is read from `source`.
+    /// Wraps a hashed trie from a source. A large one with stubs is split at its first change, when they can be read.
+    pub(crate) fn loaded(mut trie: Subtrie<SlotLeaf>) -> Self {
+        if trie.leaf_count() < SPLIT_SLOTS || !trie.arena.stubs.is_empty() {
+            return Self::Small(trie);
+        }
+        let mut forest = split(&mut trie);
+        forest.hash(|_| {});
+        Self::Split(forest)
+    }
+
+    /// Writes slots; zero removes one. Stubs are read back.
     pub(crate) fn update(
         &mut self,
         changes: &[SlotChange],
-        source: &Slots<'_>,
+        context: &StateContext<'_>,
     ) -> Result<(), TrieError> {
         let keys = hash_all(changes, |change, out| {
             out.extend_from_slice(&change.slot.to_be_bytes::<32>());
@@ -55,32 +69,36 @@ impl StorageTrie {
                 return keys
                     .iter()
                     .zip(changes)
-                    .try_for_each(|(key, change)| set_slot(trie, key, change.value, source));
+                    .try_for_each(|(key, change)| set_slot(trie, key, change.value, context));
             }
-            trie.reveal_all(source)?;
-            let leaves = trie.leaves().into_iter().cloned().collect();
-            *self = Self::Split(Forest::build(leaves, || ()));
+            reveal_upper_levels(trie, context)?;
+            *self = Self::Split(split(trie));
         }
         match self {
             Self::Small(_) => Ok(()),
-            Self::Split(forest) => forest
-                .apply(&keys, |part, key, index| set_slot(part, key, changes[index].value, source)),
+            Self::Split(forest) => forest.apply(&keys, |part, key, index| {
+                set_slot(part, key, changes[index].value, context)
+            }),
         }
     }
 
     /// Reads back what the way to a slot needs.
-    pub(crate) fn reveal(&mut self, key: &B256, source: &Slots<'_>) -> Result<(), TrieError> {
+    pub(crate) fn reveal(
+        &mut self,
+        key: &B256,
+        context: &StateContext<'_>,
+    ) -> Result<(), TrieError> {
         let part = match self {
             Self::Small(trie) => trie,
             Self::Split(forest) => forest.part_at_mut(key.0[0]),
         };
-        part.reveal(key, source).map(drop)
+        part.reveal(key, context).map(drop)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::Small(trie) => trie.is_empty(),
-            Self::Split(forest) => forest.leaf_count() == 0,
+            Self::Split(forest) => forest.parts().iter().all(Subtrie::is_empty),
         }
     }
 
@@ -100,12 +118,41 @@ impl StorageTrie {
         leaf.map_or(U256::ZERO, |leaf| leaf.value)
     }
 
-    /// All slots in the order of their hashes.
-    pub(crate) fn leaves(&self) -> Vec<&SlotLeaf> {
-        match self {
-            Self::Small(trie) => trie.leaves(),
-            Self::Split(forest) => forest.parts().iter().flat_map(Subtrie::leaves).collect(),
+    /// The weight of a hashed trie.
+    pub(crate) fn weight(&mut self) -> Weight {
+        let forest = match self {
+            Self::Small(trie) => return trie.weight(trie.root),
+            Self::Split(forest) => forest,
+        };
+        let mut sum = Weight::ZERO;
+        for prefix in 0..=u8::MAX {
+            let part = forest.part_at_mut(prefix);
+            sum = sum.plus(part.weight(part.root));
+            if sum.is_heavy() {
+                break;
+            }
         }
+        sum
+    }
+
+    /// Adds the records of a hashed trie that changed after `since`.
+    pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
+        match self {
+            Self::Small(trie) => trie.records(Some(account), since, out),
+            Self::Split(forest) => forest.records(account, since, out),
+        }
+    }
+
+    /// Evicts nodes of a hashed trie: of one row if it is split, else of the whole in row 0. Returns whether it is split.
+    pub(crate) fn evict(&mut self, row: usize, eviction: &Eviction) -> bool {
+        match self {
+            Self::Small(trie) if row == 0 => trie.evict(eviction),
+            Self::Small(_) => {}
+            Self::Split(forest) => {
+                forest.row_mut(row).par_iter_mut().for_each(|part| part.evict(eviction));
+            }
+        }
+        matches!(self, Self::Split(_))
     }
 
     /// The nodes from the root towards a hashed slot; the trie must be hashed.
@@ -164,18 +211,53 @@ pub(crate) fn slot_key(slot: U256) -> B256 {
     keccak256(slot.to_be_bytes::<32>())
 }
 
+/// Reads back the stubs that would become roots of parts, or lie above them.
+fn reveal_upper_levels(
+    trie: &mut Subtrie<SlotLeaf>,
+    context: &StateContext<'_>,
+) -> Result<(), TrieError> {
+    for prefix in 0..=u8::MAX {
+        loop {
+            let walk = trie.walk(&B256::right_padding_from(&[prefix]));
+            let (Kind::Stub(stub), Some(parent)) = (walk.end, walk.path().last()) else { break };
+            if trie.arena.branches[*parent as usize].depth >= 2 {
+                break;
+            }
+            trie.read_back(walk.path(), stub, context)?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves the nodes below the two upper levels into the parts of a forest.
+fn split(trie: &mut Subtrie<SlotLeaf>) -> Forest<SlotLeaf> {
+    let mut parts = vec![Subtrie::default(); PARTS];
+    let mut todo = vec![trie.root];
+    while let Some(node) = todo.pop() {
+        match node.kind() {
+            Kind::Empty => {}
+            Kind::Branch(index) if trie.depth_of(node) < 2 => todo.extend(trie.children_of(index)),
+            kind => {
+                let part = &mut parts[usize::from(trie.any_key(kind)[0])];
+                part.root = trie.move_node(node, part, None);
+            }
+        }
+    }
+    Forest::from_parts(parts)
+}
+
 fn set_slot(
     trie: &mut Subtrie<SlotLeaf>,
     key: &B256,
     value: U256,
-    source: &Slots<'_>,
+    context: &StateContext<'_>,
 ) -> Result<(), TrieError> {
     if value.is_zero() {
-        return trie.remove(key, source).map(drop);
+        return trie.remove(key, context).map(drop);
     }
     trie.upsert(
         key,
-        source,
+        context,
         |()| Some(SlotLeaf { key: *key, value }),
         |leaf, ()| Ok(std::mem::replace(&mut leaf.value, value) != value),
     )

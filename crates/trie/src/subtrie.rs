@@ -7,16 +7,17 @@
 
 use crate::{
     arena::{Arena, Kind, Node},
-    cold::Source,
+    cold::Context,
     encode::{self, KEY_NIBBLES, NodeRef, common_prefix, nibble},
     error::TrieError,
     leaf::Leaf,
+    memory::Tick,
 };
 use alloy_primitives::{B256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_keccak::HashBatch;
 
-/// Callers that need leaves have read back the dropped ones.
+/// Callers that need leaves have read back the evicted ones.
 pub(crate) const LEAVES_THERE: &str = "what is needed was read before";
 /// Nodes that are read ahead together: they must stay in the cache until encoded.
 const WARM_NODES: usize = 64;
@@ -150,7 +151,7 @@ impl<L: Leaf> Default for Subtrie<L> {
 
 impl<L: Leaf> Subtrie<L> {
     /// Builds a trie from leaves that are sorted by key. Nothing is hashed yet.
-    pub(crate) fn build(leaves: Vec<L>, side: L::SideTable) -> Self {
+    pub(crate) fn build(leaves: Vec<L>, side: L::SideTable, clock: Tick) -> Self {
         assert!(
             leaves.is_sorted_by(|a, b| a.key() < b.key()),
             "leaves to build from are sorted and unique"
@@ -158,6 +159,7 @@ impl<L: Leaf> Subtrie<L> {
         let mut trie = Self { side, ..Self::default() };
         let (branches, places) = count_nodes(&leaves);
         trie.arena.leaves = leaves;
+        trie.arena.clock = clock;
         trie.arena.reserve_exact(branches, places);
         trie.root = trie.build_range(0, trie.arena.leaves.len());
         trie.marks = trie.arena.leaves.len() as u32;
@@ -190,23 +192,6 @@ impl<L: Leaf> Subtrie<L> {
         self.arena.insert_branch(depth, mask, &children[..count])
     }
 
-    /// Stands for one that is elsewhere: nothing of it will be asked for.
-    pub(crate) fn absent() -> Self {
-        Self { root_dirty: false, ..Self::default() }
-    }
-
-    /// Everything waits to be hashed.
-    pub(crate) fn mark_all(&mut self) {
-        self.root_dirty = true;
-        self.marks = self.arena.leaves.len() as u32;
-    }
-
-    /// Adds the dirty nodes of a trie whose nodes this one takes over.
-    pub(crate) const fn adopt_marks(&mut self, other: &Self) {
-        self.root_dirty = other.root_dirty;
-        self.marks = other.marks;
-    }
-
     pub(crate) const fn is_empty(&self) -> bool {
         matches!(self.root.kind(), Kind::Empty)
     }
@@ -221,10 +206,9 @@ impl<L: Leaf> Subtrie<L> {
         self.marks as usize
     }
 
-    /// Leaves, those below stubs with them.
-    pub(crate) fn leaf_count(&self) -> usize {
-        let dropped = self.arena.stubs.iter().map(|stub| stub.leaf_count as usize);
-        self.arena.leaf_count() + dropped.sum::<usize>()
+    /// The leaves in memory.
+    pub(crate) const fn leaf_count(&self) -> usize {
+        self.arena.leaf_count()
     }
 
     pub(crate) fn get(&self, key: &B256) -> Option<&L> {
@@ -265,16 +249,17 @@ impl<L: Leaf> Subtrie<L> {
     }
 
     /// Sets the leaf of `key` to what `change` makes of it, or of a new one if there is none and
-    /// `insert` makes one. `change` says whether the encoded value may have become another. What was
-    /// dropped is read from `source`.
+    /// `insert` makes one. `change` says whether the encoded value may have become another. Stubs are
+    /// read back.
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
-        source: &impl Source<L>,
+        context: &impl Context<L>,
         insert: impl FnOnce(&mut L::SideTable) -> Option<L>,
         change: impl FnOnce(&mut L, &mut L::SideTable) -> Result<bool, TrieError>,
     ) -> Result<(), TrieError> {
-        let walk = self.reveal(key, source)?;
+        self.arena.clock = context.clock();
+        let walk = self.reveal(key, context)?;
         if let Some(index) = self.find(&walk, key) {
             if change(&mut self.arena.leaves[index as usize], &mut self.side)? {
                 self.mark(walk.path(), key);
@@ -286,15 +271,16 @@ impl<L: Leaf> Subtrie<L> {
         Ok(())
     }
 
-    /// Removes the leaf of `key`, if there is one. What was dropped is read from `source`.
+    /// Removes the leaf of `key`, if there is one. Stubs are read back.
     pub(crate) fn remove(
         &mut self,
         key: &B256,
-        source: &impl Source<L>,
+        context: &impl Context<L>,
     ) -> Result<Option<L>, TrieError> {
-        let walk = self.reveal(key, source)?;
+        self.arena.clock = context.clock();
+        let walk = self.reveal(key, context)?;
         let Some(index) = self.find(&walk, key) else { return Ok(None) };
-        self.reveal_sibling(&walk, key, source)?;
+        self.reveal_sibling(&walk, key, context)?;
         self.detach(walk.path(), key);
         Ok(Some(self.arena.remove_leaf(index)))
     }
@@ -369,7 +355,7 @@ impl<L: Leaf> Subtrie<L> {
                 return; // Then so are those above.
             }
             branch.dirty |= bit;
-            branch.epoch = self.arena.epoch;
+            branch.touch(self.arena.clock);
         }
         self.root_dirty = true;
     }
@@ -525,7 +511,7 @@ impl<L: Leaf> Subtrie<L> {
                     leaf.encode_value(&part.side, &mut value);
                     tops[index] = SubtrieTop::Leaf { key: *leaf.key(), value };
                 }
-                Kind::Stub(_) => unreachable!("a root is not dropped"),
+                Kind::Stub(_) => unreachable!("a root is not evicted"),
                 Kind::Branch(root) => {
                     part.encode_branch(root, message);
                     let depth = usize::from(part.arena.branches[root as usize].depth);
@@ -605,12 +591,7 @@ impl<L: Leaf> Subtrie<L> {
             encode::hashed_branch(branch.mask, refs, message);
             return;
         }
-        let child = |digit| {
-            branch.has(digit).then(|| {
-                let bytes = &refs[branch.place(digit) - branch.run as usize];
-                NodeRef::stored(bytes, branch.inline & (1 << digit) != 0)
-            })
-        };
+        let child = |digit| branch.has(digit).then(|| self.arena.child_ref(branch, digit));
         encode::branch(child, message);
     }
 }

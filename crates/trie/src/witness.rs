@@ -86,7 +86,7 @@ impl StateTrie {
     /// The nodes from the root of a key's trie towards the key. Hashes what changed.
     ///
     /// # Errors
-    /// Something was dropped and cannot be read back.
+    /// A stub cannot be read back.
     pub fn path_to(&mut self, TrieKey { account, slot }: TrieKey) -> Result<Vec<Bytes>, TrieError> {
         self.root();
         self.reveal(&account, slot.as_slice())?;

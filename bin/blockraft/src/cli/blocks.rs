@@ -25,6 +25,9 @@ pub(crate) struct ImportArgs {
     /// Blocks whose state can be read back, and that a better branch can replace: `full` or a number.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
     pub(crate) history: Option<History>,
+    /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's, when absent.
+    #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) trie_memory: Option<u32>,
 }
 
 /// `blockraft export`

@@ -116,7 +116,7 @@ pub(crate) struct NodeArgs {
     /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's, when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
-    /// Write a checkpoint of the state trie when the node stops, and start from it if it is valid.
+    /// Has no effect: the state trie's upper levels are always on disk.
     #[arg(long, env = "BLOCKRAFT_TRIE_CHECKPOINT", value_parser = BoolishValueParser::new())]
     pub(crate) trie_checkpoint: Option<bool>,
     /// Threads that execute blocks and compute their roots, at most one for each core; that many when absent.

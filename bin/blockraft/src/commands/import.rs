@@ -48,9 +48,17 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
     options.history_blocks = args.history.map_or(options.history_blocks, History::blocks);
     let store = datadir::open(&args.datadir, options)?;
     let mut progress = Progress::start("imported", total);
-    let imported = import_chain(&store, &genesis, workers, ChainSource::new(file), &mut |so_far| {
-        progress.show(so_far.blocks(), so_far.gas);
-    })
+    let trie_bytes = args.trie_memory.map(|mib| mib as usize * (1 << 20));
+    let imported = import_chain(
+        &store,
+        &genesis,
+        workers,
+        trie_bytes,
+        ChainSource::new(file),
+        &mut |so_far| {
+            progress.show(so_far.blocks(), so_far.gas);
+        },
+    )
     .with_context(|| format!("cannot import into {}", args.datadir.display()))?;
     let took = progress.finish();
     if imported.progress.imported > 0 {

@@ -1,12 +1,12 @@
 //! The task that checks the state on disk while the node runs: slowly, it compares every subtree with the state trie,
 //! whose root each header has confirmed.
 //!
-//! A round checks one block: it notes the roots of the trie's 256 subtries and computes each again from the flat
-//! state as it was after that block. So no reader stays open for longer than one partition takes. A node with a wrong
-//! state is no longer ready and does not lead; if no other member could lead, it stops.
+//! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it was after that block. When the
+//! block leaves the history or the chain, it goes on at the same partition with a newer one. A node with a wrong state is no longer
+//! ready and does not lead; if no other member could lead, it stops. A damaged table of the trie is only a cache, and is rebuilt.
 
 use crate::{
-    chain::{Chain, past_trie},
+    chain::Chain,
     clock::Stopwatch,
     cluster::faults::{Fault, Faults},
     error::NodeError,
@@ -15,7 +15,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::StateError;
 use blockraft_raft::{RaftNode, RaftStatus, Spawner};
 use blockraft_storage::Store;
-use blockraft_trie::SubtrieRoot;
+use blockraft_trie::{SubtrieRoot, TrieError};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::sleep};
 
@@ -98,10 +98,12 @@ impl Scrub {
 
     async fn run_scrub(self) {
         metrics::gauge!("blockraft_state_damaged").set(0.0);
+        let mut next = 0;
         loop {
             sleep(self.pace.round_pause).await;
+            let first = next;
             let checked = match self.begin().await {
-                Ok(Some(round)) => self.check(&round).await,
+                Ok(Some(round)) => self.check(&round, &mut next).await,
                 // The block did not come, or the trie is not there: the node sees to that itself.
                 Ok(None) | Err(_) => Ok(None),
             };
@@ -109,7 +111,11 @@ impl Scrub {
                 Ok(None) => {}
                 Ok(Some(damage)) => return self.refuse(damage).await,
                 Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
-                    tracing::debug!("scrub: the block of this round is out of reach by now");
+                    tracing::debug!(partition = next, "scrub: its block is out of reach by now");
+                    // A partition that outlasts the history by itself must not keep the others from their turn.
+                    if next == first {
+                        next = next.wrapping_add(1);
+                    }
                 }
                 // A state that cannot be read is no better than one that reads wrong.
                 Err(error) => return self.refuse(format!("cannot be read: {error}")).await,
@@ -130,9 +136,9 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Checks the state on disk and returns the damage, if there is any.
-    async fn check(&self, round: &Round) -> Result<Option<String>, NodeError> {
-        for (prefix, expected) in (0..=u8::MAX).zip(&round.roots) {
+    /// Checks the partitions from `next` to the last, and moves `next` along. Returns the damage, if there is any.
+    async fn check(&self, round: &Round, next: &mut u8) -> Result<Option<String>, NodeError> {
+        for (prefix, expected) in (0..=u8::MAX).zip(&round.roots).skip(usize::from(*next)) {
             let (chain, block, expected) = (self.chain.clone(), round.block, expected.clone());
             let reading = move || {
                 let stopwatch = Stopwatch::start();
@@ -145,6 +151,7 @@ impl Scrub {
             if damage.is_some() {
                 return Ok(damage);
             }
+            *next = prefix.wrapping_add(1);
             metrics::gauge!("blockraft_scrub_partitions").set(f64::from(prefix) + 1.0);
             sleep(self.pace.pause.max(took * self.pace.rest)).await;
         }
@@ -183,22 +190,41 @@ pub(crate) fn check_partition(
     expected: &SubtrieRoot,
 ) -> Result<Option<String>, NodeError> {
     let store = &chain.store;
-    let built = past_trie::subtrie(store, prefix, block.number);
+    let root = chain.trie.flat_root(prefix, block.number);
     if !block.has_stayed(store)? {
         return Err(StateError::UnknownBlock(block.number).into());
     }
-    let problem = match built {
-        Ok(built) if built.root() == *expected => return Ok(None),
+    let problem = match root {
+        Ok(root) if root == *expected => {
+            repair_table(chain, prefix);
+            return Ok(None);
+        }
         Ok(_) => format!("its hash is not the one of block {}", block.number),
         Err(NodeError::State(error @ StateError::Corrupt { .. })) => error.to_string(),
+        Err(NodeError::Trie(error @ TrieError::LeafOrder { .. })) => error.to_string(),
         Err(error) => return Err(error),
     };
+    if let Err(error) = chain.trie.distrust(prefix) {
+        tracing::warn!(%error, "the next start may not see the damage");
+    }
     let records = store.damaged_records(prefix);
     let place = format!("shard {}, partition {prefix:#04x}", store.shard_of(prefix));
     Ok(Some(match records.first() {
         Some(record) => format!("{record} ({place}: {problem})"),
         None => format!("{place}: {problem}"),
     }))
+}
+
+/// Rebuilds the trie's table of a partition with an intact flat state, if it is damaged. The next round repeats a failed attempt.
+fn repair_table(chain: &Chain, partition: u8) {
+    match chain.trie.repair_table(partition) {
+        Ok(false) => {}
+        Ok(true) => {
+            metrics::counter!("blockraft_trie_repairs_total").increment(1);
+            tracing::warn!(partition, "the state trie's table was damaged, and has been rebuilt");
+        }
+        Err(error) => tracing::warn!(%error, partition, "the state trie's table was not checked"),
+    }
 }
 
 #[cfg(test)]

@@ -5,13 +5,12 @@
 
 pub(crate) mod application;
 pub(crate) mod own_entries;
-pub(crate) mod past_trie;
 pub(crate) mod persister;
 pub(crate) mod read_only;
-pub(crate) mod trie_start;
+pub(crate) mod trie;
 
 use crate::{
-    chain::{own_entries::OwnEntries, trie_start::TrieOptions},
+    chain::own_entries::OwnEntries,
     clock::Stopwatch,
     error::NodeError,
     observe::{
@@ -37,13 +36,13 @@ use tokio::sync::{broadcast, watch};
 
 pub(crate) use build::{BlockBuilder, BlockOptions, BuildOrder, ParentAccess, Proposal};
 pub(crate) use contracts::missing_contracts;
-pub(crate) use head_trie::{HeadTrie, values_at};
 pub(crate) use mode::ChainMode;
+pub(crate) use trie::HeadTrie;
 pub(crate) use unapplied::UnappliedBlock;
 
 use divergence::{Divergence, FailedEntry};
-use head_trie::TrieUpdate;
 use shared_root::roots_in_entry;
+use trie::TrieUpdate;
 
 /// Applies log entries to state, trie and pool.
 pub(crate) struct Chain {
@@ -76,11 +75,11 @@ pub(crate) struct Chain {
 pub(crate) fn open(
     store: Store,
     options: BlockOptions,
-    trie_options: TrieOptions,
+    trie_memory_bytes: Option<usize>,
 ) -> Result<(Arc<Chain>, Arc<BlockBuilder>), NodeError> {
     contracts::warn_of_missing(&store)?;
     let workers = Arc::new(build::workers(options.threads)?);
-    let trie = HeadTrie::open(store.clone(), workers.clone(), trie_options)?;
+    let trie = HeadTrie::open(store.clone(), workers.clone(), trie_memory_bytes)?;
     let pool = restore_pool(&store)?;
     let chain = Arc::new(Chain {
         pool: Arc::new(RwLock::new(pool)),
@@ -287,7 +286,7 @@ impl Chain {
         record_block(&block);
         // Without a subscriber the message is dropped.
         let _ = self.heads.send(HeadChange::Added(block));
-        self.trie.bound_lag()?;
+        self.trie.after_block()?;
         Ok(Outcome::Block { accepted: true })
     }
 
@@ -381,7 +380,7 @@ impl Chain {
         slots: &[U256],
     ) -> Result<AccountProof, NodeError> {
         let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
-        let proof = self.trie.prove(number, edits.as_deref(), address, slots);
+        let proof = self.trie.prove(number, edits.as_deref(), address, slots, &|| false);
         proof.inspect_err(|error| self.divergence.check(error, None))
     }
 
@@ -393,7 +392,7 @@ impl Chain {
     ) -> Result<B256, NodeError> {
         let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
         let edited = edits.map(|edits| edits.followed_by(changes));
-        let root = self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes));
+        let root = self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes), &|| false);
         root.inspect_err(|error| self.divergence.check(error, None))
     }
 
@@ -404,7 +403,7 @@ impl Chain {
         let from = self.store.head().number;
         let applied = self.store.install_snapshot(file)?;
         self.finality.send_replace(self.store.finality());
-        self.trie.rebuild(&mut trie)?;
+        self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, restore_pool(&self.store)?);
         let to = self.store.head().number;
         tracing::info!(block = to, "snapshot installed");
@@ -463,13 +462,10 @@ mod contracts;
 mod development;
 mod divergence;
 mod gas_ratio;
-mod head_trie;
-mod lag;
 mod listed;
 mod mode;
 mod next_block;
 mod payload;
-mod proofs;
 mod settings;
 mod shared_root;
 #[cfg(test)]

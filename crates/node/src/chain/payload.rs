@@ -1,6 +1,6 @@
 //! Payloads of a consensus client: applying their entries, and computing their state roots.
 
-use super::{Chain, HeadTrie, Outcome, TrieUpdate, record_block, values_at};
+use super::{Chain, HeadTrie, Outcome, TrieUpdate, record_block, trie::values_at};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
@@ -77,6 +77,7 @@ impl Chain {
         self.timelines.applied(&block, committed);
         self.named.lock().prune(block.number());
         record_block(&block);
+        self.trie.after_block()?;
         Ok(block)
     }
 
@@ -279,7 +280,7 @@ impl HeadTrie {
         undo.iter().try_for_each(|diff| trie.push(diff))?;
         // This does not undo a diff that removes slots without naming them (a self-destruct before Cancun).
         if trie.root() != head.state_root {
-            self.persist_and_rebuild(&mut slot)?;
+            self.reopen(&mut slot)?;
         }
         Ok(root)
     }

@@ -2,8 +2,7 @@
 
 use super::{
     BlockBuilder,
-    head_trie::TrieLease,
-    lag::{BlockChanges, SubtrieRoots},
+    trie::{BlockChanges, SubtrieRoots, TrieLease},
 };
 use crate::{
     clock::Stopwatch,

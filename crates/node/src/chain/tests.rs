@@ -1,8 +1,6 @@
 //! Tests of the state machine against a from-scratch root, over random blocks.
 
-use super::{
-    BlockBuilder, BlockOptions, BuildOrder, Chain, Outcome, Proposal, TrieOptions, UnappliedBlock,
-};
+use super::{BlockBuilder, BlockOptions, BuildOrder, Chain, Outcome, Proposal, UnappliedBlock};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak256};
@@ -106,7 +104,7 @@ fn bystander(n: u64) -> Address {
 }
 
 pub(crate) fn open(path: &Path) -> Arc<Chain> {
-    open_within(path, None).0
+    open_within(path, Some(usize::MAX)).0
 }
 
 fn open_within(path: &Path, memory_bytes_max: Option<usize>) -> (Arc<Chain>, Arc<BlockBuilder>) {
@@ -116,7 +114,7 @@ fn open_within(path: &Path, memory_bytes_max: Option<usize>) -> (Arc<Chain>, Arc
         threads: Some(2),
         ..BlockOptions::default()
     };
-    super::open(store, options, TrieOptions { memory_bytes_max, checkpoint: true }).unwrap()
+    super::open(store, options, memory_bytes_max).unwrap()
 }
 
 impl World {
@@ -151,14 +149,6 @@ impl World {
             logged: false,
             crowd,
         }
-    }
-
-    /// Closes the directory and opens it again.
-    fn reopen(&mut self, path: &Path) {
-        let aside = tempfile::tempdir().unwrap();
-        let other = Self::new(&aside.path().join("data"), &[("shanghai", 0)], 0);
-        (self.chain, self.builder) = (other.chain, other.builder);
-        (self.chain, self.builder) = open_within(path, None);
     }
 
     fn log(&self, entry: &[u8]) {
@@ -339,7 +329,7 @@ fn run_random_blocks(mut world: World, blocks: u64, path: &Path) -> MemoryState 
     assert_eq!(head.number, blocks);
     world.chain.store.persist().unwrap();
     drop(world);
-    // Opening rebuilds the trie from flat state and holds it against the head's root.
+    // Opening checks the trie against the head's root.
     assert_eq!(open(path).store.head(), head);
     oracle
 }
@@ -389,38 +379,6 @@ fn a_trie_without_memory_to_spare_follows_the_chain() {
     // One byte: all that can be dropped is, after every block.
     let world = World::with_crowd(&path, &[("shanghai", 0)], 4, 8_000, Some(1));
     run_random_blocks(world, 60, &path);
-}
-
-#[test]
-fn a_chain_starts_from_its_checkpoint_and_rebuilds_where_that_is_wrong() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("data");
-    let mut world = World::with_crowd(&path, &[("shanghai", 0)], 5, 3_000, None);
-    let checkpoint = path.join("trie.checkpoint");
-    // As it is, with a bit flipped, cut, of an older block: the chain goes on with the right roots.
-    for round in 0..4 {
-        for _ in 0..5 {
-            world.admit_some();
-            let entry = world.build().entry;
-            world.apply_block(&entry);
-        }
-        world.chain.store.persist().unwrap();
-        let older = std::fs::read(&checkpoint).ok();
-        world.chain.trie.leave_checkpoint().unwrap();
-        let mut bytes = std::fs::read(&checkpoint).unwrap();
-        match round {
-            1 => bytes[1_000] ^= 1,
-            2 => bytes.truncate(5_000),
-            3 => bytes = older.unwrap(),
-            _ => {}
-        }
-        std::fs::write(&checkpoint, bytes).unwrap();
-        let head = world.chain.store.head();
-        world.reopen(&path);
-        assert_eq!(world.chain.store.head(), head);
-        let proof = world.chain.prove(head.number, DEPLOYER, &[]).unwrap();
-        assert_eq!(keccak256(&proof.nodes[0]), head.state_root);
-    }
 }
 
 /// A proof holds against a state root.
@@ -495,7 +453,11 @@ fn proofs_verify_at_the_head_and_behind_it_and_leave_the_trie_as_it_was() {
             let slots = [U256::from(3)];
             let proof = world.chain.prove(number, address, &slots).unwrap();
             // Built beside the head's trie, as for blocks far behind.
-            assert_eq!(world.chain.trie.prove_past(number, address, &slots).unwrap(), proof);
+            let private = world
+                .chain
+                .trie
+                .with_past_trie(number, &|| false, |trie| trie.prove(address, &slots));
+            assert_eq!(private.unwrap(), proof);
             verify(&proof, address, root);
         }
     }
@@ -530,9 +492,12 @@ fn roots_after_changes_are_those_of_the_blocks_that_make_them_and_leave_the_trie
         assert_eq!(chain.simulated_root(number, next).unwrap(), root(number + 1));
         let wiped = chain.simulated_root(number, &wipe).unwrap();
         // Built beside the head's trie, as for blocks far behind.
-        let block = chain.trie.persisted(number).unwrap();
-        assert_eq!(chain.trie.past.root(&chain.store, &block, next).unwrap(), root(number + 1));
-        assert_eq!(chain.trie.past.root(&chain.store, &block, &wipe).unwrap(), wiped);
+        for (changes, expected) in [(&**next, root(number + 1)), (&wipe, wiped)] {
+            let private = chain
+                .trie
+                .with_past_trie(number, &|| false, |trie| trie.push(changes).map(|()| trie.root()));
+            assert_eq!(private.unwrap(), expected);
+        }
     }
     assert_ne!(chain.simulated_root(20, &wipe).unwrap(), root(20));
     world.admit_some();

@@ -3,10 +3,7 @@
 use super::{Chain, read_account};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
-use blockraft_primitives::{
-    AppliedPosition, Development, SealedBlock, StateError, Transaction,
-    limits::ENGINE_PAYLOAD_KEY_COUNT_MAX,
-};
+use blockraft_primitives::{AppliedPosition, Development, SealedBlock, Transaction};
 use blockraft_protocol::AdmissionRules;
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
@@ -30,16 +27,10 @@ impl Chain {
     ) -> Result<Vec<Arc<SealedBlock>>, NodeError> {
         let last = self.store.head().number;
         let mut slot = self.trie.lock();
-        self.trie.take_back(&mut slot)?;
         let gone = (target.number + 1..=last).map(|number| self.store.block(number));
         let gone: Vec<Option<Arc<SealedBlock>>> = gone.collect::<Result<_, _>>()?;
         let gone: Vec<Arc<SealedBlock>> = gone.into_iter().flatten().collect();
-        // With more changed keys than that, the trie is rebuilt.
-        let back = match self.store.changes_since(target.number, ENGINE_PAYLOAD_KEY_COUNT_MAX) {
-            Ok(back) => Some(back),
-            Err(StateError::Pruned { .. }) => None,
-            Err(error) => return Err(error.into()),
-        };
+        let is_trie_unwound = self.trie.unwind(&mut slot, target)?;
         {
             let development = destination.as_ref().map(|to| &to.development);
             let edits = development.and_then(|state| state.edits_on(target.number));
@@ -75,14 +66,9 @@ impl Chain {
                 false => self.store.unwind(target.number, step)?,
             }
         }
-        if let Some(back) = back {
-            // This fails if the trie needs parts that it had dropped and that are no longer on disk.
-            let trie = slot.trie()?;
-            if trie.push(&back).is_ok() && trie.root() == target.state_root {
-                return Ok(gone);
-            }
+        if !is_trie_unwound {
+            self.trie.reopen(&mut slot)?;
         }
-        self.trie.persist_and_rebuild(&mut slot)?;
         Ok(gone)
     }
 }

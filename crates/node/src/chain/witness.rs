@@ -23,7 +23,9 @@ impl Chain {
         let Reads { accounts, codes, blocks } = state.reads.into_inner();
         drop(state.view);
 
-        let nodes = self.trie.witness_nodes(parent, &WitnessKeys::new(&accounts, &executed.diff));
+        let nodes =
+            self.trie
+                .witness_nodes(parent, &WitnessKeys::new(&accounts, &executed.diff), &|| false);
         let state = nodes.inspect_err(|error| self.divergence.check(error, None))?;
         let mut keys = Vec::new();
         for (address, slots) in accounts {

@@ -10,9 +10,9 @@ use super::{
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
     shares::Workers,
-    verify::{VerifiedBlock, check_state, execute, needs_trie},
+    verify::{VerifiedBlock, check_state, execute, needs_trie, trie_error},
 };
-use crate::chain::{trie_start, values_at};
+use crate::chain::trie::{self, TrieUpkeep, values_at};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;
@@ -34,8 +34,10 @@ pub struct StoredChain {
     head: Tip,
     /// Of the head; `None` after a block that was refused, which may have left something in it.
     trie: Option<StateTrie>,
+    upkeep: TrieUpkeep,
+    trie_memory_bytes: usize,
     side: SideBlocks,
-    /// The trie at the end of the branch that was worked on last.
+    /// The trie at the end of the branch that was worked on last, until the head moves: its stubs stand for the head's state.
     branch: Option<(B256, StateTrie)>,
     /// The time that was spent on blocks so far.
     stages: ImportStages,
@@ -51,7 +53,8 @@ pub(super) enum ImportResult {
 }
 
 impl StoredChain {
-    /// The chain of an open data directory. `genesis` is what the caller takes it for.
+    /// The chain of an open data directory. `genesis` is what the caller takes it for. Without `trie_memory_bytes` the
+    /// trie has the default limit.
     ///
     /// # Errors
     /// [`ImportError::OtherRules`] when the directory was made with other rules, [`ImportError::ClusterChain`]
@@ -60,6 +63,7 @@ impl StoredChain {
         store: Store,
         genesis: &ClusterGenesis,
         workers: Workers,
+        trie_memory_bytes: Option<usize>,
     ) -> Result<Self, ImportError> {
         // Block 0 may be the same while a fork begins elsewhere.
         if store.genesis().genesis.config != genesis.genesis.config {
@@ -70,7 +74,8 @@ impl StoredChain {
             return Err(ImportError::ClusterChain);
         }
         let rules = ChainRules::new(genesis)?;
-        let trie = trie_start::rebuild(&store, None).map_err(Box::new)?;
+        let trie_memory_bytes = trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes);
+        let (trie, upkeep) = trie::open(&store, Some(trie_memory_bytes)).map_err(Box::new)?;
         let number = store.head().number;
         let total_difficulty = total_difficulty(&store, &rules, number)?;
         let head = tip_at(&store, &rules, number, total_difficulty)?;
@@ -81,6 +86,8 @@ impl StoredChain {
             workers,
             head,
             trie: Some(trie),
+            upkeep,
+            trie_memory_bytes,
             side,
             branch: None,
             stages: ImportStages::default(),
@@ -167,10 +174,9 @@ impl StoredChain {
             Some(child) => rayon::join(hash, || execute_child(child)).0,
             None => hash(),
         }?;
-        self.trie = Some(trie);
         self.head = tip;
         self.apply(block);
-        Ok(())
+        self.put_trie(trie)
     }
 
     /// A block on another one.
@@ -221,8 +227,7 @@ impl StoredChain {
         }
         self.apply(last.committed);
         self.head = last.tip;
-        self.trie = Some(trie);
-        Ok(())
+        self.put_trie(trie)
     }
 
     /// The blocks above `to` as side blocks.
@@ -274,9 +279,27 @@ impl StoredChain {
             Some(trie) => Ok(trie),
             None => {
                 self.flush()?;
-                Ok(trie_start::rebuild(&self.store, None).map_err(Box::new)?)
+                let opened = trie::open(&self.store, Some(self.trie_memory_bytes));
+                let (trie, upkeep) = opened.map_err(Box::new)?;
+                (self.upkeep, self.branch) = (upkeep, None);
+                Ok(trie)
             }
         }
+    }
+
+    /// Keeps the trie of a new head, within its memory limit.
+    fn put_trie(&mut self, mut trie: StateTrie) -> Result<(), ImportError> {
+        self.branch = None;
+        let block = (self.head.header.number, self.head.header.hash());
+        self.upkeep.run(&mut trie, &self.store, block).map_err(Box::new)?;
+        self.trie = Some(trie);
+        Ok(())
+    }
+
+    /// Writes the trie's table for the next start. All blocks must be on disk.
+    pub(super) fn flush_trie(&mut self) -> Result<(), ImportError> {
+        let Some(trie) = &mut self.trie else { return Ok(()) };
+        Ok(self.upkeep.finish(trie, &self.store).map_err(Box::new)?)
     }
 
     fn trie_of(&mut self, branch: &Branch) -> Result<StateTrie, ImportError> {
@@ -284,10 +307,11 @@ impl StoredChain {
         let mut trie = at_head.clone();
         self.trie = Some(at_head);
         if branch.ancestor < self.head.header.number {
-            trie.update(&self.store.changes_since(branch.ancestor, usize::MAX)?);
+            trie.push(&self.store.changes_since(branch.ancestor, usize::MAX)?)
+                .map_err(trie_error)?;
         }
         for block in &branch.blocks {
-            trie.update(&block.committed.diff);
+            trie.push(&block.committed.diff).map_err(trie_error)?;
         }
         Ok(trie)
     }

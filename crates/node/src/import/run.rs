@@ -86,10 +86,11 @@ pub fn import_chain<R: Read + Send>(
     store: &Store,
     genesis: &ClusterGenesis,
     workers: Workers,
+    trie_memory_bytes: Option<usize>,
     source: ChainSource<R>,
     report: &mut dyn FnMut(&ImportProgress),
 ) -> Result<ImportSummary, ImportError> {
-    let mut chain = StoredChain::open(store.clone(), genesis, workers)?;
+    let mut chain = StoredChain::open(store.clone(), genesis, workers, trie_memory_bytes)?;
     let spec = &chain.rules().spec().clone();
     let writes = WriteBehind::default();
     let mut progress = ImportProgress::default();
@@ -114,9 +115,10 @@ pub fn import_chain<R: Read + Send>(
         Ok::<_, ImportError>((failure, busy))
     })?;
     let stages = ImportStages { decode, recover, write: writes.busy_time(), ..chain.stages() };
-    let failure = match writes.result() {
+    let failure = match writes.result().map_err(ImportError::from).and_then(|()| chain.flush_trie())
+    {
         Ok(()) => failure,
-        Err(error) => Some(ImportFailure { block: FailedBlock::None, error: error.into() }),
+        Err(error) => Some(ImportFailure { block: FailedBlock::None, error }),
     };
     let head = chain.head();
     Ok(ImportSummary {

@@ -12,7 +12,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::Address;
 use blockraft_execution::{BlockInput, ExecutedBlock, execute_block_with_roots, request_contracts};
 use blockraft_primitives::{AccountChange, ChainSpec, StateDiff, StateReader, Transaction};
-use blockraft_trie::StateTrie;
+use blockraft_trie::{StateTrie, TrieError};
 use blockraft_validation::{ConsensusError, check_header, check_ommers};
 use std::time::Duration;
 
@@ -54,10 +54,17 @@ pub(super) fn execute(
     let executing = Stopwatch::start();
     let executed = match trie {
         // Each diff covers those before it, so the trie of the block may go through them.
-        Some(trie) => execute_block_with_roots(&input, state, &mut |diff| {
-            trie.update(diff);
-            trie.root()
-        })?,
+        Some(trie) => {
+            let mut pushed = Ok(());
+            let executed = execute_block_with_roots(&input, state, &mut |diff| {
+                if pushed.is_ok() {
+                    pushed = trie.push(diff);
+                }
+                trie.root()
+            });
+            pushed.map_err(trie_error)?;
+            executed?
+        }
         None => shares::execute(&input, state, workers, block.access_list.as_ref())?,
     };
     Ok(VerifiedBlock { header: header.clone(), transactions, executed, took: executing.elapsed() })
@@ -81,7 +88,7 @@ pub(super) fn check_state(
     if rules.system_contracts {
         check_contracts(request_contracts(rules.spec(), header.timestamp), diff, trie)?;
     }
-    trie.update(diff);
+    trie.push(diff).map_err(trie_error)?;
     let expected = trie.root();
     if header.state_root != expected {
         return Err(ImportError::StateRoot { got: header.state_root, expected });
@@ -89,21 +96,27 @@ pub(super) fn check_state(
     Ok(hashing.elapsed())
 }
 
+pub(super) fn trie_error(error: TrieError) -> ImportError {
+    ImportError::Trie(Box::new(error.into()))
+}
+
 /// The contracts that a block calls must be there when it ends. `trie` is of the parent.
 fn check_contracts(
     contracts: &[Address],
     diff: &StateDiff,
-    trie: &StateTrie,
-) -> Result<(), ConsensusError> {
+    trie: &mut StateTrie,
+) -> Result<(), ImportError> {
     for &address in contracts {
         let change = diff.accounts.iter().find(|account| account.address == address);
         let account = match change.map(|account| account.change) {
             Some(AccountChange::Set(account)) => Some(account),
             Some(AccountChange::Deleted) => None,
-            Some(AccountChange::Unchanged) | None => trie.account(address),
+            Some(AccountChange::Unchanged) | None => {
+                trie.read_account(address).map_err(trie_error)?
+            }
         };
         if !account.is_some_and(|account| account.has_code()) {
-            return Err(ConsensusError::SystemContract { address });
+            return Err(ConsensusError::SystemContract { address }.into());
         }
     }
     Ok(())

@@ -191,9 +191,9 @@ impl Node {
         }
         self.persister.stop().await;
         let chain = self.chain;
-        let left = tokio::task::spawn_blocking(move || chain.trie.leave_checkpoint()).await;
+        let left = tokio::task::spawn_blocking(move || chain.trie.flush()).await;
         if let Ok(Err(error)) = left {
-            tracing::warn!(%error, "no checkpoint of the state trie");
+            tracing::warn!(%error, "the state trie's table was not written: the next start catches up");
         }
         tracing::info!(node_id = node_number(self.node_id), "node stopped");
     }

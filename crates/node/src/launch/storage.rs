@@ -3,11 +3,7 @@
 use super::chain_mode;
 use crate::{
     NodeConfig,
-    chain::{
-        self, BlockBuilder, BlockOptions, ChainMode,
-        persister::Persistence,
-        trie_start::{self, TrieOptions},
-    },
+    chain::{self, BlockBuilder, BlockOptions, ChainMode, persister::Persistence, trie},
     cluster::bootstrap::{check_members, give_new_id},
     error::NodeError,
 };
@@ -50,16 +46,18 @@ pub(super) async fn open(
             let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
             return Err(NodeError::ShortHistory { got, expected });
         }
-        let trie_options = TrieOptions {
-            memory_bytes_max: trie_memory_bytes(&config),
-            checkpoint: config.storage.trie_checkpoint,
-        };
+        if config.storage.trie_checkpoint {
+            tracing::warn!(
+                "--trie-checkpoint has no effect: the state trie is always kept on disk"
+            );
+        }
         let block_options = BlockOptions {
             block_time_ms: config.blocks.block_time_ms,
             fee_recipient: config.blocks.fee_recipient,
             threads: config.blocks.threads,
         };
-        let (chain, builder) = chain::open(store.clone(), block_options, trie_options)?;
+        let (chain, builder) =
+            chain::open(store.clone(), block_options, trie_memory_bytes(&config))?;
         if is_driven {
             chain.restore_named()?;
         }
@@ -71,7 +69,7 @@ pub(super) async fn open(
 /// The limit of the state trie. Members that share hashing out keep it whole unless they are told otherwise.
 fn trie_memory_bytes(config: &NodeConfig) -> Option<usize> {
     let is_whole = config.blocks.root_sharing != Distribution::Off;
-    let default = || if is_whole { None } else { trie_start::default_memory_bytes() };
+    let default = || (!is_whole).then(trie::default_memory_bytes);
     config.storage.trie_memory_bytes.or_else(default)
 }
 

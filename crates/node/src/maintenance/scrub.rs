@@ -4,7 +4,7 @@ use super::{Damage, Maintenance};
 use crate::error::NodeError;
 use alloy_primitives::B256;
 use blockraft_storage::ScanCounts;
-use blockraft_trie::{SubtrieBuilder, SubtrieRoot, assemble_root};
+use blockraft_trie::{RootStream, SubtrieRoot, assemble_root};
 use parking_lot::Mutex;
 use rayon::prelude::*;
 use serde::Serialize;
@@ -104,21 +104,28 @@ struct Partition {
 
 fn scan_partition(maintenance: &Maintenance, prefix: u8) -> Partition {
     let mut damage = Vec::new();
-    let mut builder = SubtrieBuilder::new(prefix);
-    let mut refused = None;
+    let mut stream = RootStream::new(prefix);
+    // An account's slots may come in several calls: it is added when the next account begins.
+    let (mut open, mut added) = (None, Ok(()));
     let counts = maintenance.scan_partition(
         prefix,
         &mut |hashed, account, slots| {
-            if refused.is_none() {
-                refused = builder.add_account(hashed, &account, slots).err();
+            let finished = open.replace((hashed, account)).filter(|(last, _)| *last != hashed);
+            if added.is_ok() {
+                added = finished
+                    .map_or(Ok(()), |(last, account)| stream.add_account(last, &account))
+                    .and_then(|()| {
+                        slots.into_iter().try_for_each(|(slot, value)| stream.add_slot(slot, value))
+                    });
             }
         },
         &mut damage,
     );
-    if let Some(error) = refused {
+    let add_last = |()| open.map_or(Ok(()), |(last, account)| stream.add_account(last, &account));
+    if let Err(error) = added.and_then(add_last) {
         let shard = maintenance.shard_of(prefix);
         damage
             .push(Damage { partition: Some(prefix), ..Damage::of_shard(shard, error.to_string()) });
     }
-    Partition { root: builder.finish().root(), counts, damage }
+    Partition { root: stream.finish(), counts, damage }
 }

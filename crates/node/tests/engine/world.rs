@@ -172,7 +172,8 @@ impl World {
             let store = Store::open(datadir).unwrap();
             let workers = Workers { executors: 1, threads: 1 };
             let source = ChainSource::new(blocks);
-            let imported = import_chain(&store, genesis, workers, source, &mut |_| ()).unwrap();
+            let imported =
+                import_chain(&store, genesis, workers, None, source, &mut |_| ()).unwrap();
             assert!(imported.failure.is_none(), "{:?}", imported.failure);
         })
         .await

@@ -10,13 +10,13 @@
 //! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
 //! generation-G/download            how far the transfer into it has come
 //! HOLD            there while another member pulls the state: a restart keeps the history for it
-//! trie.checkpoint what a node that stopped left of its state trie; checked before it is used
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```
 
 pub(crate) mod disk;
 pub(crate) mod machine;
+mod rules;
 
 use crate::{Identity, StorageError};
 use alloy_primitives::B256;
@@ -33,6 +33,8 @@ const GENESIS: &str = "genesis.json";
 const IDENTITY: &str = "identity";
 const CURRENT: &str = "CURRENT";
 const INIT: &str = "init.tmp";
+/// A file of disk format 3 that nothing reads.
+const TRIE_CHECKPOINT: &str = "trie.checkpoint";
 /// The cursor of a transfer, in the generation that it fills.
 pub(crate) const DOWNLOAD: &str = "download";
 /// Suffix of unfinished files.
@@ -103,10 +105,6 @@ impl DataDir {
         self.root.join("snapshots")
     }
 
-    pub(crate) fn trie_checkpoint(&self) -> PathBuf {
-        self.root.join("trie.checkpoint")
-    }
-
     pub(crate) fn evidence(&self) -> PathBuf {
         self.root.join("evidence")
     }
@@ -146,6 +144,9 @@ impl DataDir {
         remove_dir(&self.root.join(INIT))?;
         for entry in list(&self.root)? {
             let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            if name == TRIE_CHECKPOINT {
+                fs::remove_file(&entry).map_err(|error| StorageError::io(&entry, error))?;
+            }
             let generation = match name.strip_prefix("generation-") {
                 Some(number) => number.parse().ok(),
                 None if name == "chain" || name.starts_with("state-") => Some(0),
@@ -179,7 +180,7 @@ impl DataDir {
 
     /// The same without its accounts, for callers that have them in the state: the root is block 0's.
     pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
-        self.read_genesis_with(|file| ClusterGenesis::without_accounts(file, state_root))?
+        self.read_genesis_with(|file| rules::read(file, state_root))?
             .ok_or_else(|| self.not_initialised())
     }
 

@@ -5,14 +5,19 @@
 
 mod history;
 mod scan;
+mod trie;
 mod walk;
 mod write;
 
-pub use self::scan::ScanCounts;
+pub(crate) use self::trie::TrieRecord;
 use self::{
     history::{History, block_before, keys_after, prune, unwind},
     walk::SlotWalk,
     write::Writer,
+};
+pub use self::{
+    scan::ScanCounts,
+    trie::{StaleKeys, TrieWrite, TrieWriteKind},
 };
 use crate::{
     AccountVisitor, StorageError,
@@ -20,10 +25,11 @@ use crate::{
         codec::{decode_account, decode_slot, slot_key},
         env::{Env, ReadTx, WriteTx},
     },
-    tables::{ACCOUNTS, CODES, FORMAT_VERSION, SHARD_META, SHARD_TABLES, STORAGE},
+    tables::{ACCOUNTS, ALL_SHARD_TABLES, CODES, FORMAT_VERSION, SHARD_META, STORAGE},
 };
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Set};
 use blockraft_primitives::{Account, AccountDiff, StateDiff, StateError};
+use parking_lot::Mutex;
 use signet_libmdbx::SyncMode;
 use std::path::Path;
 
@@ -36,6 +42,8 @@ const MARKER_BYTES: usize = 4 + 1 + 1 + 8 + 32 + 8;
 #[derive(Debug)]
 pub(crate) struct Shard {
     env: Env,
+    /// Held with a write transaction: the trie's table is written by other threads than the state.
+    writer: Mutex<()>,
     index: usize,
     count: usize,
 }
@@ -85,8 +93,8 @@ impl Shard {
         count: usize,
         map_bytes_max: usize,
     ) -> Result<Self, StorageError> {
-        let env = Env::open(path, SHARD_TABLES, SyncMode::SafeNoSync, map_bytes_max)?;
-        Ok(Self { env, index, count })
+        let env = Env::open(path, ALL_SHARD_TABLES, SyncMode::SafeNoSync, map_bytes_max)?;
+        Ok(Self { env, writer: Mutex::default(), index, count })
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -108,6 +116,7 @@ impl Shard {
         codes: &[(B256, &Bytes)],
         to: Marker,
     ) -> Result<(), StorageError> {
+        let _writer = self.writer.lock();
         let at = self.marker()?;
         let tx = self.env.write()?;
         // A shard without a marker has no history: it begins at `to`.
@@ -124,6 +133,7 @@ impl Shard {
         writer.finish(&tx)?;
         put_codes(&tx, codes)?;
         if at.is_some_and(|at| at.oldest < to.oldest) {
+            self.prune_trie(&tx, to.oldest)?;
             prune(&tx, to.oldest)?;
         }
         self.put_marker(&tx, to)?;
@@ -158,7 +168,9 @@ impl Shard {
                 format!("cannot go back to block {number}, the history begins at {}", at.oldest);
             return Err(StorageError::corrupt(place(), problem));
         }
+        let _writer = self.writer.lock();
         let tx = self.env.write()?;
+        self.unwind_trie(&tx, number)?;
         unwind(&tx, (at.number, number), at.oldest)?;
         self.put_marker(&tx, Marker { number, hash, oldest: at.oldest })?;
         tx.commit()

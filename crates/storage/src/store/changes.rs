@@ -29,6 +29,9 @@ impl Database {
         let mut wiped = B256Map::default();
         for block in queued.iter().filter_map(|step| step.block.as_ref()).rev() {
             if block.block.number() <= number {
+                if wiped.is_empty() {
+                    break;
+                }
                 // Their changes stand, but a later wipe may have ended them.
                 keys.add_slots_of(&block.diff, &wiped);
                 keys.check(key_limit, number, number + 1)?;

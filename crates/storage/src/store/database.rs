@@ -8,7 +8,7 @@ use crate::{
         overlay::Overlay,
         shard::{Change, Shard, hash_address, shard_of},
     },
-    store::{genesis, unwind::Unwinds},
+    store::{genesis, trie::TrieTable, unwind::Unwinds},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
@@ -34,6 +34,7 @@ pub(crate) struct Database {
     pub(crate) chain: Chain,
     pub(crate) shards: Vec<Shard>,
     pub(crate) overlay: Overlay,
+    pub(crate) trie: TrieTable,
     pub(crate) live: RwLock<CurrentState>,
     pub(crate) recent: RwLock<RecentBlocks>,
     /// What is on disk.
@@ -144,6 +145,7 @@ impl Database {
             chain,
             shards,
             overlay: Overlay::default(),
+            trie: TrieTable::default(),
             live: RwLock::new(live),
             recent: RwLock::new(recent),
             durable: RwLock::new(meta),

@@ -11,6 +11,7 @@ pub(crate) mod maintenance;
 pub(crate) mod persist;
 pub(crate) mod snapshot;
 pub(crate) mod staging;
+pub(crate) mod trie;
 pub(crate) mod unwind;
 pub(crate) mod view;
 
@@ -22,7 +23,6 @@ use crate::{
         DataDir, DirLock, Generation,
         disk::{self, DiskSpace, disk_space},
         machine::free_disk_bytes,
-        write_file,
     },
     state::shard::{hash_address, shard_of},
     store::{
@@ -31,14 +31,13 @@ use crate::{
     },
 };
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::{Address, B256, Bytes, U256};
+use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
-    Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState,
-    NodeId, PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits,
-    node_number,
+    AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState, NodeId,
+    PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits, node_number,
 };
 use parking_lot::{Mutex, RwLock};
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 /// Makes a data directory: block 0 and its state. Does nothing when it is there already with the same
 /// genesis and node number.
@@ -468,28 +467,6 @@ impl Store {
         Ok(state)
     }
 
-    /// The persisted accounts with hashed addresses from `from` to `to`, inclusive, in order. Both lie in
-    /// one partition.
-    pub fn accounts_between(
-        &self,
-        from: B256,
-        to: B256,
-        visit: &mut dyn FnMut(B256, Account),
-    ) -> Result<(), StorageError> {
-        self.database().shard(&from).accounts_between(&from, &to, visit)
-    }
-
-    /// The persisted slots of an account with hashes from `from` to `to`, inclusive, in order.
-    pub fn slots_between(
-        &self,
-        account: B256,
-        from: B256,
-        to: B256,
-        visit: &mut dyn FnMut(B256, U256),
-    ) -> Result<(), StorageError> {
-        self.database().shard(&account).slots_between(&account, &from, &to, visit)
-    }
-
     /// Slots of an account after an earlier block, which must be on disk: in order of their hashes, from one on, no more than
     /// `most`.
     ///
@@ -542,31 +519,8 @@ impl Store {
         shard_of(&hashed, self.database().shards.len())
     }
 
-    /// The hashed addresses of accounts that changed and are not on disk as they are in memory; perhaps
-    /// some more.
-    pub fn unpersisted_accounts(&self) -> BTreeSet<B256> {
-        let steps: Vec<_> = self.database().live.read().queue.iter().cloned().collect();
-        let blocks = steps.iter().filter_map(|step| step.block.as_ref());
-        blocks.flat_map(|b| &b.diff.accounts).map(|a| hash_address(&a.address)).collect()
-    }
-
     pub(crate) fn dir(&self) -> &DataDir {
         &self.inner.dir
-    }
-
-    /// Keeps what a stopping node leaves of its state trie, in the place of an earlier one.
-    pub fn write_trie_checkpoint(&self, bytes: &[u8]) -> Result<(), StorageError> {
-        write_file(&self.inner.dir.trie_checkpoint(), bytes)
-    }
-
-    /// The last written checkpoint. It may be damaged, and of any block.
-    pub fn read_trie_checkpoint(&self) -> Result<Option<Vec<u8>>, StorageError> {
-        let path = self.inner.dir.trie_checkpoint();
-        match std::fs::read(&path) {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(StorageError::io(&path, error)),
-        }
     }
 
     /// Space of the fullest of the disks that it lies on: the log, the chain and the state may each have their own.

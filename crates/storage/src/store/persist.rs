@@ -27,7 +27,9 @@ impl Database {
     /// See [`crate::Store::persist`].
     pub(crate) fn persist(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.writer.lock();
-        self.persist_locked()
+        let report = self.persist_locked()?;
+        self.write_trie_flushes()?;
+        Ok(report)
     }
 
     /// See [`crate::Store::persist_blocks`].
@@ -39,7 +41,9 @@ impl Database {
             let last = steps.iter().rposition(|step| step.block.is_some());
             steps.truncate(last.map_or(0, |last| last + 1));
         }
-        self.write_steps(&steps)
+        let report = self.write_steps(&steps)?;
+        self.write_trie_flushes()?;
+        Ok(report)
     }
 
     /// As [`Self::persist`]; the caller holds `writer`.

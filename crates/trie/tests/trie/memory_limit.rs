@@ -1,48 +1,120 @@
-//! A trie under a memory limit has the roots and the proofs of one without, over a flat state that lags
-//! behind as the one on disk does.
+//! A trie over a disk has the roots and proofs of a whole one, whatever is evicted, flushed, unwound or lost in a crash.
 
-use crate::common::{Mix, address, expected_root, random_diff, rng};
-use alloy_primitives::{Address, B256, U256, keccak256};
-use blockraft_primitives::{Account, MemoryState, StateDiff};
-use blockraft_trie::{FlatState, StateTrie, TrieError};
-use rand::Rng;
+use crate::common::{Mix, address, expected_root, inverse, random_account, random_diff, rng};
+use alloy_primitives::{B256, U256, keccak256};
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff,
+};
+use blockraft_trie::{
+    BuiltSubtrie, MemoryBudget, RecordUpdate, StateTrie, Tick, TrieError, TriePath, TrieSource,
+};
+use rand::{Rng, rngs::SmallRng};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    ops::Range,
+    sync::{
+        Arc, RwLock,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
-type Slots = BTreeMap<B256, U256>;
+type Key = (B256, Option<B256>);
+type Table = BTreeMap<TriePath, Vec<u8>>;
 
-/// What is "on disk": sorted by hash.
+/// The flat state and the trie's table.
 #[derive(Debug, Default)]
 struct Disk {
-    accounts: Mutex<BTreeMap<B256, (Account, Slots)>>,
-    reads: Mutex<usize>,
+    accounts: RwLock<BTreeMap<B256, (Account, BTreeMap<B256, U256>)>>,
+    table: RwLock<Table>,
+    stale: RwLock<BTreeSet<Key>>,
+    flat_reads: AtomicUsize,
+    record_reads: AtomicUsize,
 }
 
 impl Disk {
-    fn persist(&self, state: &MemoryState) {
-        let accounts = state.accounts.iter().map(|(address, account)| {
-            let slots = state.storage.get(address).into_iter().flatten();
-            let slots = slots
-                .filter(|(_, value)| !value.is_zero())
-                .map(|(slot, value)| (keccak256(B256::from(*slot)), *value));
-            (keccak256(address), (*account, slots.collect()))
-        });
-        *self.accounts.lock().unwrap() = accounts.collect();
+    fn persist(&self, diff: &StateDiff) {
+        let mut accounts = self.accounts.write().unwrap();
+        for change in &diff.accounts {
+            let key = keccak256(change.address);
+            match change.change {
+                AccountChange::Deleted => drop(accounts.remove(&key)),
+                AccountChange::Set(account) => accounts.entry(key).or_default().0 = account,
+                AccountChange::Unchanged => {}
+            }
+            let Some((_, slots)) = accounts.get_mut(&key) else { continue };
+            if change.storage_wiped {
+                slots.clear();
+            }
+            for SlotChange { slot, value } in &change.storage {
+                let slot = keccak256(B256::from(*slot));
+                if value.is_zero() {
+                    slots.remove(&slot)
+                } else {
+                    slots.insert(slot, *value)
+                };
+            }
+        }
+    }
+
+    fn write(&self, update: RecordUpdate) {
+        let mut table = self.table.write().unwrap();
+        assert!(update.records.is_sorted_by(|a, b| a.0 < b.0));
+        let below = table.range(update.prefix.clone()..).map(|(path, _)| path.clone());
+        let below: Vec<_> = below.take_while(|path| path.starts_with(&update.prefix)).collect();
+        for path in below {
+            let is_kept =
+                |(kept, value): &(TriePath, Option<_>)| value.is_none() && path.starts_with(kept);
+            if !update.records.iter().any(is_kept) {
+                table.remove(&path);
+            }
+        }
+        table.extend(update.records.into_iter().filter_map(|(path, value)| Some((path, value?))));
+    }
+
+    /// Opens a trie and brings the table up to date.
+    fn open(self: &Arc<Self>, budget_bytes: usize) -> StateTrie {
+        let budget = MemoryBudget::new(budget_bytes);
+        let sink = |update| {
+            self.write(update);
+            Ok(())
+        };
+        let load = |prefix| {
+            let mut built = BuiltSubtrie::load(prefix, &**self, &budget, Some(&sink)).unwrap();
+            self.write(built.records());
+            built
+        };
+        let trie = StateTrie::open((0..=u8::MAX).map(load), self.clone());
+        self.stale.write().unwrap().clear();
+        trie
+    }
+
+    /// The flat records and the table's records that were read since the last call.
+    fn take_reads(&self) -> (usize, usize) {
+        (self.flat_reads.swap(0, Ordering::Relaxed), self.record_reads.swap(0, Ordering::Relaxed))
+    }
+
+    fn table_from_scratch(&self) -> Table {
+        let accounts = RwLock::new(self.accounts.read().unwrap().clone());
+        let other = Arc::new(Self { accounts, ..Self::default() });
+        other.open(usize::MAX);
+        other.table.read().unwrap().clone()
+    }
+
+    fn count_flat_read(&self) {
+        self.flat_reads.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl FlatState for Disk {
+impl TrieSource for Disk {
     fn accounts(
         &self,
         from: B256,
         to: B256,
-        visit: &mut dyn FnMut(B256, Account),
-    ) -> Result<(), String> {
-        *self.reads.lock().unwrap() += 1;
-        let accounts = self.accounts.lock().unwrap();
-        accounts.range(from..=to).for_each(|(key, (account, _))| visit(*key, *account));
+        visit: &mut dyn FnMut(B256, Account, bool) -> bool,
+    ) -> Result<(), TrieError> {
+        let accounts = self.accounts.read().unwrap();
+        let mut range = accounts.range(from..=to).inspect(|_| self.count_flat_read());
+        range.all(|(key, (account, slots))| visit(*key, *account, !slots.is_empty()));
         Ok(())
     }
 
@@ -51,218 +123,295 @@ impl FlatState for Disk {
         account: B256,
         from: B256,
         to: B256,
-        visit: &mut dyn FnMut(B256, U256),
-    ) -> Result<(), String> {
-        let accounts = self.accounts.lock().unwrap();
-        let Some((_, slots)) = accounts.get(&account) else { return Ok(()) };
-        slots.range(from..=to).for_each(|(key, value)| visit(*key, *value));
+        visit: &mut dyn FnMut(B256, U256) -> bool,
+    ) -> Result<(), TrieError> {
+        let accounts = self.accounts.read().unwrap();
+        let slots =
+            accounts.get(&account).into_iter().flat_map(|(_, slots)| slots.range(from..=to));
+        slots.inspect(|_| self.count_flat_read()).all(|(key, value)| visit(*key, *value));
         Ok(())
+    }
+
+    fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError> {
+        let table = self.table.read().unwrap();
+        let found =
+            table.range(prefix.to_vec()..).next().filter(|(path, _)| path.starts_with(prefix));
+        self.record_reads.fetch_add(usize::from(found.is_some()), Ordering::Relaxed);
+        Ok(found.map(|(path, value)| (path.clone(), value.clone())))
+    }
+
+    fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool {
+        let range = match account {
+            Some(account) => (account, Some(from))..=(account, Some(to)),
+            None => (from, None)..=(to, Some(B256::repeat_byte(0xff))),
+        };
+        self.stale.read().unwrap().range(range).next().is_some()
     }
 }
 
-/// A limited trie beside a whole one, and what is on disk.
-struct Pair {
+/// A trie over a disk beside a whole one, with the bookkeeping of a node.
+struct Model {
     state: MemoryState,
     whole: StateTrie,
-    limited: StateTrie,
+    trie: StateTrie,
     disk: Arc<Disk>,
-    unpersisted: BTreeSet<B256>,
-    bytes_max: usize,
+    /// The diffs that the disk lacks, each with the tick after it.
+    unpersisted: Vec<(StateDiff, Tick)>,
+    persisted: Tick,
+    flushed: [Tick; 256],
+    /// The diffs that undo the last blocks.
+    inverses: Vec<StateDiff>,
 }
 
-impl Pair {
-    fn new(bytes_max: usize) -> Self {
+impl Model {
+    fn new(genesis: &StateDiff, budget_bytes: usize) -> Self {
+        let (mut state, mut whole) = (MemoryState::default(), StateTrie::new());
+        state.apply(genesis);
+        whole.update(genesis);
         let disk = Arc::new(Disk::default());
-        let mut limited = StateTrie::new();
-        limited.limit_memory(bytes_max, disk.clone());
-        let (state, whole) = (MemoryState::default(), StateTrie::new());
-        Self { state, whole, limited, disk, unpersisted: BTreeSet::new(), bytes_max }
+        disk.persist(genesis);
+        let trie = disk.open(budget_bytes);
+        let (persisted, flushed) = (Tick::LOADED, [Tick::LOADED; 256]);
+        let (unpersisted, inverses) = (Vec::new(), Vec::new());
+        Self { state, whole, trie, disk, unpersisted, persisted, flushed, inverses }
+    }
+
+    /// Applies a diff, and returns its inverse.
+    fn write(&mut self, diff: &StateDiff) -> StateDiff {
+        let mut before = MemoryState::default();
+        for AccountDiff { address, .. } in &diff.accounts {
+            before.accounts.extend(self.state.accounts.get(address).map(|a| (*address, *a)));
+            before.storage.extend(self.state.storage.get(address).map(|s| (*address, s.clone())));
+        }
+        self.state.apply(diff);
+        let mut back = inverse(diff, &before, &self.state);
+        let mut stale = self.disk.stale.write().unwrap();
+        for account in &mut back.accounts {
+            let now = self.state.storage.get(&account.address);
+            let now = |slot| now.and_then(|slots| slots.get(slot)).copied().unwrap_or_default();
+            account.storage =
+                account.storage.iter().filter(|s| now(&s.slot) != s.value).copied().collect();
+            let key = keccak256(account.address);
+            stale.insert((key, None));
+            stale
+                .extend(account.storage.iter().map(|s| (key, Some(keccak256(B256::from(s.slot))))));
+        }
+        drop(stale);
+        self.whole.update(diff);
+        self.trie.push(diff).unwrap();
+        assert_eq!(self.trie.root(), self.whole.root());
+        self.unpersisted.push((diff.clone(), self.trie.tick()));
+        back
     }
 
     fn apply(&mut self, diff: &StateDiff) {
-        self.state.apply(diff);
-        self.whole.update(diff);
-        self.limited.push(diff).unwrap();
-        assert_eq!(self.limited.root(), self.whole.root());
-        self.unpersisted.extend(diff.accounts.iter().map(|a| keccak256(a.address)));
+        let back = self.write(diff);
+        self.inverses.push(back);
     }
 
-    fn persist(&mut self) {
-        self.disk.persist(&self.state);
-        self.unpersisted.clear();
-    }
-
-    fn check_proof(&mut self, address: Address, slots: &[U256]) {
-        let proof = self.limited.prove(address, slots).unwrap();
-        assert_eq!(proof, self.whole.prove(address, slots).unwrap(), "{address}");
-    }
-}
-
-fn run(seed: u64, mix: Mix, size: usize, steps: usize, bytes_max: usize) -> Pair {
-    let mut rng = rng(seed);
-    let mut pair = Pair::new(bytes_max);
-    for step in 0..steps {
-        let count = rng.random_range(1..=size);
-        let diff = random_diff(&mut rng, &pair.state, &mix, count);
-        pair.apply(&diff);
-        if rng.random_range(0..3) == 0 {
-            pair.persist();
-        }
-        let bytes = pair.limited.shrink(&pair.unpersisted);
-        if pair.unpersisted.is_empty() && bytes_max > 0 {
-            assert!(bytes <= bytes_max, "step {step}: {bytes} bytes, the limit is {bytes_max}");
-        }
-        for _ in 0..3 {
-            let slots = [U256::from(rng.random_range(0..mix.slots)), U256::MAX];
-            pair.check_proof(address(rng.random_range(0..mix.accounts + 5)), &slots);
+    fn unwind(&mut self) {
+        if let Some(back) = self.inverses.pop() {
+            self.write(&back);
         }
     }
-    assert_eq!(pair.limited.root(), expected_root(&pair.state));
-    pair
-}
 
-#[test]
-fn accounts_that_were_dropped_come_back_when_they_change() {
-    // A limit of nothing drops all that can be dropped after every step.
-    for seed in 0..8 {
-        let pair = run(seed, Mix { accounts: 800, ..Mix::default() }, 120, 60, 0);
-        assert!(*pair.disk.reads.lock().unwrap() > 50, "much was read back");
-    }
-}
-
-#[test]
-fn few_accounts_with_deletions_collapse_over_dropped_neighbours() {
-    for seed in 10..40 {
-        let mix = Mix { accounts: 40, slots: 12, deletions: 40, wipes: 10, ..Mix::default() };
-        run(seed, mix, 8, 60, 0);
-    }
-}
-
-#[test]
-fn storage_of_every_size_is_dropped_and_comes_back() {
-    for (seed, slots, at_once) in [(50, 40, 20), (51, 900, 300), (52, 30_000, 9_000)] {
-        let mix =
-            Mix { accounts: 4, slots, slots_at_once: at_once, deletions: 3, wipes: 3, zeros: 40 };
-        run(seed, mix, 3, 25, 0);
-    }
-}
-
-#[test]
-fn a_state_larger_than_the_limit_is_held_under_it() {
-    let mix = Mix { accounts: 60_000, slots_at_once: 2, deletions: 5, ..Mix::default() };
-    let mut rng = rng(70);
-    let mut pair = Pair::new(usize::MAX);
-    let filling = random_diff(&mut rng, &pair.state, &mix, 50_000);
-    pair.apply(&filling);
-    pair.persist();
-    pair.bytes_max = pair.whole.memory_bytes() / 3;
-    pair.limited.limit_memory(pair.bytes_max, pair.disk.clone());
-    for _ in 0..12 {
-        let bytes = pair.limited.shrink(&pair.unpersisted);
-        assert!(bytes <= pair.bytes_max, "{bytes}");
-        let diff = random_diff(&mut rng, &pair.state, &mix, 500);
-        pair.apply(&diff);
-        pair.persist();
-        pair.check_proof(address(rng.random_range(0..60_000)), &[U256::ZERO]);
-    }
-    assert_eq!(pair.limited.root(), expected_root(&pair.state));
-    assert_eq!(pair.limited.account_count(), pair.state.accounts.len());
-}
-
-#[test]
-fn a_trie_is_built_within_its_limit() {
-    let mix = Mix { accounts: 30_000, slots_at_once: 2, ..Mix::default() };
-    let mut pair = Pair::new(usize::MAX);
-    let filling = random_diff(&mut rng(71), &pair.state, &mix, 20_000);
-    pair.apply(&filling);
-    pair.persist();
-    let bytes_max = pair.whole.memory_bytes() / 3;
-    let disk = pair.disk.clone();
-    let accounts = disk.accounts.lock().unwrap().clone();
-    let mut built = StateTrie::build_within::<TrieError>(bytes_max, disk, |prefix, builder| {
-        let mut low = B256::ZERO;
-        low.0[0] = prefix;
-        let within = accounts.range(low..).take_while(|(key, _)| key.0[0] == prefix);
-        for (key, (account, slots)) in within {
-            builder.add_account(*key, account, slots.iter().map(|(k, v)| (*k, *v)))?;
+    /// Persists the oldest `count` diffs.
+    fn persist(&mut self, count: usize) {
+        for (diff, tick) in self.unpersisted.drain(..count.min(self.unpersisted.len())) {
+            self.disk.persist(&diff);
+            self.persisted = tick;
         }
-        Ok(())
-    })
-    .unwrap();
-    assert_eq!(built.root(), pair.whole.root());
-    assert!(built.memory_bytes() <= bytes_max, "{} of {bytes_max}", built.memory_bytes());
-    let proof = built.prove(address(17), &[U256::ZERO]).unwrap();
-    assert_eq!(proof, pair.whole.prove(address(17), &[U256::ZERO]).unwrap());
+    }
+
+    fn flush(&mut self, mut is_chosen: impl FnMut() -> bool) {
+        self.persist(usize::MAX);
+        let tick = self.trie.tick();
+        for prefix in (0..=u8::MAX).filter(|_| is_chosen()) {
+            let since = std::mem::replace(&mut self.flushed[usize::from(prefix)], tick);
+            self.disk.write(self.trie.records(prefix, since));
+            self.disk.stale.write().unwrap().retain(|(account, _)| account[0] != prefix);
+        }
+    }
+
+    fn evict(&mut self, partitions: usize) {
+        for _ in 0..partitions {
+            while self.trie.evict(self.persisted, &self.flushed).finished.is_none() {}
+        }
+    }
+
+    /// Loses the trie, and opens it again over a table that may be behind.
+    fn crash(&mut self, budget_bytes: usize) {
+        self.persist(usize::MAX);
+        self.trie = self.disk.open(budget_bytes);
+        (self.persisted, self.flushed) = (Tick::LOADED, [Tick::LOADED; 256]);
+        assert_eq!(self.trie.root(), self.whole.root());
+    }
+
+    fn check_proof(&mut self, account: u64, slots: &[U256]) {
+        let proof = self.trie.prove(address(account), slots).unwrap();
+        assert_eq!(proof, self.whole.prove(address(account), slots).unwrap(), "account {account}");
+    }
 }
 
-#[test]
-fn a_trie_starts_from_its_checkpoint_and_from_no_other() {
-    let mix = Mix { accounts: 9_000, slots_at_once: 90, slots: 500, ..Mix::default() };
-    let mut rng = rng(73);
-    let mut pair = Pair::new(usize::MAX);
-    for _ in 0..4 {
-        let filling = random_diff(&mut rng, &pair.state, &mix, 3_000);
-        pair.apply(&filling);
+/// Runs a random history. At its end the table is the one that a build from scratch gives.
+fn check_history(seed: u64, mix: Mix, diff_len_max: usize, steps: usize) {
+    let rng = &mut rng(seed);
+    let genesis = random_diff(rng, &MemoryState::default(), &mix, mix.accounts as usize);
+    let mut model = Model::new(&genesis, 0);
+    for _ in 0..steps {
+        let count = rng.random_range(1..=diff_len_max);
+        model.apply(&random_diff(rng, &model.state, &mix, count));
+        match rng.random_range(0..10) {
+            0 => (0..rng.random_range(1..4)).for_each(|_| model.unwind()),
+            1 => model.crash(rng.random_range(0..3) * 200_000),
+            2 | 3 => model.flush(|| rng.random_bool(0.7)),
+            4..7 => model.persist(rng.random_range(1..4)),
+            _ => {}
+        }
+        model.evict(rng.random_range(0..400));
+        let slots = [U256::from(rng.random_range(0..mix.slots)), U256::MAX];
+        model.check_proof(rng.random_range(0..mix.accounts + 2), &slots);
     }
-    pair.persist();
-    let block = B256::repeat_byte(0xb1);
-    let root = pair.whole.root();
-    let bytes = pair.limited.checkpoint(block);
-    let start = |bytes: &[u8], block, root| {
-        StateTrie::from_checkpoint(bytes, block, root, usize::MAX, pair.disk.clone())
+    assert_eq!(model.trie.root(), expected_root(&model.state));
+    model.flush(|| true);
+    assert!(*model.disk.table.read().unwrap() == model.disk.table_from_scratch(), "other records");
+}
+
+/// Sets accounts without storage.
+fn accounts(rng: &mut SmallRng, numbers: impl Iterator<Item = u64>) -> StateDiff {
+    let account = |number| AccountDiff {
+        address: address(number),
+        change: AccountChange::Set(random_account(rng)),
+        storage_wiped: false,
+        storage: Vec::new(),
     };
+    StateDiff { accounts: numbers.map(account).collect(), codes: Vec::new() }
+}
 
-    assert!(start(&bytes, B256::ZERO, root).unwrap_err().to_string().contains("another block"));
-    let other_root = start(&bytes, block, B256::ZERO).unwrap_err();
-    assert_eq!(other_root, TrieError::RootMismatch { got: root, expected: B256::ZERO });
-    for len in [0, 1, 31, 32, 100, bytes.len() / 2, bytes.len() - 1] {
-        assert!(
-            matches!(start(&bytes[..len], block, root), Err(TrieError::Checkpoint(_))),
-            "{len}"
-        );
+/// Sets slots of account 0.
+fn slots(rng: &mut SmallRng, numbers: Range<u64>, value: u64) -> StateDiff {
+    let mut diff = accounts(rng, 0..1);
+    let slot = |slot| SlotChange { slot: U256::from(slot), value: U256::from(value) };
+    diff.accounts[0].storage = numbers.map(slot).collect();
+    diff
+}
+
+#[test]
+fn few_accounts_with_deletions_collapse_over_evicted_neighbours() {
+    for seed in 0..6 {
+        let mix = Mix { accounts: 600, slots: 12, deletions: 40, ..Mix::default() };
+        check_history(seed, mix, 60, 30);
     }
-    for at in (0..bytes.len()).step_by(bytes.len() / 200) {
-        let mut flipped = bytes.clone();
-        flipped[at] ^= 1 << (at % 8);
-        assert!(matches!(start(&flipped, block, root), Err(TrieError::Checkpoint(_))), "{at}");
-        // One that hides the damage from the hash of the file: the root tells, or nothing is wrong but
-        // what is held against the flat state when it is read.
-        let content = flipped.len() - 32;
-        let hash = keccak256(&flipped[..content]);
-        flipped[content..].copy_from_slice(hash.as_slice());
-        if let Ok(mut trie) = start(&flipped, block, root) {
-            assert_eq!(trie.root(), root);
+}
+
+#[test]
+fn accounts_whose_storage_turns_heavy_and_light_keep_root_and_table() {
+    for seed in 10..16 {
+        let mix = Mix { accounts: 150, slots: 130, slots_at_once: 150, ..Mix::default() };
+        check_history(seed, mix, 12, 30);
+    }
+}
+
+#[test]
+fn large_contracts_keep_root_and_table() {
+    for (seed, slots, slots_at_once) in [(20, 900, 500), (21, 4_000, 2_000), (22, 30_000, 12_000)] {
+        let mix = Mix { accounts: 3, slots, slots_at_once, deletions: 3, wipes: 3, zeros: 40 };
+        check_history(seed, mix, 2, 16);
+    }
+}
+
+#[test]
+fn heavy_branches_below_extensions_split_and_merge() {
+    // Slots whose hashes share a first byte make a heavy branch at depth two; the others split its extension.
+    let is_close = |slot: &u64| keccak256(B256::from(U256::from(*slot)))[0] == 0x5a;
+    let numbers: Vec<u64> = (0..).filter(is_close).take(90).chain(1 << 40..(1 << 40) + 3).collect();
+    for seed in 30..36 {
+        let rng = &mut rng(seed);
+        let mut model = Model::new(&StateDiff::default(), 0);
+        for _ in 0..25 {
+            let mut diff = accounts(rng, 0..1);
+            let (share, zeros) = ([0.03, 0.9][rng.random_range(0..2)], rng.random_range(0.0..0.4));
+            for (at, slot) in numbers.iter().enumerate() {
+                let (share, zeros) = if at < 90 { (share, zeros) } else { (0.5, 0.7) };
+                let value = U256::from(u8::from(!rng.random_bool(zeros)));
+                let change = SlotChange { slot: U256::from(*slot), value };
+                diff.accounts[0].storage.extend(rng.random_bool(share).then_some(change));
+            }
+            model.apply(&diff);
+            if rng.random_bool(0.4) {
+                model.crash(0)
+            } else {
+                model.flush(|| true)
+            }
+            assert_eq!(*model.disk.table.read().unwrap(), model.disk.table_from_scratch());
+            model.evict(256);
         }
     }
+}
 
-    let mut started = start(&bytes, block, root).unwrap();
-    assert!(bytes.len() * 4 < pair.whole.memory_bytes(), "{} bytes", bytes.len());
-    for n in 0..300 {
-        let slots = [U256::from(n)];
-        let proof = started.prove(address(n), &slots).unwrap();
-        assert_eq!(proof, pair.whole.prove(address(n), &slots).unwrap());
+#[test]
+fn a_start_reads_one_record_a_partition_and_the_last_changes() {
+    let rng = &mut rng(40);
+    let mut model = Model::new(&accounts(rng, 1..30_000), 0);
+    assert!(model.trie.memory_bytes() < 600_000, "{}", model.trie.memory_bytes());
+    model.disk.take_reads();
+    model.crash(0);
+    assert_eq!(model.disk.take_reads(), (0, 256));
+
+    model.apply(&accounts(rng, 1..11));
+    model.disk.take_reads();
+    model.crash(0);
+    let (flat, records) = model.disk.take_reads();
+    assert!(flat <= 10 * 64 && records == 256, "{flat} {records}");
+}
+
+#[test]
+fn a_contract_that_changes_in_every_block_is_evicted_too() {
+    let rng = &mut rng(41);
+    let mut model = Model::new(&slots(rng, 0..40_000, 1), usize::MAX);
+    let whole_bytes = model.trie.memory_bytes();
+    for block in 0..3 {
+        model.flush(|| true);
+        model.apply(&slots(rng, block * 20..block * 20 + 20, 2));
+        model.evict(256);
+        let bytes = model.trie.memory_bytes();
+        assert!(bytes < whole_bytes / 5, "{bytes} of {whole_bytes}");
     }
-    for _ in 0..5 {
-        let diff = random_diff(&mut rng, &pair.state, &mix, 1_000);
-        pair.state.apply(&diff);
-        pair.whole.update(&diff);
-        started.push(&diff).unwrap();
-        assert_eq!(started.root(), pair.whole.root());
+    model.flush(|| true);
+    model.evict(256);
+    model.disk.take_reads();
+    model.check_proof(0, &[U256::from(7)]);
+    let (flat, records) = model.disk.take_reads();
+    assert!(flat <= 2 * 64 && records <= 5, "{flat} {records}");
+}
+
+#[test]
+fn a_damaged_record_is_replaced_by_the_flat_state() {
+    let rng = &mut rng(42);
+    let mut model = Model::new(&slots(rng, 0..3_000, 1), 0);
+    let table = model.disk.table.read().unwrap().clone();
+    assert_eq!(table.len(), 17);
+    for round in 0..12 {
+        let mut damaged = table.clone();
+        for value in damaged.values_mut() {
+            let at = rng.random_range(0..if round % 2 == 0 { 5 } else { value.len() });
+            value[at] ^= 1 << rng.random_range(0..8);
+        }
+        damaged.retain(|_, _| rng.random_bool(0.9));
+        // The root of the storage is read when the partition is opened.
+        *model.disk.table.write().unwrap() = table.clone();
+        model.crash(0);
+        *model.disk.table.write().unwrap() = damaged;
+        model.check_proof(0, &[U256::from(round), U256::MAX]);
     }
 }
 
 #[test]
 fn a_flat_state_that_is_not_the_tries_is_refused() {
-    let mut pair = Pair::new(0);
-    let filling = random_diff(&mut rng(72), &pair.state, &Mix::default(), 3_000);
-    pair.apply(&filling);
-    pair.persist();
-    pair.limited.shrink(&BTreeSet::new());
-    for (account, _) in pair.disk.accounts.lock().unwrap().values_mut() {
-        account.balance += U256::ONE;
-    }
-    let refused = (0..200).find_map(|n| pair.limited.prove(address(n), &[]).err());
-    assert!(matches!(refused, Some(TrieError::FlatStateDiffers { .. })), "{refused:?}");
+    let mut model = Model::new(&slots(&mut rng(43), 0..200, 1), 0);
+    model.disk.persist(&slots(&mut rng(43), 5..6, 2));
+    let refused = model.trie.prove(address(0), &[U256::from(5)]);
+    assert!(matches!(refused, Err(TrieError::FlatStateDiffers { .. })), "{refused:?}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Tries built from flat state, and subtries that move between nodes.
+//! Tries built from flat state, and the roots of subtries.
 
 use crate::common::{Mix, expected_root, random_diff, rng};
 use alloy_primitives::{B256, U256, keccak256};
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{Account, MemoryState, PartitionSet};
 use blockraft_trie::{
-    StateTrie, SubtrieBuilder, SubtrieExport, SubtrieRoot, TrieError, assemble_root,
+    RootStream, StateTrie, SubtrieBuilder, SubtrieRoot, TrieError, assemble_root,
 };
 use std::collections::BTreeMap;
 
@@ -66,6 +66,24 @@ fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
 }
 
 #[test]
+fn streamed_roots_are_those_of_the_subtries() {
+    for (seed, count) in [(6, 0), (7, 2), (8, 1_000)] {
+        let (state, mut trie) =
+            random_state(seed, count, Mix { accounts: 10_000, ..Mix::default() });
+        let mut streams: Vec<_> = (0..=u8::MAX).map(RootStream::new).collect();
+        for (key, (account, slots)) in flat(&state) {
+            let stream = &mut streams[usize::from(key[0])];
+            slots.into_iter().for_each(|(slot, value)| stream.add_slot(slot, value).unwrap());
+            stream.add_account(key, &account).unwrap();
+            let twice = stream.add_account(key, &account);
+            assert_eq!(twice, Err(TrieError::LeafOrder { prefix: key[0], key }));
+        }
+        let roots: Vec<_> = streams.into_iter().map(RootStream::finish).collect();
+        assert_eq!(roots, all_roots(&mut trie));
+    }
+}
+
+#[test]
 fn a_large_contract_is_built_split() {
     let mix = Mix {
         accounts: 3,
@@ -112,7 +130,9 @@ fn the_state_root_follows_from_the_roots_of_all_subtries() {
             assert_eq!(SubtrieRoot::decode(&mut bytes.as_slice()), Ok(root.clone()));
             assert_eq!(trie.subtrie_root(root.prefix()), *root);
         }
-        assert_eq!(trie.root(), expected_root(&state));
+        assert_eq!(trie.check_root(expected_root(&state)), Ok(()));
+        let (got, expected) = (expected_root(&state), B256::repeat_byte(1));
+        assert_eq!(trie.check_root(expected), Err(TrieError::RootMismatch { got, expected }));
         roots.pop();
         assert_eq!(assemble_root(&roots), Err(TrieError::IncompleteRoots { got: 255, given: 255 }));
     }
@@ -165,38 +185,4 @@ fn subtries_that_take_their_changes_later_and_together_come_to_the_same() {
         }
         assert_eq!(trie.root(), expected_root(&state), "round {round}");
     }
-}
-
-#[test]
-fn a_subtrie_moves_to_another_node_and_is_verified() {
-    let mix = Mix { accounts: 2_000, ..Mix::default() };
-    let (state, mut trie) = random_state(30, 1_000, mix);
-    let mut other = StateTrie::new();
-    for root in all_roots(&mut trie) {
-        let export = trie.export_subtrie(root.prefix());
-        let mut bytes = Vec::new();
-        export.encode(&mut bytes);
-        let export = SubtrieExport::decode(&mut bytes.as_slice()).unwrap();
-        other.replace_subtrie(export.build(&root).unwrap());
-
-        let mut wrong = export.clone();
-        if let Some(account) = wrong.accounts.first_mut() {
-            account.balance += U256::ONE;
-            let error = wrong.build(&root).unwrap_err();
-            assert!(matches!(error, TrieError::SubtrieMismatch { .. }), "{error}");
-        }
-        let mut wrong = export.clone();
-        if wrong.accounts.len() > 1 {
-            wrong.accounts.swap(0, 1);
-            let error = wrong.build(&root).unwrap_err();
-            assert!(matches!(error, TrieError::LeafOrder { .. }), "{error}");
-        }
-    }
-    assert_eq!(other.root(), expected_root(&state));
-    assert_eq!(other.check_root(expected_root(&state)), Ok(()));
-    let wrong = B256::repeat_byte(1);
-    assert_eq!(
-        other.check_root(wrong),
-        Err(TrieError::RootMismatch { got: expected_root(&state), expected: wrong })
-    );
 }

@@ -83,7 +83,7 @@ fn check(test: &BlockTest, datadir: &Path) {
     let open = || {
         let store = Store::open(datadir).unwrap();
         let workers = Workers { executors: 2, threads: 1 };
-        (StoredChain::open(store.clone(), &genesis, workers).unwrap(), store)
+        (StoredChain::open(store.clone(), &genesis, workers, Some(1)).unwrap(), store)
     };
     let (mut stored, store) = open();
     for (index, block) in test.blocks.iter().enumerate() {

@@ -25,8 +25,12 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
 
             let keys = WitnessKeys::new(&BTreeMap::new(), &proposal.content.diff);
             assert_eq!(
-                chain.trie.past_witness_nodes(number - 1, &keys).unwrap(),
-                chain.trie.witness_nodes(number - 1, &keys).unwrap(),
+                chain
+                    .trie
+                    .with_past_trie(number - 1, &|| false, |trie| keys
+                        .nodes(|key| trie.path_to(key)))
+                    .unwrap(),
+                chain.trie.witness_nodes(number - 1, &keys, &|| false).unwrap(),
                 "seed {seed}, block {number}"
             );
         }

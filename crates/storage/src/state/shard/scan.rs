@@ -22,7 +22,10 @@ use std::{borrow::Cow, cmp::Ordering, ops::AddAssign};
 /// Damage of one kind beyond this is counted, not listed.
 const DAMAGE_LISTED_MAX: usize = 64;
 
-/// The callback of [`Shard::scan_partition`] for each intact account.
+/// Slots that a visitor gets at once.
+const VISITED_SLOTS_MAX: usize = 4096;
+
+/// The callback of [`Shard::scan_partition`] for each intact account with its slots. Many slots come in several calls.
 pub(crate) type ScanVisitor<'f> = dyn FnMut(B256, Account, Vec<(B256, U256)>) + 'f;
 
 /// Records of the flat tables that were seen.
@@ -86,6 +89,12 @@ impl Shard {
                 let of_account =
                     next.filter(|(of, _, value)| Some(*of) == hashed && !value.is_zero());
                 found.extend(of_account.map(|(_, slot, value)| (slot, value)));
+                if found.len() == VISITED_SLOTS_MAX {
+                    let full = std::mem::take(&mut found);
+                    if let Some((hashed, Some(account))) = account {
+                        visit(hashed, account, full);
+                    }
+                }
                 slot = slots.next(damage)?.map(|record| self.slot(&record, damage));
             }
             match account {

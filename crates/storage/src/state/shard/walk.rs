@@ -48,9 +48,19 @@ impl<'tx> SlotWalk<'tx> {
     }
 
     fn pop_named(&mut self, account: &B256) -> Result<Option<NamedSlot>, StorageError> {
-        while let Some((key, value)) =
-            self.next.take_if(|(key, _)| key.starts_with(account.as_slice()))
-        {
+        self.pop_up_to(account, &B256::repeat_byte(0xff))
+    }
+
+    /// The next slot of an account whose hash is not above `last`.
+    fn pop_up_to(
+        &mut self,
+        account: &B256,
+        last: &B256,
+    ) -> Result<Option<NamedSlot>, StorageError> {
+        let is_within = |key: &[u8]| {
+            key.strip_prefix(account.as_slice()).is_some_and(|slot| slot <= last.as_slice())
+        };
+        while let Some((key, value)) = self.next.take_if(|(key, _)| is_within(key)) {
             self.next = self.cursor.next()?;
             let slot = hash_of(&key[32..], "storage")?;
             let flat = decode_slot(&value)?;
@@ -112,38 +122,50 @@ impl Shard {
         Ok(())
     }
 
-    /// Accounts with hashed addresses from `from` to `to`, inclusive, in order.
+    /// See [`crate::TrieStore::accounts`].
     pub(crate) fn accounts_between(
         &self,
-        from: &B256,
-        to: &B256,
-        visit: &mut dyn FnMut(B256, Account),
-    ) -> Result<(), StorageError> {
+        number: u64,
+        (from, to): (&B256, &B256),
+        visit: &mut dyn FnMut(B256, Account, bool) -> bool,
+    ) -> Result<(), StateError> {
         let tx = self.env.read()?;
+        let past = self.needs_history(&tx, number)?.then_some(number);
+        let mut history = past.map(|number| History::new(&tx, number)).transpose()?;
+        let mut slots = SlotWalk::new(&tx, from.as_slice(), past)?;
         let mut accounts = tx.cursor(ACCOUNTS)?;
         let mut next = accounts.seek(from.as_slice())?;
         while let Some((key, value)) = next.filter(|(key, _)| key[..] <= to[..]) {
-            if let Some(account) = decode_account(&value)?.value {
-                visit(hash_of(&key, "accounts")?, account);
+            let (hash, flat) = (hash_of(&key, "accounts")?, decode_account(&value)?);
+            let account = match &mut history {
+                Some(history) => history.account(&hash, flat.value, flat.history_index)?,
+                None => flat.value,
+            };
+            if let Some(account) = account {
+                slots.skip_to(&hash)?;
+                if !visit(hash, account, slots.pop(&hash)?.is_some()) {
+                    break;
+                }
             }
             next = accounts.next()?;
         }
         Ok(())
     }
 
-    /// Slots of an account with hashes from `from` to `to`, inclusive, in order.
+    /// See [`crate::TrieStore::slots`].
     pub(crate) fn slots_between(
         &self,
+        number: u64,
         account: &B256,
-        from: &B256,
-        to: &B256,
-        visit: &mut dyn FnMut(B256, U256),
-    ) -> Result<(), StorageError> {
+        (from, to): (&B256, &B256),
+        visit: &mut dyn FnMut(B256, U256) -> bool,
+    ) -> Result<(), StateError> {
         let tx = self.env.read()?;
-        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), None)?;
-        while let Some((slot, value)) = slots.pop(account)?.filter(|(slot, _)| slot <= to) {
-            visit(slot, value);
-        }
+        let past = self.needs_history(&tx, number)?.then_some(number);
+        let mut slots = SlotWalk::new(&tx, &slot_key(account, from), past)?;
+        while let Some(slot) = slots.pop_up_to(account, to)?
+            && visit(slot.hash, slot.value)
+        {}
         Ok(())
     }
 

@@ -10,21 +10,21 @@ use blockraft_trie::{StateTrie, SubtrieRoot};
 use std::sync::Arc;
 
 /// The roots of all subtries, by the first byte of their keys.
-pub(super) type SubtrieRoots = Arc<[SubtrieRoot]>;
+pub(crate) type SubtrieRoots = Arc<[SubtrieRoot]>;
 
 /// The changes of one block, and the subtries that have them.
 #[derive(Clone, Debug)]
-pub(super) struct BlockChanges {
-    pub(super) diff: Arc<StateDiff>,
+pub(crate) struct BlockChanges {
+    pub(crate) diff: Arc<StateDiff>,
     /// The subtries that have the changes.
-    pub(super) partitions: PartitionSet,
+    pub(crate) partitions: PartitionSet,
     /// The roots of all subtries after the block, if hashing was shared out.
-    pub(super) roots: Option<SubtrieRoots>,
+    pub(crate) roots: Option<SubtrieRoots>,
 }
 
 impl BlockChanges {
     /// Changes that all subtries have.
-    pub(super) const fn in_all_subtries(diff: Arc<StateDiff>) -> Self {
+    pub(crate) const fn in_all_subtries(diff: Arc<StateDiff>) -> Self {
         Self { diff, partitions: PartitionSet::ALL, roots: None }
     }
 }

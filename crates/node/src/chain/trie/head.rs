@@ -7,20 +7,20 @@
 
 use super::{
     lag::{BlockChanges, CatchUp, SubtrieLag, SubtrieRoots, roots_of},
-    unapplied::{UnappliedBlock, above_head},
+    open::open,
+    past::{LazyPool, PastTries},
+    upkeep::TrieUpkeep,
 };
 use crate::{
-    chain::{
-        past_trie::PastTries,
-        trie_start::{self, TrieOptions},
-    },
+    chain::unapplied::{UnappliedBlock, above_head},
     error::NodeError,
 };
 use alloy_consensus::Header;
-use alloy_primitives::{B256, keccak256};
+use alloy_primitives::B256;
 use blockraft_primitives::{
     AccountChange, AccountDiff, DiffIndex, DiffLayer, LayeredState, PartitionSet, SlotChange,
-    StateDiff, StateError, StateReader, limits::TRIE_LAG_KEY_COUNT_MAX,
+    StateDiff, StateError, StateReader,
+    limits::{ENGINE_PAYLOAD_KEY_COUNT_MAX, TRIE_LAG_KEY_COUNT_MAX},
 };
 use blockraft_storage::Store;
 use blockraft_trie::{StateTrie, SubtrieRoot};
@@ -31,40 +31,53 @@ use std::{collections::VecDeque, sync::Arc};
 /// The state trie of this node.
 #[derive(Debug)]
 pub(crate) struct HeadTrie {
-    pub(super) store: Store,
+    pub(crate) store: Store,
     /// The threads that make blocks.
     workers: Arc<ThreadPool>,
-    options: TrieOptions,
+    /// `None` keeps the whole trie in memory.
+    memory_bytes_max: Option<usize>,
     /// Its lock is taken before the pool's.
     slot: Mutex<TrieSlot>,
     /// Signals that a lease has ended.
     returned: Condvar,
     /// Tries of earlier blocks, for proofs.
     pub(super) past: PastTries,
+    pub(super) scrub_pool: LazyPool,
 }
 
 /// The place of the trie, and what its content is relative to the head.
 #[derive(Debug)]
-pub(super) struct TrieSlot {
+pub(crate) struct TrieSlot {
     content: SlotContent,
     /// Changes in the trie on top of the head, in order.
     ahead: VecDeque<PendingChanges>,
     lag: SubtrieLag,
     /// Of the block that is being applied: the subtries that have its changes, if not all do, and the roots of all.
     partial: Option<(PartitionSet, SubtrieRoots)>,
+    upkeep: TrieUpkeep,
+    /// Blocks in a row after which upkeep was due and the trie on loan.
+    postponed_count: usize,
 }
 
 #[derive(Debug)]
 enum SlotContent {
     Trie(StateTrie),
-    /// The trie is on loan.
-    OnLoan,
+    /// The trie is on loan; with its touched keys when it left.
+    OnLoan(u64),
     /// The trie's content is unknown after a failure.
     Unknown,
 }
 
 /// Changed keys up to which hashing takes less time than waking a worker.
 const INLINE_KEY_COUNT_MAX: usize = 16;
+
+/// Blocks in a row that may go without upkeep, so that applying does not wait for the hashing of the next block.
+const POSTPONED_COUNT_MAX: usize = 2;
+
+/// Memory that an unwound key may take in the trie. An unwind that would exceed the limit opens the trie from its table instead.
+const UNWOUND_KEY_BYTES: usize = 2048;
+/// Keys that are unwound in the trie under any limit.
+const UNWOUND_KEY_COUNT_MIN: usize = 10_000;
 
 /// Stands for the hash of another member's block, which has none yet.
 const FOREIGN_BLOCK: B256 = B256::ZERO;
@@ -79,36 +92,53 @@ struct PendingChanges {
 
 impl TrieSlot {
     /// Creates the slot of a trie that stands at the head.
-    fn new(trie: StateTrie) -> Self {
+    fn new((trie, upkeep): (StateTrie, TrieUpkeep)) -> Self {
         Self {
             content: SlotContent::Trie(trie),
             ahead: VecDeque::new(),
             lag: SubtrieLag::default(),
             partial: None,
+            upkeep,
+            postponed_count: 0,
         }
     }
 
     /// The trie. The caller has waited for the end of a lease.
-    pub(super) fn trie(&mut self) -> Result<&mut StateTrie, NodeError> {
+    pub(crate) fn trie(&mut self) -> Result<&mut StateTrie, NodeError> {
         match &mut self.content {
             SlotContent::Trie(trie) => Ok(trie),
-            SlotContent::OnLoan => unreachable!("a lease is waited for"),
+            SlotContent::OnLoan(_) => unreachable!("a lease is waited for"),
             SlotContent::Unknown => Err(NodeError::TrieLost),
         }
     }
 
+    /// The trie with its upkeep. The caller has waited for the end of a lease.
+    fn trie_and_upkeep(&mut self) -> Result<(&mut StateTrie, &mut TrieUpkeep), NodeError> {
+        self.trie()?;
+        let SlotContent::Trie(trie) = &mut self.content else { unreachable!("it was just there") };
+        Ok((trie, &mut self.upkeep))
+    }
+
+    fn is_upkeep_due(&self, head: u64) -> bool {
+        match &self.content {
+            SlotContent::Trie(trie) => self.upkeep.is_due(trie.touched_keys(), head),
+            SlotContent::OnLoan(keys) => self.upkeep.is_due(*keys, head),
+            SlotContent::Unknown => false,
+        }
+    }
+
     /// Marks the trie's content as unknown.
-    pub(super) fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.content = SlotContent::Unknown;
     }
 
     /// Notes changes that were written into the trie: those of a block on top.
-    pub(super) fn note_ahead(&mut self, hash: B256, diff: Arc<StateDiff>) {
+    pub(crate) fn note_ahead(&mut self, hash: B256, diff: Arc<StateDiff>) {
         self.ahead.push_back(PendingChanges { hash, changes: BlockChanges::in_all_subtries(diff) });
     }
 
     /// Notes that the store has the block that the trie was moved to.
-    pub(super) fn block_stored(&mut self, diff: Arc<StateDiff>) {
+    pub(crate) fn block_stored(&mut self, diff: Arc<StateDiff>) {
         if let Some((partitions, roots)) = self.partial.take() {
             self.lag.add(BlockChanges { diff, partitions, roots: Some(roots) });
         }
@@ -116,7 +146,7 @@ impl TrieSlot {
 
     /// The subtries that have all applied blocks.
     #[cfg(test)]
-    pub(super) fn current_subtries(&self) -> PartitionSet {
+    pub(crate) fn current_subtries(&self) -> PartitionSet {
         self.lag.up_to_date
     }
 
@@ -148,7 +178,7 @@ impl TrieSlot {
 }
 
 /// The trie on loan, with the state after some unapplied blocks. It returns to its slot when this is dropped.
-pub(super) struct TrieLease<'a> {
+pub(crate) struct TrieLease<'a> {
     head: &'a HeadTrie,
     trie: StateTrie,
     /// The subtries that have everything, and the known roots of the others.
@@ -162,13 +192,13 @@ pub(super) struct TrieLease<'a> {
 
 impl TrieLease<'_> {
     /// Writes the changes of one more block. [`Self::keep`] must follow, or the trie is lost.
-    pub(super) fn push(&mut self, diff: &StateDiff) -> Result<(), NodeError> {
+    pub(crate) fn push(&mut self, diff: &StateDiff) -> Result<(), NodeError> {
         self.catch_up()?;
         self.push_to(diff, &PartitionSet::ALL)
     }
 
     /// Writes the changes of one more block in some partitions, like [`Self::push`].
-    pub(super) fn push_to(
+    pub(crate) fn push_to(
         &mut self,
         diff: &StateDiff,
         partitions: &PartitionSet,
@@ -183,7 +213,7 @@ impl TrieLease<'_> {
     }
 
     /// Writes all changes of one more block, like [`Self::push`], and returns the root.
-    pub(super) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
+    pub(crate) fn update(&mut self, diff: &StateDiff) -> Result<B256, NodeError> {
         self.catch_up()?;
         self.is_consistent = false;
         let Self { head, trie, .. } = self;
@@ -196,19 +226,19 @@ impl TrieLease<'_> {
     }
 
     /// The roots of all subtries before anything was written.
-    pub(super) fn roots(&mut self) -> Vec<SubtrieRoot> {
+    pub(crate) fn roots(&mut self) -> Vec<SubtrieRoot> {
         let Self { head, trie, current, known, .. } = self;
         head.workers.install(|| roots_of(trie, current, known.as_ref()))
     }
 
     /// The roots of some subtries, with everything that was written.
-    pub(super) fn roots_of(&mut self, partitions: &PartitionSet) -> Vec<SubtrieRoot> {
+    pub(crate) fn roots_of(&mut self, partitions: &PartitionSet) -> Vec<SubtrieRoot> {
         let Self { head, trie, .. } = self;
         head.workers.install(|| trie.subtrie_roots(partitions))
     }
 
     /// Returns the trie with the changes of a block.
-    pub(super) fn keep(mut self, hash: B256, changes: BlockChanges) {
+    pub(crate) fn keep(mut self, hash: B256, changes: BlockChanges) {
         self.written = Some(PendingChanges { hash, changes });
         self.is_consistent = true;
     }
@@ -238,56 +268,53 @@ impl Drop for TrieLease<'_> {
             true => SlotContent::Trie(std::mem::take(&mut self.trie)),
             false => SlotContent::Unknown,
         };
-        self.head.bound_memory(&mut slot, None);
         self.head.returned.notify_all();
     }
 }
 
 /// The part of an applied block that concerns the trie.
-pub(super) struct TrieUpdate<'a> {
-    pub(super) hash: B256,
-    pub(super) header: &'a Header,
-    pub(super) diff: &'a StateDiff,
+pub(crate) struct TrieUpdate<'a> {
+    pub(crate) hash: B256,
+    pub(crate) header: &'a Header,
+    pub(crate) diff: &'a StateDiff,
     /// The subtrie roots in the block's entry, if they give the header's root.
-    pub(super) roots: Option<SubtrieRoots>,
+    pub(crate) roots: Option<SubtrieRoots>,
 }
 
 impl HeadTrie {
     /// Opens the trie of the store's head.
-    pub(super) fn open(
+    pub(crate) fn open(
         store: Store,
         workers: Arc<ThreadPool>,
-        options: TrieOptions,
+        memory_bytes_max: Option<usize>,
     ) -> Result<Self, NodeError> {
-        let trie = trie_start::start(&store, options)?;
-        let slot = Mutex::new(TrieSlot::new(trie));
-        let (returned, past) = (Condvar::new(), PastTries::default());
-        Ok(Self { store, workers, options, slot, returned, past })
+        let slot = Mutex::new(TrieSlot::new(open(&store, memory_bytes_max)?));
+        let (returned, past, scrub_pool) = Default::default();
+        Ok(Self { store, workers, memory_bytes_max, slot, returned, past, scrub_pool })
     }
 
     /// Locks the slot, once the trie is in it. The store's head does not change while this is held.
-    pub(super) fn lock(&self) -> MutexGuard<'_, TrieSlot> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, TrieSlot> {
         let mut slot = self.slot.lock();
         self.wait(&mut slot);
         slot
     }
 
     fn wait(&self, slot: &mut MutexGuard<'_, TrieSlot>) {
-        while matches!(slot.content, SlotContent::OnLoan) {
+        while matches!(slot.content, SlotContent::OnLoan(_)) {
             self.returned.wait(slot);
         }
     }
 
     /// Moves the trie to the state after a block and compares its root with the header's. The caller holds the lock until the
     /// store has the block too, so that trie and store always stand at one head.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &self,
         block: TrieUpdate<'_>,
     ) -> Result<MutexGuard<'_, TrieSlot>, NodeError> {
         let mut slot = self.slot.lock();
         if let Some(own) = slot.ahead.pop_front_if(|ahead| ahead.hash == block.hash) {
             slot.lag.add(own.changes);
-            self.bound_memory(&mut slot, Some(block.diff));
             return Ok(slot);
         }
         self.wait(&mut slot);
@@ -295,7 +322,6 @@ impl HeadTrie {
             Some(roots) if self.may_lag() => self.apply_own_subtries(&mut slot, &block, roots)?,
             _ => self.apply_whole(&mut slot, &block)?,
         }
-        self.bound_memory(&mut slot, Some(block.diff));
         Ok(slot)
     }
 
@@ -336,15 +362,43 @@ impl HeadTrie {
         Ok(())
     }
 
-    /// Brings subtries up to date that lag too far. A leader does so before it hashes.
-    pub(super) fn bound_lag(&self) -> Result<(), NodeError> {
+    /// Does the work between blocks: brings subtries up to date that lag too far (a leader does so before it hashes), flushes and evicts.
+    pub(crate) fn after_block(&self) -> Result<(), NodeError> {
         let mut slot = self.slot.lock();
         let leads = slot.ahead.iter().any(|ahead| ahead.hash != FOREIGN_BLOCK);
-        let on_loan = matches!(slot.content, SlotContent::OnLoan);
-        if slot.lag.keys <= TRIE_LAG_KEY_COUNT_MAX || leads || on_loan {
+        let on_loan = matches!(slot.content, SlotContent::OnLoan(_));
+        if slot.lag.keys > TRIE_LAG_KEY_COUNT_MAX && !leads && !on_loan {
+            self.take_back(&mut slot)?;
+        }
+        if !slot.is_upkeep_due(self.store.head_number()) {
             return Ok(());
         }
-        self.take_back(&mut slot)
+        if on_loan && slot.postponed_count < POSTPONED_COUNT_MAX {
+            slot.postponed_count += 1;
+            return Ok(());
+        }
+        slot.postponed_count = 0;
+        self.wait(&mut slot);
+        self.run_upkeep(&mut slot)
+    }
+
+    /// Flushes and evicts what is due, unless the trie holds changes that are of no block.
+    pub(super) fn run_upkeep(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
+        let is_foreign = slot.ahead.iter().any(|ahead| ahead.hash == FOREIGN_BLOCK);
+        if is_foreign || !slot.is_upkeep_due(self.store.head_number()) {
+            return Ok(());
+        }
+        self.catch_up(slot, self.store.head_number())?;
+        let block = self.last_block(slot);
+        let (trie, upkeep) = slot.trie_and_upkeep()?;
+        upkeep.run(trie, &self.store, block)
+    }
+
+    /// Number and hash of the last block in the trie.
+    fn last_block(&self, slot: &TrieSlot) -> (u64, B256) {
+        let head = self.store.head();
+        let hash = slot.ahead.back().map_or_else(|| head.hash(), |ahead| ahead.hash);
+        (head.number + slot.ahead.len() as u64, hash)
     }
 
     /// Keeps the changes that were written for a unit of hashing, if they give the applied block's roots; else takes them back.
@@ -369,7 +423,7 @@ impl HeadTrie {
 
     /// Writes another member's changes in some subtries on top of the head and returns the new roots. The changes stay until
     /// the next block is applied. Returns `None` if the head is not `parent`.
-    pub(super) fn write_unit(
+    pub(crate) fn write_unit(
         &self,
         parent: B256,
         diff: StateDiff,
@@ -396,10 +450,9 @@ impl HeadTrie {
         written.map(Some)
     }
 
-    /// Whether subtries may lag. Under a memory limit they may not: dropped parts are read back from disk, which must not be
-    /// newer than the trie.
-    pub(super) fn may_lag(&self) -> bool {
-        self.options.memory_bytes_max.is_none()
+    /// Whether subtries may lag. Under a memory limit they may not: stubs are read back from disk, which must not be newer than the trie.
+    pub(crate) fn may_lag(&self) -> bool {
+        self.memory_bytes_max.is_none()
     }
 
     /// Brings all subtries up to date. `head` is the last block that they may lack.
@@ -413,7 +466,7 @@ impl HeadTrie {
     }
 
     /// Takes the trie on loan, with the state after `parent`, to which `blocks` lead.
-    pub(super) fn lease(
+    pub(crate) fn lease(
         &self,
         blocks: &[Arc<UnappliedBlock>],
         parent: B256,
@@ -422,15 +475,14 @@ impl HeadTrie {
         let blocks = above_head(blocks, &self.store.head(), parent)?;
         let common = slot.common_prefix_len(blocks);
         self.take_back_to(&mut slot, common)?;
-        // `ahead` is empty if the trie had to be rebuilt.
+        // `ahead` is empty if the trie had to be reopened.
         let missing = &blocks[slot.ahead.len()..];
         if !missing.is_empty() || slot.lag.keys > TRIE_LAG_KEY_COUNT_MAX {
             let head = self.store.head().number;
             self.catch_up(&mut slot, head)?;
         }
-        slot.trie()?;
-        let SlotContent::Trie(trie) = std::mem::replace(&mut slot.content, SlotContent::OnLoan)
-        else {
+        let on_loan = SlotContent::OnLoan(slot.trie()?.touched_keys());
+        let SlotContent::Trie(trie) = std::mem::replace(&mut slot.content, on_loan) else {
             unreachable!("it was just there")
         };
         for block in missing {
@@ -452,62 +504,73 @@ impl HeadTrie {
         if let Some(at) = slot.ahead.iter().position(|ahead| ahead.hash == FOREIGN_BLOCK) {
             self.take_back_to(&mut slot, at)?;
         }
-        let head = self.store.head();
-        let hash = slot.ahead.back().map_or_else(|| head.hash(), |ahead| ahead.hash);
-        let number = head.number + slot.ahead.len() as u64;
+        let (number, hash) = self.last_block(&slot);
         let (current, known) = (slot.current(), slot.known_roots());
         let roots = roots_of(slot.trie()?, &current, known.as_ref());
         Ok((number, hash, roots))
     }
 
-    /// Rebuilds the trie of the head from the flat state on disk.
-    pub(super) fn rebuild(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
-        *slot = TrieSlot::new(trie_start::rebuild(&self.store, self.options.memory_bytes_max)?);
-        Ok(())
-    }
-
-    /// Writes what is applied to disk, then rebuilds the trie from it.
-    pub(super) fn persist_and_rebuild(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
+    /// Writes what is applied to disk, and opens the trie anew from there.
+    pub(crate) fn reopen(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
+        // The old trie's memory is free before the new one takes any.
+        slot.invalidate();
+        self.past.clear();
         while self.store.backlog().blocks > 0 {
             self.store.persist()?;
         }
-        self.rebuild(slot)
+        metrics::counter!("blockraft_trie_reopens_total").increment(1);
+        let opened = self.workers.install(|| open(&self.store, self.memory_bytes_max))?;
+        *slot = TrieSlot::new(opened);
+        Ok(())
     }
 
-    /// Leaves a checkpoint of the head's trie, if the options ask for it. All blocks must be on disk.
-    pub(crate) fn leave_checkpoint(&self) -> Result<(), NodeError> {
-        if !self.options.checkpoint {
+    /// Moves the trie back to an earlier block, before the store is: stubs still match the flat state then. Returns `false` if too much
+    /// has changed; the trie must then be reopened after the store's unwind.
+    pub(crate) fn unwind(&self, slot: &mut TrieSlot, target: &Header) -> Result<bool, NodeError> {
+        self.take_back(slot)?;
+        if target.number == self.store.head_number() {
+            return Ok(true);
+        }
+        let within_limit = self.memory_bytes_max.unwrap_or(usize::MAX) / UNWOUND_KEY_BYTES;
+        let key_count_max = within_limit.clamp(UNWOUND_KEY_COUNT_MIN, ENGINE_PAYLOAD_KEY_COUNT_MAX);
+        let back = match self.store.changes_since(target.number, key_count_max) {
+            Err(StateError::Pruned { .. }) => return Ok(false),
+            back => back?,
+        };
+        let trie = slot.trie()?;
+        Ok(trie.push(&back).is_ok() && trie.root() == target.state_root)
+    }
+
+    /// Queues a flush of all partitions and writes its block to disk, if the table may lack more than `key_count_max` keys.
+    pub(super) fn flush_beyond(&self, key_count_max: u64) -> Result<(), NodeError> {
+        let mut slot = self.lock();
+        let (trie, upkeep) = slot.trie_and_upkeep()?;
+        if upkeep.unflushed_keys(trie) <= key_count_max {
             return Ok(());
         }
-        let mut slot = self.lock();
         self.take_back(&mut slot)?;
-        trie_start::leave_checkpoint(&self.store, slot.trie()?)
+        let block = self.last_block(&slot);
+        let (trie, upkeep) = slot.trie_and_upkeep()?;
+        upkeep.queue_all(trie, block);
+        drop(slot);
+        self.persist_up_to(block.0)
     }
 
-    /// Shrinks the trie to its memory limit, unless it is on loan. `diff` is of a block that neither the store nor `ahead` has.
-    fn bound_memory(&self, slot: &mut TrieSlot, diff: Option<&StateDiff>) {
-        let TrieSlot { content: SlotContent::Trie(trie), ahead, .. } = slot else { return };
-        if !trie.may_exceed_limit() {
-            return;
-        }
-        let mut unpersisted = self.store.unpersisted_accounts();
-        let diffs = ahead.iter().map(|ahead| &*ahead.changes.diff).chain(diff);
-        let accounts = diffs.flat_map(|diff| &diff.accounts);
-        unpersisted.extend(accounts.map(|account| keccak256(account.address)));
-        let bytes = trie.shrink(&unpersisted);
-        metrics::gauge!("blockraft_trie_memory_bytes").set(bytes as f64);
-        if self.options.memory_bytes_max.is_some_and(|limit| bytes > limit) {
-            tracing::warn!(bytes, "the state trie is above its memory limit: nothing more can go");
-        }
+    /// Writes the head's records to disk, so that the next start has nothing to catch up on. All blocks must be on disk.
+    pub(crate) fn flush(&self) -> Result<(), NodeError> {
+        let mut slot = self.lock();
+        self.take_back(&mut slot)?;
+        let (trie, upkeep) = slot.trie_and_upkeep()?;
+        upkeep.finish(trie, &self.store)
     }
 
     /// Takes uncommitted changes out of the trie and brings all subtries to the head.
-    pub(super) fn take_back(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
+    pub(crate) fn take_back(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
         self.take_back_to(slot, 0)?;
         self.catch_up(slot, self.store.head().number)
     }
 
-    /// Takes uncommitted changes out of the trie except for the first `kept` blocks; all of them if the trie must be rebuilt.
+    /// Takes uncommitted changes out of the trie except for the first `kept` blocks; all of them if the trie must be reopened.
     fn take_back_to(&self, slot: &mut TrieSlot, kept: usize) -> Result<(), NodeError> {
         if slot.ahead.len() <= kept {
             return Ok(());
@@ -531,7 +594,7 @@ impl HeadTrie {
         let state = LayeredState { base: self.store.view_with(head, None)?, layers };
         for BlockChanges { diff, partitions, .. } in gone.iter().map(|ahead| &ahead.changes) {
             if removes_unnamed_storage(&state, diff)? {
-                return self.persist_and_rebuild(slot);
+                return self.reopen(slot);
             }
             slot.trie()?.push_to(&values_at(&state, diff)?, partitions)?;
         }

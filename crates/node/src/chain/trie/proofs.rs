@@ -1,8 +1,10 @@
 //! Proofs at the head and at earlier blocks, and state roots of simulated blocks.
 
-use super::head_trie::{HeadTrie, loses_unnamed_storage, values_at};
+use super::{
+    head::{HeadTrie, loses_unnamed_storage, values_at},
+    past::IsCancelled,
+};
 use crate::error::NodeError;
-use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
     AccountProof, PartitionSet, StateDiff, StateError, StateReader,
@@ -19,15 +21,12 @@ impl HeadTrie {
         edits: Option<&StateDiff>,
         address: Address,
         slots: &[U256],
+        is_cancelled: IsCancelled<'_>,
     ) -> Result<AccountProof, NodeError> {
-        let prove = |trie: &mut StateTrie| trie.prove(address, slots);
         let none = StateDiff::default();
-        match self.with_trie_at(number, edits.unwrap_or(&none), prove) {
-            Ok(Some(proof)) => Ok(proof),
-            // So far back, the proof is of the block as it was sealed.
-            Ok(None) => self.prove_past(number, address, slots),
-            Err(error) => Err(error),
-        }
+        self.read_at(number, edits.unwrap_or(&none), is_cancelled, |trie| {
+            trie.prove(address, slots)
+        })
     }
 
     /// The state root after `changes` on top of a block's state.
@@ -35,56 +34,41 @@ impl HeadTrie {
         &self,
         number: u64,
         changes: &StateDiff,
+        is_cancelled: IsCancelled<'_>,
     ) -> Result<B256, NodeError> {
-        match self.with_trie_at(number, changes, |trie| Ok(trie.root())) {
-            Ok(Some(root)) => Ok(root),
-            Ok(None) => self
-                .persisted(number)
-                .and_then(|block| self.past.root(&self.store, &block, changes)),
-            Err(error) => Err(error),
-        }
+        self.read_at(number, changes, is_cancelled, |trie| Ok(trie.root()))
     }
 
     /// The trie nodes of a witness, from the state after a block.
-    pub(super) fn witness_nodes(
+    pub(crate) fn witness_nodes(
         &self,
         number: u64,
         keys: &WitnessKeys,
+        is_cancelled: IsCancelled<'_>,
     ) -> Result<BTreeSet<Bytes>, NodeError> {
         let collect = |trie: &mut StateTrie| keys.nodes(|key| trie.path_to(key));
-        let nodes = self.with_trie_at(number, &StateDiff::default(), collect)?;
-        nodes.map_or_else(|| self.past_witness_nodes(number, keys), Ok)
+        self.read_at(number, &StateDiff::default(), is_cancelled, collect)
     }
 
-    /// The same nodes from a trie that is built beside the head's.
-    pub(super) fn past_witness_nodes(
+    /// Runs `read` on the trie of a block with `changes` on top: on the head's if little has changed since, else on a private one.
+    fn read_at<T: Send>(
         &self,
         number: u64,
-        keys: &WitnessKeys,
-    ) -> Result<BTreeSet<Bytes>, NodeError> {
-        self.past.witness_nodes(&self.store, &self.persisted(number)?, keys)
-    }
-
-    /// Proves in a trie that is built beside the head's.
-    pub(super) fn prove_past(
-        &self,
-        number: u64,
-        address: Address,
-        slots: &[U256],
-    ) -> Result<AccountProof, NodeError> {
-        self.past.prove(&self.store, &self.persisted(number)?, address, slots)
-    }
-
-    /// The header of a block. Writes blocks to disk until this one is there.
-    pub(super) fn persisted(&self, number: u64) -> Result<Sealed<Header>, NodeError> {
-        while self.store.persisted_head() < number {
-            self.store.persist()?;
+        changes: &StateDiff,
+        is_cancelled: IsCancelled<'_>,
+        read: impl Fn(&mut StateTrie) -> Result<T, TrieError> + Sync,
+    ) -> Result<T, NodeError> {
+        if let Some(result) = self.with_trie_at(number, changes, &read)? {
+            return Ok(result);
         }
-        Ok(self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?)
+        self.with_past_trie(number, is_cancelled, |trie| {
+            trie.push(changes)?;
+            read(trie)
+        })
     }
 
     /// Runs `read` on the head's trie, moved back to an earlier block with `changes` on top. Returns `None` if too much has changed
-    /// since that block; its subtries must then be built beside the head's trie.
+    /// since that block.
     fn with_trie_at<T>(
         &self,
         number: u64,
@@ -116,6 +100,7 @@ impl HeadTrie {
             slot.invalidate();
         } else {
             kept.into_iter().for_each(|subtrie| trie.replace_subtrie(subtrie));
+            self.run_upkeep(&mut slot)?;
         }
         Ok(Some(result??))
     }

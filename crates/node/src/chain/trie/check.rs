@@ -1,0 +1,47 @@
+//! The scrub's view of one partition on disk: its root from the flat state alone, and the repair of its table. Both stream on one
+//! thread, in little memory.
+
+use super::{
+    head::HeadTrie,
+    source::{RecordWriter, StoredSource},
+};
+use crate::error::NodeError;
+use blockraft_primitives::StateError;
+use blockraft_storage::{TrieWrite, TrieWriteKind};
+use blockraft_trie::{BuiltSubtrie, MemoryBudget, SubtrieRoot};
+
+impl HeadTrie {
+    /// Computes the root of a partition from the flat state after a block that is on disk.
+    pub(crate) fn flat_root(&self, prefix: u8, number: u64) -> Result<SubtrieRoot, NodeError> {
+        let source = StoredSource::flat(&self.store.trie(), number);
+        let load = || BuiltSubtrie::load(prefix, &source, &MemoryBudget::new(0), None);
+        let built = self.scrub_pool.get("scrub", 1)?.install(load);
+        Ok(built.map_err(|error| source.explain(error))?.root())
+    }
+
+    /// Rebuilds a partition's records from the flat state, unless they are intact. Returns whether it did.
+    pub(crate) fn repair_table(&self, prefix: u8) -> Result<bool, NodeError> {
+        let disk = self.store.trie();
+        let table = disk.lock();
+        if disk.is_intact(prefix)? {
+            return Ok(false);
+        }
+        // No flush that was written is of a later block, so the head's stubs find their records again.
+        let number = self.store.persisted_head();
+        let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
+        let (source, writer) = (StoredSource::flat(&disk, number), RecordWriter::new(&table));
+        let load = || source.load_and_write((prefix, hash), &MemoryBudget::new(0), &writer);
+        self.scrub_pool.get("scrub", 1)?.install(load)?;
+        writer.finish()?;
+        Ok(true)
+    }
+
+    /// Removes the marker of a partition whose flat state is damaged: the next start reads all of it, and so finds the damage.
+    pub(crate) fn distrust(&self, prefix: u8) -> Result<(), NodeError> {
+        let (disk, prefix) = (self.store.trie(), vec![prefix >> 4, prefix & 0x0f]);
+        let table = disk.lock();
+        let records = vec![(prefix.clone(), None)];
+        table.write(&[TrieWrite { prefix, records, kind: TrieWriteKind::Partial }])?;
+        Ok(table.sync()?)
+    }
+}

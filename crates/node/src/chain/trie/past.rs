@@ -1,0 +1,217 @@
+//! Private tries of earlier blocks, for proofs, witnesses and simulated roots. Such a trie is opened from the table and the keys that
+//! differ between it and the block, on threads of its own; making blocks does not wait for it.
+
+use super::{
+    head::HeadTrie,
+    source::{StoredSource, cancelled},
+};
+use crate::error::NodeError;
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::B256;
+use blockraft_primitives::StateError;
+use blockraft_storage::{StaleKeys, TrieStore, TrieTableLock};
+use blockraft_trie::{BuiltSubtrie, MemoryBudget, StateTrie, TrieError};
+use parking_lot::Mutex;
+use rayon::{ThreadPool, prelude::*};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
+    time::Duration,
+};
+
+/// Stale keys beyond which the partitions with the most are built from the flat state.
+const STALE_KEY_COUNT_MAX: usize = 500_000;
+/// Keys that the table may lack of the head before a request has it flushed.
+const UNFLUSHED_KEY_COUNT_MAX: u64 = 4_096;
+/// The memory of a private trie beyond the roots of its partitions and the paths that are asked for.
+const BUDGET_BYTES: usize = 4 << 20;
+/// How often a waiting request checks whether it was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Tells whether a request was cancelled. It is called on the request's thread only.
+pub(crate) type IsCancelled<'a> = &'a dyn Fn() -> bool;
+
+/// The threads of private tries, and the last one for further requests.
+#[derive(Debug, Default)]
+pub(super) struct PastTries {
+    pool: LazyPool,
+    last: Mutex<Option<Arc<PastTrie>>>,
+}
+
+/// A thread pool that starts at its first use.
+#[derive(Debug, Default)]
+pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
+
+#[derive(Debug)]
+struct PastTrie {
+    block: B256,
+    /// The version of the table for which its stubs and `stale` hold.
+    version: u64,
+    stale: Arc<StaleKeys>,
+    trie: StateTrie,
+}
+
+impl LazyPool {
+    pub(super) fn get(
+        &self,
+        name: &'static str,
+        threads: usize,
+    ) -> Result<Arc<ThreadPool>, NodeError> {
+        let mut pool = self.0.lock();
+        if let Some(pool) = &*pool {
+            return Ok(pool.clone());
+        }
+        let started = rayon::ThreadPoolBuilder::new()
+            .num_threads(threads)
+            .thread_name(move |index| format!("{name}-{index}"))
+            .build()
+            .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
+        Ok(pool.insert(Arc::new(started)).clone())
+    }
+}
+
+impl PastTries {
+    /// Drops the last trie, and with it the generation of the store that it reads.
+    pub(super) fn clear(&self) {
+        *self.last.lock() = None;
+    }
+}
+
+impl HeadTrie {
+    /// Runs `read` on a private trie of a block. One runs at a time.
+    pub(crate) fn with_past_trie<T: Send>(
+        &self,
+        number: u64,
+        is_cancelled: IsCancelled<'_>,
+        read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
+    ) -> Result<T, NodeError> {
+        let unwind_count = self.store.unwind_count();
+        self.persist_up_to(number)?;
+        let block = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
+        let result = self.read_past(&block, is_cancelled, read);
+        // Every failure is explained if the block left the chain meanwhile.
+        match result.is_err()
+            && self.store.unwound_since(unwind_count).is_some_and(|to| to < number)
+        {
+            true => Err(StateError::UnknownBlock(number).into()),
+            false => result,
+        }
+    }
+
+    fn read_past<T: Send>(
+        &self,
+        block: &Sealed<Header>,
+        is_cancelled: IsCancelled<'_>,
+        read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
+    ) -> Result<T, NodeError> {
+        let disk = self.store.trie();
+        let kept = |table: &TrieTableLock<'_>| {
+            let last = self.past.last.lock().clone();
+            last.filter(|last| (last.block, last.version) == (block.hash(), table.version()))
+        };
+        let mut table = lock_table(&disk, is_cancelled)?;
+        if kept(&table).is_none() {
+            // The trie's lock is taken before the table's.
+            drop(table);
+            self.flush_beyond(UNFLUSHED_KEY_COUNT_MAX)?;
+            table = lock_table(&disk, is_cancelled)?;
+            table.write_queued()?;
+        }
+        let (kept, version) = (kept(&table), table.version());
+        // Half of the cores are left for the head.
+        let pool = self.past.pool.get("past-trie", rayon::current_num_threads().div_ceil(2))?;
+        run_cancellable(&pool, is_cancelled, |is_stopped| {
+            let past = match kept {
+                Some(past) => past,
+                None => Arc::new(open_past(&disk, block, version, is_stopped)?),
+            };
+            *self.past.last.lock() = Some(past.clone());
+            let source = source_of(&disk, block, past.stale.clone(), is_stopped);
+            let mut trie = past.trie.clone();
+            trie.set_source(source.clone());
+            read(&mut trie).map_err(|error| source.explain(error))
+        })
+    }
+
+    /// Writes blocks to disk until this one is there, or all are.
+    pub(super) fn persist_up_to(&self, number: u64) -> Result<(), NodeError> {
+        while self.store.persisted_head() < number.min(self.store.head_number()) {
+            self.store.persist()?;
+        }
+        Ok(())
+    }
+}
+
+/// Opens the trie of a block with the table's help, and without it if that gives a wrong root.
+fn open_past(
+    disk: &TrieStore,
+    block: &Sealed<Header>,
+    version: u64,
+    is_stopped: &Arc<AtomicBool>,
+) -> Result<PastTrie, NodeError> {
+    let open = |stale: StaleKeys| {
+        let (stale, budget) = (Arc::new(stale), MemoryBudget::new(BUDGET_BYTES));
+        let source = source_of(disk, block, stale.clone(), is_stopped);
+        let load = |prefix| BuiltSubtrie::load(prefix, &*source, &budget, None);
+        let partitions: Result<Vec<_>, _> = (0..=u8::MAX).into_par_iter().map(load).collect();
+        let mut trie = StateTrie::open(partitions.map_err(|error| source.explain(error))?, source);
+        let (number, got, expected) = (block.number, trie.root(), block.state_root);
+        match got == expected {
+            true => Ok(PastTrie { block: block.hash(), version, stale, trie }),
+            false => Err(NodeError::WrongRoot { number, got, expected }),
+        }
+    };
+    let is_stopped = || is_stopped.load(Ordering::Relaxed);
+    match open(disk.stale_keys(block.number, STALE_KEY_COUNT_MAX, &is_stopped)?) {
+        Err(NodeError::WrongRoot { .. }) => open(vec![None; 256]),
+        opened => opened,
+    }
+}
+
+fn source_of(
+    disk: &TrieStore,
+    block: &Header,
+    stale: Arc<StaleKeys>,
+    is_stopped: &Arc<AtomicBool>,
+) -> Arc<StoredSource> {
+    let mut source = StoredSource::at(disk, block.number, stale);
+    source.is_stopped = is_stopped.clone();
+    Arc::new(source)
+}
+
+fn lock_table<'a>(
+    disk: &'a TrieStore,
+    is_cancelled: IsCancelled<'_>,
+) -> Result<TrieTableLock<'a>, NodeError> {
+    while !is_cancelled() {
+        if let Some(table) = disk.try_lock_for(CANCEL_CHECK_INTERVAL) {
+            return Ok(table);
+        }
+    }
+    Err(cancelled().into())
+}
+
+/// Runs `work` on a pool. Its flag is set once the request is cancelled.
+fn run_cancellable<T: Send>(
+    pool: &ThreadPool,
+    is_cancelled: IsCancelled<'_>,
+    work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, NodeError> + Send,
+) -> Result<T, NodeError> {
+    let (is_stopped, (sender, receiver)) = (&Arc::new(AtomicBool::new(false)), mpsc::channel());
+    pool.in_place_scope(|scope| {
+        scope.spawn(move |_| drop(sender.send(work(is_stopped))));
+        loop {
+            match receiver.recv_timeout(CANCEL_CHECK_INTERVAL) {
+                Ok(result) => return result,
+                Err(mpsc::RecvTimeoutError::Timeout) => {
+                    is_stopped.fetch_or(is_cancelled(), Ordering::Relaxed);
+                }
+                // The scope passes the panic on.
+                Err(mpsc::RecvTimeoutError::Disconnected) => return Err(cancelled().into()),
+            }
+        }
+    })
+}

@@ -1,0 +1,229 @@
+//! Keeps a trie within its memory limit and its table recent: the work between blocks, in the node and in an import.
+//!
+//! Partitions are flushed in turn, at a pace that follows the changed keys; so a start after a crash has half a round to catch up
+//! on. Above seven eighths of the limit, partitions are evicted in turn. Only if that is not enough does the caller wait for the disk.
+
+use super::source::table_write;
+use crate::error::NodeError;
+use alloy_primitives::B256;
+use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};
+use blockraft_trie::{StateTrie, Tick};
+use std::{collections::VecDeque, time::Duration};
+
+/// Changed keys for which one partition is flushed. A round of all takes 256 times as many.
+const FLUSH_KEY_COUNT: u64 = 1024;
+/// Partitions that are flushed together, at least.
+const FLUSH_PARTITION_COUNT_MIN: u64 = 8;
+/// Keys that a block counts for: markers stay within the history on a quiet chain too.
+const BLOCK_KEY_COUNT: u64 = 8;
+/// Approximate memory that one key adds, with the nodes that are read back around it.
+const KEY_BYTES: u64 = 2048;
+/// The memory is measured when keys may have added the limit divided by this.
+const MEASURE_DIVISOR: u64 = 32;
+/// Keys after which the memory is measured under any limit, for its metric.
+const MEASURE_KEY_COUNT_MAX: u64 = 65_536;
+
+/// The bookkeeping of one trie's flushes and evictions.
+#[derive(Debug)]
+pub(crate) struct TrieUpkeep {
+    disk: TrieStore,
+    /// `None` for a trie that is in memory whole.
+    memory_bytes_max: Option<usize>,
+    /// Moments whose blocks were not on disk yet, oldest first.
+    moments: VecDeque<Moment>,
+    /// The flat state has all changes up to this tick.
+    persisted: Tick,
+    /// The trie's touched keys when its memory was last measured.
+    measured_keys: Option<u64>,
+    /// The trie's touched keys and block number at the last flush in turn.
+    flushed_at: (u64, u64),
+    /// The trie's touched keys when all partitions were last flushed together.
+    all_flushed_keys: u64,
+    next_flush: u8,
+    is_above_limit: bool,
+}
+
+/// A tick at which the trie held the state after a block.
+#[derive(Clone, Copy, Debug)]
+struct Moment {
+    tick: Tick,
+    number: u64,
+    hash: B256,
+}
+
+impl TrieUpkeep {
+    /// Starts with a trie that was just opened at block `number`.
+    pub(super) fn new(disk: TrieStore, number: u64, memory_bytes_max: Option<usize>) -> Self {
+        Self {
+            disk,
+            memory_bytes_max,
+            moments: VecDeque::new(),
+            persisted: Tick::LOADED,
+            measured_keys: None,
+            flushed_at: (0, number),
+            all_flushed_keys: 0,
+            next_flush: 0,
+            is_above_limit: false,
+        }
+    }
+
+    /// Whether [`Self::run`] has work, given the trie's touched keys and its block.
+    pub(super) fn is_due(&self, keys: u64, number: u64) -> bool {
+        self.is_measuring_due(keys) || self.flushes_due(keys, number) > 0
+    }
+
+    /// Flushes and evicts what is due. The trie holds the state after `block`: the store's head, or a block on top of it. The head
+    /// must not change meanwhile.
+    pub(crate) fn run(
+        &mut self,
+        trie: &mut StateTrie,
+        store: &Store,
+        block: (u64, B256),
+    ) -> Result<(), NodeError> {
+        let keys = trie.touched_keys();
+        if !self.is_due(keys, block.0) {
+            return Ok(());
+        }
+        let now = self.note_moment(trie, block);
+        for _ in 0..self.flushes_due(keys, block.0) {
+            self.flush_unless_queued(trie, self.next_flush, now);
+            self.next_flush = self.next_flush.wrapping_add(1);
+            self.flushed_at = (keys, block.0);
+        }
+        if let Some(bytes_max) = self.memory_bytes_max.filter(|_| self.is_measuring_due(keys)) {
+            self.measured_keys = Some(keys);
+            self.shrink(trie, store, now, bytes_max)?;
+        }
+        Ok(())
+    }
+
+    /// An upper bound of the keys that the table lacks.
+    pub(super) const fn unflushed_keys(&self, trie: &StateTrie) -> u64 {
+        trie.touched_keys().saturating_sub(self.all_flushed_keys)
+    }
+
+    /// Queues a flush of every partition of a trie that holds the state after `block`.
+    pub(super) fn queue_all(&mut self, trie: &mut StateTrie, block: (u64, B256)) {
+        let now = self.note_moment(trie, block);
+        for (prefix, since) in (0..=u8::MAX).zip(self.flushed()) {
+            self.flush(trie, prefix, since, now);
+        }
+        self.all_flushed_keys = trie.touched_keys();
+        self.flushed_at = (trie.touched_keys(), block.0);
+    }
+
+    /// Writes all records of a trie that holds the state of the store's head, which is on disk, and syncs them: the next start has
+    /// nothing to catch up on.
+    pub(crate) fn finish(&mut self, trie: &mut StateTrie, store: &Store) -> Result<(), NodeError> {
+        let head = store.head();
+        self.queue_all(trie, (head.number, head.hash()));
+        let table = self.disk.lock();
+        table.write_queued()?;
+        Ok(table.sync()?)
+    }
+
+    fn is_measuring_due(&self, keys: u64) -> bool {
+        let Some(bytes_max) = self.memory_bytes_max else { return false };
+        let interval =
+            (bytes_max as u64 / MEASURE_DIVISOR / KEY_BYTES).clamp(1, MEASURE_KEY_COUNT_MAX);
+        self.measured_keys.is_none_or(|measured| keys.abs_diff(measured) >= interval)
+    }
+
+    /// The number of partitions to flush now.
+    fn flushes_due(&self, keys: u64, number: u64) -> u64 {
+        let (keys_then, number_then) = self.flushed_at;
+        let work = keys.abs_diff(keys_then) + number.saturating_sub(number_then) * BLOCK_KEY_COUNT;
+        // The subtries of a whole trie may lag, and a flush makes them catch up: it flushes all at once, and seldom.
+        let least = if self.memory_bytes_max.is_some() { FLUSH_PARTITION_COUNT_MIN } else { 256 };
+        Some(work / FLUSH_KEY_COUNT).filter(|due| *due >= least).map_or(0, |due| due.min(256))
+    }
+
+    fn note_moment(&mut self, trie: &mut StateTrie, (number, hash): (u64, B256)) -> Moment {
+        let now = Moment { tick: trie.tick(), number, hash };
+        if self.memory_bytes_max.is_some() {
+            self.moments.retain(|moment| moment.number < number);
+            self.moments.push_back(now);
+        }
+        now
+    }
+
+    /// Moves `persisted` to the last moment whose block is on disk.
+    fn note_persisted(&mut self, store: &Store) -> Result<(), StorageError> {
+        let on_disk = store.persisted_head();
+        while let Some(moment) = self.moments.pop_front_if(|moment| moment.number <= on_disk) {
+            if store.header(moment.number)?.is_some_and(|header| header.hash() == moment.hash) {
+                self.persisted = moment.tick;
+            }
+        }
+        Ok(())
+    }
+
+    /// The tick up to which the table has each partition's changes.
+    fn flushed(&self) -> [Tick; 256] {
+        self.disk.written_tags().map(|tag| tag.map_or(Tick::LOADED, Tick))
+    }
+
+    fn flush(&self, trie: &mut StateTrie, prefix: u8, since: Tick, now: Moment) {
+        let kind = TrieWriteKind::Flushed(now.number, now.hash);
+        self.disk.queue(table_write(trie.records(prefix, since), kind), now.tick.0);
+    }
+
+    /// Leaves a queued flush alone: one that is replaced after every block would never be written.
+    fn flush_unless_queued(&self, trie: &mut StateTrie, prefix: u8, now: Moment) {
+        if self.disk.queued_block(prefix).is_none_or(|queued| queued > now.number) {
+            self.flush(trie, prefix, self.flushed()[usize::from(prefix)], now);
+        }
+    }
+
+    fn shrink(
+        &mut self,
+        trie: &mut StateTrie,
+        store: &Store,
+        now: Moment,
+        bytes_max: usize,
+    ) -> Result<(), NodeError> {
+        let goal = bytes_max - bytes_max / 8;
+        self.note_persisted(store)?;
+        let mut bytes = self.evict(trie, now, trie.memory_bytes(), goal);
+        if bytes > goal {
+            // The rest is not on disk yet. Every partition has queued a flush by now.
+            match self.write_now(store) {
+                Err(error) if !error.is_full() => return Err(error.into()),
+                _ => self.note_persisted(store)?,
+            }
+            bytes = self.evict(trie, now, bytes, goal);
+        }
+        metrics::counter!("blockraft_trie_reads_total").absolute(self.disk.read_count());
+        metrics::gauge!("blockraft_trie_memory_bytes").set(bytes as f64);
+        if !std::mem::replace(&mut self.is_above_limit, bytes > bytes_max) && bytes > bytes_max {
+            tracing::warn!(bytes, "the state trie is above its memory limit: raise --trie-memory");
+        }
+        Ok(())
+    }
+
+    /// Evicts partitions in turn until the trie has `goal` bytes, or all had their turn. Each is flushed, so that its heavy branches can
+    /// go at its next turn. Returns the bytes that are left.
+    fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
+        let (flushed, mut turns) = (self.flushed(), 0);
+        // The first partition may be half done.
+        while bytes > goal && turns <= 256 {
+            let step = trie.evict(self.persisted, &flushed);
+            bytes = bytes.saturating_sub(step.freed_bytes);
+            if let Some(prefix) = step.finished {
+                turns += 1;
+                if flushed[usize::from(prefix)] < now.tick {
+                    self.flush_unless_queued(trie, prefix, now);
+                }
+            }
+        }
+        bytes
+    }
+
+    /// Writes the applied blocks and the queued flushes, without waiting for a reader of the table.
+    fn write_now(&self, store: &Store) -> Result<(), StorageError> {
+        while store.backlog().blocks > 0 {
+            store.persist_blocks()?;
+        }
+        self.disk.try_lock_for(Duration::ZERO).map_or(Ok(()), |table| table.write_queued())
+    }
+}

@@ -1,0 +1,67 @@
+//! Reads a stored genesis without its accounts, in a time that does not depend on their number.
+
+use alloy_primitives::B256;
+use blockraft_primitives::{ClusterGenesis, GenesisError};
+use std::{fs::File, os::unix::fs::FileExt};
+
+/// The bytes at each end of the file in which the ends of the allocation are looked for.
+const END_BYTES: u64 = 64 << 10;
+/// Every release writes these: the configuration, then the allocation, then numbers and hashes only.
+const CONFIG: &str = "\n  \"config\": {";
+const ALLOCATION_START: &str = "\n  \"alloc\": {";
+const ALLOCATION_END: &str = "\n  }";
+
+/// Reads the rules from the two ends of a large file. A file in another layout is parsed whole.
+pub(super) fn read(file: File, state_root: B256) -> Result<ClusterGenesis, GenesisError> {
+    let short = without_allocation(&file);
+    match short.and_then(|text| ClusterGenesis::without_accounts(text.as_bytes(), state_root).ok())
+    {
+        Some(genesis) => Ok(genesis),
+        None => ClusterGenesis::without_accounts(file, state_root),
+    }
+}
+
+fn without_allocation(file: &File) -> Option<String> {
+    let tail_start = file.metadata().ok()?.len().checked_sub(2 * END_BYTES)? + END_BYTES;
+    let read = |offset| {
+        let mut bytes = vec![0; END_BYTES as usize];
+        file.read_exact_at(&mut bytes, offset).ok()?;
+        String::from_utf8(bytes).ok()
+    };
+    let (head, tail) = (read(0)?, read(tail_start)?);
+    let (before, _) =
+        head.split_once(ALLOCATION_START).filter(|(before, _)| before.contains(CONFIG))?;
+    let (_, after) = tail.split_once(ALLOCATION_END)?;
+    Some(format!("{before}{ALLOCATION_START}}}{after}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_accounts_of_a_large_genesis_are_not_read() {
+        let account = |n: u32| {
+            format!(
+                r#""{n:040x}": {{"balance": "0x1", "storage": {{"0x{n:064x}": "0x{n:064x}"}}}}"#
+            )
+        };
+        let accounts = (1..1_000).map(account).collect::<Vec<_>>().join(",");
+        let text = format!(
+            r#"{{"config": {{"chainId": 7, "homesteadBlock": 0}}, "gasLimit": "0x100000", "difficulty": "0x1", "alloc": {{{accounts}}}}}"#
+        );
+        let genesis = ClusterGenesis::from_stored_json(text.as_bytes()).unwrap();
+        let mut stored = Vec::new();
+        genesis.write_json(&mut stored).unwrap();
+        // Whatever parsed the middle would fail.
+        let middle = stored.len() / 2;
+        stored[middle..middle + 200].fill(b'"');
+        let dir = tempfile::tempdir().unwrap();
+        for bytes in [&stored[..], text.as_bytes()] {
+            std::fs::write(dir.path().join("genesis.json"), bytes).unwrap();
+            let file = File::open(dir.path().join("genesis.json")).unwrap();
+            let rules = read(file, genesis.header.state_root).unwrap();
+            assert_eq!((rules.hash(), &rules.genesis), (genesis.hash(), &genesis.genesis));
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! A shard's part of the state trie's table: records under paths, and a marker for each partition.
+//!
+//! **Invariant:** a partition's records are those of the state at its marker's block, except above its *stale rows*. The reverse diffs
+//! say which keys differ between that block and any other. Before a prune or an unwind deletes a reverse diff that the records depend
+//! on, its keys become stale rows, in the same transaction. The next flush deletes them.
+
+use super::{Shard, hash_of, shard_of};
+use crate::{
+    StorageError,
+    mdbx::env::{TableCursor, WriteTx},
+    state::reverse::{Key, Records, block_of},
+    tables::{REVERSE_DIFFS, TRIE},
+};
+use alloy_primitives::B256;
+use blockraft_primitives::StateError;
+use signet_libmdbx::{Rw, TransactionKind};
+use std::collections::BTreeSet;
+
+/// The first byte of a stale row's key. Those of records are nibbles.
+const STALE: u8 = 0xfe;
+/// The first byte of a marker's key.
+const MARKER: u8 = 0xff;
+/// A byte above every nibble.
+const PATH_END: u8 = 0x10;
+
+/// The new content of the trie's table below a path.
+#[derive(Clone, Debug)]
+pub struct TrieWrite {
+    /// All records whose path starts with this are replaced. One nibble a byte; the first two are the partition.
+    pub prefix: Vec<u8>,
+    /// The new records, sorted by path. `None` keeps the existing records that start with that path.
+    pub records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The effect on the partition's marker.
+    pub kind: TrieWriteKind,
+}
+
+/// The effect of a [`TrieWrite`] on its partition's marker. Blocks are given by number and hash, and must be on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrieWriteKind {
+    /// More writes follow; the partition has no marker until the last.
+    Partial,
+    /// The last write of a partition that was brought to a block.
+    Updated(u64, B256),
+    /// The last write of a partition of which every record was replaced. Its checksum is computed anew.
+    Rebuilt(u64, B256),
+    /// Changes on top of the marker's block, or of an earlier one. Refused if there is no marker, or a later one.
+    Flushed(u64, B256),
+}
+
+/// The keys that differ between the trie's table and a block, by partition; `None` for a partition whose records are of no use. A key
+/// is a hashed address, alone or with a hashed slot.
+pub type StaleKeys = Vec<Option<BTreeSet<(B256, Option<B256>)>>>;
+
+/// The path and the value of a record.
+pub(crate) type TrieRecord = (Vec<u8>, Vec<u8>);
+
+/// The state of one partition's records.
+#[derive(Clone, Copy, Debug, Default)]
+struct TrieMarker {
+    /// `None` while the records are incomplete. A block below the history counts as the oldest one in it.
+    block: Option<u64>,
+    /// The sum of the records' checksums.
+    checksum: u32,
+}
+
+impl TrieWrite {
+    /// The first byte of the hashed addresses below the prefix.
+    pub fn partition(&self) -> u8 {
+        self.prefix[0] << 4 | self.prefix[1]
+    }
+}
+
+impl TrieMarker {
+    fn encode(&self) -> Vec<u8> {
+        let block = self.block.unwrap_or(u64::MAX).to_be_bytes();
+        let mut bytes = [&block[..], &self.checksum.to_be_bytes()].concat();
+        bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_be_bytes());
+        bytes
+    }
+
+    /// Reads a partition's marker. A damaged one counts as none.
+    fn read(
+        table: &mut TableCursor<'_, impl TransactionKind>,
+        partition: u8,
+    ) -> Result<Self, StorageError> {
+        let decode = |bytes: &[u8]| {
+            let (block, rest) = bytes.split_first_chunk()?;
+            let block = Some(u64::from_be_bytes(*block)).filter(|block| *block != u64::MAX);
+            let marker = Self { block, checksum: u32::from_be_bytes(*rest.first_chunk()?) };
+            (marker.encode() == bytes).then_some(marker)
+        };
+        Ok(table.get(&[MARKER, partition])?.and_then(|bytes| decode(&bytes)).unwrap_or_default())
+    }
+}
+
+impl Shard {
+    /// Returns path and value of the first record whose path starts with `prefix`.
+    pub(crate) fn first_trie_record(
+        &self,
+        prefix: &[u8],
+    ) -> Result<Option<TrieRecord>, StorageError> {
+        let tx = self.env.read()?;
+        let found = tx.cursor(TRIE)?.seek(prefix)?.filter(|(path, _)| path.starts_with(prefix));
+        Ok(found.map(|(path, value)| (path.into_owned(), value.into_owned())))
+    }
+
+    /// Whether a partition has a marker, and records that give its checksum.
+    pub(crate) fn is_trie_intact(&self, partition: u8) -> Result<bool, StorageError> {
+        let tx = self.env.read()?;
+        let mut table = tx.cursor(TRIE)?;
+        let marker = TrieMarker::read(&mut table, partition)?;
+        Ok(marker.block.is_some() && sum_checksums(&mut table, partition)? == marker.checksum)
+    }
+
+    /// Applies writes in one transaction, unsynced, and returns for each whether its partition now has its marker. `hash_on_disk` gives
+    /// the hashes of the chain's blocks.
+    pub(crate) fn write_trie(
+        &self,
+        writes: &[&TrieWrite],
+        hash_on_disk: impl Fn(u64) -> Result<Option<B256>, StorageError>,
+    ) -> Result<Vec<bool>, StorageError> {
+        let _writer = self.writer.lock();
+        let Some(at) = self.marker()? else { return Ok(vec![false; writes.len()]) };
+        // An unwind cuts the chain first and waits for the lock above: a block of the chain is this shard's too.
+        let is_shown = |number: u64, hash: B256| {
+            let is_within = (at.oldest..=at.number).contains(&number);
+            Ok::<_, StorageError>(
+                is_within && (hash == at.hash || hash_on_disk(number)? == Some(hash)),
+            )
+        };
+        let tx = self.env.write()?;
+        let mut table = tx.cursor(TRIE)?;
+        let mut accepted = Vec::with_capacity(writes.len());
+        for write in writes {
+            let partition = write.partition();
+            let before = TrieMarker::read(&mut table, partition)?;
+            let block = match write.kind {
+                TrieWriteKind::Partial => None,
+                TrieWriteKind::Updated(number, hash) | TrieWriteKind::Rebuilt(number, hash) => {
+                    is_shown(number, hash)?.then_some(number)
+                }
+                TrieWriteKind::Flushed(number, hash) => {
+                    if before.block.is_none_or(|block| block > number) || !is_shown(number, hash)? {
+                        accepted.push(false);
+                        continue;
+                    }
+                    Some(number)
+                }
+            };
+            let mut checksum = before.checksum.wrapping_add(replace_records(&mut table, write)?);
+            if matches!(write.kind, TrieWriteKind::Rebuilt(..)) {
+                checksum = sum_checksums(&mut table, partition)?;
+            }
+            while table
+                .seek(&[STALE, partition])?
+                .is_some_and(|(key, _)| key.starts_with(&[STALE, partition]))
+            {
+                table.delete_here()?;
+            }
+            table.put(&[MARKER, partition], &TrieMarker { block, checksum }.encode())?;
+            accepted.push(block.is_some());
+        }
+        drop(table);
+        fail::fail_point!("trie-before-commit", |_| Err(StorageError::Injected {
+            point: "trie-before-commit"
+        }));
+        tx.commit()?;
+        Ok(accepted)
+    }
+
+    /// Fills this shard's partitions of `stale` for block `number`. Beyond `count_max` keys the partitions with the most are given up,
+    /// and all are once `is_stopped` says so.
+    pub(crate) fn stale_trie_keys(
+        &self,
+        number: u64,
+        count_max: usize,
+        is_stopped: &dyn Fn() -> bool,
+        stale: &mut StaleKeys,
+    ) -> Result<(), StateError> {
+        let tx = self.env.read()?;
+        self.needs_history(&tx, number)?;
+        let mut table = tx.cursor(TRIE)?;
+        let markers = self.trie_markers(&mut table)?;
+        for (keys, _) in stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some()) {
+            *keys = Some(BTreeSet::new());
+        }
+        let mut count: usize = stale.iter().flatten().map(BTreeSet::len).sum();
+        let mut add = |key: Key| {
+            if let Some(keys) = &mut stale[usize::from(key.0[0])] {
+                count += usize::from(keys.insert(key));
+            }
+            if count > count_max {
+                let len = |keys: &Option<BTreeSet<Key>>| keys.as_ref().map_or(0, BTreeSet::len);
+                let most = stale.iter_mut().max_by_key(|keys| len(keys));
+                count -= len(&most.and_then(Option::take));
+            }
+        };
+        let mut next = table.seek(&[STALE])?;
+        while let Some((key, _)) = next.filter(|(key, _)| key[0] == STALE) {
+            // A damaged row is skipped: the root will tell.
+            if let Some((account, slot)) = key[1..].split_first_chunk() {
+                add((B256::new(*account), hash_of(slot, TRIE.name).ok()));
+            }
+            next = table.next()?;
+        }
+        let blocks = markers.iter().flatten().copied().chain([number]);
+        let blocks = (blocks.clone().min().unwrap_or(number), blocks.max().unwrap_or(number));
+        let mut visit = |block: u64, key: Key| {
+            let is_between = |marker: u64| (marker < block) == (block <= number);
+            if markers[usize::from(key.0[0])].is_some_and(is_between) {
+                add(key);
+            }
+            Ok(!is_stopped())
+        };
+        if !changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, blocks, &mut visit)? {
+            stale.fill(None);
+        }
+        Ok(())
+    }
+
+    /// Keeps the trie's table valid before the reverse diffs up to block `oldest` are deleted.
+    pub(super) fn prune_trie(&self, tx: &WriteTx<'_>, oldest: u64) -> Result<(), StorageError> {
+        let mut table = tx.cursor(TRIE)?;
+        let markers = self.trie_markers(&mut table)?;
+        let Some(lowest) = markers.iter().flatten().min() else { return Ok(()) };
+        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, (*lowest, oldest), &mut |block, key| {
+            if markers[usize::from(key.0[0])].is_some_and(|marker| marker < block) {
+                table.put(&stale_row(&key), &[])?;
+            }
+            Ok(true)
+        })?;
+        Ok(())
+    }
+
+    /// Keeps the trie's table valid before the reverse diffs above `to` are deleted.
+    pub(super) fn unwind_trie(&self, tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
+        let mut table = tx.cursor(TRIE)?;
+        let markers = self.trie_markers(&mut table)?;
+        let Some(highest) = markers.iter().flatten().max() else { return Ok(()) };
+        changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, (to, *highest), &mut |block, key| {
+            if markers[usize::from(key.0[0])].is_some_and(|marker| block <= marker) {
+                table.put(&stale_row(&key), &[])?;
+            }
+            Ok(true)
+        })?;
+        for (partition, _) in (0..=u8::MAX).zip(&markers).filter(|(_, at)| **at > Some(to)) {
+            let marker = TrieMarker { block: Some(to), ..TrieMarker::read(&mut table, partition)? };
+            table.put(&[MARKER, partition], &marker.encode())?;
+        }
+        Ok(())
+    }
+
+    /// The blocks of the markers of all 256 partitions; `None` for those of other shards.
+    fn trie_markers(
+        &self,
+        table: &mut TableCursor<'_, impl TransactionKind>,
+    ) -> Result<Vec<Option<u64>>, StorageError> {
+        let is_here = |partition| shard_of(&B256::repeat_byte(partition), self.count) == self.index;
+        let block = |partition| match is_here(partition) {
+            true => TrieMarker::read(table, partition).map(|marker| marker.block),
+            false => Ok(None),
+        };
+        (0..=u8::MAX).map(block).collect()
+    }
+}
+
+/// Replaces the records below a prefix, and returns the change of the sum of their checksums.
+fn replace_records(
+    table: &mut TableCursor<'_, Rw>,
+    write: &TrieWrite,
+) -> Result<u32, StorageError> {
+    let followed_by = |path: &[u8], byte: u8| [path, &[byte]].concat();
+    let end = (followed_by(&write.prefix, PATH_END), None);
+    let (mut from, mut change) = (write.prefix.clone(), 0u32);
+    for (path, value) in write.records.iter().chain([&end]) {
+        while let Some((key, old)) = table.seek(&from)? {
+            let is_replaced = key[..] == path[..] && value.is_some();
+            if key[..] >= path[..] && !is_replaced {
+                break;
+            }
+            change = change.wrapping_sub(checksum(&key, &old));
+            if is_replaced {
+                break;
+            }
+            table.delete_here()?;
+        }
+        if let Some(value) = value {
+            table.put(path, value)?;
+            change = change.wrapping_add(checksum(path, value));
+        }
+        from = followed_by(path, if value.is_some() { 0 } else { PATH_END });
+    }
+    Ok(change)
+}
+
+fn sum_checksums(
+    table: &mut TableCursor<'_, impl TransactionKind>,
+    partition: u8,
+) -> Result<u32, StorageError> {
+    let (prefix, mut sum) = ([partition >> 4, partition & 0x0f], 0u32);
+    let mut next = table.seek(&prefix)?;
+    while let Some((path, value)) = next.filter(|(path, _)| path.starts_with(&prefix)) {
+        sum = sum.wrapping_add(checksum(&path, &value));
+        next = table.next()?;
+    }
+    Ok(sum)
+}
+
+fn checksum(path: &[u8], value: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(path), value)
+}
+
+fn stale_row((account, slot): &Key) -> Vec<u8> {
+    [&[STALE][..], account.as_slice(), slot.as_ref().map_or(&[][..], B256::as_slice)].concat()
+}
+
+/// Visits the keys that the blocks above `after` and up to `last` changed. Returns `false` as soon as the visitor does.
+fn changed_keys(
+    diffs: &mut TableCursor<'_, impl TransactionKind>,
+    (after, last): (u64, u64),
+    visit: &mut dyn FnMut(u64, Key) -> Result<bool, StorageError>,
+) -> Result<bool, StorageError> {
+    let mut next = diffs.seek(&(after + 1).to_be_bytes())?;
+    while let Some((key, chunk)) = next {
+        let block = block_of(&key)?;
+        if block > last {
+            break;
+        }
+        let mut records = Records::checked(block, &chunk)?;
+        while let Some(previous) = records.next()? {
+            if !visit(block, previous.key)? {
+                return Ok(false);
+            }
+        }
+        next = diffs.next()?;
+    }
+    Ok(true)
+}

@@ -1,0 +1,343 @@
+//! Loads the nodes over a span of keys from a [`TrieSource`]: for a start, for a past block, and in the place of a stub.
+//!
+//! Where the table has a record, its children become stubs, and only those above stale keys are loaded in turn. Elsewhere the flat
+//! state is read, in pieces of bounded size that are hashed side by side. Once the [`MemoryBudget`] is used up, a finished piece
+//! hands its records to the sink and shrinks to its root, so that a span of any size is loaded in little memory.
+
+use crate::{
+    BuiltSubtrie, TrieError, TrieSource,
+    arena::{Kind, Node},
+    cold::{Eviction, Stub},
+    encode::{KEY_NIBBLES, NodeRef, nibble},
+    leaf::{AccountLeaf, Extras, Leaf, SlotLeaf},
+    memory::Tick,
+    record::{Record, RecordUpdate, Weight},
+    source::Span,
+    storage_trie::StorageTrie,
+    subtrie::{HashBuffers, Subtrie, SubtrieTop},
+};
+use alloy_primitives::{B256, U256};
+use blockraft_primitives::Account;
+use rayon::prelude::*;
+use std::sync::atomic::{AtomicIsize, Ordering};
+
+/// Leaves that are read and hashed in one piece.
+const PIECE_LEAVES_MAX: usize = 1024;
+
+/// The bytes that loaded nodes may still take; shared by the partitions of one trie.
+#[derive(Debug)]
+pub struct MemoryBudget(AtomicIsize);
+
+impl MemoryBudget {
+    /// Creates a budget. With zero bytes only the roots of partitions stay in memory.
+    pub fn new(bytes: usize) -> Self {
+        Self(AtomicIsize::new(bytes.try_into().unwrap_or(isize::MAX)))
+    }
+
+    /// Takes bytes, and returns whether they were there.
+    fn take(&self, bytes: usize) -> bool {
+        self.0.fetch_sub(bytes as isize, Ordering::Relaxed) >= bytes as isize
+    }
+}
+
+/// Receives the records of nodes that leave memory during a load. Updates must reach the table in the order of the calls.
+pub type RecordSink<'a> = dyn Fn(RecordUpdate) -> Result<(), TrieError> + Sync + 'a;
+
+impl BuiltSubtrie {
+    /// Loads a partition on the rayon pool of the caller. The table is up to date after the updates that `sink` got and that of
+    /// [`Self::records`].
+    ///
+    /// # Errors
+    /// Those of the source and the sink, and a flat state that is out of order.
+    pub fn load(
+        prefix: u8,
+        source: &dyn TrieSource,
+        budget: &MemoryBudget,
+        sink: Option<&RecordSink<'_>>,
+    ) -> Result<Self, TrieError> {
+        let loader = Loader { source, budget, sink, tick: Tick::LOADED };
+        let Piece { trie, top, .. } = loader.load(&Span::partition(prefix), true)?;
+        Ok(Self { prefix, part: trie, top })
+    }
+
+    /// The records of the nodes that are in memory.
+    pub fn records(&mut self) -> RecordUpdate {
+        let mut update = RecordUpdate::new(&Span::partition(self.prefix));
+        self.part.records(None, Tick::ZERO, &mut update);
+        update
+    }
+}
+
+/// A leaf that the flat state has.
+pub(crate) trait FlatLeaf: Leaf {
+    /// Its value there.
+    type Value: Send + Sync;
+
+    /// Visits the leaves of a span.
+    fn read(
+        source: &dyn TrieSource,
+        span: &Span,
+        visit: &mut dyn FnMut(B256, Self::Value) -> bool,
+    ) -> Result<(), TrieError>;
+
+    /// Makes the leaf, with its storage.
+    fn load(
+        flat: &(B256, Self::Value),
+        side: &mut Self::SideTable,
+        loader: &Loader<'_>,
+        has_records: bool,
+    ) -> Result<Self, TrieError>;
+}
+
+impl FlatLeaf for SlotLeaf {
+    type Value = U256;
+
+    fn read(
+        source: &dyn TrieSource,
+        span: &Span,
+        visit: &mut dyn FnMut(B256, U256) -> bool,
+    ) -> Result<(), TrieError> {
+        source.slots(span.account.expect("slots have an owner"), span.key, span.last(), visit)
+    }
+
+    fn load(
+        &(key, value): &(B256, U256),
+        (): &mut (),
+        _: &Loader<'_>,
+        _: bool,
+    ) -> Result<Self, TrieError> {
+        Ok(Self { key, value })
+    }
+}
+
+impl FlatLeaf for AccountLeaf {
+    /// The account, and whether it has storage.
+    type Value = (Account, bool);
+
+    fn read(
+        source: &dyn TrieSource,
+        span: &Span,
+        visit: &mut dyn FnMut(B256, Self::Value) -> bool,
+    ) -> Result<(), TrieError> {
+        let mut visit = |key, account, has_storage| visit(key, (account, has_storage));
+        source.accounts(span.key, span.last(), &mut visit)
+    }
+
+    fn load(
+        (key, (account, has_storage)): &(B256, Self::Value),
+        extras: &mut Extras,
+        loader: &Loader<'_>,
+        has_records: bool,
+    ) -> Result<Self, TrieError> {
+        let mut leaf = Self::new(*key);
+        leaf.set_account(account, extras);
+        if *has_storage {
+            let Piece { trie, top, .. } = loader.load(&Span::storage(*key), has_records)?;
+            leaf.set_clean_storage(StorageTrie::loaded(trie), top.root_hash(), extras);
+            leaf.touch(extras, loader.tick);
+        }
+        Ok(leaf)
+    }
+}
+
+/// The arguments of one load.
+pub(crate) struct Loader<'a> {
+    pub(crate) source: &'a dyn TrieSource,
+    pub(crate) budget: &'a MemoryBudget,
+    pub(crate) sink: Option<&'a RecordSink<'a>>,
+    /// The last change of every loaded node.
+    pub(crate) tick: Tick,
+}
+
+/// The hashed trie of a span.
+pub(crate) struct Piece<L: Leaf> {
+    pub(crate) trie: Subtrie<L>,
+    pub(crate) top: SubtrieTop,
+    /// The budget had no room for it, and the sink has its records.
+    is_shrunk: bool,
+}
+
+/// A child of a branch that is being loaded.
+enum Child<L: Leaf> {
+    Empty,
+    Stub(NodeRef, Weight),
+    Loaded(Box<Piece<L>>),
+}
+
+impl<L: Leaf> From<Piece<L>> for Child<L> {
+    fn from(piece: Piece<L>) -> Self {
+        if piece.trie.is_empty() { Self::Empty } else { Self::Loaded(Box::new(piece)) }
+    }
+}
+
+impl Loader<'_> {
+    /// Loads a span. The table is used only with `has_records`: below a light node it may hold leftovers.
+    pub(crate) fn load<L: FlatLeaf>(
+        &self,
+        span: &Span,
+        has_records: bool,
+    ) -> Result<Piece<L>, TrieError> {
+        match if has_records { self.top_record(span)? } else { None } {
+            Some((extension, record)) => self.load_record(span, &extension, &record),
+            None => self.load_flat(span, has_records),
+        }
+    }
+
+    /// The record of the highest branch in a span, with the nibbles between the two. A malformed record counts as none.
+    fn top_record(&self, span: &Span) -> Result<Option<(Vec<u8>, Record)>, TrieError> {
+        let prefix = span.path();
+        let Some((mut path, value)) = self.source.first_record(&prefix)? else { return Ok(None) };
+        let extension = path.split_off(prefix.len());
+        // A longer path is in the storage of the span's only account.
+        let is_branch =
+            span.depth + extension.len() < KEY_NIBBLES && extension.iter().all(|digit| *digit < 16);
+        Ok(Record::decode(&value).filter(|_| is_branch).map(|record| (extension, record)))
+    }
+
+    fn load_record<L: FlatLeaf>(
+        &self,
+        span: &Span,
+        extension: &[u8],
+        record: &Record,
+    ) -> Result<Piece<L>, TrieError> {
+        let is_stale = |span: &Span| self.source.is_stale(span.account, span.key, span.last());
+        let child = |digit: usize| {
+            let span = span.child(digit);
+            let stored = match extension.split_first() {
+                Some((next, rest)) if usize::from(*next) == digit => {
+                    return self.load_record(&span, rest, record).map(Child::from);
+                }
+                Some(_) => None,
+                None => record.0[digit],
+            };
+            if is_stale(&span) {
+                let is_heavy = stored.is_some_and(|(_, weight)| weight.is_heavy());
+                return self.load(&span, is_heavy).map(Child::from);
+            }
+            Ok(stored.map_or(Child::Empty, |(node, weight)| Child::Stub(node, weight)))
+        };
+        let children: Result<_, _> = match is_stale(span) {
+            true => (0..16).into_par_iter().map(child).collect(),
+            false => (0..16).map(child).collect(),
+        };
+        self.join(span, children?)
+    }
+
+    fn load_flat<L: FlatLeaf>(
+        &self,
+        span: &Span,
+        has_records: bool,
+    ) -> Result<Piece<L>, TrieError> {
+        let mut leaves: Vec<(B256, L::Value)> = Vec::new();
+        L::read(self.source, span, &mut |key, value| {
+            leaves.push((key, value));
+            leaves.len() <= PIECE_LEAVES_MAX
+        })?;
+        let unsorted = leaves.windows(2).find(|pair| pair[0].0 >= pair[1].0).map(|pair| &pair[1]);
+        let outside = leaves.first().filter(|(key, _)| *key < span.key);
+        if let Some((key, _)) = unsorted.or(outside) {
+            let prefix = span.account.unwrap_or(span.key)[0];
+            return Err(TrieError::LeafOrder { prefix, key: *key });
+        }
+        let Some((last, _)) = leaves.get(PIECE_LEAVES_MAX) else {
+            return self.build(span, &leaves, has_records);
+        };
+        // The children before that of the last leaf were read whole.
+        let unfinished = nibble(last, span.depth);
+        let before = |digit| leaves.partition_point(|(key, _)| nibble(key, span.depth) < digit);
+        let child = |digit: usize| match digit < unfinished {
+            true => {
+                let leaves = &leaves[before(digit)..before(digit + 1)];
+                self.build(&span.child(digit), leaves, has_records)
+            }
+            false => self.load_flat(&span.child(digit), has_records),
+        };
+        let children = (0..16).into_par_iter().map(|digit| child(digit).map(Child::from));
+        self.join(span, children.collect::<Result<_, _>>()?)
+    }
+
+    fn build<L: FlatLeaf>(
+        &self,
+        span: &Span,
+        flat: &[(B256, L::Value)],
+        has_records: bool,
+    ) -> Result<Piece<L>, TrieError> {
+        let mut side = L::SideTable::default();
+        let mut leaves = Vec::with_capacity(flat.len());
+        for leaf in flat {
+            leaves.push(L::load(leaf, &mut side, self, has_records)?);
+        }
+        let trie = Subtrie::build(leaves, side, self.tick);
+        let bytes = trie.memory_bytes();
+        self.finish(span, trie, bytes)
+    }
+
+    /// Puts the children of a span under a branch. An only child takes the branch's place.
+    fn join<L: FlatLeaf>(
+        &self,
+        span: &Span,
+        children: Vec<Child<L>>,
+    ) -> Result<Piece<L>, TrieError> {
+        let mut children: Vec<_> = children.into_iter().enumerate().collect();
+        children.retain(|(_, child)| !matches!(child, Child::Empty));
+        if children.len() < 2 {
+            return match children.pop() {
+                Some((_, Child::Loaded(piece))) => Ok(*piece),
+                Some((digit, Child::Stub(_, weight))) => {
+                    self.load(&span.child(digit), weight.is_heavy())
+                }
+                Some((_, Child::Empty)) | None => self.build(span, &[], false),
+            };
+        }
+        let mut trie = Subtrie::<L>::default();
+        trie.arena.clock = self.tick;
+        let (mut mask, mut nodes, mut refs) = (0, Vec::new(), Vec::new());
+        for (digit, child) in children {
+            let (node, node_ref) = graft(&mut trie, &span.child(digit), child);
+            mask |= 1 << digit;
+            nodes.push(node);
+            refs.push(node_ref);
+        }
+        trie.root = trie.arena.insert_branch(span.depth, mask, &nodes);
+        let Kind::Branch(root) = trie.root.kind() else { unreachable!("a branch was inserted") };
+        trie.arena.set_refs(root, &refs);
+        self.finish(span, trie, nodes.len() * (size_of::<Stub>() + size_of::<(Node, B256)>()))
+    }
+
+    /// Hashes a trie, and shrinks it if the budget has no room for its `new_bytes`.
+    fn finish<L: Leaf>(
+        &self,
+        span: &Span,
+        mut trie: Subtrie<L>,
+        new_bytes: usize,
+    ) -> Result<Piece<L>, TrieError> {
+        let top = Subtrie::hash_group(&mut [&mut trie], &mut HashBuffers::new()).pop();
+        let is_shrunk = !self.budget.take(new_bytes);
+        if is_shrunk && trie.weight(trie.root).is_heavy() {
+            if let Some(sink) = self.sink {
+                let mut update = RecordUpdate::new(span);
+                trie.records(span.account, Tick::ZERO, &mut update);
+                sink(update)?;
+            }
+            trie.evict(&Eviction { persisted: self.tick, flushed: self.tick });
+        }
+        Ok(Piece { trie, top: top.expect("one top for one subtrie"), is_shrunk })
+    }
+}
+
+/// Moves a child into the arena of its parent; returns its node there and its reference.
+fn graft<L: Leaf>(parent: &mut Subtrie<L>, span: &Span, child: Child<L>) -> (Node, NodeRef) {
+    let stub = |weight| Stub { key: span.key, depth: span.depth as u8, weight };
+    match child {
+        Child::Empty => unreachable!("empty children were removed"),
+        Child::Stub(node_ref, weight) => (parent.arena.insert_stub(stub(weight)), node_ref),
+        Child::Loaded(piece) => {
+            let Piece { mut trie, top, is_shrunk } = *piece;
+            let node = match is_shrunk {
+                true => parent.arena.insert_stub(stub(trie.weight(trie.root))),
+                false => trie.move_node(trie.root, parent, None),
+            };
+            (node, top.node_ref(span.depth, &mut Vec::new()).expect("the piece is not empty"))
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Records: the heavy branches as the table on disk has them.
+//!
+//! The *weight* of a node is the number of accounts and slots below it. A node is *heavy* above [`LIGHT_WEIGHT_MAX`]. Each heavy
+//! branch has a record under its path; a light node is computed from the flat state.
+//!
+//! ```text
+//! mask of children (2), mask of inline children (2), for each child: weight (1), reference (32)
+//! ```
+
+use crate::{
+    arena::{Kind, Node},
+    encode::{KEY_NIBBLES, NodeRef},
+    leaf::{Leaf, SlotLeaf},
+    memory::Tick,
+    parallel::{Forest, ROW},
+    source::{Span, TriePath},
+    subtrie::Subtrie,
+};
+use alloy_primitives::B256;
+
+/// Flat records that one light node costs to read back. More would shrink the table and slow down cold keys.
+const LIGHT_WEIGHT_MAX: u8 = 64;
+const CHILD_BYTES: usize = 1 + 32;
+
+/// The new content of the table below a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordUpdate {
+    /// All records whose path starts with this are replaced.
+    pub prefix: TriePath,
+    /// The new records, sorted by path. `None` keeps the existing records that start with that path.
+    pub records: Vec<(TriePath, Option<Vec<u8>>)>,
+}
+
+/// The number of accounts and slots below a node, counted up to the first heavy value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Weight(u8);
+
+impl Weight {
+    pub(crate) const ZERO: Self = Self(0);
+    pub(crate) const ONE: Self = Self(1);
+
+    pub(crate) const fn is_heavy(self) -> bool {
+        self.0 > LIGHT_WEIGHT_MAX
+    }
+
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0).min(LIGHT_WEIGHT_MAX + 1))
+    }
+}
+
+/// The children of a branch, by nibble.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Record(pub(crate) [Option<(NodeRef, Weight)>; 16]);
+
+impl Record {
+    fn encode(&self) -> Vec<u8> {
+        let (mut mask, mut inline) = (0u16, 0u16);
+        let mut out = Vec::with_capacity(4 + 16 * CHILD_BYTES);
+        out.extend_from_slice(&[0; 4]);
+        for (digit, child) in self.0.iter().enumerate() {
+            let Some((node, weight)) = child else { continue };
+            mask |= 1 << digit;
+            inline |= u16::from(node.is_inline()) << digit;
+            out.push(weight.0);
+            out.extend_from_slice(node.bytes());
+        }
+        out[..2].copy_from_slice(&mask.to_be_bytes());
+        out[2..4].copy_from_slice(&inline.to_be_bytes());
+        out
+    }
+
+    /// Returns `None` for bytes that are no record.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mask, rest) = bytes.split_first_chunk()?;
+        let (inline, mut rest) = rest.split_first_chunk()?;
+        let (mask, inline) = (u16::from_be_bytes(*mask), u16::from_be_bytes(*inline));
+        let mut children = [None; 16];
+        for digit in (0..16).filter(|digit| mask & (1 << digit) != 0) {
+            let (weight, node);
+            (weight, rest) = rest.split_first()?;
+            (node, rest) = rest.split_first_chunk::<32>()?;
+            let is_inline = inline & (1 << digit) != 0;
+            if *weight == 0 || is_inline && !(0xc0..0xc0 + 31).contains(&node[0]) {
+                return None;
+            }
+            children[digit] = Some((NodeRef::stored(node, is_inline), Weight(*weight)));
+        }
+        (rest.is_empty() && mask.count_ones() >= 2).then_some(Self(children))
+    }
+
+    fn weight(&self) -> Weight {
+        self.0.iter().flatten().fold(Weight::ZERO, |sum, (_, weight)| sum.plus(*weight))
+    }
+}
+
+impl RecordUpdate {
+    pub(crate) fn new(span: &Span) -> Self {
+        Self { prefix: span.path(), records: Vec::new() }
+    }
+
+    pub(crate) fn keep(&mut self, span: &Span) {
+        self.records.push((span.path(), None));
+    }
+
+    /// Adds a record, if its children make a heavy branch.
+    fn put(&mut self, span: &Span, record: &Record) {
+        if record.0.iter().flatten().count() >= 2 && record.weight().is_heavy() {
+            self.records.push((span.path(), Some(record.encode())));
+        }
+    }
+}
+
+impl<L: Leaf> Subtrie<L> {
+    /// The weight of a node of a hashed trie. Branches remember theirs until something below them changes.
+    pub(crate) fn weight(&mut self, node: Node) -> Weight {
+        let index = match node.kind() {
+            Kind::Empty => return Weight::ZERO,
+            Kind::Leaf(index) => return self.arena.leaves[index as usize].weight(&mut self.side),
+            Kind::Stub(index) => return self.arena.stubs[index as usize].weight,
+            Kind::Branch(index) => index as usize,
+        };
+        let branch = self.arena.branches[index];
+        if branch.weight != Weight::ZERO {
+            return branch.weight;
+        }
+        let mut sum = Weight::ZERO;
+        for place in (branch.run as usize..).take(branch.child_count()) {
+            sum = sum.plus(self.weight(self.arena.children[place]));
+            if sum.is_heavy() {
+                break;
+            }
+        }
+        self.arena.branches[index].weight = sum;
+        sum
+    }
+
+    /// Adds the records of a hashed trie that changed after `since`, and keeps the others.
+    pub(crate) fn records(&mut self, account: Option<B256>, since: Tick, out: &mut RecordUpdate) {
+        assert!(!self.root_dirty, "records are taken from a hashed trie");
+        self.records_below(self.root, account, since, out);
+    }
+
+    fn records_below(
+        &mut self,
+        node: Node,
+        account: Option<B256>,
+        since: Tick,
+        out: &mut RecordUpdate,
+    ) {
+        if !self.weight(node).is_heavy() {
+            return;
+        }
+        let span = Span::new(account, self.any_key(node.kind()), self.depth_of(node));
+        if self.last_change(node).is_none_or(|changed| changed <= since) {
+            return out.keep(&span);
+        }
+        match node.kind() {
+            Kind::Leaf(index) => {
+                self.arena.leaves[index as usize].storage_records(&mut self.side, since, out);
+            }
+            Kind::Branch(index) => {
+                let branch = self.arena.branches[index as usize];
+                let record = Record(std::array::from_fn(|digit| {
+                    branch.has(digit).then(|| {
+                        let place = branch.place(digit);
+                        (
+                            self.arena.child_ref(&branch, digit),
+                            self.weight(self.arena.children[place]),
+                        )
+                    })
+                }));
+                out.put(&span, &record);
+                for place in (branch.run as usize..).take(branch.child_count()) {
+                    self.records_below(self.arena.children[place], account, since, out);
+                }
+            }
+            Kind::Empty | Kind::Stub(_) => unreachable!("these have no last change"),
+        }
+    }
+
+    /// The number of nibbles that all keys below a node are known to share.
+    pub(crate) fn depth_of(&self, node: Node) -> usize {
+        match node.kind() {
+            Kind::Branch(index) => self.arena.branches[index as usize].depth.into(),
+            Kind::Stub(index) => self.arena.stubs[index as usize].depth.into(),
+            Kind::Leaf(_) | Kind::Empty => KEY_NIBBLES,
+        }
+    }
+
+    /// The tick of the last change below a branch, or of an account with storage; `None` for other nodes.
+    pub(crate) fn last_change(&self, node: Node) -> Option<Tick> {
+        match node.kind() {
+            Kind::Branch(index) => Some(self.arena.branches[index as usize].changed),
+            Kind::Leaf(index) => self.arena.leaves[index as usize].last_change(&self.side),
+            Kind::Stub(_) | Kind::Empty => None,
+        }
+    }
+}
+
+impl Forest<SlotLeaf> {
+    /// Adds the records of a hashed storage trie that changed after `since`, and those of its two upper levels.
+    pub(crate) fn records(&mut self, account: B256, since: Tick, out: &mut RecordUpdate) {
+        let (span, mut message) = (Span::storage(account), Vec::new());
+        let mut row = |row: usize| {
+            Record(std::array::from_fn(|column| {
+                let prefix = (row * ROW + column) as u8;
+                let node = self.top(prefix).node_ref(2, &mut message)?;
+                let part = self.part_at_mut(prefix);
+                Some((node, part.weight(part.root)))
+            }))
+        };
+        let rows: Vec<Record> = (0..ROW).map(&mut row).collect();
+        let root = Record(std::array::from_fn(|row| {
+            Some((self.row_top(row).node_ref(1, &mut message)?, rows[row].weight()))
+        }));
+        out.put(&span, &root);
+        for (row, record) in rows.iter().enumerate() {
+            out.put(&span.child(row), record);
+            for part in self.row_mut(row) {
+                part.records(Some(account), since, out);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::hex;
+
+    #[test]
+    fn the_bytes_of_a_record_are_frozen_and_others_are_refused() {
+        let mut children = [None; 16];
+        children[1] = Some((NodeRef::hash(B256::repeat_byte(0xaa)), Weight(65)));
+        children[15] = Some((NodeRef::inline(&[0xc2, 0x20, 0x01]), Weight::ONE));
+        let bytes = Record(children).encode();
+        let expected = format!("8002800041{}01c22001{}", "aa".repeat(32), "00".repeat(29));
+        assert_eq!(hex::encode(&bytes), expected);
+        assert_eq!(Record::decode(&bytes).map(|record| record.0), Some(children));
+        assert!((0..bytes.len()).all(|len| Record::decode(&bytes[..len]).is_none()));
+        assert!(Record::decode(&[&bytes[..], &[0]].concat()).is_none());
+    }
+}

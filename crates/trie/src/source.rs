@@ -1,0 +1,98 @@
+//! The disk as the trie sees it: the flat state, and a table of records of the heavy branches.
+
+use crate::{
+    TrieError,
+    encode::{self, KEY_NIBBLES, nibble},
+};
+use alloy_primitives::{B256, U256};
+use blockraft_primitives::Account;
+use std::fmt::Debug;
+
+/// The source of the nodes that are not in memory. Ranges are inclusive, and visited in key order until the visitor returns `false`.
+pub trait TrieSource: Debug + Send + Sync {
+    /// Visits the accounts in a range of hashed addresses within one partition; the flag says whether the account has storage.
+    ///
+    /// # Errors
+    /// [`TrieError::Source`].
+    fn accounts(
+        &self,
+        from: B256,
+        to: B256,
+        visit: &mut dyn FnMut(B256, Account, bool) -> bool,
+    ) -> Result<(), TrieError>;
+
+    /// Visits the non-zero slots of an account in a range of hashed slots.
+    ///
+    /// # Errors
+    /// [`TrieError::Source`].
+    fn slots(
+        &self,
+        account: B256,
+        from: B256,
+        to: B256,
+        visit: &mut dyn FnMut(B256, U256) -> bool,
+    ) -> Result<(), TrieError>;
+
+    /// Returns path and value of the table's first record whose path starts with `prefix`, which has two nibbles or more.
+    ///
+    /// # Errors
+    /// [`TrieError::Source`].
+    fn first_record(&self, prefix: &[u8]) -> Result<Option<(TriePath, Vec<u8>)>, TrieError>;
+
+    /// Whether a key in a range has another value in the flat state than it had when the table was written. With `account`
+    /// the range is of its slots; without, it is of accounts, and includes their slots.
+    fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool;
+}
+
+/// The position of a node, one nibble a byte. In a storage trie it starts with the 64 nibbles of the hashed address.
+pub type TriePath = Vec<u8>;
+
+/// The keys of one trie that share their first nibbles.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span {
+    /// The owner of a storage trie; `None` in the account trie.
+    pub(crate) account: Option<B256>,
+    /// The lowest key.
+    pub(crate) key: B256,
+    /// The number of shared nibbles.
+    pub(crate) depth: usize,
+}
+
+impl Span {
+    pub(crate) fn new(account: Option<B256>, key: &B256, depth: usize) -> Self {
+        Self { account, key: encode::truncate_key(key, depth), depth }
+    }
+
+    /// The accounts of one partition.
+    pub(crate) fn partition(prefix: u8) -> Self {
+        Self::new(None, &B256::right_padding_from(&[prefix]), 2)
+    }
+
+    /// All slots of an account.
+    pub(crate) fn storage(account: B256) -> Self {
+        Self::new(Some(account), &B256::ZERO, 0)
+    }
+
+    /// The keys whose next nibble is `digit`.
+    pub(crate) fn child(&self, digit: usize) -> Self {
+        let mut key = self.key;
+        key.0[self.depth / 2] |= (digit as u8) << if self.depth.is_multiple_of(2) { 4 } else { 0 };
+        Self { key, depth: self.depth + 1, ..*self }
+    }
+
+    /// The highest key.
+    pub(crate) fn last(&self) -> B256 {
+        let mut last = self.key;
+        last.0[self.depth.div_ceil(2)..].fill(0xff);
+        if !self.depth.is_multiple_of(2) {
+            last.0[self.depth / 2] |= 0x0f;
+        }
+        last
+    }
+
+    pub(crate) fn path(&self) -> TriePath {
+        let owner = self.account.iter().flat_map(|key| (0..KEY_NIBBLES).map(|at| nibble(key, at)));
+        let own = (0..self.depth).map(|at| nibble(&self.key, at));
+        owner.chain(own).map(|digit| digit as u8).collect()
+    }
+}
