@@ -1,12 +1,11 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
-//! **Door**: [`RpcServer::start`] serves what an [`RpcContext`] gives access to.
+//! **Door**: [`RpcServer::start`] serves the node behind an [`RpcContext`](blockraft_api::RpcContext).
 //!
-//! **Invariants**: nothing here decides: reads come from committed blocks and the replicated pool, writes
-//! go to the gateway as a [`Submission`] and are answered when it answers. MDBX and the EVM run on worker
-//! threads only, a bounded number at once. Codes and texts of errors are geth's, because client libraries
-//! match on them. The methods served are those that `rpc-spec/openrpc.json` describes, neither more nor
-//! fewer; those of the Engine API are in `rpc-spec/engine.json`.
+//! **Invariants**: nothing here decides. Reads come from committed blocks and the replicated pool; writes go to the node's
+//! gateway as a [`Submission`](blockraft_api::Submission) and wait for its verdict. The EVM, and all but the shortest reads, run
+//! on a bounded number of worker threads. Codes and texts of errors are geth's, because client libraries match on them. The
+//! methods served are exactly those of `rpc-spec/openrpc.json`; those of the Engine API are in `rpc-spec/engine.json`.
 //!
 //! **Terms**: a *head* is a block that has just become visible; *pending* is the replicated pool on top of
 //! the last block; a *submission* is a raw transaction on its way to the leader.
