@@ -10,7 +10,7 @@ use blockraft_primitives::PayloadRequest;
 use std::sync::Arc;
 use tokio::{sync::oneshot, time::Instant};
 
-/// Takes the answer to a call. The receiver may be gone.
+/// Takes the result of a call. The receiver may be gone.
 pub type EngineAnswer<T> = oneshot::Sender<Result<T, EngineError>>;
 
 /// The way back to the client of a call that waits for its turn.
@@ -30,7 +30,7 @@ impl<T> EngineReply<T> {
         (Self { deadline, turn, answer }, has_turn, answered)
     }
 
-    /// Gives the call its turn. Returns where the answer goes, and until when it may wait for other members; `None` where the
+    /// Gives the call its turn. Returns the sender for the result, and until when it may wait for other members; `None` where the
     /// client has given up.
     pub fn begin(self) -> Option<(EngineAnswer<T>, Instant)> {
         self.turn.send(()).ok().map(|()| (self.answer, self.deadline))
@@ -80,13 +80,13 @@ pub struct BuiltPayload {
     pub requests: Requests,
     /// The blobs, a sidecar for each blob transaction, in block order.
     pub blobs: Vec<BlobTransactionSidecarVariant>,
-    /// What the fee recipient earns, wei.
+    /// The fee recipient's earnings, wei.
     pub value: U256,
     /// RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
-/// Why a call of the Engine API has no answer. Invalid payloads are an answer, not an error.
+/// Why a call of the Engine API failed. An invalid payload is a result, not an error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// No build process has this id.

@@ -4,11 +4,11 @@ use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Two different answers to one unit of work: one of two members computes or stores wrongly.
+/// Two different results of one unit of work: one of two members computes or stores wrongly.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Disagreement {
-    /// The leader, which kept both answers.
+    /// The leader, which kept both results.
     pub leader: NodeId,
     /// In this term.
     pub term: u64,
@@ -18,11 +18,11 @@ pub struct Disagreement {
     pub parent_hash: B256,
     /// Hashes of the transactions that were run.
     pub transactions: Vec<B256>,
-    /// The two answers.
+    /// The two results.
     pub answers: Vec<DisagreementAnswer>,
 }
 
-/// The answer of one member.
+/// The result of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DisagreementAnswer {

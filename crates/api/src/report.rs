@@ -1,4 +1,4 @@
-//! The whole cluster at work, as one node sees it and as its members tell (`blockraft_clusterReport`, `blockraft_txTimelines`):
+//! The whole cluster at work, as one node sees it and as its members report it (`blockraft_clusterReport`, `blockraft_txTimelines`):
 //! what the live page and `blockraft top` show.
 
 use crate::NodeStatus;
@@ -7,7 +7,7 @@ use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The answer of `blockraft_clusterReport`.
+/// The result of `blockraft_clusterReport`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterReport {
@@ -37,9 +37,9 @@ pub struct ClusterReport {
 pub struct MemberReport {
     /// Its id.
     pub id: NodeId,
-    /// Where it takes Raft traffic.
+    /// Its Raft address.
     pub raft_addr: String,
-    /// Where it serves JSON-RPC.
+    /// Its JSON-RPC address.
     pub rpc_addr: String,
     /// Whether it votes.
     pub voter: bool,
@@ -47,22 +47,22 @@ pub struct MemberReport {
     pub lag: Option<u64>,
     /// Milliseconds since the leader heard it, or since it heard the leader.
     pub heard_ms: Option<u64>,
-    /// How long it took to answer this node, microseconds.
+    /// The round-trip time from this node, microseconds.
     pub round_trip_us: Option<u64>,
-    /// What it says of itself; `None` where it does not answer.
+    /// Its own report; `None` if it does not respond.
     pub node: Option<NodeReport>,
 }
 
-/// What a node says of itself.
+/// A node's report on itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeReport {
-    /// As `blockraft_status` has it; the members only where the node leads.
+    /// The result of `blockraft_status`; it lists members only on the leader.
     #[serde(flatten)]
     pub status: NodeStatus,
     /// Milliseconds since it heard others: a leader hears all members, any other node its leader.
     pub heard_ms: BTreeMap<NodeId, u64>,
-    /// What waits in it.
+    /// The lengths of its queues.
     pub queues: QueueReport,
     /// How long each stage took of late.
     pub stages: Vec<StageReport>,

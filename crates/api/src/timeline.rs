@@ -28,7 +28,7 @@ pub struct StageTimes {
     pub applied: Option<u64>,
 }
 
-/// The answer of `blockraft_txTimeline`: what one node saw.
+/// The result of `blockraft_txTimeline`: what one node saw.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TxTimeline {
@@ -47,7 +47,7 @@ pub struct TxTimeline {
     /// The node that ran the transaction, where the builder had others run parts of the block.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub executor_id: Option<NodeId>,
-    /// What the stages are counted from: microseconds since 1970 on the node's clock.
+    /// The origin of the stage times: microseconds since 1970 on the node's clock.
     pub start_unix_micros: u64,
     /// The stages.
     pub stages: StageTimes,

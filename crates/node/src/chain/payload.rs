@@ -5,6 +5,7 @@ use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::B256;
+use blockraft_api::HeadChange;
 use blockraft_primitives::{
     AppliedPosition, CommittedBlock, Finality, ForkchoiceEntry, LogEntry, NamedPayload,
     NewHeadEntry, PayloadEntry, SealedBlock, StateDiff, is_named_payload, is_new_head,
@@ -12,7 +13,6 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::Branch;
 use blockraft_raft::application_part;
-use blockraft_rpc::HeadChange;
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 

@@ -3,9 +3,9 @@
 use super::Chain;
 use crate::error::NodeError;
 use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_api::ExecutionWitness;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{Account, SealedBlock, StateError, StateReader};
-use blockraft_rpc::ExecutionWitness;
 use blockraft_storage::StateView;
 use blockraft_trie::WitnessKeys;
 use parking_lot::Mutex;

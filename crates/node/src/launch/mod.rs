@@ -13,9 +13,10 @@ use crate::{
     error::NodeError,
     observe::telemetry,
 };
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, Spawner};
-use blockraft_rpc::{ClusterStatus, Drain, MemberCalls, RunningRpc};
+use blockraft_rpc::{Drain, MemberCalls, RunningRpc};
 use blockraft_storage::Store;
 use futures::future::BoxFuture;
 use raft::Consensus;

@@ -129,7 +129,7 @@ fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
     Some(InternalOperation { r#type, from, to, value })
 }
 
-/// What a reverted transaction returned; nothing of one that succeeded.
+/// Returns the revert data of a transaction; empty if it succeeded.
 fn transaction_error(
     api: &Api,
     (hash,): (B256,),
@@ -251,7 +251,7 @@ struct FoundTransactions {
     last_page: bool,
 }
 
-/// Those below a block; below none that is there, where it is 0.
+/// Returns a page of an account's transactions before a block; 0 starts at the head.
 fn search_before(
     api: &Api,
     (address, Quantity(below), size): (Address, Quantity, Quantity),
@@ -265,7 +265,7 @@ fn search_before(
     page(api, found, (first_page, all))
 }
 
-/// Those above a block; all, where it is 0.
+/// Returns a page of an account's transactions after a block; 0 starts at the genesis.
 fn search_after(
     api: &Api,
     (address, Quantity(above), size): (Address, Quantity, Quantity),

@@ -40,7 +40,7 @@ struct TxPoolContent<T> {
 type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
 /// Transactions of a half by checksummed address and nonce, as geth writes them. Each is shown when its turn to be
-/// written comes: a whole pool takes several times the memory of an answer.
+/// written comes: a whole pool takes several times the memory of a response.
 struct SenderMap<'a, T> {
     content: &'a BTreeMap<Address, SenderContent>,
     subpool: SubpoolSelector,

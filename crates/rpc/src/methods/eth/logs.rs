@@ -160,12 +160,12 @@ impl Api {
     }
 }
 
-/// Bytes that a log takes in an answer beside its data, at most.
+/// Bytes that a log takes in a response beside its data, at most.
 const LOG_BYTES: usize = 900;
 
 impl Api {
-    /// The matching logs of some blocks, which exist, as far as they fit into one answer, and the last block that they are
-    /// of. One block is always answered whole.
+    /// The matching logs of some blocks, which exist, as far as they fit into one response, and the last block that they are
+    /// of. One block is always returned whole.
     pub(crate) fn logs_that_fit(
         &self,
         filter: &LogFilter,
@@ -200,7 +200,7 @@ pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     if from > to {
         return Err(reversed_range());
     }
-    // Cut short, the answer would look complete to a client that knows the head from another node.
+    // Cut short, the response would look complete to a client that knows the head from another node.
     if to > head {
         return Err(RpcError::invalid_params("block range extends beyond current head block"));
     }
