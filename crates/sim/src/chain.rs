@@ -9,7 +9,7 @@ use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block, next_header};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis,
-    ClusterVersion, CommittedBlock, DiffIndex, DiffLayer, DropReason, DroppedTransaction,
+    ClusterVersion, CommittedBlock, DevelopmentCommand, DiffIndex, DiffLayer, DropReason, DroppedTransaction,
     LayeredState, LogEntry, MemoryState, NodeId, PoolChange, PoolRecord, SealedBlock, Settings,
     SettingsChange, SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff,
     Transaction, limits::BLOCK_TX_COUNT_MAX,
@@ -23,6 +23,9 @@ use std::{
     rc::Rc,
     sync::Arc,
 };
+use unwind::{History, Unwind};
+
+mod unwind;
 
 /// Input of a transaction that stands for one which makes the executor panic.
 pub(crate) const POISON: [u8; 4] = [0xde, 0xad, 0xbe, 0xef];
@@ -34,6 +37,7 @@ pub(crate) struct DiskState {
     pub(crate) position: (u64, u64),
     pub(crate) state: MemoryState,
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
+    history: History,
     /// Encoded, as storage keeps them.
     records: BTreeMap<AdmissionId, Vec<u8>>,
     next_admission: AdmissionId,
@@ -44,6 +48,7 @@ pub(crate) struct DiskState {
 struct Step {
     position: (u64, u64),
     block: Option<CommittedBlock>,
+    unwind: Option<Unwind>,
     pool: Vec<PoolChange>,
     next_admission: AdmissionId,
     settings: Option<SettingsRecord>,
@@ -60,6 +65,7 @@ pub(crate) struct Chain {
     pub(crate) position: (u64, u64),
     pub(crate) state: MemoryState,
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
+    pub(crate) history: History,
     /// Block height by hash of each included transaction.
     hashes: BTreeMap<B256, u64>,
     pub(crate) pool: Pool,
@@ -122,7 +128,11 @@ pub(crate) enum ApplyResult {
         replaced: Vec<B256>,
     },
     Settings,
-    /// A block that was made by earlier settings.
+    Reverted {
+        height: u64,
+        replaced: Vec<B256>,
+    },
+    /// A block that was made by earlier settings, or cut before a revert.
     Outdated {
         number: u64,
         hash: B256,
@@ -145,6 +155,7 @@ impl DiskState {
             position: (0, 0),
             state,
             blocks: Vec::new(),
+            history: History::default(),
             records: BTreeMap::new(),
             next_admission: AdmissionId::default(),
             settings: SettingsRecord::default(),
@@ -171,6 +182,10 @@ impl DiskState {
             self.state.apply(&diff);
             self.state.block_hashes.insert(block.number(), block.hash());
             self.blocks.push(block);
+            self.history.push(diff);
+        }
+        if let Some(unwind) = step.unwind {
+            self.unwind(unwind);
         }
     }
 }
@@ -205,6 +220,7 @@ impl Chain {
         Ok(Self {
             hashes: hashes.collect(),
             blocks: stored.blocks.clone(),
+            history: stored.history.clone(),
             position: stored.position,
             settings: settings.map_err(|error| error.to_string())?,
             steps: VecDeque::new(),
@@ -281,14 +297,14 @@ impl Chain {
                 Ok(ApplyResult::Admitted { verdicts: Vec::new(), replaced })
             }
             LogEntry::Settings(entry) => Ok(self.apply_settings(&entry)),
+            LogEntry::Development(entry) => match entry.command {
+                DevelopmentCommand::Rollback { depth } => Ok(self.apply_rollback(depth)),
+                command => Err(format!("no client sends {command:?}")),
+            },
             LogEntry::Payload(_)
             | LogEntry::Forkchoice(_)
             | LogEntry::NamedPayload(_)
-            | LogEntry::NewHead(_)
-            | LogEntry::Development(_) => {
-                Err("this cluster has neither a consensus client nor a development chain"
-                    .to_owned())
-            }
+            | LogEntry::NewHead(_) => Err("this cluster has no consensus client".to_owned()),
         }
     }
 
@@ -299,7 +315,7 @@ impl Chain {
         settings: Option<SettingsRecord>,
     ) {
         let (position, next_admission) = (self.position, self.pool.next_id());
-        self.steps.push_back(Step { position, block, pool, next_admission, settings });
+        self.steps.push_back(Step { position, block, unwind: None, pool, next_admission, settings });
     }
 
     fn apply_settings(&mut self, entry: &SettingsEntry) -> ApplyResult {
@@ -346,6 +362,10 @@ impl Chain {
     fn apply_block(&mut self, entry: BlockEntry) -> Result<ApplyResult, String> {
         let head = self.head();
         let (number, hash) = (entry.header.number, entry.header.hash_slow());
+        if entry.pool_index < self.history.turn {
+            self.record(None, Vec::new(), None);
+            return Ok(ApplyResult::Outdated { number, hash });
+        }
         if entry.header.parent_hash != head.hash || number != head.number + 1 {
             self.record(None, Vec::new(), None);
             let built_in_term = term_of(&entry.header);
@@ -375,6 +395,7 @@ impl Chain {
         self.state.block_hashes.insert(number, hash);
         self.hashes.extend(block.transactions.iter().map(|tx| (*tx.tx_hash(), number)));
         self.blocks.push(block.clone());
+        self.history.push(entry.diff.clone());
         let used = |tx: &Transaction| tx.nonce() < account(&self.state, tx.signer()).nonce;
         let stale = before.iter().filter(|tx| used(tx) && !self.hashes.contains_key(tx.tx_hash()));
         let mut replaced = retired_hashes(&included.changes);

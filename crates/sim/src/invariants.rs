@@ -41,6 +41,8 @@ pub(crate) enum Fact<'a> {
         node: NodeId,
         index: u64,
         pool: Fingerprint,
+        /// Log index of the last revert.
+        turn: u64,
         head: (u64, B256),
     },
     /// A transaction left the pool because a newer one has its nonce.
@@ -53,20 +55,29 @@ pub(crate) enum Fact<'a> {
     },
     BlockApplied {
         block: &'a Arc<SealedBlock>,
+        turn: u64,
         /// The true time.
         unix_ms: u64,
     },
-    /// A committed block was left out because it was made by earlier settings. Its leader may make the same again.
+    /// A committed block was left out because it was made by earlier settings, or cut before a revert. Its leader may
+    /// make the same again.
     BlockOutdated {
         hash: B256,
     },
     /// A committed block was left out because it does not build on the head.
     BlockLeftOut {
+        turn: u64,
         number: u64,
         hash: B256,
         parent: B256,
         built_in_term: u64,
         logged_in_term: u64,
+    },
+    /// A leader could not build a block, with the chain at this turn and height.
+    BuildFailed {
+        term: u64,
+        turn: u64,
+        height: u64,
     },
     /// The settings after a log entry, and the block that it brought.
     Settings {
@@ -96,8 +107,8 @@ pub(crate) enum Fact<'a> {
 pub(crate) struct FinalState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
     pub(crate) nodes: Vec<&'a Chain>,
-    /// Height when the faults stopped.
-    pub(crate) height_after_faults: u64,
+    /// Blocks that had been applied when the faults stopped.
+    pub(crate) blocks_after_faults: u64,
     /// Clients that still try.
     pub(crate) unanswered: usize,
     /// Nonces that each sender has used up.
@@ -126,7 +137,7 @@ impl Invariants {
             Box::new(settings_hold::SettingsHold::default()),
             Box::new(time_holds::TimeHolds),
             Box::new(log_is_held::LogIsHeld::default()),
-            Box::new(progress::Progress),
+            Box::new(progress::Progress::default()),
         ])
     }
 

@@ -7,7 +7,8 @@
 //!
 //! A run has two phases, as TigerBeetle's simulator has: first anything goes wrong (crashes with an unsynced tail
 //! lost, restarts, disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that
-//! jump by seconds or a month, proposals without a known outcome), then the faults stop, and the cluster must settle.
+//! jump by seconds or a month, proposals without a known outcome, and in every fourth seed reverts), then the faults stop,
+//! and the cluster must settle.
 //!
 //! **Invariants**: `src/invariants/`, one file a property. The same seed gives the same trace, bit for
 //! bit. [`Mutant`]s are bugs planted into the simulated shell: a simulator that does not find them would
@@ -48,6 +49,8 @@ pub enum Mutant {
     PoolNotRestored,
     /// A leader makes blocks by its own genesis file, whatever the log says.
     OwnSettings,
+    /// The producer compares heads, and misses a revert that leaves the head where it saw it last.
+    TurnsIgnored,
     /// A leader goes by its own wall clock, whatever the others' say.
     OwnClock,
     /// Log entries count as durable before they are synced.
@@ -79,6 +82,10 @@ pub struct Summary {
     pub transactions: usize,
     /// Blocks that were begun on one which was not applied yet.
     pub pipelined: u64,
+    /// Blocks that a revert took out of the chain.
+    pub unwound: u64,
+    /// Blocks that came again after a revert, with the same hash.
+    pub repeated: usize,
     /// The last Raft term.
     pub terms: u64,
     /// Disks that were lost.

@@ -17,7 +17,10 @@ use crate::{
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use blockraft_protocol::{AdmitId, BuildId, Event, PoolError, ProposalFailure};
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 /// Entries that may pile up in the log before it is cut.
 const LOG_SLACK: u64 = 25;
@@ -118,6 +121,8 @@ pub(crate) struct Observer {
     pub(crate) trace: Trace,
     /// Blocks that were begun on one which was not applied yet.
     pub(crate) pipelined: u64,
+    /// The log indexes at which each block was applied.
+    pub(crate) applied_at: BTreeSet<(B256, u64)>,
     /// The first violation: the invariant's name, and the problem.
     pub(crate) violation: Option<(&'static str, String)>,
 }
@@ -142,6 +147,8 @@ pub(crate) struct Context<'a> {
     pub(crate) observer: &'a mut Observer,
     /// Faults have not stopped.
     pub(crate) faulty: bool,
+    /// Clients revert blocks now and then.
+    pub(crate) reverts: bool,
     /// Everything is settled: no more blocks, so that all nodes come to one log index.
     pub(crate) quiet: bool,
     pub(crate) out: Vec<Effect>,
@@ -266,6 +273,7 @@ impl Node {
             node: self.id,
             index: self.chain.position.0,
             pool: self.chain.fingerprint(),
+            turn: self.chain.history.turn,
             head: (head.number, head.hash),
         });
     }
@@ -429,11 +437,15 @@ impl Node {
     }
 
     fn report_result(&self, index: u64, term: u64, applied: &ApplyResult, ctx: &mut Context<'_>) {
-        let (now, node) = (ctx.now, self.id);
+        let (now, node, turn) = (ctx.now, self.id, self.chain.history.turn);
         let observer = &mut ctx.observer;
         match applied {
             ApplyResult::Settings => {
                 observer.trace.line(now, node, || format!("{index}: settings"))
+            }
+            ApplyResult::Reverted { height, replaced } => {
+                observer.trace.line(now, node, || format!("{index}: revert to block {height}"));
+                replaced.iter().for_each(|hash| observer.observe(&Fact::Replaced { hash: *hash }));
             }
             ApplyResult::Outdated { number, hash } => {
                 observer
@@ -453,7 +465,8 @@ impl Node {
                     let (number, count) = (block.number(), block.transactions.len());
                     format!("{index}: block {number} {} with {count}", block.hash())
                 });
-                observer.observe(&Fact::BlockApplied { block, unix_ms: EPOCH_MS + now });
+                observer.applied_at.insert((block.hash(), index));
+                observer.observe(&Fact::BlockApplied { block, turn, unix_ms: EPOCH_MS + now });
                 replaced.iter().for_each(|hash| observer.observe(&Fact::Replaced { hash: *hash }));
                 dropped.iter().for_each(|hash| observer.observe(&Fact::Dropped { hash: *hash }));
             }
@@ -464,6 +477,7 @@ impl Node {
                 let (built_in_term, logged_in_term) = (*built_in_term, term);
                 let (number, hash, parent) = (*number, *hash, *parent);
                 observer.observe(&Fact::BlockLeftOut {
+                    turn,
                     number,
                     hash,
                     parent,

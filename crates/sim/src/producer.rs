@@ -3,11 +3,14 @@
 use crate::{
     Mutant,
     chain::{BuildOrder, PendingBlock, Proposal},
+    invariants::Fact,
     node::{Context, Effect, Node, NodeEvent, Packet, ProposalId},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::Bytes;
-use blockraft_primitives::{NodeId, Tick, Transaction};
+use blockraft_primitives::{
+    DevelopmentCommand, DevelopmentEntry, LogEntry, NodeId, Tick, Transaction,
+};
 use blockraft_protocol::{
     BuildId, ClockReading, Command, Event, Head, Leader, PendingNonces, PoolError, PrecheckedBatch,
     ProposalFailure, Refusal, Request, Response, Ticket,
@@ -45,6 +48,8 @@ pub(crate) struct Producer {
     /// The term that the proposed blocks are of.
     term: Option<u64>,
     head: Head,
+    /// The chain's last turn that the leader knows of.
+    turn: u64,
     built: Option<(BuildId, Proposal)>,
     /// Mutant: a block that waits to be proposed after the next one.
     delayed_block: Option<(BuildId, Bytes)>,
@@ -63,6 +68,7 @@ impl Producer {
             in_flight: PendingNonces::new(),
             term: None,
             head,
+            turn: 0,
             built: None,
             delayed_block: None,
             waiting: BTreeMap::new(),
@@ -95,6 +101,12 @@ impl Node {
     }
 
     pub(crate) fn step(&mut self, event: Event, ctx: &mut Context<'_>) {
+        // A build or a proposal that a revert has voided is no failure, and its block is not proposed.
+        if let Event::BlockBuilt { .. } | Event::BuildFailed { .. } | Event::ProposalFailed { .. } =
+            event
+        {
+            self.follow_turn(ctx);
+        }
         for command in self.producer.leader.step(self.time(ctx.now), event) {
             self.carry_out(command, ctx);
         }
@@ -113,7 +125,17 @@ impl Node {
         }
     }
 
+    fn follow_turn(&mut self, ctx: &mut Context<'_>) {
+        let (turn, head) = (self.chain.history.turn, self.chain.head());
+        if self.producer.turn != turn && self.mutant != Some(Mutant::TurnsIgnored) {
+            (self.producer.turn, self.producer.head) = (turn, head);
+            self.producer.retain_proposals(|_| false);
+            self.step(Event::ChainTurned { head, owed: 0 }, ctx);
+        }
+    }
+
     pub(crate) fn on_progress(&mut self, ctx: &mut Context<'_>) {
+        self.follow_turn(ctx);
         let head = self.chain.head();
         if head != self.producer.head {
             self.producer.head = head;
@@ -250,6 +272,8 @@ impl Node {
         let proposal = self.chain.build(order, self.id);
         if let Err(error) = &proposal {
             ctx.observer.trace.line(ctx.now, self.id, || format!("build failed: {error}"));
+            let (turn, height) = (self.chain.history.turn, self.chain.head().number);
+            ctx.observer.observe(&Fact::BuildFailed { term: build.term, turn, height });
         }
         ctx.schedule(0..=10, NodeEvent::Built { build, proposal: proposal.ok() });
     }
@@ -286,6 +310,16 @@ impl Node {
         }
         self.propose(entry, ProposalId::Block(build), ctx);
         self.propose_delayed_block(ctx);
+        self.revert_sometimes(ctx);
+    }
+
+    /// Proposes a revert right behind a block, as a test suite would: the block may come and go before the producer looks.
+    fn revert_sometimes(&mut self, ctx: &mut Context<'_>) {
+        if ctx.reverts && ctx.faulty && self.raft.is_leader() && ctx.rng.chance(200) {
+            let command = DevelopmentCommand::Rollback { depth: ctx.rng.within(1..=2) };
+            let entry = DevelopmentEntry { now_ms: self.time(ctx.now).unix_ms, command };
+            self.raft.append(LogEntry::Development(Box::new(entry)).encode());
+        }
     }
 
     /// Mutant: proposes what was held back.

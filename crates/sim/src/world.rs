@@ -1,7 +1,7 @@
 //! One run: virtual time, the queue of events, the nodes, the network, the clients and the faults.
 
 use crate::{
-    Options,
+    Mutant, Options,
     faults::{self, CLOCK_ERROR_MS_MAX, Fault},
     invariants::{Fact, FinalState, Invariants},
     members::Members,
@@ -87,7 +87,8 @@ pub(crate) struct World {
     queue: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     pub(crate) observer: Observer,
-    height_after_faults: Option<u64>,
+    blocks_after_faults: Option<u64>,
+    reverts: bool,
     quiet: bool,
     founders: u64,
     wipes: u64,
@@ -124,9 +125,12 @@ impl World {
                 invariants: Invariants::new(),
                 trace: Trace::new(options.whole_trace),
                 pipelined: 0,
+                applied_at: BTreeSet::new(),
                 violation: None,
             },
-            height_after_faults: None,
+            blocks_after_faults: None,
+            // Other planted bugs are looked for on chains that only grow.
+            reverts: seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::TurnsIgnored)),
             quiet: false,
             founders,
             wipes: 0,
@@ -207,7 +211,7 @@ impl World {
             Event::Burst => self.burst(),
             Event::Try { hash } => self.try_again(hash),
             Event::Answer { hash, answer } => self.on_answer(hash, answer),
-            Event::Fault if self.height_after_faults.is_none() => {
+            Event::Fault if self.blocks_after_faults.is_none() => {
                 let fault = Fault::draw(&mut self.rng, &self.nodes);
                 self.inject(fault);
                 let delay = self.rng.within(50..=600);
@@ -236,7 +240,8 @@ impl World {
             now: self.now,
             rng: &mut self.rng,
             observer: &mut self.observer,
-            faulty: self.height_after_faults.is_none(),
+            faulty: self.blocks_after_faults.is_none(),
+            reverts: self.reverts,
             quiet: self.quiet,
             out: Vec::new(),
         };
@@ -263,7 +268,7 @@ impl World {
                 }
                 Effect::Answer { hash, answer } => {
                     // A client's connection breaks now and then.
-                    if self.height_after_faults.is_some() || !self.rng.chance(50) {
+                    if self.blocks_after_faults.is_some() || !self.rng.chance(50) {
                         let delay = self.rng.within(1..=10);
                         self.schedule(delay, Event::Answer { hash, answer });
                     }
@@ -273,7 +278,7 @@ impl World {
     }
 
     fn burst(&mut self) {
-        if self.height_after_faults.is_some() {
+        if self.blocks_after_faults.is_some() {
             return;
         }
         let (now, later) = self.workload.burst(&mut self.rng);
@@ -403,8 +408,8 @@ impl World {
     fn stop_faults(&mut self) {
         self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
         self.network.heal();
-        let heights = self.nodes.iter().map(|node| node.chain.head().number);
-        self.height_after_faults = heights.max();
+        let counts = self.nodes.iter().map(|node| node.chain.history.applied_count);
+        self.blocks_after_faults = counts.max();
         for node in 0..self.nodes.len() as u64 {
             let at = &mut self.nodes[node as usize];
             at.paused_until = 0;
@@ -426,9 +431,10 @@ impl World {
 
     /// Whether every client has a final answer, all pools are empty, and the chain has grown.
     fn is_settled(&self) -> bool {
-        let grown = self.height_after_faults.unwrap_or_default() + 1;
+        let grown = self.blocks_after_faults.unwrap_or_default() + 1;
         let done = |node: &Node| {
-            node.running && node.chain.pool.status() == (0, 0) && node.chain.head().number >= grown
+            let chain = &node.chain;
+            node.running && chain.pool.status() == (0, 0) && chain.history.applied_count >= grown
         };
         self.open_count() == 0 && self.nodes.iter().all(done)
     }
@@ -451,7 +457,7 @@ impl World {
         let end = FinalState {
             genesis: &self.genesis,
             nodes: self.nodes.iter().map(|node| &node.chain).collect(),
-            height_after_faults: self.height_after_faults.unwrap_or_default(),
+            blocks_after_faults: self.blocks_after_faults.unwrap_or_default(),
             unanswered: self.open_count(),
             planned_nonces: self.workload.planned_nonces(),
         };
@@ -461,11 +467,14 @@ impl World {
     }
 
     pub(crate) fn summary(&self) -> crate::Summary {
-        let chain = &self.nodes[0].chain;
+        let (chain, applied) = (&self.nodes[0].chain, &self.observer.applied_at);
+        let distinct: BTreeSet<_> = applied.iter().map(|(hash, _)| hash).collect();
         crate::Summary {
             blocks: chain.head().number,
             transactions: chain.blocks.iter().map(|block| block.transactions.len()).sum(),
             pipelined: self.observer.pipelined,
+            unwound: chain.history.applied_count - chain.head().number,
+            repeated: applied.len() - distinct.len(),
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
             wipes: self.wipes,
             wrong_clocks: self.wrong_clocks,

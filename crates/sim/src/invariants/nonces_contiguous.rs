@@ -2,13 +2,13 @@
 
 use super::{Fact, Invariant};
 use alloy_consensus::Transaction as _;
-use alloy_primitives::Address;
+use alloy_primitives::{Address, B256};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(super) struct NoncesContiguous {
-    height: u64,
-    next: BTreeMap<Address, u64>,
+    /// By block hash: its height, and each sender's next nonce after it.
+    after: BTreeMap<B256, (u64, BTreeMap<Address, u64>)>,
 }
 
 impl Invariant for NoncesContiguous {
@@ -18,21 +18,23 @@ impl Invariant for NoncesContiguous {
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::BlockApplied { block, .. } = fact else { return Ok(()) };
-        if block.number() <= self.height {
+        if self.after.contains_key(&block.hash()) {
             return Ok(());
         }
-        if block.number() != self.height + 1 {
-            return Err(format!("block {} after {}", block.number(), self.height));
+        let parent = self.after.get(&block.header.parent_hash);
+        let (height, mut nonces) = parent.cloned().unwrap_or_default();
+        if block.number() != height + 1 {
+            return Err(format!("block {} after {height}", block.number()));
         }
-        self.height = block.number();
         for tx in &block.transactions {
-            let next = self.next.entry(tx.signer()).or_default();
+            let next = nonces.entry(tx.signer()).or_default();
             if tx.nonce() != *next {
                 let (number, sender, nonce) = (block.number(), tx.signer(), tx.nonce());
                 return Err(format!("block {number}: {sender} has nonce {nonce}, expected {next}"));
             }
             *next += 1;
         }
+        self.after.insert(block.hash(), (block.number(), nonces));
         Ok(())
     }
 }

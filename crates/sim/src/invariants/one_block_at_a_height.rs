@@ -1,4 +1,4 @@
-//! Every node has the same block at a height. The hash covers the state root, and applying a block
+//! Between two reverts, every node has the same block at a height. The hash covers the state root, and applying a block
 //! checks the root against the node's own trie, so the same hash is the same state.
 //!
 //! A stronger property is checked too, because applying hides its violations: of the blocks that a leader proposes in its
@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
-    blocks: BTreeMap<u64, B256>,
-    /// Parents of blocks that were left out because the parent was not applied yet.
-    missing: BTreeSet<B256>,
+    /// By turn and height.
+    blocks: BTreeMap<(u64, u64), B256>,
+    /// Parents of blocks that were left out in a turn because the parent was not applied yet.
+    missing: BTreeSet<(u64, B256)>,
     /// Blocks that were outdated, and what was proposed behind them.
     outdated: BTreeSet<B256>,
 }
 
 impl OneBlockAtAHeight {
-    fn compare(&mut self, number: u64, hash: B256) -> Result<(), String> {
-        let first = *self.blocks.entry(number).or_insert(hash);
+    fn compare(&mut self, turn: u64, number: u64, hash: B256) -> Result<(), String> {
+        let first = *self.blocks.entry((turn, number)).or_insert(hash);
         if first == hash {
             return Ok(());
         }
@@ -35,12 +36,12 @@ impl Invariant for OneBlockAtAHeight {
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
-            Fact::BlockApplied { block, .. } if self.missing.contains(&block.hash()) => {
+            Fact::BlockApplied { block, turn, .. } if self.missing.contains(&(turn, block.hash())) => {
                 let (number, hash) = (block.number(), block.hash());
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
-            Fact::BlockApplied { block, .. } => self.compare(block.number(), block.hash()),
-            Fact::At { head: (number, hash), .. } => self.compare(number, hash),
+            Fact::BlockApplied { block, turn, .. } => self.compare(turn, block.number(), block.hash()),
+            Fact::At { turn, head: (number, hash), .. } => self.compare(turn, number, hash),
             Fact::BlockOutdated { hash } => {
                 self.outdated.insert(hash);
                 Ok(())
@@ -50,11 +51,11 @@ impl Invariant for OneBlockAtAHeight {
                 Ok(())
             }
             // A block that was built before an election and proposed after it is left out by design.
-            Fact::BlockLeftOut { number, hash, parent, built_in_term, logged_in_term }
+            Fact::BlockLeftOut { turn, number, hash, parent, built_in_term, logged_in_term }
                 if built_in_term == logged_in_term =>
             {
-                if number.checked_sub(1).and_then(|n| self.blocks.get(&n)) != Some(&parent) {
-                    self.missing.insert(parent);
+                if number.checked_sub(1).and_then(|n| self.blocks.get(&(turn, n))) != Some(&parent) {
+                    self.missing.insert((turn, parent));
                     return Ok(());
                 }
                 Err(format!(

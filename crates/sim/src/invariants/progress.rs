@@ -1,10 +1,18 @@
 //! Once faults stop, the chain grows, all nodes come to the same head, every client is answered, and
-//! every nonce that was submitted is used.
+//! every nonce that was submitted is used. A leader that misses a revert builds in vain on a block that is gone; the next
+//! election would hide that, so it is checked at once.
 
 use super::{Fact, Invariant};
+use std::collections::BTreeMap;
 
-#[derive(Debug)]
-pub(super) struct Progress;
+/// Builds that may fail while the chain stands still: those that were ordered before it moved.
+const FAILED_BUILDS_MAX: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// By term, turn and height.
+    failed_builds: BTreeMap<(u64, u64, u64), u32>,
+}
 
 impl Invariant for Progress {
     fn name(&self) -> &'static str {
@@ -12,6 +20,13 @@ impl Invariant for Progress {
     }
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
+        if let Fact::BuildFailed { term, turn: turn @ 1.., height } = *fact {
+            let count = self.failed_builds.entry((term, turn, height)).or_default();
+            *count += 1;
+            if *count > FAILED_BUILDS_MAX {
+                return Err(format!("no block is built on {height} after the revert at {turn}"));
+            }
+        }
         let Fact::End(end) = fact else { return Ok(()) };
         if end.unanswered > 0 {
             return Err(format!("{} transactions are not settled", end.unanswered));
@@ -24,8 +39,8 @@ impl Invariant for Progress {
                     head.number, first.number
                 ));
             }
-            if head.number <= end.height_after_faults {
-                return Err(format!("no block after {}", end.height_after_faults));
+            if chain.history.applied_count <= end.blocks_after_faults {
+                return Err(format!("no block after the first {}", end.blocks_after_faults));
             }
             for (sender, planned_nonces) in &end.planned_nonces {
                 let nonce = chain.state.accounts.get(sender).map_or(0, |account| account.nonce);

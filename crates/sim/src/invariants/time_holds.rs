@@ -15,7 +15,7 @@ impl Invariant for TimeHolds {
     }
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::BlockApplied { block, unix_ms } = fact else { return Ok(()) };
+        let Fact::BlockApplied { block, unix_ms, .. } = fact else { return Ok(()) };
         let ahead_ms = (block.header.timestamp * 1000).saturating_sub(*unix_ms);
         if ahead_ms > AHEAD_MS_MAX {
             return Err(format!("block {} is {ahead_ms} ms ahead", block.number()));

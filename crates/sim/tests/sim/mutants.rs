@@ -19,6 +19,7 @@ fn every_planted_bug_is_found() {
         (Mutant::ChildBeforeParent, &["one_block_at_a_height"]),
         (Mutant::PoolNotRestored, &["pools_equal"]),
         (Mutant::OwnSettings, &["settings_hold"]),
+        (Mutant::TurnsIgnored, &["progress"]),
         (Mutant::OwnClock, &["time_holds"]),
         (Mutant::TailLostAfterAck, LOST_ENTRY),
         (Mutant::OldIdWithoutLog, &lost_log),

@@ -30,7 +30,7 @@ fn every_invariant_holds_for_every_seed() {
     let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
-    let (mut wipes, mut wrong_clocks) = (0, 0);
+    let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
     let mut first_failure = None;
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
@@ -42,18 +42,22 @@ fn every_invariant_holds_for_every_seed() {
         pipelined += outcome.summary.pipelined;
         transactions += outcome.summary.transactions;
         terms += outcome.summary.terms;
+        unwound += outcome.summary.unwound;
+        repeated += outcome.summary.repeated;
         wipes += outcome.summary.wipes;
         wrong_clocks += outcome.summary.wrong_clocks;
     }
     eprintln!(
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
-         {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong"
+         {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong, \
+         {unwound} blocks unwound, {repeated} repeated"
     );
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
     }
     // A simulator in which nothing happens proves nothing.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
+    assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 
