@@ -8,6 +8,10 @@ use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
 /// EIP-1474: the transaction is rejected.
 pub(super) const REJECTED: i32 = -32003;
 
+/// A call with a tip above its fee cap.
+pub(super) const INVALID_FEES: &str =
+    "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
+
 /// A part of geth's text, and anvil's code and text. The first row that matches counts.
 const ERRORS: &[(&str, i32, &str)] = &[
     ("insufficient funds", REJECTED, "Insufficient funds for gas * price + value"),
@@ -16,6 +20,7 @@ const ERRORS: &[(&str, i32, &str)] = &[
     ("nonce has max value", REJECTED, "nonce has max value"),
     ("already known", REJECTED, "transaction already imported"),
     ("replacement transaction underpriced", REJECTED, "replacement transaction underpriced"),
+    ("err: max priority fee", INVALID_PARAMS, INVALID_FEES),
     ("less than block base fee", REJECTED, "max fee per gas less than block base fee"),
     (
         "higher than max fee per gas",
@@ -42,6 +47,10 @@ const ERRORS: &[(&str, i32, &str)] = &[
         SERVER,
         "intrinsic gas too high -- tx.gas_limit > env.cfg.tx_gas_limit_cap",
     ),
+    ("not yet in Berlin", INVALID_PARAMS, "Access list received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork berlin' or later."),
+    ("not yet in London", INVALID_PARAMS, "EIP-1559 style fee params (maxFeePerGas or maxPriorityFeePerGas) received but they are not supported by the current hardfork.\n\nYou can use them by running anvil with '--hardfork london' or later."),
+    ("not yet in Cancun", INVALID_PARAMS, "EIP-4844 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork cancun' or later."),
+    ("not yet in Prague", INVALID_PARAMS, "EIP-7702 fields received but is not supported by the current hardfork.\n\nYou can use it by running anvil with '--hardfork prague' or later."),
     ("unknown account", INVALID_PARAMS, "No Signer available"),
     ("rlp: ", INVALID_PARAMS, "Failed to decode transaction"),
     ("typed transaction too short", INVALID_PARAMS, "Failed to decode transaction"),

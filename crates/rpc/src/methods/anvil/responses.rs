@@ -2,7 +2,7 @@
 
 use super::errors;
 use crate::{context::api::Api, methods::module::Responder};
-use alloy_primitives::{B256, U64};
+use alloy_primitives::{B256, U64, U128};
 use futures::FutureExt;
 use jsonrpsee::{
     MethodCallback, MethodResponse,
@@ -23,6 +23,7 @@ pub(super) fn translated(api: &Arc<Api>, name: &str, method: &MethodCallback) ->
         | "eth_sendTransactionSync"
         | "eth_sendRawTransactionSync" => Some(receipts),
         "eth_getBlockByNumber" | "eth_getBlockByHash" => Some(block),
+        "eth_getTransactionByHash" => Some(pooled_price),
         "txpool_content" | "txpool_inspect" => Some(pool),
         _ => None,
     };
@@ -91,6 +92,17 @@ fn receipts(api: &Api, result: &mut Value) {
 fn block(_: &Api, block: &mut Value) {
     if U64::deserialize(&block["difficulty"]).is_ok_and(|difficulty| difficulty.is_zero()) {
         block["totalDifficulty"] = "0x0".into();
+    }
+}
+
+/// Gives a transaction in the pool the price that it would pay in the next block, and not its fee cap.
+fn pooled_price(api: &Api, tx: &mut Value) {
+    let fee = |name| U128::deserialize(&tx[name]).ok();
+    if let (true, Some(cap), Some(tip)) =
+        (tx["blockHash"].is_null(), fee("maxFeePerGas"), fee("maxPriorityFeePerGas"))
+    {
+        let price = tip.saturating_add(U128::from(api.next_base_fee().unwrap_or(0))).min(cap);
+        tx["gasPrice"] = format!("{price:#x}").into();
     }
 }
 
