@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
-# published provider suite. Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite.
+# published provider suite; and `blockraft anvil` beside anvil.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
-# UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said.
+# UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
+# runs other seeds of the differential test.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -12,7 +14,7 @@ root="$(cd "$here/../.." && pwd)"
 binary="$(realpath "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -236,6 +238,16 @@ PY
         tail -n 20 "$work"/{instant,timed}.log >&2
         printf 'clients: PINNED AND NOT PASSED:\n%s\n' "$missing" >&2
         failed+=("web3.py's suite")
+    fi
+fi
+
+if wants anvil; then
+    began=$SECONDS
+    read -ra seeds <<<"${ANVIL_SEEDS:-}"
+    if python3 "$here/differential/differential.py" "$packages"/node_modules/@foundry-rs/anvil-*/bin/anvil "$binary" "${seeds[@]}" 9>&-; then
+        echo "clients: anvil ok, $((SECONDS - began)) s"
+    else
+        failed+=("the differential test")
     fi
 fi
 

@@ -1,5 +1,8 @@
 //! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive it.
 
+mod flags;
+mod suites;
+
 use crate::cluster::harness::{
     blockraft, call, client, free_ports, quantity, read_json, run, signal, wait,
 };
@@ -7,13 +10,14 @@ use alloy_primitives::hex;
 use jsonrpsee::{core::ClientError, http_client::HttpClient};
 use serde_json::{Value, json};
 use std::{
-    process::{Child, Stdio},
+    process::{Child, Command, Stdio},
     time::Duration,
 };
 
 /// A development node and its client.
 struct Anvil {
     process: Child,
+    port: u16,
     client: HttpClient,
     config: Value,
 }
@@ -24,14 +28,18 @@ impl Anvil {
     }
 
     fn start_command(command: &str, flags: &[&str]) -> Self {
-        let port = free_ports(1).to_string();
-        let mut process = blockraft(&[command, "-o", "json", "--port", &port])
-            .args(flags)
+        Self::spawn(blockraft(&[command]).args(flags))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let port = free_ports(1);
+        let mut process = command
+            .args(["-o", "json", "--port", &port.to_string()])
             .stdout(Stdio::piped())
             .spawn()
             .expect("the binary starts");
         let config = read_json(&mut process);
-        Self { process, client: client(&format!("http://127.0.0.1:{port}")), config }
+        Self { process, port, client: client(&format!("http://127.0.0.1:{port}")), config }
     }
 
     async fn ask(&self, method: &str, params: Value) -> Value {
@@ -327,11 +335,11 @@ async fn the_highest_fee_cap_goes_first_unless_the_order_is_fifo() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_answer_comes_after_the_flags_are_applied() {
-    let port = free_ports(1).to_string();
-    let flags = ["anvil", "--silent", "--no-mining", "--port", &port];
+    let port = free_ports(1);
+    let flags = ["anvil", "--silent", "--no-mining", "--port", &port.to_string()];
     let process = blockraft(&flags).spawn().expect("the binary starts");
     let client = client(&format!("http://127.0.0.1:{port}"));
-    let node = Anvil { process, client, config: Value::Null };
+    let node = Anvil { process, port, client, config: Value::Null };
     let first = async {
         loop {
             match node.try_ask("anvil_getAutomine", json!([])).await {

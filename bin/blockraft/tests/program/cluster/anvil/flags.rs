@@ -1,0 +1,84 @@
+//! Flags of development nodes that change how they are reached, and their rules.
+
+use super::{Anvil, STRANGER};
+use crate::cluster::harness::{call, client, quantity};
+use serde_json::{Value, json};
+use std::{
+    io::{BufRead, BufReader, Write},
+    os::unix::{fs::symlink, net::UnixStream},
+    process::Command,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
+    let dir = tempfile::tempdir().unwrap();
+    let (program, socket) = (dir.path().join("anvil"), dir.path().join("ipc"));
+    symlink(env!("CARGO_BIN_EXE_blockraft"), &program).unwrap();
+    let flags = ["--host", "127.0.0.1,127.0.0.2", "--mnemonic-seed-unsafe", "1", "--ipc"];
+    let node = Anvil::spawn(Command::new(program).args(flags).arg(&socket));
+    assert_eq!(node.config["available_accounts"][0], "0x95132632579b073d12a6673e18ab05777a6b86f8");
+    let second = client(&format!("http://127.0.0.2:{}", node.port));
+    assert_eq!(call(&second, "eth_chainId", vec![]).await.unwrap(), "0x7a69");
+
+    let mut stream = UnixStream::connect(&socket).unwrap();
+    let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
+    let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
+    let request = json!({ "jsonrpc": "2.0", "id": 1, "method": "eth_subscribe", "params": ["newHeads"] });
+    write!(stream, "{request}").unwrap();
+    let id = next()["result"].clone();
+    node.ask("evm_mine", json!([])).await;
+    assert_eq!(next()["params"]["subscription"], id);
+    node.stop();
+    assert!(!socket.exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_and_devnet_listen_at_another_host() {
+    for command in [&["dev"][..], &["devnet", "--nodes", "1"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let flags = ["--host", "127.0.0.2", "--datadir", dir.path().to_str().unwrap()];
+        let node = Anvil::start_command(command[0], &[&command[1..], &flags].concat());
+        let url = format!("http://127.0.0.2:{}", node.port);
+        assert_eq!(node.config["nodes"][0]["rpc"], url);
+        assert_eq!(call(&client(&url), "eth_chainId", vec![]).await.unwrap(), "0x539");
+        node.stop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_old_fork_takes_a_transfer_at_the_suggested_price() {
+    for (fork, price) in [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)] {
+        let node = Anvil::start(&["--hardfork", fork, "--gas-price", "7", "--base-fee", "5"]);
+        let receipt = node.ask("eth_sendTransactionSync", json!([{ "to": STRANGER }])).await;
+        assert_eq!(quantity(&receipt["effectiveGasPrice"]), price, "{fork}");
+        let set = node.try_ask("anvil_setMinGasPrice", json!([9])).await;
+        let suggested = quantity(&node.ask("eth_gasPrice", json!([])).await);
+        assert_eq!((set.is_ok(), suggested == 9), (price == 7, price == 7), "{fork}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_chain_id_holds_for_signatures_and_for_contracts() {
+    let node = Anvil::start(&["--fund-accounts", &format!("{STRANGER}:2")]);
+    assert_eq!(node.ask("eth_getBalance", json!([STRANGER, "latest"])).await, "0x1bc16d674ec80000");
+    node.ask("anvil_setChainId", json!([5])).await;
+    let hash = node.ask("eth_sendTransaction", json!([{ "to": STRANGER }])).await;
+    let tx = node.ask("eth_getTransactionByHash", json!([hash])).await;
+    assert_eq!((&tx["chainId"], &tx["blockNumber"]), (&json!("0x5"), &json!("0x1")));
+    let seen = node.ask("eth_call", json!([{ "data": "0x465f5260205ff3" }])).await;
+    assert_eq!((quantity(&seen), node.ask("eth_chainId", json!([])).await), (5, json!("0x5")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_blobs_of_a_transaction_in_a_block_can_be_read() {
+    let node = Anvil::start(&["--hardfork", "cancun"]);
+    // The empty blob has the point at infinity for commitment and proof.
+    let (blob, point) = (format!("0x{}", "00".repeat(1 << 17)), format!("0xc0{}", "00".repeat(47)));
+    let request = json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
+    let hash = node.ask("eth_sendTransaction", json!([request])).await;
+    let tx = node.ask("eth_getTransactionByHash", json!([hash])).await;
+    assert_eq!(node.ask("anvil_getBlobByHash", json!([tx["blobVersionedHashes"][0]])).await, blob);
+    assert_eq!(node.ask("anvil_getBlobsByTransactionHash", json!([hash])).await, json!([blob]));
+    node.ask("anvil_rollback", json!([1])).await;
+    assert_eq!(node.ask("anvil_getBlobsByTransactionHash", json!([hash])).await, Value::Null);
+}

@@ -1,0 +1,144 @@
+//! What test suites do to a development node: reverts, time, intervals and saved chains.
+
+use super::{Anvil, CODE, PAST, SLACK, STRANGER};
+use crate::cluster::harness::quantity;
+use jsonrpsee::{
+    core::client::{Subscription, SubscriptionClientT},
+    rpc_params,
+    ws_client::WsClientBuilder,
+};
+use serde_json::{Value, json};
+
+/// Creates a contract that logs, and stores 1 in slot 0 while it is created.
+const LOGGER: &str = "0x60015f55635f5fa0005f526004601cf3";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_are_made_after_reverts_that_race_with_them() {
+    let node = Anvil::start(&[]);
+    let transfer = json!([{ "to": STRANGER, "gas": "0x5208" }]);
+    for round in 0..160 {
+        let snapshot = node.ask("evm_snapshot", json!([])).await;
+        let revert = async {
+            for _ in 0..round % 8 {
+                node.head().await;
+            }
+            node.ask("evm_revert", json!([snapshot])).await
+        };
+        // The transaction and the request for a block may come before or after the revert. Both end.
+        let (_, _, reverted) = tokio::join!(
+            node.try_ask("eth_sendTransaction", transfer.clone()),
+            node.ask("evm_mine", json!([])),
+            revert
+        );
+        let (before, _) = node.head().await;
+        node.ask("evm_mine", json!([])).await;
+        assert!(reverted == true && node.head().await.0 > before, "round {round}");
+    }
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_outlives_a_deep_revert() {
+    let node = Anvil::start(&[]);
+    let snapshot = node.ask("evm_snapshot", json!([])).await;
+    for _ in 0..11 {
+        node.ask("anvil_mine", json!([100])).await;
+    }
+    let socket = WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
+    let mut heads: Subscription<Value> =
+        socket.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await.unwrap();
+    node.ask("evm_revert", json!([snapshot])).await;
+    node.ask("evm_mine", json!([])).await;
+    assert_eq!(heads.next().await.unwrap().unwrap()["number"], "0x1");
+    // With the WebSocket open.
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn time_intervals_and_the_instance_follow_the_owner_of_each_method() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut instances = Vec::new();
+    let dev = ["--datadir", dir.path().to_str().unwrap()];
+    for (command, flags) in [("anvil", &[][..]), ("dev", &dev)] {
+        let (node, is_anvil) = (Anvil::start_command(command, flags), command == "anvil");
+        let instance = async || node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
+        instances.push(instance().await);
+        for _ in 0..3 {
+            node.ask("eth_sendTransaction", json!([{ "to": STRANGER }])).await;
+            let (_, before) = node.head().await;
+            node.ask("hardhat_mine", json!(["0x1", "0x1"])).await;
+            assert!(node.head().await.1 > before, "{command}");
+        }
+        assert_eq!(node.try_ask("evm_setTime", json!([PAST])).await.is_ok(), is_anvil);
+        node.ask("evm_mine", json!([])).await;
+        assert_eq!(node.head().await.1 < PAST + SLACK, is_anvil);
+        node.ask("debug_setHead", json!(["0x2"])).await;
+        assert_eq!(node.head().await.0, 2);
+        assert!(node.try_ask("debug_setHead", json!(["0x3"])).await.is_err());
+        node.ask("anvil_reset", json!([])).await;
+        instances.push(instance().await);
+        for (method, seconds) in [("anvil", 600_000), ("evm", if is_anvil { 600_000 } else { 600 })] {
+            node.ask(&format!("{method}_setIntervalMining"), json!([600_000])).await;
+            assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, seconds, "{command}");
+        }
+        node.stop();
+    }
+    let last = instances[3].clone();
+    instances.sort();
+    instances.dedup();
+    assert_eq!(instances.len(), 4);
+    let node = Anvil::start_command("dev", &dev);
+    let same = node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
+    assert_eq!(same, last, "the same chain");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_chain_comes_back_with_its_hashes_receipts_and_history() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let flags = ["--state", file.to_str().unwrap(), "--auto-impersonate"];
+    let node = Anvil::start(&flags);
+    let created = node.ask("eth_sendTransactionSync", json!([{ "data": LOGGER }])).await;
+    let logger = &created["contractAddress"];
+    node.ask("anvil_setBalance", json!([STRANGER, "0xde0b6b3a7640000"])).await;
+    node.ask("eth_sendTransaction", json!([{ "from": STRANGER, "to": logger }])).await;
+    node.ask("anvil_mine", json!([300])).await;
+    node.ask("anvil_setStorageAt", json!([logger, 0, "0x0"])).await;
+    let read = async |node: &Anvil| {
+        let mut results = Vec::new();
+        for (method, params) in [
+            ("eth_getBlockByNumber", json!(["latest", true])),
+            ("eth_getBlockReceipts", json!(["0x2"])),
+            ("eth_getLogs", json!([{ "fromBlock": "0x0" }])),
+            ("eth_getStorageAt", json!([logger, "0x0", "0x1"])),
+            ("eth_getStorageAt", json!([logger, "0x0", "latest"])),
+            ("debug_traceTransaction", json!([created["transactionHash"], { "tracer": "callTracer" }])),
+        ] {
+            results.push(node.ask(method, params).await);
+        }
+        results
+    };
+    let before = read(&node).await;
+    assert_eq!((before[2].as_array().unwrap().len(), quantity(&before[3])), (1, 1));
+    node.stop();
+    for _ in 0..2 {
+        let node = Anvil::start(&flags);
+        assert_eq!(read(&node).await, before);
+        node.stop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_with_more_than_the_chain_can_hold_is_not_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("state.json");
+    let account = json!({ "nonce": 1, "balance": "0x1", "code": CODE, "storage": { "0x1": "0x5" } });
+    let block = json!({ "number": 20_000_000, "timestamp": 1 });
+    let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { STRANGER: account } });
+    std::fs::write(&file, format!("\u{feff}{fork}")).unwrap();
+    let node = Anvil::start(&["--state", file.to_str().unwrap()]);
+    assert_eq!(quantity(&node.ask("eth_getStorageAt", json!([STRANGER, "0x1", "latest"])).await), 5);
+    node.stop();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("\u{feff}{fork}"));
+    assert!(std::fs::read_to_string(dir.path().join("state.blockraft.json")).unwrap().contains(CODE));
+}

@@ -1,0 +1,258 @@
+"""Drives anvil and `blockraft anvil` with the same random sequences, compares the responses, and shrinks a failure.
+
+Usage: differential.py ANVIL BLOCKRAFT [FIRST-SEED [SEED-COUNT]]
+
+A difference is allowed only through `kept`, which must name a row of docs/use/anvil-differences.md.
+"""
+
+import json
+import re
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+
+import steps
+from nodes import Json, Node, Subscription, wait_for
+from steps import ACCOUNTS, CONTRACTS, SIGNERS, TIME_STEP, Call, Step
+
+SEED_COUNT = 30
+STEP_COUNT = 100
+TABLE = Path(__file__).parent / "../../../docs/use/anvil-differences.md"
+ROWS = set(re.findall(r"^\| ([^|]+?) \|", TABLE.read_text(), re.MULTILINE))
+
+
+def kept(row: str) -> bool:
+    """Marks the code that allows a difference of the table."""
+    if row not in ROWS:
+        raise LookupError(f"{TABLE.name} has no row {row!r}")
+    return True
+
+
+# Fields that are not compared, with their row.
+IGNORED = {
+    **dict.fromkeys(["blockHash", "parentHash", "currentBlockHash", "stateRoot", "mixHash"], "block hashes"),
+    **dict.fromkeys(["extraData", "size"], "block hashes"),
+    **dict.fromkeys(["transactionsRoot", "hash", "r", "s", "v", "yParity"], "unsigned transactions"),
+    "hardFork": "`anvil_nodeInfo`",
+}
+TIMES = {"timestamp", "blockTimestamp", "currentBlockTimestamp", "evm_increaseTime", "evm_setTime"}
+# The kinds of values that responses name, by method.
+NAMES = {
+    **dict.fromkeys(["eth_sendTransaction", "eth_sendRawTransaction", "eth_sendUnsignedTransaction"], "transaction"),
+    **dict.fromkeys(["evm_snapshot", "anvil_snapshot"], "snapshot"),
+    **dict.fromkeys(["eth_newFilter", "eth_newBlockFilter"], "filter"),
+    "eth_signTransaction": "raw",
+}
+
+
+class DifferenceError(Exception):
+    """The two nodes have responded in different ways."""
+
+
+class NothingNamedError(Exception):
+    """A call needs a value that no response has named."""
+
+
+def quantity(value: Json) -> int:
+    """Reads a number or a hexadecimal quantity."""
+    return int(value, 16) if isinstance(value, str) else int(value)
+
+
+def has_several_faults(theirs: Json, ours: Json) -> bool:
+    """Returns whether a transaction has a used nonce, which anvil names first, beside a fault of its own."""
+    own_faults = ("intrinsic gas", "max priority fee", "max fee per gas")
+    is_both = theirs["error"]["message"] == "nonce too low" and ours["error"]["message"].startswith(own_faults)
+    return is_both and kept("several faults")
+
+
+class Pair:
+    """The two nodes."""
+
+    def __init__(self, commands: list[list[str]], flags: list[str], stack: ExitStack) -> None:
+        self.nodes = [Node([*command, *flags]) for command in commands]
+        for node in self.nodes:
+            stack.callback(node.stop)
+        for node in self.nodes:
+            wait_for(node.is_up, "a node does not start")
+        self.anvil, self.ours = self.nodes
+        self.ignored = dict(IGNORED)
+
+    def head(self) -> Json:
+        """Returns anvil's last block."""
+        return self.anvil.result("eth_getBlockByNumber", "latest", False)
+
+    def resolve(self, node: Node, value: Json) -> Json:
+        """Replaces what `steps.late` stands for. Numbers come from anvil; names are the node's own."""
+        match value:
+            case {"$": "nonce", "value": [address, step]}:
+                return hex(max(0, quantity(self.anvil.result("eth_getTransactionCount", address, "pending")) + step))
+            case {"$": "block", "value": step}:
+                return hex(max(0, quantity(self.head()["number"]) + step))
+            case {"$": "time", "value": step}:
+                return quantity(self.head()["timestamp"]) + step
+            case {"$": kind, "value": age}:
+                if age >= len(node.named[kind]):
+                    raise NothingNamedError
+                return node.named[kind].pop() if kind == "snapshot" else node.named[kind][-1 - age]
+            case dict():
+                return {key: self.resolve(node, item) for key, item in value.items()}
+            case list():
+                return [self.resolve(node, item) for item in value]
+        return value
+
+    def call(self, call: Call) -> None:
+        """Makes a call on both nodes, and compares the responses."""
+        method, params = call
+        if call == steps.ALIGN:
+            return self.align()
+        resolved = [self.resolve(node, params) for node in self.nodes]
+        responses = [node.ask(method, own) for node, own in zip(self.nodes, resolved, strict=True)]
+        kind = NAMES.get(method)
+        if kind and all("result" in response for response in responses):
+            for node, response in zip(self.nodes, responses, strict=True):
+                node.named[kind].append(response["result"])
+            if kind in ("filter", "snapshot"):
+                return None
+        if method.endswith("_reset") and kept("snapshots"):
+            for node in self.nodes:
+                node.named["snapshot"].clear()
+        if kind == "transaction":
+            self.wait_for_anvil()
+            if all("error" in response for response in responses) and has_several_faults(*responses):
+                return None
+        self.compare(f"{method}{json.dumps(resolved[0])}", method.replace("anvil_", "evm_"), *responses)
+        return None
+
+    def wait_for_anvil(self) -> None:
+        """anvil makes its instant blocks after the response."""
+        if kept("instant blocks") and self.anvil.result("anvil_getAutomine"):
+            wait_for(lambda: self.anvil.result("txpool_status")["pending"] == "0x0", "anvil makes no block")
+
+    def align(self) -> None:
+        """Gives both nodes the same clock and base fee after an unwind, and forgets the filters."""
+        assert kept("what a revert restores") and kept("removed logs")
+        time, base_fee = quantity(self.head()["timestamp"]), self.head()["baseFeePerGas"]
+        for node in self.nodes:
+            node.result("evm_setTime", time)
+            node.result("anvil_setNextBlockBaseFeePerGas", base_fee)
+            node.result("anvil_setCoinbase", "0x" + "00" * 20)
+            node.result("evm_setBlockGasLimit", self.head()["gasLimit"])
+            node.named["filter"].clear()
+        for node in self.nodes:
+            node.result("evm_mine")
+
+    def compare(self, place: str, key: str, theirs: Json, ours: Json) -> None:
+        """Raises `DifferenceError` unless two values are the same."""
+        if isinstance(theirs, dict) and isinstance(ours, dict):
+            if theirs.keys() == ours.keys() or "result" not in theirs | ours:
+                for field in sorted(theirs | ours):
+                    if not (field in theirs and field in ours and field in self.ignored and kept(self.ignored[field])):
+                        inner = key if field == "result" else field
+                        self.compare(f"{place}.{field}", inner, theirs.get(field, "absent"), ours.get(field, "absent"))
+                return
+        elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
+            for index, items in enumerate(zip(theirs, ours, strict=True)):
+                self.compare(f"{place}[{index}]", key, *items)
+            return
+        elif self.is_same(key, theirs, ours):
+            return
+        raise DifferenceError(f"{place}\n    anvil: {json.dumps(theirs)[:600]}\n    ours:  {json.dumps(ours)[:600]}")
+
+    def is_same(self, key: str, theirs: Json, ours: Json) -> bool:
+        """Compares two plain values."""
+        if theirs == ours:
+            return True
+        if type(theirs) is not type(ours) or isinstance(theirs, list) or "absent" in (theirs, ours):
+            return False
+        if key == "currentBlockTimestamp" and theirs == 1:
+            return kept("`anvil_nodeInfo`")
+        if key in TIMES:
+            return abs(quantity(theirs) - quantity(ours)) < TIME_STEP // 2
+        if key == "eth_getFilterChanges":
+            return kept("block hashes")
+        sent = zip(self.anvil.named["transaction"], self.ours.named["transaction"], strict=True)
+        return (theirs, ours) in sent and kept("unsigned transactions")
+
+    def compare_accounts(self) -> None:
+        """Compares the state and the logs."""
+        for address in ACCOUNTS:
+            for method in ("eth_getBalance", "eth_getTransactionCount", "eth_getCode"):
+                self.call((method, [address, "latest"]))
+        self.call(("eth_getStorageAt", [CONTRACTS[0], "0x0", "latest"]))
+        self.call(("eth_getLogs", [{"fromBlock": "0x0"}]))
+
+    def compare_chains(self) -> None:
+        """Compares every block, and the notifications of one more."""
+        for number in range(1, quantity(self.head()["number"]) + 1):
+            self.call(("eth_getBlockByNumber", [hex(number), True]))
+            self.call(("eth_getBlockReceipts", [hex(number)]))
+        self.compare_accounts()
+        self.call(steps.DROP_ALL)
+        kinds = (["newPendingTransactions"], ["logs", {}], ["newHeads"])
+        subscriptions = [[Subscription(node, *kind) for node in self.nodes] for kind in kinds]
+        self.call(("eth_sendTransaction", [{"from": SIGNERS[0], "to": CONTRACTS[0]}]))
+        self.call(steps.MINE)
+        for kind, (theirs, ours) in zip(kinds, subscriptions, strict=True):
+            self.compare(str(kind), "", theirs.take(1), ours.take(1))
+
+
+def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> str | None:
+    """Runs a sequence on new nodes, then has each program load the other's state. Returns the first difference."""
+    with ExitStack() as stack:
+        pair = Pair(commands, flags, stack)
+        try:
+            for step in [steps.SETUP, *sequence]:
+                try:
+                    for call in step:
+                        pair.call(call)
+                except NothingNamedError:
+                    continue
+            pair.compare_chains()
+            crossed = Pair(commands, flags, stack)
+            for source, target in zip(pair.nodes, reversed(crossed.nodes), strict=True):
+                target.result("anvil_loadState", source.result("anvil_dumpState"))
+                target.named = source.named
+            assert kept("saved states")
+            crossed.ignored["transactionHash"] = "unsigned transactions"
+            crossed.call(("eth_blockNumber", []))
+            crossed.compare_accounts()
+        except (DifferenceError, RuntimeError, TimeoutError) as error:
+            return str(error)
+    return None
+
+
+def shrink(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> list[Step]:
+    """Removes steps, in ever smaller parts, as long as a difference remains."""
+    size = len(sequence) // 2
+    while size > 0:
+        for start in reversed(range(0, len(sequence), size)):
+            shorter = sequence[:start] + sequence[start + size :]
+            if run(commands, flags, shorter):
+                sequence = shorter
+        size //= 2
+    return sequence
+
+
+def main() -> int:
+    """Runs the seeds, and stops at the first that finds a difference."""
+    anvil, blockraft, *numbers = sys.argv[1:]
+    commands = [[anvil], [blockraft, "anvil"]]
+    first, count = [int(text) for text in numbers] + [0, 1 if numbers else SEED_COUNT][len(numbers) :]
+    for seed in range(first, first + count):
+        rng = Random(seed)
+        flags, sequence = steps.flags(rng), steps.sequence(rng, STEP_COUNT)
+        if difference := run(commands, flags, sequence):
+            print(f"seed {seed}, with {' '.join(flags)}: {difference}\nshrinking ...", flush=True)
+            sequence = shrink(commands, flags, sequence)
+            print("\n".join(json.dumps(step) for step in sequence))
+            print(run(commands, flags, sequence))
+            return 1
+        if (seed - first) % 100 == 99:
+            print(f"seed {seed}: no difference so far", flush=True)
+    print(f"{count} seeds of {STEP_COUNT} steps: no unlisted difference")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,94 @@
+"""A development node as a process of the test, with clients for HTTP and WebSocket."""
+
+import http.client
+import json
+import socket
+import struct
+import subprocess
+import time
+from collections.abc import Callable
+from typing import Any
+
+Json = Any
+PATIENCE_SECONDS = 30
+
+
+def wait_for(condition: Callable[[], bool], what: str) -> None:
+    """Polls until the condition holds."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(what)
+        time.sleep(0.002)
+
+
+class Node:
+    """A running `anvil` or `blockraft anvil`, and what its responses have named so far."""
+
+    def __init__(self, command: list[str]) -> None:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            self.port: int = probe.getsockname()[1]
+        self.process = subprocess.Popen([*command, "--silent", "--port", str(self.port)])
+        self.http = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_SECONDS)
+        self.named: dict[str, list[Json]] = {"transaction": [], "snapshot": [], "filter": [], "raw": []}
+
+    def is_up(self) -> bool:
+        """Returns whether the node responds."""
+        if self.process.poll() is not None:
+            raise RuntimeError(f"{self.process.args!r} has ended")
+        try:
+            self.ask("eth_chainId", [])
+        except OSError:
+            self.http.close()
+            return False
+        return True
+
+    def ask(self, method: str, params: list[Json]) -> Json:
+        """Returns `{"result": ..}` or `{"error": ..}`."""
+        request = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params})
+        self.http.request("POST", "/", request.encode(), {"Content-Type": "application/json"})
+        response = json.loads(self.http.getresponse().read())
+        return {key: response[key] for key in ("result", "error") if key in response}
+
+    def result(self, method: str, *params: Json) -> Json:
+        """Returns the result of a call that must succeed."""
+        response = self.ask(method, list(params))
+        if "error" in response:
+            raise RuntimeError(f"{method}: {response['error']}")
+        return response["result"]
+
+    def stop(self) -> None:
+        """Ends the process."""
+        self.http.close()
+        self.process.terminate()
+        self.process.wait(PATIENCE_SECONDS)
+
+
+class Subscription:
+    """One subscription on a WebSocket of its own."""
+
+    def __init__(self, node: Node, *params: Json) -> None:
+        self.socket = socket.create_connection(("127.0.0.1", node.port), PATIENCE_SECONDS)
+        self.input = self.socket.makefile("rb")
+        self.socket.sendall(
+            b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+            b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+        )
+        while self.input.readline().strip():
+            pass
+        request = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe", "params": params}).encode()
+        self.socket.sendall(struct.pack("!BB4x", 0x81, 0x80 | len(request)) + request)
+        self._message()
+
+    def _message(self) -> Json:
+        kind, length = self.input.read(2)
+        if length >= 126:
+            length = int.from_bytes(self.input.read(2 if length == 126 else 8), "big")
+        payload = self.input.read(length)
+        return json.loads(payload) if kind & 0x0F == 1 else self._message()
+
+    def take(self, count: int) -> list[Json]:
+        """Waits for so many notifications, and closes the connection."""
+        with self.socket, self.input:
+            return [self._message()["params"]["result"] for _ in range(count)]
