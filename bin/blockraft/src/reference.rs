@@ -1,6 +1,8 @@
 //! The pages of `docs/reference/`, made from the code that they describe. A page that is not current fails the test below, whose
 //! message has the command that writes them again.
 
+mod test_methods;
+
 use crate::cli::Cli;
 use clap::{Arg, ArgAction, Command, CommandFactory};
 use serde_json::Value;
@@ -17,6 +19,7 @@ fn reference_pages_are_current() {
         ("commands.md", commands()),
         ("config.md", config(&read("etc/package/node.toml"))),
         ("rpc.md", methods(&read("rpc-spec/openrpc.json"), &read("rpc-spec/engine.json"))),
+        ("test-methods.md", test_methods::page(&read("rpc-spec/test-methods.toml"))),
         ("metrics.md", metrics(&read("crates/node/src/observe/telemetry.rs"))),
         ("limits.md", numbers(&read("crates/primitives/src/limits.rs"))),
     ];

@@ -9,10 +9,10 @@ use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block, next_header};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AdmitBatch, BlockEntry, ClusterGenesis,
-    ClusterVersion, CommittedBlock, DevelopmentCommand, DiffIndex, DiffLayer, DropReason, DroppedTransaction,
-    LayeredState, LogEntry, MemoryState, NodeId, PoolChange, PoolRecord, SealedBlock, Settings,
-    SettingsChange, SettingsContent, SettingsEntry, SettingsRecord, SlotChange, StateDiff,
-    Transaction, limits::BLOCK_TX_COUNT_MAX,
+    ClusterVersion, CommittedBlock, DevelopmentCommand, DiffIndex, DiffLayer, DropReason,
+    DroppedTransaction, LayeredState, LogEntry, MemoryState, NodeId, PoolChange, PoolRecord,
+    SealedBlock, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsRecord,
+    SlotChange, StateDiff, Transaction, limits::BLOCK_TX_COUNT_MAX,
 };
 use blockraft_protocol::{
     AdmissionRules, Head, PendingNonces, Pool, PoolError, PrecheckedBatch, Priority,
@@ -315,7 +315,14 @@ impl Chain {
         settings: Option<SettingsRecord>,
     ) {
         let (position, next_admission) = (self.position, self.pool.next_id());
-        self.steps.push_back(Step { position, block, unwind: None, pool, next_admission, settings });
+        self.steps.push_back(Step {
+            position,
+            block,
+            unwind: None,
+            pool,
+            next_admission,
+            settings,
+        });
     }
 
     fn apply_settings(&mut self, entry: &SettingsEntry) -> ApplyResult {

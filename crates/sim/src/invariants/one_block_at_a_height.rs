@@ -36,11 +36,15 @@ impl Invariant for OneBlockAtAHeight {
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
-            Fact::BlockApplied { block, turn, .. } if self.missing.contains(&(turn, block.hash())) => {
+            Fact::BlockApplied { block, turn, .. }
+                if self.missing.contains(&(turn, block.hash())) =>
+            {
                 let (number, hash) = (block.number(), block.hash());
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
-            Fact::BlockApplied { block, turn, .. } => self.compare(turn, block.number(), block.hash()),
+            Fact::BlockApplied { block, turn, .. } => {
+                self.compare(turn, block.number(), block.hash())
+            }
             Fact::At { turn, head: (number, hash), .. } => self.compare(turn, number, hash),
             Fact::BlockOutdated { hash } => {
                 self.outdated.insert(hash);
@@ -54,7 +58,8 @@ impl Invariant for OneBlockAtAHeight {
             Fact::BlockLeftOut { turn, number, hash, parent, built_in_term, logged_in_term }
                 if built_in_term == logged_in_term =>
             {
-                if number.checked_sub(1).and_then(|n| self.blocks.get(&(turn, n))) != Some(&parent) {
+                if number.checked_sub(1).and_then(|n| self.blocks.get(&(turn, n))) != Some(&parent)
+                {
                     self.missing.insert((turn, parent));
                     return Ok(());
                 }

@@ -23,7 +23,8 @@ async fn under_the_name_anvil_it_serves_every_host_and_a_unix_socket() {
     let mut stream = UnixStream::connect(&socket).unwrap();
     let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
-    let request = json!({ "jsonrpc": "2.0", "id": 1, "method": "eth_subscribe", "params": ["newHeads"] });
+    let request =
+        json!({ "jsonrpc": "2.0", "id": 1, "method": "eth_subscribe", "params": ["newHeads"] });
     write!(stream, "{request}").unwrap();
     let id = next()["result"].clone();
     node.ask("evm_mine", json!([])).await;
@@ -47,7 +48,9 @@ async fn dev_and_devnet_listen_at_another_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_old_fork_takes_a_transfer_at_the_suggested_price() {
-    for (fork, price) in [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)] {
+    for (fork, price) in
+        [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)]
+    {
         let node = Anvil::start(&["--hardfork", fork, "--gas-price", "7", "--base-fee", "5"]);
         let receipt = node.ask("eth_sendTransactionSync", json!([{ "to": STRANGER }])).await;
         assert_eq!(quantity(&receipt["effectiveGasPrice"]), price, "{fork}");
@@ -74,7 +77,8 @@ async fn the_blobs_of_a_transaction_in_a_block_can_be_read() {
     let node = Anvil::start(&["--hardfork", "cancun"]);
     // The empty blob has the point at infinity for commitment and proof.
     let (blob, point) = (format!("0x{}", "00".repeat(1 << 17)), format!("0xc0{}", "00".repeat(47)));
-    let request = json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
+    let request =
+        json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
     let hash = node.ask("eth_sendTransaction", json!([request])).await;
     let tx = node.ask("eth_getTransactionByHash", json!([hash])).await;
     assert_eq!(node.ask("anvil_getBlobByHash", json!([tx["blobVersionedHashes"][0]])).await, blob);

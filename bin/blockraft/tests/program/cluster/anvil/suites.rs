@@ -44,9 +44,12 @@ async fn a_subscription_outlives_a_deep_revert() {
     for _ in 0..11 {
         node.ask("anvil_mine", json!([100])).await;
     }
-    let socket = WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
-    let mut heads: Subscription<Value> =
-        socket.subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe").await.unwrap();
+    let socket =
+        WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
+    let mut heads: Subscription<Value> = socket
+        .subscribe("eth_subscribe", rpc_params!["newHeads"], "eth_unsubscribe")
+        .await
+        .unwrap();
     node.ask("evm_revert", json!([snapshot])).await;
     node.ask("evm_mine", json!([])).await;
     assert_eq!(heads.next().await.unwrap().unwrap()["number"], "0x1");
@@ -61,7 +64,8 @@ async fn time_intervals_and_the_instance_follow_the_owner_of_each_method() {
     let dev = ["--datadir", dir.path().to_str().unwrap()];
     for (command, flags) in [("anvil", &[][..]), ("dev", &dev)] {
         let (node, is_anvil) = (Anvil::start_command(command, flags), command == "anvil");
-        let instance = async || node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
+        let instance =
+            async || node.ask("hardhat_metadata", json!([])).await["instanceId"].to_string();
         instances.push(instance().await);
         for _ in 0..3 {
             node.ask("eth_sendTransaction", json!([{ "to": STRANGER }])).await;
@@ -77,7 +81,8 @@ async fn time_intervals_and_the_instance_follow_the_owner_of_each_method() {
         assert!(node.try_ask("debug_setHead", json!(["0x3"])).await.is_err());
         node.ask("anvil_reset", json!([])).await;
         instances.push(instance().await);
-        for (method, seconds) in [("anvil", 600_000), ("evm", if is_anvil { 600_000 } else { 600 })] {
+        for (method, seconds) in [("anvil", 600_000), ("evm", if is_anvil { 600_000 } else { 600 })]
+        {
             node.ask(&format!("{method}_setIntervalMining"), json!([600_000])).await;
             assert_eq!(node.ask("anvil_getIntervalMining", json!([])).await, seconds, "{command}");
         }
@@ -112,7 +117,10 @@ async fn a_saved_chain_comes_back_with_its_hashes_receipts_and_history() {
             ("eth_getLogs", json!([{ "fromBlock": "0x0" }])),
             ("eth_getStorageAt", json!([logger, "0x0", "0x1"])),
             ("eth_getStorageAt", json!([logger, "0x0", "latest"])),
-            ("debug_traceTransaction", json!([created["transactionHash"], { "tracer": "callTracer" }])),
+            (
+                "debug_traceTransaction",
+                json!([created["transactionHash"], { "tracer": "callTracer" }]),
+            ),
         ] {
             results.push(node.ask(method, params).await);
         }
@@ -132,13 +140,19 @@ async fn a_saved_chain_comes_back_with_its_hashes_receipts_and_history() {
 async fn a_file_with_more_than_the_chain_can_hold_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state.json");
-    let account = json!({ "nonce": 1, "balance": "0x1", "code": CODE, "storage": { "0x1": "0x5" } });
+    let account =
+        json!({ "nonce": 1, "balance": "0x1", "code": CODE, "storage": { "0x1": "0x5" } });
     let block = json!({ "number": 20_000_000, "timestamp": 1 });
     let fork = json!({ "block": block, "best_block_number": 20_000_000, "accounts": { STRANGER: account } });
     std::fs::write(&file, format!("\u{feff}{fork}")).unwrap();
     let node = Anvil::start(&["--state", file.to_str().unwrap()]);
-    assert_eq!(quantity(&node.ask("eth_getStorageAt", json!([STRANGER, "0x1", "latest"])).await), 5);
+    assert_eq!(
+        quantity(&node.ask("eth_getStorageAt", json!([STRANGER, "0x1", "latest"])).await),
+        5
+    );
     node.stop();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("\u{feff}{fork}"));
-    assert!(std::fs::read_to_string(dir.path().join("state.blockraft.json")).unwrap().contains(CODE));
+    assert!(
+        std::fs::read_to_string(dir.path().join("state.blockraft.json")).unwrap().contains(CODE)
+    );
 }

@@ -1,0 +1,76 @@
+//! The reference of the test methods.
+
+use super::cell;
+use serde::Deserialize;
+use std::{collections::BTreeSet, fmt::Write, fs, path::Path};
+
+/// The namespaces that hold nothing but test methods.
+const NAMESPACES: [&str; 5] = ["anvil_", "hardhat_", "evm_", "tenderly_", "testing_"];
+
+#[derive(Deserialize)]
+struct Document {
+    group: Vec<Group>,
+}
+
+#[derive(Deserialize)]
+struct Group {
+    title: String,
+    method: Vec<Method>,
+}
+
+#[derive(Deserialize)]
+struct Method {
+    names: Vec<String>,
+    params: String,
+    result: String,
+    summary: String,
+}
+
+pub(super) fn page(source: &str) -> String {
+    let introduction = "Only [development chains](../use/test-methods.md) have them. Parameters in brackets may be left out. \
+        A number may be a JSON number,\nor decimal or hexadecimal text.";
+    let mut text = super::page("Test methods", "`rpc-spec/test-methods.toml`", introduction);
+    for Group { title, method } in toml::from_str::<Document>(source).unwrap().group {
+        writeln!(
+            text,
+            "\n## {title}\n\n| method | parameters | result | meaning |\n|---|---|---|---|"
+        )
+        .unwrap();
+        for Method { names, params, result, summary } in method {
+            let [params, result, summary] = [params, result, summary].map(|text| cell(&text));
+            writeln!(text, "| `{}` | {params} | {result} | {summary} |", names.join("`, `"))
+                .unwrap();
+        }
+    }
+    text
+}
+
+/// Adds the names of test methods that the sources below `path` have as whole strings.
+fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
+    if path.is_dir() {
+        let entries = fs::read_dir(path).unwrap();
+        return entries.for_each(|entry| collect_names(&entry.unwrap().path(), names));
+    }
+    let source = fs::read_to_string(path).unwrap();
+    let is_name = |text: &&str| text.bytes().all(|c| c == b'_' || c.is_ascii_alphanumeric());
+    names.extend(
+        source.split('"').filter(is_name).filter(|name| is_of_tests(name)).map(str::to_owned),
+    );
+}
+
+fn is_of_tests(name: &str) -> bool {
+    NAMESPACES.iter().any(|namespace| name.starts_with(namespace))
+}
+
+#[test]
+fn the_documented_test_methods_are_those_of_the_code() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let source = fs::read_to_string(root.join("rpc-spec/test-methods.toml")).unwrap();
+    let groups = toml::from_str::<Document>(&source).unwrap().group;
+    let names = groups.into_iter().flat_map(|group| group.method).flat_map(|method| method.names);
+    let documented: BTreeSet<String> = names.filter(|name| is_of_tests(name)).collect();
+    let mut registered = BTreeSet::new();
+    collect_names(&root.join("crates/rpc/src/methods"), &mut registered);
+    let in_one: Vec<_> = documented.symmetric_difference(&registered).collect();
+    assert!(in_one.is_empty(), "documented or registered, and not both: {in_one:?}");
+}
