@@ -278,8 +278,19 @@ pub(crate) fn transfer(
     sign(signer, chain_id, nonce, call)
 }
 
+/// One call of a contract: its address, the input and the gas limit.
+pub(crate) fn call(
+    signer: &PrivateKeySigner,
+    chain_id: u64,
+    nonce: u64,
+    (to, input, gas_limit): (Address, Bytes, u64),
+) -> SignedTx {
+    let (to, value) = (TxKind::Call(to), U256::ZERO);
+    sign(signer, chain_id, nonce, Call { sender: 0, to, value, input, gas_limit, phase: None })
+}
+
 /// An address without a known key.
-fn recipient(seed: u64, index: u64) -> Address {
+pub(crate) fn recipient(seed: u64, index: u64) -> Address {
     let preimage = [b"blockraft recipient", &seed.to_be_bytes()[..], &index.to_be_bytes()].concat();
     Address::from_word(keccak256(preimage))
 }

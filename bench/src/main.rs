@@ -6,6 +6,7 @@
 )]
 
 mod accounts;
+mod age;
 mod agreement;
 mod chaos;
 mod cluster;
@@ -74,6 +75,8 @@ enum Command {
     Straggler(straggler::StragglerArgs),
     /// Run a cluster under a light load for long, and see whether its processes grow.
     Soak(soak::SoakArgs),
+    /// Measure one load on a chain and on one that is ten times as old, and ten times as large.
+    Age(age::AgeArgs),
     /// Measure what keeping the state costs: the trie, as ratios taken in one run.
     State(state::StateArgs),
     /// Measure the block engine against a plain loop over revm, as ratios taken in one run.
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         Command::Scale(args) => block_on(scale::run(args, cli.output)),
         Command::Straggler(args) => block_on(straggler::run(args, cli.output)),
         Command::Soak(args) => block_on(soak::run(args, cli.output)),
+        Command::Age(args) => block_on(age::run(args, cli.output)),
         Command::State(args) => state::run(args, cli.output),
         Command::Engine(args) => engine::run(args, cli.output),
         Command::Recovery(args) => recovery::run(args, cli.output),

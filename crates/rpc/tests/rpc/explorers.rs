@@ -1,9 +1,12 @@
 //! What explorers, indexers and geth's users ask for beside the specification.
 
-use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, payment, transfer};
+use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, node_with_history, payment, transfer};
+use alloy_consensus::{Header, Sealable};
 use alloy_primitives::hex;
-use blockraft_primitives::{SettingsChange, SettingsRecord};
-use blockraft_storage::AppliedStep;
+use blockraft_primitives::{
+    CommittedBlock, SealedBlock, SettingsChange, SettingsRecord, limits::RPC_LOGS_BLOCK_RANGE_MAX,
+};
+use blockraft_storage::{AppliedStep, Sealing};
 use serde_json::{Value, json};
 
 fn lower(address: impl std::fmt::Display) -> String {
@@ -194,4 +197,56 @@ async fn the_config_has_a_fork_that_was_scheduled() {
     assert_eq!(json!([config["osakaTime"], config["amsterdamTime"]]), json!([0, 900]));
     let own = node.client.result("admin_nodeInfo", json!([])).await;
     assert_eq!(own["protocols"]["eth"]["config"], config);
+}
+
+#[tokio::test]
+async fn searches_find_internal_payments_and_need_no_old_state_for_the_rest() {
+    let node = node_with_history(1).await;
+    // Pays Bob nine wei out of what it gets.
+    let payer = node.deploy(0, &format!("0x5f5f5f5f600973{}5af100", hex::encode(BOB)));
+    let created = json!(node.store.block(1).unwrap().unwrap().transactions[0].tx_hash());
+    let txs = [transfer(1, 7), payment(2, payer, 9), payment(3, NOBODY, 1)];
+    node.append(&txs);
+    let hashes = txs.map(|tx| json!(tx.tx_hash()));
+    let search = async |address| -> Vec<Value> {
+        let found =
+            node.client.result("ots_searchTransactionsBefore", json!([address, 0, 9])).await;
+        found["txs"].as_array().unwrap().iter().map(|tx| tx["hash"].clone()).collect()
+    };
+    assert_eq!(search(BOB).await, [hashes[1].clone(), hashes[0].clone()]);
+
+    for _ in 0..3 {
+        node.append(&[]);
+        node.store.persist().unwrap();
+    }
+    while node.store.maintain_blocks(Sealing::All).unwrap() {}
+    assert!(node.store.oldest_state() > 2);
+    assert_eq!(search(payer).await, [hashes[1].clone(), created.clone()]);
+    let creator = node.client.result("ots_getContractCreator", json!([payer])).await;
+    assert_eq!(creator["hash"], created);
+    let params = json!([alice().address(), 3]);
+    assert_eq!(node.client.result("ots_getTransactionBySenderAndNonce", params).await, hashes[2]);
+}
+
+#[tokio::test]
+async fn logs_of_an_address_have_no_limit_of_range() {
+    let node = node().await;
+    let logger = node.deploy(0, "0x5f5fa000");
+    let mut last = node.append(&[call(1, logger, &[])]).header.clone();
+    for _ in 0..RPC_LOGS_BLOCK_RANGE_MAX {
+        last = Header { number: last.number + 1, parent_hash: last.hash(), ..Header::default() }
+            .seal_slow();
+        let (header, transactions, receipts) = (last.clone(), Vec::new(), Vec::new());
+        let block =
+            SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals: None };
+        let block =
+            CommittedBlock { block: block.into(), diff: Default::default(), access_list: None };
+        node.store
+            .apply(AppliedStep { block: Some(block), ..AppliedStep::blank(node.store.applied()) });
+    }
+    let logs =
+        node.client.result("eth_getLogs", json!([{"fromBlock": "0x0", "address": logger}])).await;
+    assert_eq!(logs.as_array().map(Vec::len), Some(1));
+    let (_, text) = node.client.refusal("eth_getLogs", json!([{"fromBlock": "0x0"}])).await;
+    assert!(text.starts_with("query exceeds max block range"), "{text}");
 }

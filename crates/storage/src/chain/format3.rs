@@ -13,7 +13,10 @@ use crate::{
     mdbx::env::{Env, ReadTx, WriteTx},
     tables::{BLOCK_HASHES, BLOCKS, BODIES, HEADERS, LOG_INDEX, RECEIPTS, TRANSACTIONS, Table},
 };
-use alloy_consensus::proofs::{calculate_ommers_root, calculate_withdrawals_root};
+use alloy_consensus::{
+    EMPTY_ROOT_HASH,
+    proofs::{calculate_ommers_root, calculate_withdrawals_root},
+};
 use alloy_primitives::{B256, Bytes, keccak256};
 use blockraft_primitives::{
     SealedBlock, bloom_of, receipts_root, transactions_root, without_sidecar,
@@ -124,10 +127,11 @@ fn unverified(tx: &ReadTx<'_>, number: u64) -> Result<Values, StorageError> {
 
 fn is_body_intact(block: &SealedBlock) -> bool {
     let transactions: Vec<_> = block.transactions.iter().map(without_sidecar).collect();
-    let withdrawals = block.withdrawals.as_ref().map(|list| calculate_withdrawals_root(list));
+    let withdrawals = block.withdrawals.as_ref().map_or(&[][..], |list| list);
     transactions_root(&transactions) == block.header.transactions_root
         && calculate_ommers_root(&block.ommers) == block.header.ommers_hash
-        && withdrawals == block.header.withdrawals_root
+        && calculate_withdrawals_root(withdrawals)
+            == block.header.withdrawals_root.unwrap_or(EMPTY_ROOT_HASH)
 }
 
 fn are_receipts_intact(block: &SealedBlock) -> bool {

@@ -1,0 +1,261 @@
+//! `blockraft-bench age`: the same load on a chain and on one that is ten times as old, and ten times as large.
+
+mod fill;
+mod node;
+mod report;
+
+use crate::{
+    accounts::{self, DEV_ACCOUNT_COUNT},
+    cluster::RAFT_PORT_OFFSET,
+    generate::{self, recipient},
+    genesis::CHAIN_ID,
+    output::Format,
+    process::{blockraft_binary, ensure_free, scratch_dir},
+    workload::SignedTx,
+};
+use alloy_primitives::{B256, U64, U256};
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::ClusterGenesis;
+use clap::Args;
+use fill::{BUSY_CALL_GAS, BUSY_CONTRACT, Filler, RARE_CONTRACT, SLOTS_PER_CALL, stored_bytes};
+use node::{Cost, Node, NodePlan};
+use rayon::prelude::*;
+use report::{Limit, Report};
+use serde_json::{Value, json};
+use std::{fs, path::PathBuf, process::Command};
+
+/// Recipients of the chains that age without growing.
+const ACCOUNT_COUNT: u64 = 10_000;
+/// Keys that change between the block of the proof and the head.
+const PROOF_KEYS: u64 = 10_000;
+/// Calls of which the median counts.
+const CALL_COUNT: u64 = 9;
+/// Memory of the container that a node with `--trie-memory 256` must run in, MiB.
+const CONTAINER_MIB: f64 = 1024.0;
+
+/// `blockraft-bench age`
+#[derive(Debug, Args)]
+pub(crate) struct AgeArgs {
+    /// Transfers of the old chain, among the same accounts. The young one has a tenth.
+    #[arg(long, default_value_t = 10_000_000, default_value_if("short", "true", "200000"), value_parser = clap::value_parser!(u64).range(100_000..))]
+    age: u64,
+    /// Accounts of the large chain, which also has half as many slots in one contract. The small one has a tenth. Filling
+    /// takes 200 bytes of memory for each.
+    #[arg(long, default_value_t = 2_000_000, default_value_if("short", "true", "100000"), value_parser = clap::value_parser!(u64).range(10_000..))]
+    accounts: u64,
+    /// Transfers of each load.
+    #[arg(long, default_value_t = 200_000, default_value_if("short", "true", "10000"), value_parser = clap::value_parser!(u64).range(PROOF_KEYS..))]
+    count: u64,
+    /// Empty blocks whose size is measured.
+    #[arg(long, default_value_t = 50_000, default_value_if("short", "true", "8000"), value_parser = clap::value_parser!(u64).range(1_000..))]
+    empty_blocks: u64,
+    /// The limit of the trie in the last run on the large chain, MiB.
+    #[arg(long, default_value_t = 256, default_value_if("short", "true", "8"))]
+    trie_memory: u32,
+    /// Small sizes, for half a minute. Times are printed, but only sizes on disk decide the exit code.
+    #[arg(long)]
+    short: bool,
+    /// The node's port; Raft takes the one a hundred above.
+    #[arg(long, default_value_t = 19_300)]
+    port: u16,
+    /// The `blockraft` program; the one beside this program when absent.
+    #[arg(long)]
+    bin: Option<PathBuf>,
+}
+
+struct Bench<'a> {
+    args: &'a AgeArgs,
+    format: Format,
+    binary: PathBuf,
+    dir: PathBuf,
+    genesis: ClusterGenesis,
+    signers: Vec<PrivateKeySigner>,
+}
+
+/// Figures of a chain with the same accounts.
+struct Aged {
+    cost: Cost,
+    /// A receipt, a page of an account's transactions, a rare log.
+    read_ms: [f64; 3],
+}
+
+/// Figures of a chain with ever new accounts.
+struct Grown {
+    /// Chain and state, before the contract is filled.
+    bytes: u64,
+    cost: Cost,
+    proof_ms: f64,
+    /// After a kill, and after a stop.
+    start_seconds: [f64; 2],
+    /// Under the limit of the trie.
+    memory_mib: f64,
+}
+
+/// Measures and prints. False when a figure misses its limit.
+pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> {
+    ensure_free(args.port)?;
+    ensure_free(args.port.saturating_add(RAFT_PORT_OFFSET))?;
+    let (binary, dir) = (blockraft_binary(args.bin.as_deref())?, scratch_dir("age")?);
+    format.note(format_args!("directories and logs are in {} until the end", dir.display()));
+    let text = fill::genesis_text()?;
+    fs::write(dir.join("genesis.json"), &text)?;
+    let (genesis, signers) =
+        (ClusterGenesis::from_json(&text)?, accounts::senders(DEV_ACCOUNT_COUNT));
+    let bench = Bench { args, format, binary, dir, genesis, signers };
+
+    let (young, old) = (bench.aged(args.age / 10).await?, bench.aged(args.age).await?);
+    let (small, large) =
+        (bench.grown(args.accounts / 10).await?, bench.grown(args.accounts).await?);
+    let empty_bytes = bench.empty_block_bytes()?;
+    fs::remove_dir_all(&bench.dir)?;
+
+    let mut report = Report::default();
+    let (age, accounts) =
+        (format!("{} transfers old", args.age), format!("{} accounts", args.accounts));
+    let mut aged = |what: &str, figure: &dyn Fn(&Aged) -> f64, limit| {
+        report.add(format!("{age}: {what}"), Some(figure(&young)), figure(&old), limit);
+    };
+    aged("CPU for a transfer, µs", &|of| of.cost.cpu_us_per_tx, Limit::RatioAtMost(1.2));
+    aged(
+        "bytes written for a transfer",
+        &|of| of.cost.written_bytes_per_tx,
+        Limit::RatioAtMost(1.2),
+    );
+    aged("a receipt by hash, ms", &|of| of.read_ms[0], Limit::AtMost(50.0));
+    aged("a page of an account's transactions, ms", &|of| of.read_ms[1], Limit::AtMost(50.0));
+    aged("a rare log over the whole chain, ms", &|of| of.read_ms[2], Limit::AtMost(50.0));
+    let mut grown = |what: &str, figure: &dyn Fn(&Grown) -> f64, limit| {
+        report.add(format!("{accounts}: {what}"), Some(figure(&small)), figure(&large), limit);
+    };
+    grown("transfers a second to new accounts", &|of| of.cost.per_second, Limit::RatioAtLeast(0.8));
+    grown("start after a stop, s", &|of| of.start_seconds[1], Limit::AtMost(1.0));
+    grown("start after kill -9, s", &|of| of.start_seconds[0], Limit::AtMost(10.0));
+    grown("proof 10,000 changed keys back, ms", &|of| of.proof_ms, Limit::AtMost(1000.0));
+    let memory = format!("memory with a busy contract and --trie-memory {}, MiB", args.trie_memory);
+    grown(&memory, &|of| of.memory_mib, Limit::AtMost(CONTAINER_MIB));
+    let transfer_bytes =
+        (large.bytes - small.bytes) as f64 / (args.accounts - args.accounts / 10) as f64;
+    let sizes_hold = [
+        ("disk for a transfer to a new account, bytes", transfer_bytes, 300.0),
+        ("disk for an empty block, bytes", empty_bytes, 200.0),
+    ]
+    .map(|(what, bytes, most)| report.add(what, None, bytes, Limit::AtMost(most)));
+    format.result(&report);
+    Ok(if args.short { sizes_hold == [true; 2] } else { report.holds() })
+}
+
+impl Bench<'_> {
+    async fn aged(&self, age: u64) -> anyhow::Result<Aged> {
+        let (plan, mut filler) = self.begin(&format!("{age}-transfers-old"))?;
+        let rare = filler.rare_log(&plan.datadir)?;
+        filler.transfers(&plan.datadir, 0..age, ACCOUNT_COUNT)?;
+        drop(filler);
+        let transfers = self.transfers(|number| number % ACCOUNT_COUNT);
+        let mut node = plan.start().await?;
+        // Blocks all over the chain, so that no cache has them.
+        let head = head(&mut node).await?;
+        let blocks = (1..=CALL_COUNT).map(|call| 2 + call * (head - 2) / CALL_COUNT);
+        let mut hashes = Vec::new();
+        for block in blocks.clone() {
+            let params = json!([U64::from(block), "0x0"]);
+            let tx = node.call("eth_getTransactionByBlockNumberAndIndex", params).await?;
+            hashes.push(json!([tx["hash"]]));
+        }
+        node.stop()?;
+        let mut node = plan.start().await?;
+        let receipt = node.median_ms("eth_getTransactionReceipt", hashes, Value::is_object).await?;
+        let pages = (0..CALL_COUNT).map(|call| json!([recipient(0, call * 1_111), 0, 25]));
+        let has_txs = |page: &Value| page["txs"][0].is_object();
+        let page = node.median_ms("ots_searchTransactionsBefore", pages, has_txs).await?;
+        let queries = blocks.map(|_| json!([{"fromBlock": "0x0", "address": RARE_CONTRACT}]));
+        let is_rare = |logs: &Value| logs[0]["transactionHash"] == json!(rare);
+        let log = node.median_ms("eth_getLogs", queries, is_rare).await?;
+        let cost = node.load(transfers).await?;
+        node.stop()?;
+        fs::remove_dir_all(&plan.datadir)?;
+        Ok(Aged { cost, read_ms: [receipt, page, log] })
+    }
+
+    async fn grown(&self, accounts: u64) -> anyhow::Result<Grown> {
+        let (plan, mut filler) = self.begin(&format!("{accounts}-accounts"))?;
+        filler.transfers(&plan.datadir, 0..accounts, u64::MAX)?;
+        let (chain, state) = stored_bytes(&plan.datadir)?;
+        filler.slots(&plan.datadir, accounts / 2)?;
+        drop(filler);
+        let transfers = self.transfers(|number| accounts + number);
+        // The first start builds the trie's table.
+        plan.start().await?.stop()?;
+        let mut node = plan.start().await?;
+        let cost = node.load(transfers).await?;
+        let (mut block, mut keys) = (head(&mut node).await?, 0);
+        while keys < PROOF_KEYS {
+            let count =
+                node.call("eth_getBlockTransactionCountByNumber", json!([U64::from(block)]));
+            keys += serde_json::from_value::<U64>(count.await?)?.to::<u64>();
+            block -= 1;
+        }
+        let proof = [json!([recipient(0, 0), [], U64::from(block)])];
+        let proof_ms = node.median_ms("eth_getProof", proof, Value::is_object).await?;
+        node.kill()?;
+        let node = plan.start().await?;
+        let after_kill = node.start_seconds;
+        node.stop()?;
+        let node = plan.start().await?;
+        let after_stop = node.start_seconds;
+        node.stop()?;
+
+        let limited = NodePlan { trie_memory: Some(self.args.trie_memory), ..plan };
+        let mut node = limited.start().await?;
+        node.load(self.busy_calls(accounts / 2)).await?;
+        let memory_mib = node.memory_mib()?;
+        node.stop()?;
+        fs::remove_dir_all(&limited.datadir)?;
+        let start_seconds = [after_kill, after_stop];
+        Ok(Grown { bytes: chain + state, cost, proof_ms, start_seconds, memory_mib })
+    }
+
+    /// What an empty block takes for good. Its history of the state goes with `--history`.
+    fn empty_block_bytes(&self) -> anyhow::Result<f64> {
+        let (plan, mut filler) = self.begin("empty-blocks")?;
+        let before = stored_bytes(&plan.datadir)?.0;
+        filler.empty_blocks(&plan.datadir, self.args.empty_blocks)?;
+        Ok((stored_bytes(&plan.datadir)?.0 - before) as f64 / self.args.empty_blocks as f64)
+    }
+
+    fn begin(&self, name: &str) -> anyhow::Result<(NodePlan, Filler)> {
+        self.format.note(format_args!("filling and measuring: {name}"));
+        let datadir = self.dir.join(name);
+        let mut init = Command::new(&self.binary);
+        init.args(["init", "--node-id", "1", "--genesis"]).arg(self.dir.join("genesis.json"));
+        let output = init.arg("--datadir").arg(&datadir).output()?;
+        anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let (binary, port) = (self.binary.clone(), self.args.port);
+        let plan = NodePlan { binary, datadir, port, trie_memory: None };
+        Ok((plan, Filler::new(&self.genesis, self.format)))
+    }
+
+    /// The load: the senders take turns, and `to` gives the number of each transfer's recipient.
+    fn transfers(&self, to: impl Fn(u64) -> u64 + Sync) -> Vec<SignedTx> {
+        let senders = self.signers.len() as u64;
+        let transfer = |number: u64| {
+            let signer = &self.signers[(number % senders) as usize];
+            generate::transfer(signer, CHAIN_ID, number / senders, to(number))
+        };
+        (0..self.args.count).into_par_iter().map(transfer).collect()
+    }
+
+    /// Calls that give the busy contract new slots above `slots`, as many as a load has transfers.
+    fn busy_calls(&self, slots: u64) -> Vec<SignedTx> {
+        let signer = accounts::stress_accounts(1).remove(0);
+        let call = |nonce: u64| {
+            let first = B256::from(U256::from(slots + (nonce + 1) * SLOTS_PER_CALL));
+            generate::call(&signer, CHAIN_ID, nonce, (BUSY_CONTRACT, first.into(), BUSY_CALL_GAS))
+        };
+        (0..self.args.count / SLOTS_PER_CALL).map(call).collect()
+    }
+}
+
+async fn head(node: &mut Node) -> anyhow::Result<u64> {
+    let head = node.call("eth_blockNumber", json!([])).await?;
+    Ok(serde_json::from_value::<U64>(head)?.to())
+}

@@ -1,0 +1,142 @@
+//! One node on a filled directory, and what is measured on it.
+
+use crate::{
+    cluster::RAFT_PORT_OFFSET,
+    http::Endpoint,
+    process::Process,
+    rpc::Client,
+    send::{self, SendOptions},
+    workload::{SignedTx, Workload},
+};
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// A first start builds the trie of the whole state.
+const START_WITHIN: Duration = Duration::from_secs(1800);
+const POLL: Duration = Duration::from_millis(2);
+/// Time after a load in which the node writes its last blocks.
+const SETTLE: Duration = Duration::from_millis(700);
+
+/// How a node is started.
+#[derive(Clone, Debug)]
+pub(super) struct NodePlan {
+    pub(super) binary: PathBuf,
+    pub(super) datadir: PathBuf,
+    pub(super) port: u16,
+    /// MiB.
+    pub(super) trie_memory: Option<u32>,
+}
+
+/// A running node.
+pub(super) struct Node {
+    process: Process,
+    client: Client,
+    /// Time from the start of the process to its first response.
+    pub(super) start_seconds: f64,
+}
+
+/// The cost of a load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cost {
+    pub(super) per_second: f64,
+    pub(super) cpu_us_per_tx: f64,
+    pub(super) written_bytes_per_tx: f64,
+}
+
+impl NodePlan {
+    pub(super) async fn start(&self) -> anyhow::Result<Node> {
+        let [rpc, raft] =
+            [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset));
+        let mut command = Command::new(&self.binary);
+        command.args(["node", "--exit-with-parent", "--rpc-addr", &rpc, "--raft-addr", &raft]);
+        command.args(["--members", &format!("1={raft}/{rpc}"), "--datadir"]).arg(&self.datadir);
+        if let Some(mib) = self.trie_memory {
+            command.args(["--trie-memory", &mib.to_string()]);
+        }
+        let started = Instant::now();
+        let mut process = Process::start(&mut command, &self.datadir.with_extension("log"))?;
+        let mut client = Client::new(Endpoint::local(self.port));
+        while client.call::<Value>("eth_blockNumber", json!([])).await.is_err() {
+            process.ensure_running()?;
+            ensure!(started.elapsed() < START_WITHIN, "the node does not start");
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(Node { process, client, start_seconds: started.elapsed().as_secs_f64() })
+    }
+}
+
+impl Node {
+    pub(super) fn stop(self) -> anyhow::Result<()> {
+        self.process.terminate()
+    }
+
+    pub(super) fn kill(mut self) -> anyhow::Result<()> {
+        self.process.kill()
+    }
+
+    pub(super) async fn call(&mut self, method: &str, params: Value) -> anyhow::Result<Value> {
+        self.client.call(method, params).await
+    }
+
+    /// Sends transactions in batches and waits until they are on the node's disk.
+    pub(super) async fn load(&mut self, transactions: Vec<SignedTx>) -> anyhow::Result<Cost> {
+        let (pid, count) = (self.process.pid(), transactions.len() as f64);
+        let used =
+            || anyhow::Ok((crate::cpu::process_cpu_ms(pid)?, proc_field(pid, "io", "wchar:")?));
+        let options = SendOptions {
+            connections: 20,
+            batch: 100,
+            tps: None,
+            timeout: 1800,
+            sample: Some(10),
+            poll_ms: 20,
+        };
+        let (endpoints, before) = ([self.client.endpoint().clone()], used()?);
+        let report = send::drive(Workload::new(transactions)?, &endpoints, &options, &[]).await?;
+        ensure!(report.is_clean(), "the load did not succeed:\n{report}");
+        tokio::time::sleep(SETTLE).await;
+        let after = used()?;
+        Ok(Cost {
+            per_second: report.included_per_s,
+            cpu_us_per_tx: (after.0 - before.0) as f64 * 1e3 / count,
+            written_bytes_per_tx: (after.1 - before.1) as f64 / count,
+        })
+    }
+
+    /// Returns the median time of calls, milliseconds. `is_right` checks each result.
+    pub(super) async fn median_ms(
+        &mut self,
+        method: &str,
+        calls: impl IntoIterator<Item = Value>,
+        is_right: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<f64> {
+        let mut times = Vec::new();
+        for params in calls {
+            let started = Instant::now();
+            let result = self.call(method, params).await?;
+            times.push(started.elapsed().as_secs_f64() * 1e3);
+            ensure!(is_right(&result), "{method} returned {result}");
+        }
+        times.sort_by(f64::total_cmp);
+        times.get(times.len() / 2).copied().context("no calls")
+    }
+
+    /// The node's memory without the files that it maps, MiB.
+    pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
+        Ok(proc_field(self.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
+    }
+}
+
+/// Reads a number from a file of `/proc/PID`.
+fn proc_field(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
+    let path = Path::new("/proc").join(pid.to_string()).join(file);
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    Ok(value.with_context(|| format!("{} has no {name}", path.display()))?.parse()?)
+}

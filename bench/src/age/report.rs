@@ -1,0 +1,77 @@
+//! The table of `blockraft-bench age`.
+
+use serde::Serialize;
+use std::fmt;
+
+/// What a figure must meet.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Limit {
+    /// The figure of the older or larger chain.
+    AtMost(f64),
+    /// That figure over the other chain's.
+    RatioAtMost(f64),
+    RatioAtLeast(f64),
+}
+
+/// One figure, of a chain and of one that is ten times as old or as large.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Row {
+    what: String,
+    small: Option<f64>,
+    large: f64,
+    limit: Limit,
+    holds: bool,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Report {
+    rows: Vec<Row>,
+}
+
+impl Report {
+    /// Adds a row and returns whether it holds.
+    pub(super) fn add(
+        &mut self,
+        what: impl ToString,
+        small: Option<f64>,
+        large: f64,
+        limit: Limit,
+    ) -> bool {
+        let ratio = large / small.unwrap_or(large);
+        let holds = match limit {
+            Limit::AtMost(most) => large <= most,
+            Limit::RatioAtMost(most) => ratio <= most,
+            Limit::RatioAtLeast(least) => ratio >= least,
+        };
+        self.rows.push(Row { what: what.to_string(), small, large, limit, holds });
+        holds
+    }
+
+    pub(super) fn holds(&self) -> bool {
+        self.rows.iter().all(|row| row.holds)
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "| what | a tenth | the whole | ratio | must | holds |\n|---|---|---|---|---|---|"
+        )?;
+        let figure = |value: f64| format!("{value:.*}", if value < 100.0 { 2 } else { 0 });
+        for Row { what, small, large, limit, holds } in &self.rows {
+            let ratio = small.map(|small| format!("{:.2}", large / small)).unwrap_or_default();
+            let must = match limit {
+                Limit::AtMost(most) => format!("at most {most}"),
+                Limit::RatioAtMost(most) => format!("ratio at most {most}"),
+                Limit::RatioAtLeast(least) => format!("ratio at least {least}"),
+            };
+            let (small, large) = (small.map(figure).unwrap_or_default(), figure(*large));
+            let holds = if *holds { "yes" } else { "NO" };
+            writeln!(f, "| {what} | {small} | {large} | {ratio} | {must} | {holds} |")?;
+        }
+        Ok(())
+    }
+}
