@@ -1,6 +1,6 @@
 //! What the log says of members that cannot be reached: a line a minute for each, however often they are tried.
 
-use super::TransportError;
+use super::{Rejection, TransportError};
 use crate::runtime::Instant;
 use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
@@ -24,6 +24,12 @@ struct Outage {
 impl Outages {
     /// An attempt to connect has failed.
     pub(super) fn failed(&self, peer: NodeId, address: &str, error: &TransportError) {
+        // A machine that has lost its log finds itself at the address of its former id.
+        if let TransportError::Rejected { rejection: Rejection::SameNode(own), .. } = error
+            && node_number(*own) == node_number(peer)
+        {
+            return;
+        }
         let now = Instant::now();
         let mut outages = self.0.lock();
         let outage = outages.entry(peer).or_insert(Outage { since: now, said: None });
