@@ -308,6 +308,7 @@ impl ChainComparison {
 mod tests {
     use super::*;
     use blockraft_raft::{Member, MemberStatus};
+    use rand::{Rng, SeedableRng, rngs::SmallRng};
 
     /// The hash of a block of chain `a` or `b`, which part behind block 5.
     fn hash(chain: u8, number: u64) -> B256 {
@@ -412,6 +413,30 @@ mod tests {
                 State { peers: [(2, chain(leader)), (3, chain(third))].into(), ..State::default() };
             let found = (state.contested_by(&raft).is_some(), state.outvoted_by(&raft).is_some());
             assert_eq!(found, (is_contested, is_outvoted), "{leader:?} {is_confirmed:?} {third:?}");
+        }
+    }
+
+    /// Two members apply one log at their own pace, and responses arrive late. Every third entry is a block.
+    #[test]
+    fn any_lag_finds_another_chain_and_never_disputes_the_same_one() {
+        for (seed, other_chain) in (0..500).flat_map(|seed| [(seed, b'a'), (seed, b'b')]) {
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let (mut own, mut other, mut observations) = (1, 1, Vec::new());
+            for _ in 0..30 {
+                own += rng.random_range(1..12_u64);
+                other += rng.random_range(1..12_u64);
+                let mut theirs = point(other_chain, other, other / 3);
+                if rng.random_bool(0.3) {
+                    // The status of an earlier release may pair an index with an earlier head.
+                    let number = theirs.number.saturating_sub(rng.random_range(0..2));
+                    theirs = ChainPoint { exact: None, ..point(other_chain, other, number) };
+                }
+                observations.push((point(b'a', own, own / 3), theirs));
+                let differs = matches!(relation(false, &observations), Relation::Differs { .. });
+                assert!(!differs || other_chain == b'b', "seed {seed}");
+            }
+            let differs = matches!(relation(false, &observations), Relation::Differs { .. });
+            assert_eq!(differs, other_chain == b'b', "seed {seed}");
         }
     }
 }
