@@ -145,6 +145,12 @@ impl Cluster {
         Ok(())
     }
 
+    /// Starts a member that may end by itself. It does not count as running, and is killed when the process is dropped.
+    pub(crate) fn start_unsupervised(&mut self, id: u64) -> anyhow::Result<Process> {
+        self.start_member(id)?;
+        Ok(self.member(id).process.take().expect("it was just started"))
+    }
+
     /// Waits until a member's process answers requests.
     pub(crate) async fn wait_until_started(&mut self, id: u64) -> anyhow::Result<()> {
         let Member { process, endpoint, .. } = self.member(id);
@@ -299,7 +305,8 @@ fn joining(files: &[PathBuf], binary: &Path) -> Command {
     command
 }
 
-fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> anyhow::Result<()> {
+/// Initialises a data directory.
+pub(crate) fn init(binary: &Path, genesis: &Path, datadir: &Path, id: u16) -> anyhow::Result<()> {
     let mut command = Command::new(binary);
     command.arg("init").arg("--genesis").arg(genesis).arg("--datadir").arg(datadir);
     let output = command.arg("--node-id").arg(id.to_string()).output()?;

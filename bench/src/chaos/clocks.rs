@@ -67,8 +67,9 @@ pub(crate) fn remove_shared_memory(pid: u32) {
 }
 
 /// Asks the dynamic loader whether a program gets the library. A statically linked one prints its version instead.
-fn loads(binary: &Path, library: &Path) -> bool {
+pub(super) fn loads(binary: &Path, library: &Path) -> bool {
     let mut command = Command::new(binary);
     command.arg("--version").env("LD_PRELOAD", library).env("LD_TRACE_LOADED_OBJECTS", "1");
-    command.output().is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(LIBRARY))
+    let library = library.to_string_lossy();
+    command.output().is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(&*library))
 }

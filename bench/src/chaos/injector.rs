@@ -3,11 +3,13 @@
 use super::{
     clocks::{Clocks, remove_shared_memory},
     disks::Disks,
+    flushes::Flushes,
+    mistakes::copy,
     plan::{Fault, Step},
-    proxies::Proxies,
+    proxies::{Conditions, Proxies},
 };
 use crate::cluster::Cluster;
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 /// A cluster with its network, disks and clocks.
 #[derive(Debug)]
@@ -16,8 +18,13 @@ pub(crate) struct Injector {
     pub(crate) proxies: Proxies,
     pub(crate) disks: Option<Disks>,
     pub(crate) clocks: Option<Clocks>,
+    pub(crate) flushes: Option<Flushes>,
     /// The program that members are upgraded to.
     pub(crate) binary: PathBuf,
+    /// The program that they are upgraded from.
+    pub(crate) earlier_binary: Option<PathBuf>,
+    /// The folder of the data directories.
+    pub(crate) dir: PathBuf,
 }
 
 impl Injector {
@@ -26,6 +33,7 @@ impl Injector {
         match fault {
             Fault::FullDisk(_) => self.disks.is_some(),
             Fault::ClockJump { .. } => self.clocks.is_some(),
+            Fault::SlowDisk { .. } | Fault::HangingDisk(_) => self.flushes.is_some(),
             _ => true,
         }
     }
@@ -34,18 +42,22 @@ impl Injector {
     pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
         let members = self.cluster.running();
         let mut ended = self.cluster.pids();
-        let mut links = Vec::new();
+        let mut network = Conditions::default();
         for fault in &step.faults {
             self.cluster.ensure_running()?;
-            links.extend(fault.links(&members));
-            self.proxies.cut(links.iter().copied());
+            match fault {
+                Fault::Undialable(id) => _ = network.undialable.insert(*id),
+                Fault::Delay(ms) => network.round_trip = Duration::from_millis(*ms),
+                _ => network.cut.extend(fault.links(&members)),
+            }
+            self.proxies.set(network.clone());
             self.begin(fault).await?;
             tokio::time::sleep(step.gap).await;
         }
         tokio::time::sleep(step.length).await;
         ended.retain(|pid| !self.cluster.pids().contains(pid));
         ended.into_iter().for_each(remove_shared_memory);
-        self.proxies.cut([]);
+        self.proxies.set(Conditions::default());
         step.faults.iter().try_for_each(|fault| self.end(fault))
     }
 
@@ -54,8 +66,10 @@ impl Injector {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
             Fault::Restart(id) => self.restart(*id).await,
             Fault::Upgrade(id) => {
+                self.cluster.stop_member(*id).await?;
+                copy(&self.datadir(*id), &self.image_before_upgrade(*id))?;
                 self.cluster.set_binary(*id, &self.binary);
-                self.restart(*id).await
+                self.cluster.start_member(*id)
             }
             Fault::Pause(id) => self.cluster.signal_member(*id, "STOP"),
             Fault::FullDisk(id) => {
@@ -64,7 +78,11 @@ impl Injector {
                 self.disks().fill(*id).await
             }
             Fault::ClockJump { id, ahead_s } => self.clocks().set(*id, *ahead_s),
-            Fault::Partition(_) | Fault::OneWay(..) => Ok(()),
+            Fault::SlowDisk { id, ms } => self.flushes().delay(*id, *ms),
+            Fault::HangingDisk(id) => self.flushes().delay(*id, 0),
+            Fault::Partition(_) | Fault::OneWay(..) | Fault::Undialable(_) | Fault::Delay(_) => {
+                Ok(())
+            }
         }
     }
 
@@ -74,15 +92,33 @@ impl Injector {
             Fault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
             Fault::FullDisk(id) => self.disks().free(*id),
             Fault::ClockJump { id, .. } => self.clocks().set(*id, 0),
-            Fault::Restart(_) | Fault::Upgrade(_) | Fault::Partition(_) | Fault::OneWay(..) => {
-                Ok(())
-            }
+            Fault::SlowDisk { id, .. } | Fault::HangingDisk(id) => self.flushes().release(*id),
+            Fault::Restart(_)
+            | Fault::Upgrade(_)
+            | Fault::Partition(_)
+            | Fault::OneWay(..)
+            | Fault::Undialable(_)
+            | Fault::Delay(_) => Ok(()),
         }
     }
 
     async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.stop_member(id).await?;
         self.cluster.start_member(id)
+    }
+
+    /// A member's data directory.
+    pub(crate) fn datadir(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("node{id}"))
+    }
+
+    /// The copy of a member's data directory that its upgrade has left.
+    pub(crate) fn image_before_upgrade(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("node{id}.before-upgrade"))
+    }
+
+    fn flushes(&self) -> &Flushes {
+        self.flushes.as_ref().expect("the fault is supported")
     }
 
     fn disks(&self) -> &Disks {

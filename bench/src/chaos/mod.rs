@@ -1,10 +1,13 @@
-//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, full disks, clock jumps, restarts and
-//! a rolling upgrade, several at once. Afterwards the chain is compared with what clients were told.
+//! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, delays, bad disks, clock jumps,
+//! restarts and a rolling upgrade, several at once. Afterwards the chain is compared with what clients were told. Then come the
+//! faults that Raft's guarantees do not cover (`mistakes.rs`).
 
 mod clocks;
 mod disks;
+mod flushes;
 mod history;
 mod injector;
+mod mistakes;
 mod nonces;
 mod plan;
 mod proxies;
@@ -20,6 +23,7 @@ use anyhow::Context;
 use clap::Args;
 use clocks::Clocks;
 use disks::Disks;
+use flushes::Flushes;
 use history::Readers;
 use injector::Injector;
 use plan::Plan;
@@ -54,6 +58,10 @@ pub(crate) struct ChaosArgs {
     /// An older `blockraft` program. The cluster starts with it and is upgraded member by member, among the first faults.
     #[arg(long, value_name = "BIN")]
     upgrade_from: Option<PathBuf>,
+    /// Rounds after the load, each with a data directory that comes back older, a flipped bit and, with `--upgrade-from`, a
+    /// member that goes back to that program.
+    #[arg(long, default_value_t = 1)]
+    mistakes: u64,
     /// Additional line for every member's `node.toml`; may be repeated.
     #[arg(long)]
     setting: Vec<String>,
@@ -82,7 +90,14 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
             injector.clocks.is_none(),
             "clock jumps: they need libfaketime and a dynamically linked program",
         ),
-        (args.upgrade_from.is_none(), "the rolling upgrade: it needs --upgrade-from"),
+        (
+            injector.flushes.is_none(),
+            "slow and hanging disks: they need `cc` and a dynamically linked program",
+        ),
+        (
+            args.upgrade_from.is_none(),
+            "the rolling upgrade and the earlier release: they need --upgrade-from",
+        ),
     ];
     let left_out: Vec<_> = omissions.iter().filter_map(|(is, text)| is.then_some(*text)).collect();
     left_out.iter().for_each(|text| scenario.format.note(format_args!("LEFT OUT: {text}")));
@@ -104,10 +119,11 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let endpoints = cluster.endpoints();
     let reads = history.finish(&endpoints[0]).await?;
     let nonces = nonces::check(&endpoints, load.height).await?;
-    for id in cluster.running() {
-        cluster.stop_member(id).await?;
+    let mistakes = mistakes::run(&mut injector, seed, args.mistakes, scenario.format).await?;
+    for id in injector.cluster.running() {
+        injector.cluster.stop_member(id).await?;
     }
-    Ok(Chaos { seed, left_out, faults, load, reads, nonces })
+    Ok(Chaos { seed, left_out, faults, load, reads, nonces, mistakes })
 }
 
 /// Starts the cluster behind its proxies, with disks and clocks of its own where this machine allows.
@@ -119,6 +135,12 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
     let datadirs: Vec<_> = ids().map(|id| scenario.dir.join(format!("node{id}"))).collect();
     let disks = Disks::mount(&datadirs)?;
     let clocks = Clocks::new(&scenario.dir, ids(), &binary)?;
+    let flushes = Flushes::new(&scenario.dir, &binary)?;
+    let env = |id| {
+        let mut env = clocks.as_ref().map(|clocks| clocks.env(id)).unwrap_or_default();
+        flushes.iter().for_each(|flushes| flushes.add_to(&mut env, id));
+        env
+    };
     let genesis = scenario.dir.join("genesis.json");
     std::fs::write(&genesis, include_str!("../../../genesis/devnet-3.json"))?;
     let raft = args.port + RAFT_PORT_OFFSET;
@@ -130,13 +152,14 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
         count: args.nodes,
         port: args.port,
         raft_proxy: Some(raft + PROXY_PORT_OFFSET),
-        env: clocks.iter().flat_map(|clocks| ids().map(|id| clocks.env(id))).collect(),
+        env: ids().map(env).collect(),
         settings: &format!("block-time = 0.1\n{}\n", args.setting.join("\n")),
         join: Vec::new(),
     })
     .await?;
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
-    Ok(Injector { cluster, proxies, disks, clocks, binary })
+    let (earlier_binary, dir) = (args.upgrade_from.clone(), scenario.dir.clone());
+    Ok(Injector { cluster, proxies, disks, clocks, flushes, binary, earlier_binary, dir })
 }
 
 /// Runs the steps of a plan for `length`, and at least one after the upgrade. A new block has to follow every step:

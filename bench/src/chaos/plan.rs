@@ -6,6 +6,11 @@ use std::{fmt, time::Duration};
 /// Sizes of clock jumps, seconds: one that members tolerate, an hour, a month.
 const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 
+/// The longest round trip, and the longest flush of a slow disk, milliseconds.
+const DELAY_MS_MAX: u64 = 200;
+/// Added to a step with a fault that members take seconds to notice.
+const NOTICED_AFTER: Duration = Duration::from_secs(4);
+
 /// A fault. Members are named by their numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -21,6 +26,14 @@ pub(crate) enum Fault {
     Partition(Vec<u64>),
     /// The first member does not reach the second; the other direction is open.
     OneWay(u64, u64),
+    /// The member dials out, and nothing passes on connections that others open to it.
+    Undialable(u64),
+    /// Every round trip between members takes this many milliseconds more.
+    Delay(u64),
+    /// Each flush of the member takes `ms` milliseconds.
+    SlowDisk { id: u64, ms: u64 },
+    /// No flush of the member returns.
+    HangingDisk(u64),
     /// The member's disk has no space left.
     FullDisk(u64),
     /// The member's wall clock jumps, and jumps back at the end of the step.
@@ -80,15 +93,23 @@ impl Plan {
             }
         }
         faults.shuffle(&mut self.rng);
+        let is_subtle =
+            |fault: &Fault| matches!(fault, Fault::HangingDisk(_) | Fault::Undialable(_));
+        let longer = if faults.iter().any(is_subtle) { NOTICED_AFTER } else { Duration::ZERO };
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
-        Step { faults, gap: millis(0..600), length: millis(300..2500), rest: millis(200..1500) }
+        Step {
+            faults,
+            gap: millis(0..600),
+            length: millis(300..2500) + longer,
+            rest: millis(200..1500),
+        }
     }
 
     fn draw(&mut self) -> Fault {
         let rng = &mut self.rng;
         let mut ids: Vec<u64> = (1..=self.members).collect();
         ids.shuffle(rng);
-        match rng.random_range(0..14) {
+        match rng.random_range(0..19) {
             0..3 => Fault::Crash(vec![ids[0]]),
             3..5 => Fault::Restart(ids[0]),
             5..7 => Fault::Pause(ids[0]),
@@ -96,6 +117,10 @@ impl Plan {
             9 => Fault::OneWay(ids[0], ids[1]),
             10 => Fault::Crash(ids),
             11 => Fault::FullDisk(ids[0]),
+            12 => Fault::Undialable(ids[0]),
+            13..15 => Fault::Delay(rng.random_range(0..=DELAY_MS_MAX)),
+            15 => Fault::SlowDisk { id: ids[0], ms: rng.random_range(1..=DELAY_MS_MAX) },
+            16 => Fault::HangingDisk(ids[0]),
             _ => {
                 let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
                 Fault::ClockJump {
@@ -118,6 +143,10 @@ impl Fault {
             Self::Pause(_) => "pause",
             Self::Partition(_) => "partition",
             Self::OneWay(..) => "one-way partition",
+            Self::Undialable(_) => "one-way reachability",
+            Self::Delay(_) => "delay",
+            Self::SlowDisk { .. } => "slow disk",
+            Self::HangingDisk(_) => "hanging disk",
             Self::FullDisk(_) => "full disk",
             Self::ClockJump { .. } => "clock jump",
         }
@@ -139,6 +168,7 @@ impl Fault {
     fn excludes(&self, other: &Self) -> bool {
         self == other
             || matches!((self, other), (Self::ClockJump { .. }, Self::ClockJump { .. }))
+            || matches!((self, other), (Self::Delay(_), Self::Delay(_)))
             || self.processes().iter().any(|id| other.processes().contains(id))
     }
 
@@ -146,10 +176,17 @@ impl Fault {
     fn processes(&self) -> &[u64] {
         match self {
             Self::Crash(ids) => ids,
-            Self::Restart(id) | Self::Upgrade(id) | Self::Pause(id) | Self::FullDisk(id) => {
-                std::slice::from_ref(id)
-            }
-            Self::Partition(_) | Self::OneWay(..) | Self::ClockJump { .. } => &[],
+            Self::Restart(id)
+            | Self::Upgrade(id)
+            | Self::Pause(id)
+            | Self::FullDisk(id)
+            | Self::SlowDisk { id, .. }
+            | Self::HangingDisk(id) => std::slice::from_ref(id),
+            Self::Partition(_)
+            | Self::OneWay(..)
+            | Self::Undialable(_)
+            | Self::Delay(_)
+            | Self::ClockJump { .. } => &[],
         }
     }
 }
@@ -163,7 +200,14 @@ impl fmt::Display for Fault {
             Self::Partition(ids) => write!(f, "{kind} of nodes {ids:?}"),
             Self::OneWay(from, to) => write!(f, "{kind} from node {from} to node {to}"),
             Self::ClockJump { id, ahead_s } => write!(f, "{kind} of node {id} by {ahead_s:+} s"),
-            Self::Restart(id) | Self::Upgrade(id) | Self::Pause(id) | Self::FullDisk(id) => {
+            Self::Delay(ms) => write!(f, "{kind} of {ms} ms"),
+            Self::SlowDisk { id, ms } => write!(f, "{kind} of node {id}, {ms} ms a flush"),
+            Self::Restart(id)
+            | Self::Upgrade(id)
+            | Self::Pause(id)
+            | Self::FullDisk(id)
+            | Self::Undialable(id)
+            | Self::HangingDisk(id) => {
                 write!(f, "{kind} of node {id}")
             }
         }
@@ -195,7 +239,7 @@ mod tests {
     fn a_seed_repeats_its_faults_and_a_long_plan_has_every_kind() {
         assert_eq!(steps(7, true), steps(7, true));
         assert_ne!(steps(7, true), steps(8, true));
-        assert_eq!(kinds(&steps(7, true)).len(), 9);
+        assert_eq!(kinds(&steps(7, true)).len(), 13);
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());

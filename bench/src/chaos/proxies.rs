@@ -1,37 +1,58 @@
-//! The network between members: each is reached through a TCP proxy, which can cut its links to the others.
+//! The network between members: each is reached through a TCP proxy, which can cut or delay its links to the others.
 //! Bytes on a cut link wait, as packets that are lost and sent again do.
 
 use anyhow::Context;
 use blockraft_primitives::node_number;
-use std::{collections::BTreeSet, io, net::Ipv4Addr};
+use std::{collections::BTreeSet, io, net::Ipv4Addr, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::watch,
+    sync::{mpsc, watch},
     task::JoinSet,
+    time::{Instant, sleep_until},
 };
 
 /// Bytes of the greeting that opens a connection between members, and where it holds the dialling one's id.
 const HELLO_BYTES: usize = 52;
 const HELLO_ID: std::ops::Range<usize> = 42..50;
 
-/// Pairs of members, from and to, between which nothing passes.
-type CutLinks = BTreeSet<(u64, u64)>;
+/// Reads of up to 64 KiB that may be on their way in one direction of a connection.
+const IN_FLIGHT_COUNT_MAX: usize = 256;
+
+/// The faults of the network.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Conditions {
+    /// Pairs of members, from and to, between which nothing passes.
+    pub(crate) cut: BTreeSet<(u64, u64)>,
+    /// Members on whose incoming connections nothing passes.
+    pub(crate) undialable: BTreeSet<u64>,
+    /// Added to every round trip, half in each direction.
+    pub(crate) round_trip: Duration,
+}
+
+/// One direction of a connection.
+#[derive(Clone, Copy, Debug)]
+struct Link {
+    /// Sender and receiver.
+    pair: (u64, u64),
+    /// The member that was dialled.
+    dialled: u64,
+}
 
 /// The proxies of all members. They end when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Proxies {
-    cut: watch::Sender<CutLinks>,
+    conditions: watch::Sender<Conditions>,
     _listeners: JoinSet<()>,
 }
 
 impl Proxies {
     /// Opens a proxy for each member: number `id` listens at `raft + id - 1` and is reached at `proxy + id - 1`.
     pub(crate) async fn open(count: u16, proxy: u16, raft: u16) -> anyhow::Result<Self> {
-        let (cut, watched) = watch::channel(CutLinks::new());
+        let (conditions, watched) = watch::channel(Conditions::default());
         let mut listeners = JoinSet::new();
         for index in 0..count {
             let port = proxy + index;
@@ -39,19 +60,24 @@ impl Proxies {
             let listener = listener.with_context(|| format!("port {port}"))?;
             listeners.spawn(listen(listener, u64::from(index) + 1, raft + index, watched.clone()));
         }
-        Ok(Self { cut, _listeners: listeners })
+        Ok(Self { conditions, _listeners: listeners })
     }
 
-    /// Replaces the pairs between which nothing passes.
-    pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
-        self.cut.send_replace(pairs.into_iter().collect());
+    /// Replaces the faults of the network.
+    pub(crate) fn set(&self, conditions: Conditions) {
+        self.conditions.send_replace(conditions);
     }
 }
 
-async fn listen(listener: TcpListener, to: u64, port: u16, cut: watch::Receiver<CutLinks>) {
+async fn listen(
+    listener: TcpListener,
+    to: u64,
+    port: u16,
+    conditions: watch::Receiver<Conditions>,
+) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        connections.spawn(connect(stream, to, port, cut.clone()));
+        connections.spawn(connect(stream, to, port, conditions.clone()));
         while connections.try_join_next().is_some() {}
     }
 }
@@ -60,45 +86,62 @@ async fn connect(
     mut caller: TcpStream,
     to: u64,
     port: u16,
-    mut cut: watch::Receiver<CutLinks>,
+    mut conditions: watch::Receiver<Conditions>,
 ) -> io::Result<()> {
     let mut hello = [0; HELLO_BYTES];
     caller.read_exact(&mut hello).await?;
     let id = u64::from_be_bytes(hello[HELLO_ID].try_into().expect("eight bytes"));
-    let pair = (node_number(id), to);
-    wait_for_link(&mut cut, pair).await?;
+    let forth = Link { pair: (node_number(id), to), dialled: to };
+    wait_for_link(&mut conditions, forth).await?;
     let mut member = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     caller.set_nodelay(true)?;
     member.set_nodelay(true)?;
     member.write_all(&hello).await?;
     let ((from_caller, to_caller), (from_member, to_member)) =
         (caller.into_split(), member.into_split());
-    let back = (pair.1, pair.0);
+    let back = Link { pair: (to, node_number(id)), ..forth };
     // Either side's end is the end of the connection.
     tokio::select! {
-        ended = forward(from_caller, to_member, cut.clone(), pair) => ended,
-        ended = forward(from_member, to_caller, cut, back) => ended,
+        ended = forward(from_caller, to_member, conditions.clone(), forth) => ended,
+        ended = forward(from_member, to_caller, conditions, back) => ended,
     }
 }
 
-/// Waits until something may pass from the first to the second.
-async fn wait_for_link(cut: &mut watch::Receiver<CutLinks>, pair: (u64, u64)) -> io::Result<()> {
-    cut.wait_for(|cut| !cut.contains(&pair)).await.map(drop).map_err(io::Error::other)
+/// Waits until bytes may pass.
+async fn wait_for_link(conditions: &mut watch::Receiver<Conditions>, link: Link) -> io::Result<()> {
+    let is_open =
+        |now: &Conditions| !now.cut.contains(&link.pair) && !now.undialable.contains(&link.dialled);
+    conditions.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
+/// Passes bytes on after their delay. Reading goes on meanwhile, so a delay costs no bandwidth.
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut cut: watch::Receiver<CutLinks>,
-    pair: (u64, u64),
+    mut conditions: watch::Receiver<Conditions>,
+    link: Link,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; 64 * 1024];
-    loop {
-        let len = from.read(&mut buffer).await?;
-        if len == 0 {
-            return Ok(());
+    let (sent, mut in_flight) = mpsc::channel(IN_FLIGHT_COUNT_MAX);
+    let delays = conditions.clone();
+    let read = async move {
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let len = from.read(&mut buffer).await?;
+            let due = Instant::now() + delays.borrow().round_trip / 2;
+            if len == 0 || sent.send((due, buffer[..len].to_vec())).await.is_err() {
+                return io::Result::Ok(());
+            }
         }
-        wait_for_link(&mut cut, pair).await?;
-        to.write_all(&buffer[..len]).await?;
-    }
+    };
+    let write = async {
+        while let Some((due, bytes)) = in_flight.recv().await {
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            wait_for_link(&mut conditions, link).await?;
+            to.write_all(&bytes).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(read, write).map(drop)
 }

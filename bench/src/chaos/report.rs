@@ -1,6 +1,6 @@
 //! The result of a run of faults.
 
-use super::{history::ReadReport, nonces::NonceReport, plan::Step};
+use super::{history::ReadReport, mistakes::MistakeReport, nonces::NonceReport, plan::Step};
 use crate::scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
@@ -22,6 +22,8 @@ pub(crate) struct Chaos {
     pub(crate) reads: ReadReport,
     #[serde(flatten)]
     pub(crate) nonces: NonceReport,
+    #[serde(flatten)]
+    pub(crate) mistakes: MistakeReport,
 }
 
 /// The faults of a run, and how fast the cluster recovered.
@@ -49,12 +51,13 @@ impl FaultReport {
 
 impl Chaos {
     /// Returns each promise, what was found, and whether it holds.
-    fn rows(&self) -> [(&'static str, String, bool); 8] {
+    fn rows(&self) -> [(&'static str, String, bool); 9] {
         let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
             self.load;
         let ReadReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
             self.reads;
         let NonceReport { nonces, nonce_gaps } = self.nonces;
+        let MistakeReport { ready_comparisons, ready_with_two_hashes, .. } = self.mistakes;
         let (taken, errors, recovered_ms) =
             (acked + known, rejected + failed, self.faults.recovered_ms);
         [
@@ -70,6 +73,13 @@ impl Chaos {
                 "one hash a height, on all members and at all times",
                 format!("{heights_with_two_hashes} of {height} heights with two"),
                 heights_with_two_hashes == 0,
+            ),
+            (
+                "ready members agree, also after a directory came back older",
+                format!(
+                    "{ready_with_two_hashes} of {ready_comparisons} comparisons with two hashes"
+                ),
+                ready_with_two_hashes == 0,
             ),
             (
                 "linearizable reads never go back",
@@ -107,6 +117,18 @@ impl fmt::Display for Chaos {
         let kinds: Vec<String> = faults.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
         write!(f, "\n{total} faults, {concurrent_faults} of them together with others: ")?;
         write!(f, "{}; --seed {} repeats them", kinds.join(", "), self.seed)?;
+        let mistakes = &self.mistakes;
+        write!(
+            f,
+            "\nafter the load: {} older directories, which lost {} of {} acknowledged transactions; {} earlier releases; \
+             {} flipped bits, {} of which ended the member",
+            mistakes.older_directories,
+            mistakes.lost_to_older,
+            mistakes.acked_before_older,
+            mistakes.earlier_releases,
+            mistakes.flipped_bits,
+            mistakes.ended_by_flip,
+        )?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))
     }

@@ -1,0 +1,55 @@
+//! Disks that are slow or hang. A small library, compiled at the start and preloaded into each member, delays its flushes.
+
+use super::clocks::loads;
+use crate::cluster::Environment;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// The flushes of all members.
+#[derive(Debug)]
+pub(crate) struct Flushes {
+    library: PathBuf,
+    dir: PathBuf,
+}
+
+impl Flushes {
+    /// Compiles the library; `None` without a C compiler, or if `binary` does not load it.
+    pub(crate) fn new(dir: &Path, binary: &Path) -> anyhow::Result<Option<Self>> {
+        let (source, library) = (dir.join("slow-disk.c"), dir.join("slow-disk.so"));
+        fs::write(&source, include_str!("../../assets/slow-disk.c"))?;
+        let compiled =
+            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).output();
+        let is_usable =
+            compiled.is_ok_and(|output| output.status.success()) && loads(binary, &library);
+        Ok(is_usable.then(|| Self { library, dir: dir.to_owned() }))
+    }
+
+    /// Adds the library to a member's environment.
+    pub(crate) fn add_to(&self, env: &mut Environment, id: u64) {
+        match env.iter_mut().find(|(name, _)| *name == "LD_PRELOAD") {
+            Some((_, libraries)) => {
+                libraries.push(":");
+                libraries.push(&self.library);
+            }
+            None => env.push(("LD_PRELOAD", self.library.clone().into())),
+        }
+        env.push(("BLOCKRAFT_CHAOS_DISK", self.file(id).into()));
+    }
+
+    /// Makes each flush of a member take `ms` milliseconds; with 0, none returns until [`Self::release`].
+    pub(crate) fn delay(&self, id: u64, ms: u64) -> anyhow::Result<()> {
+        Ok(fs::write(self.file(id), ms.to_string())?)
+    }
+
+    /// Lets a member's flushes return at once again.
+    pub(crate) fn release(&self, id: u64) -> anyhow::Result<()> {
+        Ok(fs::remove_file(self.file(id))?)
+    }
+
+    fn file(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("node{id}.disk"))
+    }
+}

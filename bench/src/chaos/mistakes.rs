@@ -1,0 +1,313 @@
+//! Faults that Raft's guarantees do not cover: a data directory that comes back older, with or without an earlier program, and a
+//! flipped bit. They follow the load, one at a time, because a lost transaction would block all later ones of its sender.
+//!
+//! Acknowledged transactions may be lost here, and are counted. Two ready members never have two hashes at one height.
+
+use super::injector::Injector;
+use crate::{
+    accounts::dev_accounts,
+    cluster,
+    generate::{GenArgs, Kind, generate},
+    output::Format,
+    rpc::Client,
+    scenario::SETTLED_WITHIN,
+};
+use alloy_primitives::{B256, U64};
+use anyhow::{Context, ensure};
+use rand::{
+    Rng, SeedableRng,
+    rngs::SmallRng,
+    seq::{IndexedRandom, SliceRandom},
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::Read,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// Transactions that only a bare majority gets before some of it is set back.
+const TX_COUNT: u64 = 5;
+/// How long the cluster is watched beside a member that is not to be trusted.
+const WATCHED_FOR: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(50);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Bytes at the beginning of a file in which a bit may be flipped.
+const FLIPPED_BYTES_MAX: u64 = 4 << 20;
+
+/// The figures of these faults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct MistakeReport {
+    pub(crate) older_directories: u64,
+    pub(crate) earlier_releases: u64,
+    pub(crate) flipped_bits: u64,
+    /// Members that ended after a flipped bit.
+    pub(crate) ended_by_flip: u64,
+    /// Transactions that were acknowledged before a directory came back older.
+    pub(crate) acked_before_older: u64,
+    /// Those that the cluster no longer has.
+    pub(crate) lost_to_older: u64,
+    /// Comparisons of two or more ready members.
+    pub(crate) ready_comparisons: u64,
+    /// Those that found two hashes.
+    pub(crate) ready_with_two_hashes: u64,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Status {
+    leader: Option<u64>,
+    fault: Option<Value>,
+    syncing: Option<Value>,
+    block_number: u64,
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Member {
+    voter: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct Block {
+    hash: B256,
+}
+
+/// A cluster at rest, and the faults that are done to it.
+struct Mistakes<'a> {
+    injector: &'a mut Injector,
+    ids: Vec<u64>,
+    rng: SmallRng,
+    report: MistakeReport,
+}
+
+/// Runs `rounds` rounds of each fault. An earlier release is started only where the cluster was upgraded from one.
+pub(crate) async fn run(
+    injector: &mut Injector,
+    seed: u64,
+    rounds: u64,
+    format: Format,
+) -> anyhow::Result<MistakeReport> {
+    let (ids, rng) = (injector.cluster.running(), SmallRng::seed_from_u64(seed));
+    let mut mistakes = Mistakes { injector, ids, rng, report: MistakeReport::default() };
+    for round in 1..=rounds {
+        if let Some(earlier) = mistakes.injector.earlier_binary.clone() {
+            format.note(format_args!("round {round}: a member goes back to the earlier release"));
+            mistakes.earlier_release(&earlier).await.context("after an earlier release")?;
+        }
+        format.note(format_args!("round {round}: a data directory comes back older"));
+        mistakes.older_directory().await.context("after an older directory")?;
+        format.note(format_args!("round {round}: a bit flips"));
+        mistakes.flipped_bit().await.context("after a flipped bit")?;
+    }
+    Ok(mistakes.report)
+}
+
+impl Mistakes<'_> {
+    /// A bare majority acknowledges transactions. Enough of it is then set back to form a majority with those that missed them.
+    async fn older_directory(&mut self) -> anyhow::Result<()> {
+        let mut ids = self.ids.clone();
+        ids.shuffle(&mut self.rng);
+        let (holders, absent) = ids.split_at(ids.len() / 2 + 1);
+        let (set_back, ahead) = holders.split_at(holders.len() - absent.len());
+        for id in set_back {
+            self.injector.cluster.stop_member(*id).await?;
+            copy(&self.injector.datadir(*id), &self.image(*id))?;
+            self.injector.cluster.start_member(*id)?;
+            self.settle().await?;
+        }
+        absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
+        let acked = self.send(ahead[0]).await?;
+        // A stop writes all that was applied, so that these members come back with the blocks.
+        for id in holders {
+            self.injector.cluster.stop_member(*id).await?;
+        }
+        for id in set_back {
+            copy(&self.image(*id), &self.injector.datadir(*id))?;
+        }
+        set_back.iter().chain(absent).try_for_each(|id| self.injector.cluster.start_member(*id))?;
+        self.watch().await?;
+        ahead.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
+        self.settle().await?;
+        for hash in &acked {
+            let found: Value =
+                self.call(ahead[0], "eth_getTransactionByHash", json!([hash])).await?;
+            self.report.lost_to_older += u64::from(found.is_null());
+        }
+        self.report.acked_before_older += acked.len() as u64;
+        self.report.older_directories += 1;
+        Ok(())
+    }
+
+    /// A member runs the earlier program again, on its directory from before the upgrade.
+    async fn earlier_release(&mut self, earlier: &Path) -> anyhow::Result<()> {
+        let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
+        self.injector.cluster.stop_member(id).await?;
+        copy(&self.injector.image_before_upgrade(id), &self.injector.datadir(id))?;
+        self.injector.cluster.set_binary(id, earlier);
+        let process = self.injector.cluster.start_unsupervised(id)?;
+        self.watch().await?;
+        drop(process);
+        let Injector { cluster, binary, .. } = &mut *self.injector;
+        cluster.set_binary(id, binary);
+        cluster.start_member(id)?;
+        self.report.earlier_releases += 1;
+        self.settle().await
+    }
+
+    /// A member starts with one wrong bit on its disk. Its directory is emptied afterwards, as after any damage.
+    async fn flipped_bit(&mut self) -> anyhow::Result<()> {
+        let id = *self.ids.choose(&mut self.rng).expect("a cluster has members");
+        let datadir = self.injector.datadir(id);
+        self.injector.cluster.stop_member(id).await?;
+        flip_bit(&datadir, &mut self.rng)?;
+        let mut process = self.injector.cluster.start_unsupervised(id)?;
+        self.watch().await?;
+        self.report.ended_by_flip += u64::from(process.ensure_running().is_err());
+        drop(process);
+        empty(&datadir)?;
+        let genesis = self.injector.dir.join("genesis.json");
+        cluster::init(&self.injector.binary, &genesis, &datadir, id as u16)?;
+        self.injector.cluster.start_member(id)?;
+        self.report.flipped_bits += 1;
+        self.settle().await
+    }
+
+    /// Compares the ready members for a while, and requires a new block.
+    async fn watch(&mut self) -> anyhow::Result<()> {
+        self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let (height, until) =
+            (self.injector.cluster.highest_head().await, Instant::now() + WATCHED_FOR);
+        while Instant::now() < until {
+            self.compare_ready().await?;
+        }
+        self.injector.cluster.wait_for_block_above(height, SETTLED_WITHIN).await
+    }
+
+    /// Compares the ready members until all are ready and vote.
+    async fn settle(&mut self) -> anyhow::Result<()> {
+        let until = Instant::now() + SETTLED_WITHIN;
+        loop {
+            let (ready, count) = (self.compare_ready().await?, self.ids.len());
+            let is_whole = |status: &Status| {
+                status.members.len() == count && status.members.iter().all(|m| m.voter)
+            };
+            if ready.len() == count && ready.iter().all(is_whole) {
+                return Ok(());
+            }
+            ensure!(Instant::now() < until, "not all members are ready and vote: {ready:?}");
+        }
+    }
+
+    /// Compares the members that are ready at the lowest of their heads. Returns their statuses.
+    async fn compare_ready(&mut self) -> anyhow::Result<Vec<Status>> {
+        tokio::time::sleep(POLL).await;
+        self.injector.cluster.ensure_running()?;
+        let mut ready = Vec::new();
+        for id in &self.ids {
+            ready.extend(self.ready_status(*id).await.map(|status| (*id, status)));
+        }
+        let height = ready.iter().map(|(_, status)| status.block_number).min().unwrap_or(0);
+        let mut hashes = Vec::new();
+        for (id, _) in &ready {
+            let params = json!([U64::from(height), false]);
+            if let Ok(Block { hash }) = self.call(*id, "eth_getBlockByNumber", params).await {
+                hashes.push(hash);
+            }
+        }
+        self.report.ready_comparisons += u64::from(hashes.len() > 1);
+        self.report.ready_with_two_hashes += u64::from(BTreeSet::from_iter(hashes).len() > 1);
+        Ok(ready.into_iter().map(|(_, status)| status).collect())
+    }
+
+    async fn ready_status(&self, id: u64) -> Option<Status> {
+        let status: Status = self.call(id, "blockraft_status", json!([])).await.ok()?;
+        (status.leader.is_some() && status.fault.is_none() && status.syncing.is_none())
+            .then_some(status)
+    }
+
+    /// Sends transfers to a member and waits until it has them in blocks. Returns their hashes.
+    async fn send(&mut self, id: u64) -> anyhow::Result<Vec<B256>> {
+        self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let sender = json!([dev_accounts(1)[0].address(), "latest"]);
+        let nonce = self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?.to();
+        let args = GenArgs { count: TX_COUNT, accounts: 1, nonce, ..GenArgs::of(Kind::Transfer) };
+        let mut acked = Vec::new();
+        for tx in generate(&args)?.measured {
+            acked.push(self.call(id, "eth_sendRawTransaction", json!([tx.raw])).await?);
+        }
+        let until = Instant::now() + SETTLED_WITHIN;
+        while self.call::<U64>(id, "eth_getTransactionCount", sender.clone()).await?
+            < U64::from(nonce + TX_COUNT)
+        {
+            ensure!(Instant::now() < until, "transfers are in no block");
+            tokio::time::sleep(POLL).await;
+        }
+        Ok(acked)
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        id: u64,
+        method: &str,
+        params: Value,
+    ) -> anyhow::Result<T> {
+        let mut client =
+            Client::new(self.injector.cluster.endpoints().swap_remove(id as usize - 1));
+        tokio::time::timeout(CALL_TIMEOUT, client.call(method, params)).await?
+    }
+
+    fn image(&self, id: u64) -> PathBuf {
+        self.injector.dir.join(format!("node{id}.image"))
+    }
+}
+
+/// Replaces the content of `to`, which may be a mount point, by that of `from`.
+pub(crate) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+    empty(to)?;
+    let copied = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status()?;
+    ensure!(copied.success(), "cannot copy {} to {}", from.display(), to.display());
+    Ok(())
+}
+
+fn empty(dir: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(dir)?;
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }?;
+    }
+    Ok(())
+}
+
+/// Flips a bit of a byte that is not zero, in one of the files of log, chain and state.
+fn flip_bit(datadir: &Path, rng: &mut SmallRng) -> anyhow::Result<()> {
+    let (mut folders, mut files) = (vec![datadir.to_owned()], Vec::new());
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder)? {
+            let path = entry?.path();
+            if path.is_dir() && !path.ends_with("evidence") {
+                folders.push(path);
+            } else if folder != datadir && path.extension().is_none_or(|end| end != "lck") {
+                files.push(path);
+            }
+        }
+    }
+    files.sort();
+    files.shuffle(rng);
+    for path in files {
+        let file = File::options().read(true).write(true).open(&path)?;
+        let mut bytes = Vec::new();
+        (&file).take(FLIPPED_BYTES_MAX).read_to_end(&mut bytes)?;
+        let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        if let Some(at) = used.choose(rng).copied() {
+            return Ok(file.write_all_at(&[bytes[at] ^ (1 << rng.random_range(0..8))], at as u64)?);
+        }
+    }
+    anyhow::bail!("{} has no data", datadir.display())
+}
