@@ -5,6 +5,7 @@ pub(crate) mod db;
 pub(crate) mod engine_api;
 pub(crate) mod export;
 pub(crate) mod genesis;
+pub(crate) mod genesis_stamp;
 pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod manual;

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
-    commands::{engine_api, init, script_host},
+    commands::{engine_api, genesis_stamp, init, script_host},
     system::{
         datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals,
     },
@@ -164,7 +164,8 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
         let cluster_name =
             args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
-        init::prepare_from(&datadir, genesis, node_id, &cluster_name)?;
+        let prepare = || init::prepare_from(&datadir, genesis, node_id, &cluster_name).map(drop);
+        genesis_stamp::prepare_once(&datadir, genesis, (node_id, &cluster_name), prepare)?;
     }
     let alone = match args.raft_addr.is_none() && args.members.is_none() {
         true => sole_member(&datadir)?,

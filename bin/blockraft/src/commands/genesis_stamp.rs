@@ -1,0 +1,76 @@
+//! Remembers that a data directory was compared with a genesis file, so that the next start with the same file does not read it.
+
+use anyhow::Context;
+use blockraft_primitives::NodeId;
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
+
+/// The file in the data directory that holds the stamp.
+const STAMP: &str = "genesis.checked";
+/// A smaller genesis is read at every start: that is quick, and repeats its warnings.
+const STAMPED_BYTES_MIN: u64 = 1 << 20;
+
+/// Runs `prepare`, unless it has succeeded before with these arguments and no file that it compares has been written since.
+pub(crate) fn prepare_once(
+    datadir: &Path,
+    file: &Path,
+    (node_id, cluster_name): (NodeId, &str),
+    prepare: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let Some(given) = version(file).filter(|_| is_large(file)) else { return prepare() };
+    let stamp = || {
+        let (stored, identity) =
+            (version(&datadir.join("genesis.json"))?, version(&datadir.join("identity"))?);
+        Some(format!("{given}\n{stored}\n{identity}\n{node_id} {cluster_name:?}\n"))
+    };
+    let path = datadir.join(STAMP);
+    if stamp().is_some_and(|stamp| fs::read_to_string(&path).is_ok_and(|there| there == stamp)) {
+        return Ok(());
+    }
+    prepare()?;
+    if let Err(error) = stamp().context("no genesis").and_then(|stamp| Ok(fs::write(&path, stamp)?))
+    {
+        tracing::warn!(%error, "the next start reads the genesis file again");
+    }
+    Ok(())
+}
+
+fn is_large(file: &Path) -> bool {
+    fs::metadata(file).is_ok_and(|metadata| metadata.len() >= STAMPED_BYTES_MIN)
+}
+
+/// A text that changes whenever the file is written or replaced.
+fn version(file: &Path) -> Option<String> {
+    let file = fs::metadata(file).ok()?;
+    Some(format!("{} {} {}.{}", file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn a_large_genesis_is_read_again_only_after_a_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, count) = (dir.path().join("given.json"), Cell::new(0));
+        for name in ["genesis.json", "identity"] {
+            fs::write(dir.path().join(name), "{}").unwrap();
+        }
+        let start = |node_id, result: anyhow::Result<()>| {
+            let _ = prepare_once(dir.path(), &file, (node_id, "c"), || {
+                count.set(count.get() + 1);
+                result
+            });
+            count.take()
+        };
+        fs::write(&file, "{}").unwrap();
+        assert_eq!([start(1, Ok(())), start(1, Ok(()))], [1, 1], "a small one is always read");
+        fs::write(&file, vec![b' '; 1 << 20]).unwrap();
+        assert_eq!([start(1, Err(anyhow::anyhow!("another chain"))), start(1, Ok(()))], [1, 1]);
+        assert_eq!([start(1, Ok(())), start(2, Ok(())), start(2, Ok(()))], [0, 1, 0]);
+        fs::write(&file, vec![b' '; 2 << 20]).unwrap();
+        assert_eq!([start(2, Ok(())), start(2, Ok(()))], [1, 0]);
+        fs::write(dir.path().join("genesis.json"), "{ }").unwrap();
+        assert_eq!(start(2, Ok(())), 1);
+    }
+}
