@@ -4,7 +4,7 @@ use crate::{
     Sealing, StorageError, Store, StoreOptions,
     datadir::{self, disk},
     mdbx::env::Env,
-    tables::{CHAIN_TABLES, SHARD_TABLES, Table},
+    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, Table},
 };
 use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
 use serde::Serialize;
@@ -39,7 +39,7 @@ pub fn compact(datadir: &Path, progress: impl Fn(&str)) -> Result<Compaction, St
     let shards = (0..usize::from(store.genesis().options.shards)).map(|at| generation.shard(at));
     let environments: Vec<_> = [(generation.chain(), CHAIN_TABLES)]
         .into_iter()
-        .chain(shards.map(|p| (p, SHARD_TABLES)))
+        .chain(shards.map(|p| (p, ALL_SHARD_TABLES)))
         .collect();
     let size = || environments.iter().map(|(path, _)| disk_bytes(path)).sum::<Result<u64, _>>();
     let bytes_before = size()?;
