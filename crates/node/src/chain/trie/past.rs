@@ -19,6 +19,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
         mpsc,
     },
+    thread,
     time::Duration,
 };
 
@@ -107,32 +108,28 @@ impl HeadTrie {
         is_cancelled: IsCancelled<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
     ) -> Result<T, NodeError> {
-        let disk = self.store.trie();
-        let kept = |table: &TrieTableLock<'_>| {
-            let last = self.past.last.lock().clone();
-            last.filter(|last| (last.block, last.version) == (block.hash(), table.version()))
-        };
-        let mut table = lock_table(&disk, is_cancelled)?;
-        if kept(&table).is_none() {
-            // The trie's lock is taken before the table's.
-            drop(table);
+        let last = || self.past.last.lock().clone().filter(|last| last.block == block.hash());
+        if last().is_none() {
             self.flush_beyond(UNFLUSHED_KEY_COUNT_MAX)?;
-            table = lock_table(&disk, is_cancelled)?;
-            table.write_queued()?;
         }
-        let (kept, version) = (kept(&table), table.version());
         // Half of the cores are left for the head.
         let pool = self.past.pool.get("past-trie", rayon::current_num_threads().div_ceil(2))?;
-        run_cancellable(&pool, is_cancelled, |is_stopped| {
-            let past = match kept {
+        let disk = self.store.trie();
+        run_cancellable(is_cancelled, |is_stopped| {
+            let table = lock_table(&disk, is_stopped)?;
+            let past = match last().filter(|last| last.version == table.version()) {
                 Some(past) => past,
-                None => Arc::new(open_past(&disk, block, version, is_stopped)?),
+                None => {
+                    table.write_queued()?;
+                    let version = table.version();
+                    Arc::new(pool.install(|| open_past(&disk, block, version, is_stopped))?)
+                }
             };
             *self.past.last.lock() = Some(past.clone());
             let source = source_of(&disk, block, past.stale.clone(), is_stopped);
             let mut trie = past.trie.clone();
             trie.set_source(source.clone());
-            read(&mut trie).map_err(|error| source.explain(error))
+            pool.install(|| read(&mut trie)).map_err(|error| source.explain(error))
         })
     }
 
@@ -184,9 +181,9 @@ fn source_of(
 
 fn lock_table<'a>(
     disk: &'a TrieStore,
-    is_cancelled: IsCancelled<'_>,
+    is_stopped: &AtomicBool,
 ) -> Result<TrieTableLock<'a>, NodeError> {
-    while !is_cancelled() {
+    while !is_stopped.load(Ordering::Relaxed) {
         if let Some(table) = disk.try_lock_for(CANCEL_CHECK_INTERVAL) {
             return Ok(table);
         }
@@ -194,24 +191,24 @@ fn lock_table<'a>(
     Err(cancelled().into())
 }
 
-/// Runs `work` on a pool. Its flag is set once the request is cancelled.
+/// Runs `work` on a thread of its own, and sets its flag once the request is cancelled. The request's thread holds no lock: its check
+/// may wait for other requests.
 fn run_cancellable<T: Send>(
-    pool: &ThreadPool,
     is_cancelled: IsCancelled<'_>,
     work: impl FnOnce(&Arc<AtomicBool>) -> Result<T, NodeError> + Send,
 ) -> Result<T, NodeError> {
-    let (is_stopped, (sender, receiver)) = (&Arc::new(AtomicBool::new(false)), mpsc::channel());
-    pool.in_place_scope(|scope| {
-        scope.spawn(move |_| drop(sender.send(work(is_stopped))));
-        loop {
-            match receiver.recv_timeout(CANCEL_CHECK_INTERVAL) {
-                Ok(result) => return result,
-                Err(mpsc::RecvTimeoutError::Timeout) => {
-                    is_stopped.fetch_or(is_cancelled(), Ordering::Relaxed);
-                }
-                // The scope passes the panic on.
-                Err(mpsc::RecvTimeoutError::Disconnected) => return Err(cancelled().into()),
-            }
+    let is_stopped = &Arc::new(AtomicBool::new(is_cancelled()));
+    let (running, ended) = mpsc::channel::<()>();
+    thread::scope(|scope| {
+        let run = move || {
+            let _running = running;
+            work(is_stopped)
+        };
+        let worker = thread::Builder::new().name("past-trie".to_owned()).spawn_scoped(scope, run);
+        let worker = worker.map_err(NodeError::Thread)?;
+        while ended.recv_timeout(CANCEL_CHECK_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+            is_stopped.fetch_or(is_cancelled(), Ordering::Relaxed);
         }
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
