@@ -70,6 +70,14 @@ methods:
       member encoded them.
     params: []
     result: {name: Evidence, schema: {$ref: '#/components/schemas/Disagreements'}}
+  - name: blockraft_txStatus
+    summary: Where a transaction is, or why it will get no receipt.
+    description: >-
+      `status` is `included` (with `blockNumber`), `pending`, `queued` or `dropped` (with `reason`), `replaced` (with `by`), or
+      `unknown`. A member remembers the last 65,536 transactions that it saw leave the pool.
+    params:
+      - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
+    result: {name: Status, schema: {type: object, required: [status]}}
   - name: blockraft_txTimeline
     summary: When a transaction passed the stages of its way, as this node saw it, or null.
     description: >-

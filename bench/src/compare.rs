@@ -19,6 +19,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     process::Command,
+    str::FromStr,
     time::{Duration, Instant},
 };
 
@@ -68,8 +69,12 @@ pub(crate) struct PeerArgs {
     #[arg(long, value_delimiter = ',', default_values_t = [1])]
     nodes: Vec<u16>,
     /// Seconds between blocks on both sides. anvil's other mode makes a block a transaction.
-    #[arg(long, default_value_t = 1)]
-    block_time: u64,
+    #[arg(long, default_value_t = 1.0)]
+    block_time: f64,
+    /// Ways of sending, each CONNECTIONSxBATCH and a row of its own: `1x1,20x1,8x100` is a wallet, many of them, and a load
+    /// generator. `--connections` and `--batch` when absent.
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["connections", "batch"])]
+    sending: Vec<Sending>,
     /// More arguments for `blockraft dev` and `devnet`.
     #[arg(long, allow_hyphen_values = true)]
     blockraft_arg: Vec<String>,
@@ -80,6 +85,31 @@ pub(crate) struct PeerArgs {
     options: SendOptions,
 }
 
+/// How a client sends: on how many connections, and how many transactions in a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Sending {
+    connections: usize,
+    batch: usize,
+}
+
+impl FromStr for Sending {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let count = |text: &str| text.trim().parse().ok().filter(|count| *count > 0);
+        let counts =
+            text.split_once(['x', 'X']).and_then(|(left, right)| count(left).zip(count(right)));
+        let (connections, batch) = counts.ok_or("expected CONNECTIONSxBATCH, as in 20x1")?;
+        Ok(Self { connections, batch })
+    }
+}
+
+impl fmt::Display for Sending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{}x{}", self.connections, self.batch))
+    }
+}
+
 /// All runs, file by file.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -87,11 +117,12 @@ pub(crate) struct Comparison {
     pub(crate) files: Vec<Workloads>,
 }
 
-/// One file's runs, in turns.
+/// The runs of one file in one way of sending, in turns.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Workloads {
     pub(crate) file: PathBuf,
+    pub(crate) sending: Sending,
     pub(crate) anvil: Vec<Report>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) hardhat: Vec<Report>,
@@ -133,9 +164,15 @@ pub(crate) async fn measure(
     ensure!(args.runs > 0 && !args.nodes.is_empty(), "--runs and --nodes start at 1");
     let dir = scratch_dir("compare")?;
     let mut comparison = Comparison { files: Vec::new() };
+    let usual = [Sending { connections: args.options.connections, batch: args.options.batch }];
+    let ways = if args.sending.is_empty() { &usual[..] } else { &args.sending };
     for file in files {
         let workload = Workload::read(file)?;
-        comparison.files.push(compare(args, &binary, file, &workload, &dir, format).await?);
+        for &Sending { connections, batch } in ways {
+            let options = SendOptions { connections, batch, ..args.options.clone() };
+            let args = PeerArgs { options, ..args.clone() };
+            comparison.files.push(compare(&args, &binary, file, &workload, &dir, format).await?);
+        }
     }
     if comparison.is_clean() {
         std::fs::remove_dir_all(&dir)?;
@@ -183,7 +220,15 @@ async fn compare(
         floors_ratio: median(&runs, cpu) * 1e3 / floors.sum(),
         runs,
     });
-    Ok(Workloads { file: file.to_owned(), blockraft: blockraft.collect(), anvil, hardhat, floors })
+    let sending = Sending { connections: args.options.connections, batch: args.options.batch };
+    Ok(Workloads {
+        file: file.to_owned(),
+        sending,
+        blockraft: blockraft.collect(),
+        anvil,
+        hardhat,
+        floors,
+    })
 }
 
 fn blockraft_command(binary: &Path, args: &PeerArgs, nodes: u16, datadir: &Path) -> Command {
@@ -228,7 +273,7 @@ fn hardhat_command(args: &PeerArgs, dir: &Path) -> anyhow::Result<Option<Command
     let settings = json!({ "networks": { "hardhat": {
         "chainId": CHAIN_ID,
         "blockGasLimit": GAS_LIMIT,
-        "mining": { "auto": false, "interval": args.block_time * 1000 },
+        "mining": { "auto": false, "interval": (args.block_time * 1000.0) as u64 },
         "accounts": { "mnemonic": DEV_MNEMONIC, "count": DEV_ACCOUNT_COUNT },
         "loggingEnabled": false,
     } } });
@@ -324,14 +369,18 @@ impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let columns = ("included/s (min-max)", "ratio", "CPU us/tx (min-max)", "ratio", "floors");
         let (a, b, c, d, e) = columns;
-        write!(f, "{:<20}{:<10}{a:>24}{b:>8}{c:>24}{d:>8}{e:>8}", "workload", "node")?;
-        for Workloads { file, anvil, hardhat, blockraft, floors } in &self.files {
+        write!(
+            f,
+            "{:<20}{:<9}{:<10}{a:>24}{b:>8}{c:>24}{d:>8}{e:>8}",
+            "workload", "sending", "node"
+        )?;
+        for Workloads { file, sending, anvil, hardhat, blockraft, floors } in &self.files {
             let file = file.file_stem().unwrap_or_default().to_string_lossy();
             for ClusterRuns { nodes, runs, included_ratio, cpu_ratio, floors_ratio } in blockraft {
                 let name = if *nodes == 1 { "dev".to_owned() } else { format!("{nodes} nodes") };
                 write!(
                     f,
-                    "\n{file:<20}{name:<10}{:>24}{included_ratio:>7.2}x{:>24}{cpu_ratio:>7.2}x{floors_ratio:>7.2}x",
+                    "\n{file:<20}{sending:<9}{name:<10}{:>24}{included_ratio:>7.2}x{:>24}{cpu_ratio:>7.2}x{floors_ratio:>7.2}x",
                     spread(runs, rate, 1.0),
                     spread(runs, cpu, 1e3),
                 )?;
@@ -339,7 +388,7 @@ impl fmt::Display for Comparison {
             for (name, runs) in [("anvil", anvil), ("hardhat", hardhat)] {
                 if !runs.is_empty() {
                     let (rates, cpus) = (spread(runs, rate, 1.0), spread(runs, cpu, 1e3));
-                    write!(f, "\n{file:<20}{name:<10}{rates:>24}{:>8}{cpus:>24}", "")?;
+                    write!(f, "\n{file:<20}{sending:<9}{name:<10}{rates:>24}{:>8}{cpus:>24}", "")?;
                 }
             }
             write!(f, "\n{floors}")?;
@@ -357,6 +406,14 @@ fn spread(reports: &[Report], of: fn(&Report) -> f64, scale: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_way_of_sending_is_two_counts() {
+        assert_eq!("20x1".parse(), Ok(Sending { connections: 20, batch: 1 }));
+        for wrong in ["20", "0x1", "1x", "1x2x3"] {
+            assert!(wrong.parse::<Sending>().is_err(), "{wrong}");
+        }
+    }
 
     #[test]
     fn medians_of_odd_and_even_counts() {

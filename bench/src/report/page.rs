@@ -33,7 +33,7 @@ fn write_page(page: &mut String, data: &Data) -> std::fmt::Result {
     for file in &data.nodes.files {
         let name = file.file.file_stem().unwrap_or_default().to_string_lossy();
         let count = file.anvil.first().map_or(0, |report| report.count);
-        writeln!(page, "<h2>{count} {}</h2>", escape(&name))?;
+        writeln!(page, "<h2>{count} {}, sent {}</h2>", escape(&name), file.sending)?;
         chart(page, "Included a second", &bars(file, rate, 1.0))?;
         chart(page, "CPU for each, µs, all nodes together", &bars(file, cpu, 1e3))?;
         chart(page, "Acknowledged after, ms, 99th percentile", &bars(file, |r| r.ack.p99_ms, 1.0))?;

@@ -48,6 +48,9 @@ pub trait Backend: Send + Sync {
     /// Returns the options of the next block, as this node would build it.
     fn next_block_options(&self) -> ClusterOptions;
 
+    /// Returns the wall clock, seconds since 1970.
+    fn unix_seconds(&self) -> u64;
+
     /// Returns the Merkle proof of an account and its slots at a block. Blocking.
     fn prove(
         &self,

@@ -1,6 +1,6 @@
 //! The `blockraft` namespace.
 
-use crate::{ClusterReport, Disagreement, NodeStatus, Quantity, TxTimeline};
+use crate::{ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
 use alloy_primitives::B256;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
 
@@ -14,6 +14,10 @@ pub trait BlockraftApi {
     /// Returns the reports of all members, with the recent blocks whose sequence number is above `after`.
     #[method(name = "clusterReport")]
     async fn cluster_report(&self, after: Option<Quantity>) -> RpcResult<ClusterReport>;
+
+    /// Returns where a transaction is, or why it will get no receipt.
+    #[method(name = "txStatus")]
+    async fn tx_status(&self, hash: B256) -> RpcResult<TxStatus>;
 
     /// Returns the stage times that this node recorded for a transaction.
     #[method(name = "txTimeline")]

@@ -17,6 +17,7 @@ mod report;
 mod status;
 mod submit;
 mod timeline;
+mod tx_status;
 
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
@@ -36,3 +37,4 @@ pub use report::{
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange};
 pub use submit::{Submission, SubmitError, Verdict};
 pub use timeline::{StageTimes, TxTimeline};
+pub use tx_status::{QueueReason, TxDropReason, TxStatus};

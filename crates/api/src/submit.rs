@@ -41,6 +41,14 @@ pub enum SubmitError {
         /// The transaction.
         hash: B256,
     },
+    /// The transaction is in a committed entry, which this member has not applied in time. Sending it again is safe.
+    #[error(
+        "the cluster has accepted the transaction, but this member is behind and does not have it yet"
+    )]
+    Behind {
+        /// The transaction.
+        hash: B256,
+    },
     /// The node serves a chain that no cluster made.
     #[error("this chain was imported and is served for reading alone: transactions are not taken")]
     ReadOnly,

@@ -231,6 +231,11 @@ impl LogEntry {
     }
 }
 
+/// Returns whether bytes of the log begin a [`LogEntry::Admit`].
+pub fn is_admit(bytes: &[u8]) -> bool {
+    bytes.starts_with(&[FIRST_VERSION, KIND_ADMIT])
+}
+
 /// Whether bytes of the log begin a [`LogEntry::NamedPayload`].
 pub fn is_named_payload(bytes: &[u8]) -> bool {
     bytes.starts_with(&[ENTRY_VERSION, KIND_NAMED_PAYLOAD])

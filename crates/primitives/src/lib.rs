@@ -44,7 +44,7 @@ pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
     AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError,
     FIRST_VERSION, LogEntry, decode_diff, decode_receipts, decode_transactions, encode_diff,
-    encode_receipts, encode_transactions, is_named_payload, is_new_head,
+    encode_receipts, encode_transactions, is_admit, is_named_payload, is_new_head,
 };
 pub use genesis::{
     Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError, KeyEffect, KeyFinding,

@@ -17,6 +17,12 @@ pub trait Application: Send + Sync + 'static {
     /// Applies committed entries: contiguous, in log order, one response for each.
     fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError>;
 
+    /// Returns whether applying these entries takes less time than the way to the worker thread and back. They are then
+    /// applied on Raft's own task. This method must not block.
+    fn is_quick(&self, _entries: &[AppliedEntry]) -> bool {
+        false
+    }
+
     /// Makes a snapshot of the applied state, or of an earlier consistent one, and keeps it as the current snapshot. Older snapshots
     /// may be deleted: one that is being sent stays readable through its open file. Returns `None` while the disk has no room
     /// for one; Raft calls again later.

@@ -178,8 +178,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if batch.is_empty() {
                 return Ok(());
             }
-            let (done, applied) = oneshot::channel();
-            let responses = self.perform(Work::Apply { entries: batch, done }, applied).await?;
+            let responses = if self.application.is_quick(&batch) {
+                // The worker is idle: all work that it was given has been awaited.
+                let application = Arc::clone(&self.application);
+                Worker { application, failure: self.failure.clone() }.apply(batch)?
+            } else {
+                let (done, applied) = oneshot::channel();
+                self.perform(Work::Apply { entries: batch, done }, applied).await?
+            };
             for (responder, response) in responders.into_iter().zip(responses) {
                 if let Some(responder) = responder {
                     responder.send(response);

@@ -194,7 +194,7 @@ impl From<SubmitError> for RpcError {
                     retry_after_ms,
                 })
             }
-            SubmitError::OutcomeUnknown { hash } => {
+            SubmitError::OutcomeUnknown { hash } | SubmitError::Behind { hash } => {
                 Self::new(UNAVAILABLE, message).with_data(&serde_json::json!({ "hash": hash }))
             }
             SubmitError::Busy | SubmitError::ShuttingDown => Self::new(UNAVAILABLE, message),

@@ -1,9 +1,11 @@
-//! The task that takes raw transactions from clients. It has them decoded and their senders recovered in batches
-//! (`recovery.rs`), submits them to the leader, and answers.
+//! The task that takes raw transactions from clients. It has them decoded and their senders recovered in batches, submits them
+//! to the leader, and responds once this member has applied them.
 //!
-//! Batches reach the leader in the order in which their transactions arrived, so that the nonces of
-//! one client stay in order; verdicts are awaited side by side. A batch whose leader was lost is sent
-//! again: admitting is idempotent, because the pool knows each transaction by its hash.
+//! Batches reach the leader in the order in which their transactions arrived; verdicts are awaited side by side. Only requests
+//! with blobs may be overtaken, because their proofs take up to seconds. A batch whose leader was lost is sent again: admitting is
+//! idempotent, because the pool knows each transaction by its hash.
+//!
+//! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
 //! What breaks the rules of this node's head is refused once the node has all that its leader has: a fork or a setting that it
 //! does not know yet may allow it.
@@ -12,42 +14,42 @@ use crate::{
     blocks::producer::ProducerHandle,
     chain::Chain,
     peers::{Peers, PendingVerdicts},
-    sharing::senders::{Recovery, Results},
+    sharing::senders::{CorePermit, Recovery, Results},
 };
+use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
     AdmitBatch, NodeId, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
 };
 use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
-use blockraft_raft::{RaftStatus, Spawner};
+use blockraft_raft::RaftStatus;
 use blockraft_rpc::{Submission, SubmitError, Verdict};
 use futures::{
-    future::FutureExt,
-    stream::{FuturesOrdered, StreamExt},
+    future::{BoxFuture, FutureExt, join_all},
+    stream::{FuturesOrdered, FuturesUnordered, StreamExt},
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
-    task::JoinHandle,
-    time::Instant,
+    sync::{Semaphore, mpsc, oneshot, watch},
+    time::{Instant, timeout_at},
 };
 
 /// Batches that are being decoded or wait for their turn to be sent.
 const DECODING_COUNT_MAX: usize = 8;
 /// Pause before a batch is offered again after a leader was lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
+/// How long a follower waits to see an accepted transaction before it asks the leader how far to apply.
+const APPLY_WAIT: Duration = Duration::from_millis(250);
 
 /// The gateway's state.
-#[derive(Clone)]
 pub(crate) struct Gateway {
     pub(crate) chain: Arc<Chain>,
     pub(crate) node_id: NodeId,
     pub(crate) raft: watch::Receiver<RaftStatus>,
     pub(crate) producer: ProducerHandle,
     pub(crate) peers: Peers,
-    pub(crate) spawner: Spawner,
     pub(crate) submission: SubmissionRules,
     pub(crate) recovery: Arc<Recovery>,
 }
@@ -106,42 +108,66 @@ struct DeferredBatch {
 impl Gateway {
     /// Runs until every sender of submissions is gone.
     pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
-        let mut decoding = FuturesOrdered::<JoinHandle<(DecodedBatch, DeferredBatch)>>::new();
+        let blob_turn = Semaphore::new(1);
+        let mut decoding = FuturesOrdered::new();
+        let mut under_way = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let mut waiting = None;
         loop {
             tokio::select! {
                 biased;
-                Some(decoded) = decoding.next() => {
-                    if let Ok((decoded, doubtful)) = decoded {
-                        self.offer(decoded).await;
-                        if !doubtful.transactions.is_empty() {
-                            self.spawn(self.clone().reconsider(doubtful));
-                        }
+                Some(()) = under_way.next() => {}
+                Some((decoded, deferred)) = decoding.next() => {
+                    for (part, first_try) in self.offer(decoded).await {
+                        under_way.push(self.finish(part, first_try).boxed());
+                    }
+                    if let Some(deferred) = deferred {
+                        under_way.push(self.reconsider(deferred).boxed());
                     }
                 }
                 first = submissions.recv(), if waiting.is_none() => {
                     let Some(first) = first else { return };
                     waiting = Some(first);
+                    // Requests that have arrived on other connections get their turn, and join the batch.
+                    tokio::task::yield_now().await;
                 }
                 // What comes in while all cores recover becomes one batch, which takes less time than many.
                 turn = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
-                    let batch = gather(first, &mut submissions);
+                    let mut batch = gather(first, &mut submissions);
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
                         .set(submissions.len() as f64);
-                    let chain = self.chain.clone();
-                    let rules = self.rules();
-                    let received = chain.timelines.now();
-                    let recovery = self.recovery.clone();
-                    decoding.push_back(self.spawner.tasks.spawn(async move {
-                        let raw = batch.iter().flat_map(|s| s.raw.iter().cloned()).collect();
-                        let results = recovery.decode(raw, rules, turn).await;
-                        let (decoded, doubtful) = answer_refusals(batch, results);
-                        chain.timelines.record_arrival(&decoded.transactions, received);
-                        (decoded, DeferredBatch { rules, transactions: doubtful })
-                    }));
+                    for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
+                        under_way.push(self.admit_blobs(with_blobs, &blob_turn).boxed());
+                    }
+                    decoding.push_back(self.decode(batch, turn));
                 }
             }
+        }
+    }
+
+    /// Decodes and checks a batch, and responds to what is refused for good.
+    async fn decode(
+        &self,
+        batch: Vec<Submission>,
+        turn: CorePermit,
+    ) -> (DecodedBatch, Option<DeferredBatch>) {
+        let (rules, received) = (self.rules(), self.chain.timelines.now());
+        let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
+        let results = self.recovery.decode(raw, rules, turn).await;
+        let (decoded, transactions) = answer_refusals(batch, results);
+        self.chain.timelines.record_arrival(&decoded.transactions, received);
+        (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))
+    }
+
+    /// Admits a request with blobs, in the order of such requests and apart from all others.
+    async fn admit_blobs(&self, submission: Submission, blob_turn: &Semaphore) {
+        let turn = blob_turn.acquire().await;
+        let (decoded, deferred) = self.decode(vec![submission], None).await;
+        let offered = self.offer(decoded).await;
+        drop(turn);
+        self.finish_all(offered).await;
+        if let Some(deferred) = deferred {
+            self.reconsider(deferred).await;
         }
     }
 
@@ -154,7 +180,7 @@ impl Gateway {
     }
 
     /// Judges transactions again by the rules that hold once this node has caught up.
-    async fn reconsider(self, doubtful: DeferredBatch) {
+    async fn reconsider(&self, doubtful: DeferredBatch) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
         let rules = self.rules();
@@ -180,7 +206,7 @@ impl Gateway {
                 Err(_) => reply.send(Err(self.no_leader())),
             }
         }
-        self.offer(decoded).await;
+        self.finish_all(self.offer(decoded).await).await;
     }
 
     fn no_leader(&self) -> SubmitError {
@@ -192,25 +218,29 @@ impl Gateway {
         }
     }
 
-    /// Sends a batch on its way in order, and lets its verdicts come when they come.
-    async fn offer(&self, mut decoded: DecodedBatch) {
+    /// Sends a batch on its way in order. Returns its parts, each with its verdicts to come.
+    async fn offer(&self, mut decoded: DecodedBatch) -> Vec<(DecodedBatch, PendingVerdicts)> {
         self.answer_known(&mut decoded);
+        let mut offered = Vec::new();
         for part in parts(decoded) {
             let first_try = self.start(&part.transactions).await;
-            self.spawn(self.clone().finish(part, first_try));
+            offered.push((part, first_try));
         }
+        offered
     }
 
-    /// Runs work that waits for a leader. A stop of the node ends it: its clients are gone by then.
-    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawner.tasks.spawn(self.spawner.stop.clone().run_until_cancelled_owned(work));
+    async fn finish_all(&self, offered: Vec<(DecodedBatch, PendingVerdicts)>) {
+        join_all(offered.into_iter().map(|(part, first_try)| self.finish(part, first_try))).await;
     }
 
     /// Answers what the cluster has already: the same raw transaction, sent twice, anywhere, gives
     /// the same hash.
     fn answer_known(&self, decoded: &mut DecodedBatch) {
+        let known = self.chain.are_known(&decoded.transactions);
+        if !known.contains(&true) {
+            return;
+        }
         let all = std::mem::take(decoded);
-        let known = self.chain.are_known(&all.transactions);
         for ((tx, reply), known) in all.transactions.into_iter().zip(all.replies).zip(known) {
             if known {
                 reply.send(Ok(*tx.tx_hash()));
@@ -247,16 +277,15 @@ impl Gateway {
     }
 
     /// Waits for the verdicts, offering the batch again for as long as a write may wait.
-    async fn finish(self, part: DecodedBatch, first_try: PendingVerdicts) {
+    async fn finish(&self, part: DecodedBatch, first_try: PendingVerdicts) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let mut raft = self.raft.clone();
         let mut pending = first_try;
         let mut maybe_proposed = false;
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
-            let answer = tokio::time::timeout_at(deadline, pending).await;
+            let answer = timeout_at(deadline, pending).await;
             match answer.unwrap_or(Err(Refusal::OutcomeUnknown)) {
-                Ok(verdicts) => return self.answer(part, verdicts),
+                Ok(verdicts) => return self.answer(part, verdicts, deadline).await,
                 Err(Refusal::NotLeader { .. }) => {}
                 Err(Refusal::OutcomeUnknown) => maybe_proposed = true,
                 Err(Refusal::QueueFull | Refusal::BatchTooLarge) => return refuse(part),
@@ -264,8 +293,6 @@ impl Gateway {
             if Instant::now() >= deadline {
                 break;
             }
-            // A change of Raft's state is worth another attempt at once.
-            let _ = tokio::time::timeout(RETRY_PAUSE, raft.changed()).await;
             tokio::time::sleep(RETRY_PAUSE).await;
             pending = self.start(&part.transactions).await;
         }
@@ -282,16 +309,57 @@ impl Gateway {
         }
     }
 
-    fn answer(&self, part: DecodedBatch, verdicts: Vec<Result<(), PoolError>>) {
-        for ((tx, reply), verdict) in part.transactions.iter().zip(part.replies).zip(verdicts) {
+    /// Responds with the leader's verdicts. A hash is given only once this member has the transaction: the client's next
+    /// request asks for it, or for the nonce after it.
+    async fn answer(
+        &self,
+        part: DecodedBatch,
+        verdicts: Vec<Result<(), PoolError>>,
+        deadline: Instant,
+    ) {
+        let (mut accepted, mut replies) = (Vec::new(), Vec::new());
+        for ((tx, reply), verdict) in part.transactions.into_iter().zip(part.replies).zip(verdicts)
+        {
+            match verdict {
+                Ok(()) | Err(PoolError::AlreadyKnown) => {
+                    accepted.push(tx);
+                    replies.push(reply);
+                }
+                Err(error) => reply.send(Err(error.into())),
+            }
+        }
+        let is_applied = self.wait_until_applied(&accepted, deadline).await;
+        for (tx, reply) in accepted.iter().zip(replies) {
             let hash = *tx.tx_hash();
-            let answer = match verdict {
-                Ok(()) | Err(PoolError::AlreadyKnown) => Ok(hash),
-                Err(error) => Err(error.into()),
-            };
-            reply.send(answer);
+            reply.send(if is_applied { Ok(hash) } else { Err(SubmitError::Behind { hash }) });
         }
     }
+
+    /// Waits until this member has applied the entries that admitted these transactions. Returns `false` at the deadline.
+    async fn wait_until_applied(&self, mut accepted: &[Transaction], deadline: Instant) -> bool {
+        let mut progress = self.peers.progress.clone();
+        let ask_at = deadline.min(Instant::now() + APPLY_WAIT);
+        loop {
+            progress.mark_unchanged();
+            // The last one is mostly of the latest entry, so that one look decides.
+            while let Some((last, before)) = accepted.split_last()
+                && self.chain.has(last)
+            {
+                accepted = before;
+            }
+            let Some(missing) = accepted.last() else { return true };
+            // One that has left the pool may have done so before it was sent this time, and one that came and went within a
+            // snapshot leaves no trace. The leader's index settles both.
+            let has_left = self.chain.pool.read().departure(missing.tx_hash()).is_some();
+            if has_left || !matches!(timeout_at(ask_at, progress.changed()).await, Ok(Ok(()))) {
+                return self.peers.read_barrier(deadline).await.is_ok();
+            }
+        }
+    }
+}
+
+fn has_blobs(submission: &Submission) -> bool {
+    submission.raw.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
 }
 
 /// The leader has no room: the client may try again.

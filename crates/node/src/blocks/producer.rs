@@ -17,6 +17,10 @@ use blockraft_protocol::{
     PrecheckedBatch, ProposalFailure, Refusal, Response, Ticket,
 };
 use blockraft_raft::{ApplyResponse, BarrierError, ProposeError, RaftNode, RaftStatus, Spawner};
+use futures::{
+    future::BoxFuture,
+    stream::{FuturesUnordered, StreamExt},
+};
 use std::{
     collections::{BTreeMap, VecDeque},
     future::Future,
@@ -33,6 +37,8 @@ use tokio::{
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
 /// Time between two looks at whether a fork has begun.
 const FORK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The most transactions whose accounts are read on this task's thread, without handing its other tasks to another one.
+const INLINE_TX_COUNT_MAX: usize = 32;
 
 /// The verdicts on a batch, or why it was not looked at.
 pub(crate) type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
@@ -116,6 +122,8 @@ pub(crate) struct Producer {
     fork_time: Option<u64>,
     handover: Option<JoinHandle<()>>,
     admission_times: AdmissionTimes,
+    /// The outcomes of proposed `Admit` entries. This task awaits them itself, which spares each a task and a message.
+    admissions: FuturesUnordered<BoxFuture<'static, Event>>,
 }
 
 /// Proposed blocks that are not applied, oldest first.
@@ -203,6 +211,7 @@ impl Producer {
             fork_time: None,
             handover: None,
             admission_times: AdmissionTimes::default(),
+            admissions: FuturesUnordered::new(),
         }
     }
 
@@ -238,6 +247,7 @@ impl Producer {
                     Ok(()) => self.applied().await,
                     Err(_) => return,
                 },
+                Some(event) = self.admissions.next() => self.step(event).await,
                 _ = fork_checks.tick() => {
                     self.fork_time = self.chain.fork_begun(started_ms, self.clock.now().unix_ms);
                     self.follow_chain().await;
@@ -347,14 +357,15 @@ impl Producer {
         }
     }
 
-    /// State reads of a batch may take milliseconds, hence off the other tasks' thread.
+    /// Checks a batch against the state, and passes what is left to the leader's state machine.
     async fn submitted(
         &mut self,
         transactions: Vec<Transaction>,
         reply: oneshot::Sender<Verdicts>,
     ) {
         let chain = &self.chain;
-        let prechecked = tokio::task::block_in_place(|| chain.precheck(transactions));
+        let prechecked =
+            blocking_if(transactions.len() > INLINE_TX_COUNT_MAX, || chain.precheck(transactions));
         let prechecked = match prechecked {
             Ok(prechecked) => prechecked,
             Err(error) => {
@@ -385,13 +396,13 @@ impl Producer {
                 let entry = batch.encode_entry();
                 self.chain.own_entries.keep(entry.clone(), LogEntry::Admit(batch));
                 let proposal = self.raft.propose_ff(entry.into()).await;
-                self.report(async move {
+                self.admissions.push(Box::pin(async move {
                     let applied = match proposal {
                         Ok(proposal) => proposal.await,
                         Err(error) => Err(error),
                     };
-                    Input::Event(admit_event(admit, applied))
-                });
+                    admit_event(admit, applied)
+                }));
             }
             Command::BuildBlock { build, parent, timestamp } => {
                 self.build(build, parent, timestamp);
@@ -401,8 +412,12 @@ impl Producer {
             Command::Reply { ticket, verdicts } => {
                 if let Some(WaitingBatch { prechecked, reply }) = self.waiting.remove(&ticket) {
                     let is_known = |hash: &_| self.chain.is_known(hash);
-                    let verdicts =
-                        tokio::task::block_in_place(|| prechecked.verdicts(verdicts, is_known));
+                    // Only a refused transaction is looked for in the chain.
+                    let refused =
+                        prechecked.refused_count() + verdicts.iter().filter(|v| v.is_err()).count();
+                    let verdicts = blocking_if(refused > INLINE_TX_COUNT_MAX, || {
+                        prechecked.verdicts(verdicts, is_known)
+                    });
                     self.answer(reply, verdicts);
                 }
             }
@@ -569,6 +584,11 @@ impl Producer {
             let _ = inputs.send(input.await).await;
         });
     }
+}
+
+/// Runs `work`; if it may take milliseconds, after the thread's other tasks have moved to another thread.
+fn blocking_if<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
+    if is_long { tokio::task::block_in_place(work) } else { work() }
 }
 
 fn admit_event(admit: AdmitId, applied: Result<ApplyResponse, ProposeError>) -> Event {

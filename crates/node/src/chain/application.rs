@@ -1,10 +1,13 @@
 //! Connects the chain to Raft.
 
 use crate::{
-    chain::{Chain, Outcome, persister::Persistence},
+    chain::{
+        Chain, Outcome,
+        persister::{Persistence, has_room},
+    },
     error::NodeError,
 };
-use blockraft_primitives::{AppliedPosition, limits::OVERLAY_BLOCK_COUNT_MAX};
+use blockraft_primitives::{AppliedPosition, is_admit, limits::OVERLAY_BLOCK_COUNT_MAX};
 use blockraft_protocol::Response;
 use blockraft_raft::{
     Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, SnapshotHandle,
@@ -15,6 +18,9 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::watch;
+
+/// Bytes of `Admit` entries that are applied without a change of thread: about 30 transfers.
+const QUICK_ADMIT_BYTES_MAX: usize = 4096;
 
 /// Applies committed entries to the chain, and keeps the disk from falling too far behind.
 pub(crate) struct ChainApplication {
@@ -72,6 +78,17 @@ impl Application for ChainApplication {
             self.persistence.persist_soon();
         }
         Ok(responses)
+    }
+
+    fn is_quick(&self, entries: &[AppliedEntry]) -> bool {
+        let admit_len = |entry: &AppliedEntry| match &entry.payload {
+            Payload::Entry(bytes) if is_admit(bytes) => Some(bytes.len()),
+            _ => None,
+        };
+        let bytes: Option<usize> = entries.iter().map(admit_len).sum();
+        bytes.is_some_and(|bytes| bytes <= QUICK_ADMIT_BYTES_MAX)
+            && has_room(&self.chain.store)
+            && !self.chain.pool.is_locked()
     }
 
     fn build_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {

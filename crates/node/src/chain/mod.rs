@@ -357,6 +357,12 @@ impl Chain {
         known
     }
 
+    /// [`Self::are_known`] for one transaction.
+    pub(crate) fn has(&self, tx: &Transaction) -> bool {
+        let is_pooled = self.pool.read().by_hash(tx.tx_hash()).is_some();
+        is_pooled || self.are_known(std::slice::from_ref(tx)) == [true]
+    }
+
     /// Whether the transaction is in the pool or in a block.
     pub(crate) fn is_known(&self, hash: &B256) -> bool {
         self.pool.read().by_hash(hash).is_some() || self.is_in_block(hash)

@@ -106,11 +106,7 @@ impl Persistence {
 
     /// Blocks while more is applied and not persisted than may be.
     pub(crate) fn wait_for_room(&self, store: &Store) {
-        let full = || {
-            let backlog = store.backlog();
-            backlog.blocks >= OVERLAY_BLOCK_COUNT_MAX || backlog.keys >= OVERLAY_KEY_COUNT_MAX
-        };
-        while full() {
+        while !has_room(store) {
             let mut state = self.state.lock();
             if state.stop {
                 return;
@@ -120,4 +116,10 @@ impl Persistence {
             self.persisted.wait_for(&mut state, INTERVAL);
         }
     }
+}
+
+/// Returns whether more may be applied before the next persist.
+pub(crate) fn has_room(store: &Store) -> bool {
+    let backlog = store.backlog();
+    backlog.blocks < OVERLAY_BLOCK_COUNT_MAX && backlog.keys < OVERLAY_KEY_COUNT_MAX
 }

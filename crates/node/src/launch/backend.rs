@@ -61,6 +61,10 @@ impl Backend for NodeBackend {
         self.chain.next_block().options
     }
 
+    fn unix_seconds(&self) -> u64 {
+        crate::clock::unix_seconds()
+    }
+
     fn prove(
         &self,
         block: u64,

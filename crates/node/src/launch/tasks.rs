@@ -325,7 +325,7 @@ impl Launcher<'_> {
         let (transport, threads) = (&self.peers.transport, self.builder.threads());
         let watcher = || ClusterWatcher {
             raft: self.peers.raft.status(),
-            progress: self.peers.progress.clone(),
+            heads: self.chain.heads.subscribe(),
             store: self.chain.store.clone(),
         };
         let distributor =
@@ -372,7 +372,6 @@ impl Launcher<'_> {
             raft: peers.raft.status(),
             producer: producer.clone(),
             peers: peers.clone(),
-            spawner: self.spawner.clone(),
             submission: options.submission,
             recovery: Arc::new(recovery),
         };

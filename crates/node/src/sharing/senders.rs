@@ -26,6 +26,12 @@ const CHUNK_LEN_MAX: usize = 64;
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
+/// The most transactions that are decoded on the caller's task: they take about as long as the way to another thread and back.
+const INLINE_COUNT_MAX: usize = 4;
+
+/// The longest of them, bytes. A transaction with blobs is longer.
+const INLINE_TX_BYTES_MAX: usize = 8 * 1024;
+
 /// Recovers the senders of all that may join the chain.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
     // With a seed that others know, they could make signatures that take longer.
@@ -87,6 +93,11 @@ impl Recovery {
         turn: CorePermit,
     ) -> Results {
         let Some(peer) = self.choose(raw.len()) else {
+            if raw.len() <= INLINE_COUNT_MAX
+                && raw.iter().all(|raw| raw.len() <= INLINE_TX_BYTES_MAX)
+            {
+                return decode_here(&raw, &rules);
+            }
             return self.work(move || decode_here(&raw, &rules)).await;
         };
         let parsed = self.work(move || parse_all(&raw, &rules)).await;

@@ -1,16 +1,19 @@
 //! Watches what sharing work out depends on: leadership, members and applied blocks.
 
+use blockraft_api::HeadChange;
 use blockraft_primitives::NodeId;
 use blockraft_protocol::JobEvent;
 use blockraft_raft::RaftStatus;
 use blockraft_storage::Store;
-use tokio::sync::watch;
+use tokio::sync::{
+    broadcast::{self, error::RecvError},
+    watch,
+};
 
 /// The sources that are watched.
 pub(crate) struct ClusterWatcher {
     pub(crate) raft: watch::Receiver<RaftStatus>,
-    /// Changes with every applied entry.
-    pub(crate) progress: watch::Receiver<u64>,
+    pub(crate) heads: broadcast::Receiver<HeadChange>,
     pub(crate) store: Store,
 }
 
@@ -25,17 +28,16 @@ impl ClusterWatcher {
                 let (leading, others) = role.clone().unwrap_or_default();
                 tell(JobEvent::Role { leading, others });
             }
-            self.progress.mark_unchanged();
             let latest = Some(self.store.head().number);
             if height != latest {
                 height = latest;
                 tell(JobEvent::Applied { height: height.unwrap_or_default() });
             }
-            let changed = tokio::select! {
-                changed = self.raft.changed() => changed,
-                changed = self.progress.changed() => changed,
+            let has_ended = tokio::select! {
+                changed = self.raft.changed() => changed.is_err(),
+                change = self.heads.recv() => matches!(change, Err(RecvError::Closed)),
             };
-            if changed.is_err() {
+            if has_ended {
                 return;
             }
         }

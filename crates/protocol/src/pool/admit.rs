@@ -40,6 +40,11 @@ pub struct PrecheckedBatch {
 }
 
 impl PrecheckedBatch {
+    /// Returns the number of transactions that are not proposed.
+    pub fn refused_count(&self) -> usize {
+        self.checked.len() - self.passed.len()
+    }
+
     /// The verdicts on the whole batch, given those on the transactions that passed. A transaction whose nonce is too low
     /// because the transaction itself is in the chain is already known: sending it again is no error. Only the leader can tell, because
     /// other nodes may not have applied that block yet.

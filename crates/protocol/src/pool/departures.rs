@@ -24,7 +24,7 @@ pub enum Departure {
     Expired,
     /// A block dropped it.
     Dropped(DropReason),
-    /// A client of a development chain removed it.
+    /// A client of a development chain removed it, or its block was unwound and the pool did not take it back.
     Removed,
 }
 

@@ -1,6 +1,6 @@
 //! Updates the pool for blocks that come from a consensus client.
 
-use super::Pool;
+use super::{Departure, Pool};
 use crate::AdmissionRules;
 use alloy_primitives::Address;
 use blockraft_primitives::{Account, AdmitBatch, PoolChange, StateDiff, Transaction};
@@ -30,7 +30,9 @@ impl Pool {
         let mut changes = Vec::new();
         self.forget_retired(index, &mut changes);
         let kept = self.records().cloned().collect();
-        let departures = std::mem::take(&mut self.departures);
+        let mut departures = std::mem::take(&mut self.departures);
+        // It shows only for those that the pool does not take back.
+        transactions.iter().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
         *self = Self { departures, ..Self::restore(kept, self.next_id(), &mut account_of) };
         let transactions = transactions.into_iter().filter(|tx| !tx.is_eip4844()).collect();
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);

@@ -2,7 +2,7 @@
 
 use crate::{
     config::RpcConfig,
-    context::{wallet::Wallet, workers::Workers},
+    context::{pending::PendingBlock, wallet::Wallet, workers::Workers},
 };
 use alloy_primitives::B256;
 use blockraft_api::{ClusterStatus, RpcContext};
@@ -36,6 +36,8 @@ pub(crate) struct Api {
     pub(crate) tip_at: Mutex<Option<(u64, u128)>>,
     /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll for the same one.
     pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
+    /// Cache of the last pending block that was built.
+    pub(crate) pending_cache: Mutex<Option<Arc<PendingBlock>>>,
 }
 
 impl Deref for Api {
@@ -64,6 +66,7 @@ impl Api {
             activity: config.activity.clone(),
             tip_at: Mutex::new(None),
             block_json: Mutex::new(None),
+            pending_cache: Mutex::new(None),
         }
     }
 

@@ -7,7 +7,8 @@ use super::{
 use crate::{context::api::Api, error::RpcResult};
 use alloy_primitives::B256;
 use blockraft_api::{
-    BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxTimeline, async_trait,
+    BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline,
+    async_trait,
 };
 use futures::{FutureExt, future::ready};
 use jsonrpsee::{
@@ -21,6 +22,7 @@ pub(crate) fn register(module: &mut Module) {
     let server = Blockraft(module.api.clone()).into_rpc().into();
     add_checked(module, &server, "blockraft_status", check::<()>);
     add_checked(module, &server, "blockraft_clusterReport", check::<(Option<Quantity>,)>);
+    add_checked(module, &server, "blockraft_txStatus", check::<(B256,)>);
     add_checked(module, &server, "blockraft_txTimeline", check::<(B256,)>);
     add_checked(module, &server, "blockraft_txTimelines", check::<(B256,)>);
     add_checked(module, &server, "blockraft_evidence", check::<()>);
@@ -79,6 +81,11 @@ impl BlockraftApiServer for Blockraft {
         after: Option<Quantity>,
     ) -> Result<ClusterReport, ErrorObjectOwned> {
         Ok(self.0.backend.cluster_report().await.with_blocks_after(after.unwrap_or_default().0))
+    }
+
+    async fn tx_status(&self, hash: B256) -> Result<TxStatus, ErrorObjectOwned> {
+        let api = self.0.clone();
+        Ok(self.0.workers.read(move || api.store.read_stable(|| api.tx_status(&hash))).await?)
     }
 
     async fn tx_timeline(&self, hash: B256) -> Result<Option<TxTimeline>, ErrorObjectOwned> {

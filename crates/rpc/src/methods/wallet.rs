@@ -102,8 +102,7 @@ impl Api {
             anvil::refuse_known(self, tx.tx_hash())?;
         }
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
-        // The next one takes its nonce from this member's pool.
-        self.wait_for_pool(&submitted).await;
+        // The next one takes its nonce from this member's pool, which has this one now.
         drop(turn);
         Ok(self
             .wait_for_inclusion(submitted)

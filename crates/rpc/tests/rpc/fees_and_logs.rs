@@ -1,8 +1,12 @@
 //! What gas costs, and which logs match.
 
-use crate::fixture::{NOBODY, STORE, call, node, node_of, transfer};
+use crate::fixture::{NOBODY, STORE, alice, call, node, node_of, node_with, transfer};
+use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
+use alloy_primitives::Signature;
 use blockraft_primitives::ClusterGenesis;
+use blockraft_rpc::RpcConfig;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 #[tokio::test]
 async fn prices_are_the_next_base_fee_and_the_tips_of_late() {
@@ -174,4 +178,26 @@ async fn filters_report_what_is_new_since_the_last_time() {
     assert_eq!(gone, (-32000, "filter not found".to_owned()));
     let wrong = client.refusal("eth_getFilterLogs", json!([arrivals])).await;
     assert_eq!(wrong, (-32000, "filter not found".to_owned()));
+}
+
+#[tokio::test]
+async fn a_tip_that_was_paid_once_is_not_suggested() {
+    let driven = |config: &mut RpcConfig| {
+        config.finality = Some(watch::channel(Default::default()).1);
+    };
+    for node in [node().await, node_with(driven).await] {
+        let tx = TxEip1559 {
+            chain_id: node.store.settings().spec().chain_id,
+            gas_limit: 21_000,
+            max_fee_per_gas: 200_000_000_000,
+            max_priority_fee_per_gas: 100_000_000_000,
+            to: NOBODY.into(),
+            ..Default::default()
+        };
+        let signed = tx.into_signed(Signature::test_signature());
+        let sender = alice().address();
+        let tx = Recovered::new_unchecked(TxEnvelope::from(signed), sender);
+        assert_eq!(node.append(&[tx.into()]).transactions.len(), 1);
+        assert_eq!(node.client.result("eth_maxPriorityFeePerGas", json!([])).await, "0x1");
+    }
 }

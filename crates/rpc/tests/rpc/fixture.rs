@@ -32,6 +32,9 @@ use tokio::{
     task::JoinSet,
 };
 
+/// The node's wall clock, seconds since 1970.
+pub(crate) const NOW: u64 = 4_000_000_000;
+
 /// Returns what it is called with, reverts with it when it begins with a zero byte:
 /// `calldatacopy(0,0,size); if calldata[0]==0 revert(0,size) else return(0,size)`.
 pub(crate) const ECHO: &str = "0x365f5f375f3560f81c600f57365ffd5b365ff3";
@@ -165,6 +168,10 @@ struct Stub {
 impl Backend for Stub {
     fn next_block_options(&self) -> ClusterOptions {
         self.store.settings().at(self.store.head_number() + 1)
+    }
+
+    fn unix_seconds(&self) -> u64 {
+        NOW
     }
 
     fn prove(

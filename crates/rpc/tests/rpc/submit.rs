@@ -33,7 +33,7 @@ async fn refusals_have_geths_words() {
         (json!(["0xf86c"]), -32000, "rlp: "),
         (json!(["nothex"]), -32602, "invalid argument 0: "),
         (json!([]), -32602, "missing value for required argument 0"),
-        (json!([raw(&transfer(500, 1))]), -32000, "nonce too high: tx nonce 500, gapped nonce 0"),
+        (json!([raw(&transfer(u64::MAX, 1))]), -32000, "nonce has max value"),
     ];
     for (params, code, text) in rows {
         let refusal = node.client.refusal("eth_sendRawTransaction", params).await;
@@ -130,7 +130,7 @@ async fn each_transaction_of_a_batch_has_its_own_verdict() {
         json!([raw(&transfer(0, 1))]),
         json!(["nothex"]),
         json!([raw(&transfer(1, 1))]),
-        json!([raw(&transfer(500, 1))]),
+        json!([raw(&transfer(u64::MAX, 1))]),
         json!([]),
         json!([raw(&transfer(0, 1))]),
     ];

@@ -21,3 +21,4 @@ mod snapshot;
 mod timeline;
 mod two_chains;
 mod upgrade;
+mod wallets;

@@ -90,7 +90,7 @@ pub(crate) fn complete(
     options: AnvilOptions,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
-    let (spec, next) = (api.spec(), api.next_header());
+    let (spec, next) = (api.spec(), api.next_header(&api.store.head()));
     request.to.get_or_insert(TxKind::Create);
     request.populate_blob_hashes();
     if request.gas.is_none() {

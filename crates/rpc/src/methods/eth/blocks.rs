@@ -8,15 +8,12 @@ use crate::{
         params::{self},
     },
 };
-use alloy_consensus::{
-    Header, Transaction as _, constants::EMPTY_RECEIPTS, proofs::calculate_transaction_root,
-};
-use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718, eip4895::Withdrawals};
-use alloy_primitives::{B256, Bloom, Bytes, U64};
+use alloy_consensus::Transaction as _;
+use alloy_eips::{BlockId, BlockNumberOrTag, eip2718::Encodable2718};
+use alloy_primitives::{B256, Bytes, U64};
 use alloy_rpc_types_eth::{Block, Transaction as RpcTransaction, TransactionReceipt};
 use blockraft_api::Quantity;
-use blockraft_primitives::{SealedBlock, Transaction};
-use blockraft_protocol::SenderContent;
+use blockraft_primitives::Transaction;
 use jsonrpsee::types::Params;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
@@ -115,7 +112,7 @@ fn get_block_receipts(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<Vec<Tran
 
 fn transaction_count(api: &Api, (id,): (BlockId,)) -> RpcResult<Option<U64>> {
     if id == BlockId::pending() {
-        return Ok(Some(U64::from(pending_transactions(api).len())));
+        return Ok(Some(U64::from(api.pending_block()?.block.transactions.len())));
     }
     Ok(api.block(id)?.map(|block| U64::from(block.transactions.len())))
 }
@@ -136,30 +133,11 @@ fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult
     ommer.map(|ommer| json(&convert::ommer(ommer))).transpose()
 }
 
-/// The block that would follow if it were cut now: the executable transactions of the pool that fit by
-/// their gas limits. It has not run, so its state root is the parent's and it has no receipts; as in geth
-/// hash, nonce and miner are `null`.
+/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`.
 fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
-    let header = api.next_header();
-    let transactions = pending_transactions(api);
-    let envelopes: Vec<_> = transactions.iter().map(|tx| tx.inner()).collect();
-    let header = Header {
-        transactions_root: calculate_transaction_root(&envelopes),
-        receipts_root: EMPTY_RECEIPTS,
-        state_root: api.store.head().state_root,
-        logs_bloom: Bloom::ZERO,
-        ..header
-    };
-    let base_fee = header.base_fee_per_gas;
-    let withdrawals = header.withdrawals_root.map(|_| Withdrawals::default());
-    let block = SealedBlock {
-        header: alloy_consensus::Sealed::new_unchecked(header, B256::ZERO),
-        transactions,
-        receipts: Vec::new(),
-        ommers: Vec::new(),
-        withdrawals,
-    };
-    let mut value = json(&convert::block(&block, false))?;
+    let block = &api.pending_block()?.block;
+    let base_fee = block.header.base_fee_per_gas;
+    let mut value = json(&convert::block(block, false))?;
     if let Some(fields) = value.as_object_mut() {
         for name in ["hash", "nonce", "miner"] {
             fields.insert(name.to_owned(), Value::Null);
@@ -174,26 +152,6 @@ fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
         }
     }
     Ok(value)
-}
-
-/// Executable transactions of the pool by sender and nonce that can pay the next base fee, as many as the gas limit
-/// allows.
-fn pending_transactions(api: &Api) -> Vec<Transaction> {
-    let content = api.pool.read().content();
-    let mut room = api.block_gas_limit();
-    let mut taken = Vec::new();
-    let base_fee = api.next_base_fee().unwrap_or(0);
-    // Those behind one that cannot pay wait with it.
-    let can_pay = |tx: &Transaction| tx.max_fee_per_gas() >= u128::from(base_fee);
-    let paying = |sender: SenderContent| sender.executable.into_iter().take_while(can_pay);
-    for tx in content.into_values().flat_map(paying) {
-        match room.checked_sub(tx.gas_limit()) {
-            Some(left) => room = left,
-            None => break,
-        }
-        taken.push(tx);
-    }
-    taken
 }
 
 fn raw_header(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {

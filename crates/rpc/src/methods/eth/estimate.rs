@@ -36,21 +36,25 @@ pub(crate) fn estimate_gas(
     (request, block, state_overrides, block_overrides): CallParams,
     cancel: &CancelToken,
 ) -> RpcResult<U64> {
-    let block = match block.unwrap_or_default() {
-        // The transaction will be in the next block, whose time clients may have set.
-        block if block == BlockId::latest() && api.development.is_some() => BlockId::pending(),
-        block => block,
-    };
     let overrides = (state_overrides, block_overrides);
-    let mut simulation = Simulation::at(api, block, overrides, cancel)?;
-    if block == BlockId::latest()
-        && let Some(next) =
-            api.next_base_fee().filter(|next| fee_cap(&request) >= U256::from(*next))
-    {
-        // The transaction will be in a later block: a fee that the next one takes is enough.
-        let base_fee = &mut simulation.env.block_env.basefee;
-        *base_fee = next.min(*base_fee);
-    }
+    let mut simulation = match block.unwrap_or_default() {
+        id if !id.is_latest() => Simulation::at(api, id, overrides, cancel)?,
+        _ if api.spec().dialect().is_anvil() => {
+            Simulation::at(api, BlockId::pending(), overrides, cancel)?
+        }
+        latest => {
+            // The head's state, but the number and time of the block that the transaction will be in.
+            let head = api.state(latest)?;
+            let mut header = api.next_header(&head.header);
+            let is_short =
+                header.base_fee_per_gas.is_some_and(|next| fee_cap(&request) < U256::from(next));
+            if is_short && api.development.is_none() {
+                // A transaction may wait for the base fee to fall. geth asks for the head's.
+                header.base_fee_per_gas = head.header.base_fee_per_gas.or(header.base_fee_per_gas);
+            }
+            Simulation::of_call(api, head.view, &header, overrides, cancel)?
+        }
+    };
     let amsterdam = simulation.env.cfg_env.spec >= SpecId::AMSTERDAM;
     let gas_min = if amsterdam { TX_GAS_MIN_AMSTERDAM } else { TRANSFER_GAS };
     let mut high = match request.gas {

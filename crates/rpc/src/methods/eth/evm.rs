@@ -7,6 +7,7 @@ use crate::{
     },
     error::{INTERNAL, RpcError, RpcResult},
 };
+use alloy_consensus::Header;
 use alloy_eips::BlockId;
 use alloy_evm::{
     Evm, EvmEnv, EvmFactory,
@@ -29,7 +30,7 @@ use blockraft_storage::StateView;
 use revm::{
     Inspector,
     context::{
-        TxEnv,
+        JournalTr, TxEnv,
         result::{EVMError, ExecutionResult, HaltReason, InvalidTransaction, ResultAndState},
     },
     database::CacheDB,
@@ -68,15 +69,34 @@ impl<'a> Simulation<'a> {
     pub(crate) fn at(
         api: &Api,
         id: BlockId,
+        overrides: (Option<StateOverride>, Option<BlockOverrides>),
+        cancel: &'a CancelToken,
+    ) -> RpcResult<Self> {
+        if id.is_pending() && api.pool.read().status().0 > 0 {
+            let pending = api.pending_block()?;
+            return Self::of_call(
+                api,
+                pending.view.clone(),
+                &pending.block.header,
+                overrides,
+                cancel,
+            );
+        }
+        let at = api.state(id)?;
+        let header =
+            if id.is_pending() { api.next_header(&at.header) } else { at.header.into_inner() };
+        Self::of_call(api, at.view, &header, overrides, cancel)
+    }
+
+    /// A state in the environment of any header, with overrides of both.
+    pub(crate) fn of_call(
+        api: &Api,
+        view: StateView,
+        header: &Header,
         (state_overrides, block_overrides): (Option<StateOverride>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        let at = api.state(id)?;
-        let env = match id == BlockId::pending() {
-            true => evm_env(&api.spec(), &api.next_header()),
-            false => evm_env(&api.spec(), &at.header),
-        };
-        let mut simulation = Self::new(at.view, env, cancel);
+        let mut simulation = Self::new(view, evm_env(&api.spec(), header), cancel);
         simulation.dialect = api.spec().dialect();
         simulation.env.cfg_env.disable_base_fee = simulation.dialect.is_anvil();
         simulation.relax_checks();
@@ -179,7 +199,13 @@ impl<'a> Simulation<'a> {
         let env = self.env.clone();
         let factory = EthEvmFactory::default();
         let mut evm = factory.create_evm_with_inspector(&mut self.state, env, inspector);
-        replace_precompiles(evm.precompiles_mut(), &self.overridden).map_err(RunError::Other)?;
+        if !self.overridden.is_empty() {
+            // As in geth, the usual addresses are warm whatever runs there, and one that a precompile moves to is cold.
+            let usual = evm.precompiles().addresses().copied().collect();
+            evm.ctx_mut().journaled_state.warm_precompiles(&usual);
+            replace_precompiles(evm.precompiles_mut(), &self.overridden)
+                .map_err(RunError::Other)?;
+        }
         let outcome = evm.transact_raw(tx);
         self.check_time().map_err(RunError::Other)?;
         match outcome {

@@ -1,4 +1,4 @@
-//! What gas costs: from the blocks of late, as geth's oracle does it, and exact where it can be.
+//! Fees: those of the next block, a suggested tip, and those of earlier blocks.
 
 use crate::{
     context::api::Api,
@@ -6,11 +6,10 @@ use crate::{
     methods::module::{Module, Run},
 };
 use alloy_consensus::{Header, Transaction as _};
-use alloy_eips::{BlockNumberOrTag, eip1559::BaseFeeParams};
+use alloy_eips::BlockNumberOrTag;
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::FeeHistory;
 use blockraft_api::Quantity;
-use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{SealedBlock, limits::RPC_FEE_HISTORY_BLOCK_COUNT_MAX};
 
 /// Blocks that the tip oracle looks back (geth: 20).
@@ -19,7 +18,7 @@ const ORACLE_BLOCK_COUNT: u64 = 20;
 const ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// Which of the tips it answers (geth: 60 %).
 const ORACLE_PERCENTILE: usize = 60;
-/// The suggested tip if no transactions were found, wei. A priority fee does not change the order here.
+/// The suggested tip where a higher one buys nothing, wei.
 const TIP_DEFAULT: u128 = 1;
 /// Percentiles of one `eth_feeHistory` (geth: 100).
 const PERCENTILE_COUNT_MAX: usize = 100;
@@ -37,12 +36,16 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Wei a gas that a transaction should add to the base fee.
+    /// Returns the wei a gas that a transaction should add to the base fee. A cluster's own blocks go by age, so the least
+    /// that it takes is enough. Only where a consensus client drives the chain, others build blocks and recent tips count.
     pub(crate) fn suggested_tip(&self) -> RpcResult<u128> {
         if self.is_gasless() {
             return Ok(0);
         }
         let (head, least) = (self.store.head_number(), self.next_options().min_priority_fee);
+        if self.finality.is_none() {
+            return Ok(TIP_DEFAULT.max(least.into()));
+        }
         // Every wallet asks before every transaction, and large blocks take long to look through.
         let known = self.tip_at.lock().filter(|(number, _)| *number == head);
         let tip = match known {
@@ -63,7 +66,9 @@ impl Api {
             let mut of_block: Vec<u128> =
                 (0..block.transactions.len()).filter_map(|index| tip(&block, index)).collect();
             of_block.sort_unstable();
-            tips.extend(of_block.into_iter().filter(|tip| *tip > 0).take(ORACLE_TIPS_PER_BLOCK));
+            // A block with fewer transactions had room for one with any tip.
+            let paid = of_block.into_iter().filter(|tip| *tip > 0);
+            tips.extend(paid.chain(std::iter::repeat(TIP_DEFAULT)).take(ORACLE_TIPS_PER_BLOCK));
         }
         tips.sort_unstable();
         let place = tips.len().saturating_sub(1) * ORACLE_PERCENTILE / 100;
@@ -80,32 +85,11 @@ impl Api {
         if self.is_gasless() {
             return head.base_fee_per_gas.map(|_| 0);
         }
-        head.next_block_base_fee(BaseFeeParams::ethereum())
-    }
-
-    /// The header of the block to come, as far as it is known. Its time is the head's: the node that cuts
-    /// the block has the clock. On a development chain clients set the clock, and see what it comes to.
-    pub(crate) fn next_header(&self) -> Header {
-        let (head, options) = (self.store.head(), self.next_options());
-        let controls = &self.store.development().controls;
-        let timestamp = self.development.as_ref().map_or(head.timestamp, |development| {
-            controls.timestamp(development.now_ms(), &head, head.timestamp)
-        });
-        let attributes = BlockAttributes {
-            timestamp,
-            base_fee: controls.next.base_fee,
-            exact_gas_limit: controls.gas_limit.is_some(),
-            prev_randao: controls.next.prev_randao.unwrap_or_default(),
-            fee_recipient: options.fee_recipient,
-            gas_limit: options.gas_limit.unwrap_or(head.gas_limit),
-            gasless: options.gasless,
-            ..Default::default()
-        };
-        next_header(&self.spec(), &head, &attributes)
+        self.spec().next_base_fee(&head)
     }
 
     /// Wei a blob gas in the block to come; 0 before Cancun.
-    fn blob_base_fee(&self) -> u128 {
+    pub(crate) fn blob_base_fee(&self) -> u128 {
         let head = self.store.head();
         let params = self.spec().blob_params(head.timestamp);
         params.and_then(|params| head.next_block_blob_fee(params)).unwrap_or(0)
@@ -186,7 +170,7 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
 fn next_fees(api: &Api, header: &Header) -> (u128, u128) {
     let base_fee = match api.is_gasless() {
         true => 0,
-        false => header.next_block_base_fee(BaseFeeParams::ethereum()).unwrap_or(0),
+        false => api.spec().next_base_fee(header).unwrap_or(0),
     };
     let params = api.spec().blob_params(header.timestamp);
     let blob_fee = params.and_then(|params| header.next_block_blob_fee(params)).unwrap_or(0);

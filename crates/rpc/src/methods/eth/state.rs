@@ -12,6 +12,8 @@ use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
 use blockraft_primitives::{Account, AccountProof, StateReader};
+use blockraft_storage::StateView;
+use jsonrpsee::types::Params;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -19,18 +21,24 @@ use std::collections::BTreeMap;
 const STORAGE_VALUE_COUNT_MAX: usize = 1024;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::ShortRead, "eth_getBalance", get_balance);
+    module.add(Run::ShortReadIf(is_short), "eth_getBalance", get_balance);
     module.add(Run::ShortRead, "eth_getTransactionCount", get_transaction_count);
-    module.add(Run::ShortRead, "eth_getCode", get_code);
-    module.add(Run::ShortRead, "eth_getStorageAt", get_storage_at);
+    module.add(Run::ShortReadIf(is_short), "eth_getCode", get_code);
+    module.add(Run::ShortReadIf(is_short), "eth_getStorageAt", get_storage_at);
     module.add(Run::Read, "eth_getStorageValues", get_storage_values);
     module.add(Run::Read, "eth_getAccount", get_account);
     module.add(Run::Read, "eth_getAccountInfo", get_account_info);
 }
 
+/// Returns whether the request is sure not to run the pool's transactions.
+fn is_short(_: &Api, params: &Params<'_>) -> bool {
+    // No address or slot has a `p`, or an escape that may stand for one.
+    !params.as_str().is_some_and(|json| json.contains(['p', 'P', '\\']))
+}
+
 fn get_balance(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<U256> {
-    let state = api.state(block.unwrap_or_default())?;
-    Ok(state.view.account(address)?.unwrap_or_default().balance)
+    let view = api.view(block)?;
+    Ok(view.account(address)?.unwrap_or_default().balance)
 }
 
 fn get_transaction_count(
@@ -41,25 +49,34 @@ fn get_transaction_count(
     if block == BlockId::pending() {
         return api.pending_nonce(address).map(U64::from);
     }
-    let state = api.state(block)?;
-    Ok(U64::from(state.view.account(address)?.unwrap_or_default().nonce))
+    Ok(U64::from(api.state(block)?.view.account(address)?.unwrap_or_default().nonce))
 }
 
 impl Api {
-    /// The nonce after those in the replicated pool, which every node has.
+    /// Returns the nonce after those that the replicated pool will use.
     pub(crate) fn pending_nonce(&self, address: Address) -> RpcResult<u64> {
-        // The pool is read first: a transaction leaves it only after its block is visible, so the larger of
-        // the two nonces never goes back.
-        let pooled = self.pool.read().next_nonce(address).unwrap_or(0);
-        let state = self.state(BlockId::pending())?;
-        Ok(state.view.account(address)?.unwrap_or_default().nonce.max(pooled))
+        let base_fee = self.next_base_fee().unwrap_or(0).into();
+        // A block changes pool and state under this lock.
+        let pool = self.pool.read();
+        let account = self.store.view(self.store.head_number())?.account(address)?;
+        Ok(pool.pending_nonce(address, account.unwrap_or_default().nonce, base_fee))
+    }
+
+    /// Returns the state at a block; at `pending`, with the pool applied.
+    fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
+        match block.unwrap_or_default() {
+            id if id.is_pending() && self.pool.read().status().0 > 0 => {
+                Ok(self.pending_block()?.view.clone())
+            }
+            id => Ok(self.state(id)?.view),
+        }
     }
 }
 
 fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<Bytes> {
-    let state = api.state(block.unwrap_or_default())?;
-    match state.view.account(address)? {
-        Some(account) if account.has_code() => Ok(state.view.code(account.code_hash)?),
+    let view = api.view(block)?;
+    match view.account(address)? {
+        Some(account) if account.has_code() => Ok(view.code(account.code_hash)?),
         _ => Ok(Bytes::new()),
     }
 }
@@ -92,9 +109,9 @@ fn get_account_info(
     api: &Api,
     (address, block): (Address, Option<BlockId>),
 ) -> RpcResult<AccountInfo> {
-    let state = api.state(block.unwrap_or_default())?;
-    let account = state.view.account(address)?.unwrap_or_default();
-    let code = if account.has_code() { state.view.code(account.code_hash)? } else { Bytes::new() };
+    let view = api.view(block)?;
+    let account = view.account(address)?.unwrap_or_default();
+    let code = if account.has_code() { view.code(account.code_hash)? } else { Bytes::new() };
     Ok(AccountInfo { balance: account.balance, nonce: account.nonce, code })
 }
 
@@ -103,8 +120,8 @@ fn get_storage_at(
     (address, FreeText(slot), block): (Address, FreeText<String>, Option<BlockId>),
 ) -> RpcResult<B256> {
     let slot = parse_slot(&slot)?;
-    let state = api.state(block.unwrap_or_default())?;
-    Ok(state.view.storage(address, slot)?.into())
+    let view = api.view(block)?;
+    Ok(view.storage(address, slot)?.into())
 }
 
 fn get_storage_values(
@@ -119,10 +136,10 @@ fn get_storage_values(
         let text = format!("too many slots (max {STORAGE_VALUE_COUNT_MAX})");
         return Err(RpcError::invalid_params(text));
     }
-    let state = api.state(block.unwrap_or_default())?;
+    let view = api.view(block)?;
     let mut values = BTreeMap::new();
     for (address, slots) in request {
-        let read = |slot: &String| Ok(state.view.storage(address, parse_slot(slot)?)?.into());
+        let read = |slot: &String| Ok(view.storage(address, parse_slot(slot)?)?.into());
         values.insert(address, slots.iter().map(read).collect::<RpcResult<Vec<B256>>>()?);
     }
     Ok(values)

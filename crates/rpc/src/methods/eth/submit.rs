@@ -1,4 +1,4 @@
-//! Sending transactions. An answer with a hash means: the transaction is in a committed log entry.
+//! Sending transactions. An answer with a hash means: the transaction is in a committed log entry, and this member has it.
 
 use crate::{
     context::api::Api,
@@ -6,11 +6,13 @@ use crate::{
     methods::module::Module,
 };
 use alloy_consensus::Transaction as _;
-use alloy_primitives::{B256, Bytes, map::B256Set};
+use alloy_primitives::{B256, Bytes, U64};
 use alloy_rpc_types_eth::TransactionReceipt;
-use blockraft_api::{HeadChange, Quantity, Role, Submission, SubmitError, Verdict};
+use blockraft_api::{
+    HeadChange, Quantity, QueueReason, Submission, SubmitError, TxStatus, Verdict,
+};
 use blockraft_primitives::limits::{RPC_SYNC_TIMEOUT_DEFAULT_MS, RPC_SYNC_TIMEOUT_MAX_MS};
-use blockraft_protocol::hash_of;
+use blockraft_protocol::{Pool, hash_of};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{
     broadcast::{self, error::RecvError},
@@ -37,23 +39,7 @@ impl Api {
     /// Likewise for the transactions of one batch: one verdict each. They go to the gateway as one and
     /// come back as one, which costs a tenth of as many calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
-        let verdicts = self.admit_all(raw).await;
-        // A test suite that has turned mining off looks at the pool next.
-        if self.development.as_ref().is_some_and(|development| development.pace().on_demand) {
-            self.wait_for_pool(&verdicts).await;
-        }
-        self.wait_for_inclusion(verdicts).await
-    }
-
-    /// Waits until this member has applied the entries of admitted transactions. A follower may have the leader's verdicts first.
-    pub(crate) async fn wait_for_pool(&self, verdicts: &[Verdict]) {
-        let is_leader = self.cluster.borrow().role == Role::Leader;
-        let is_missing = |hash| self.pool.read().by_hash(hash).is_none();
-        if !is_leader && verdicts.iter().flatten().any(is_missing) {
-            let timeout = Duration::from_millis(RPC_SYNC_TIMEOUT_DEFAULT_MS);
-            // The transactions are committed even if this member stays behind.
-            let _ = tokio::time::timeout(timeout, self.backend.read_barrier()).await;
-        }
+        self.wait_for_inclusion(self.admit_all(raw).await).await
     }
 
     /// On a development chain whose blocks are made at once, waits until this node has the blocks of admitted transactions: the
@@ -74,10 +60,12 @@ impl Api {
     }
 
     async fn wait_for_blocks(&self, mut admitted: Vec<B256>, mut progress: watch::Receiver<u64>) {
-        let mut pooled = B256Set::default();
         loop {
             progress.mark_unchanged();
-            admitted.retain(|hash| self.is_awaited(hash, &mut pooled));
+            {
+                let (fees, pool) = (self.next_fees(), self.pool.read());
+                admitted.retain(|hash| pooled_status(&pool, hash, fees) == Some(TxStatus::Pending));
+            }
             if admitted.is_empty()
                 || !self.makes_instant_blocks()
                 || progress.changed().await.is_err()
@@ -87,19 +75,22 @@ impl Api {
         }
     }
 
-    /// Whether a transaction is on its way into a block that this node does not have yet.
-    fn is_awaited(&self, hash: &B256, pooled: &mut B256Set) -> bool {
-        {
-            let pool = self.pool.read();
-            if let Some((_, tx)) = pool.by_hash(hash) {
-                pooled.insert(*hash);
-                let is_next = pool.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() < next);
-                let base_fee = self.next_base_fee().unwrap_or(0);
-                return is_next && tx.max_fee_per_gas() >= base_fee.into();
-            }
-        }
-        // One that was here and is in no block was dropped; one that was not here yet comes.
-        !pooled.contains(hash) && matches!(self.store.transaction(hash), Ok(None))
+    /// Returns where a transaction is, or why it will get no receipt.
+    pub(crate) fn tx_status(&self, hash: &B256) -> RpcResult<TxStatus> {
+        // The pool is read first: a transaction leaves it only once its block is visible.
+        let (pooled, departure) = {
+            let (fees, pool) = (self.next_fees(), self.pool.read());
+            (pooled_status(&pool, hash, fees), pool.departure(hash))
+        };
+        Ok(match self.store.transaction(hash)? {
+            Some(place) => TxStatus::Included { block_number: U64::from(place.block) },
+            None => pooled.or_else(|| departure.map(Into::into)).unwrap_or(TxStatus::Unknown),
+        })
+    }
+
+    /// Returns the next block's base fee and blob base fee.
+    fn next_fees(&self) -> (u128, u128) {
+        (self.next_base_fee().unwrap_or(0).into(), self.blob_base_fee())
     }
 
     /// Hands raw transactions to the gateway. Returns a verdict on each once they are in a committed entry.
@@ -156,7 +147,9 @@ pub(crate) async fn receipt_within(
     if let Some(receipt) = read_receipt(api, hash).await? {
         return Ok(receipt);
     }
-    if is_queued(api, &hash) {
+    let fees = api.next_fees();
+    let status = pooled_status(&api.pool.read(), &hash, fees);
+    if status == Some(TxStatus::Queued { reason: QueueReason::NonceGap }) {
         let text = "the transaction was added to the pool but waits for an earlier nonce";
         return Err(RpcError::new(SYNC_NOT_READY, text).with_data(&hash));
     }
@@ -199,9 +192,17 @@ async fn read_receipt(api: &Arc<Api>, hash: B256) -> RpcResult<Option<Transactio
     api.workers.read(move || reader.receipt(&hash)).await
 }
 
-/// Whether the pool holds the transaction behind a nonce gap.
-fn is_queued(api: &Api, hash: &B256) -> bool {
-    let pool = api.pool.read();
-    let Some((_, tx)) = pool.by_hash(hash) else { return false };
-    pool.next_nonce(tx.signer()).is_some_and(|next| tx.nonce() >= next)
+/// Returns the status of a transaction that is in the pool, given the next block's fees.
+fn pooled_status(pool: &Pool, hash: &B256, (base_fee, blob_fee): (u128, u128)) -> Option<TxStatus> {
+    let (_, tx) = pool.by_hash(hash)?;
+    let reason = if pool.is_behind_gap(tx, base_fee) {
+        QueueReason::NonceGap
+    } else if tx.max_fee_per_gas() < base_fee {
+        QueueReason::BaseFee
+    } else if tx.max_fee_per_blob_gas().is_some_and(|fee_cap| fee_cap < blob_fee) {
+        QueueReason::BlobFee
+    } else {
+        return Some(TxStatus::Pending);
+    };
+    Some(TxStatus::Queued { reason })
 }

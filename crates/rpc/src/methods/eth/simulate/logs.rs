@@ -14,11 +14,32 @@ const ETHER: Address = address!("eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee");
 /// `Transfer(address,address,uint256)`.
 const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
+/// The logs of a call. As in geth, those that a failure took back keep their numbers, and leave holes in `logIndex`.
+#[derive(Debug, Default)]
+pub(super) struct NumberedLogs {
+    /// Each with its number in the call.
+    pub(super) kept: Vec<(usize, Log)>,
+    /// All that were emitted.
+    pub(super) count: usize,
+}
+
+impl NumberedLogs {
+    /// Numbers the logs of a receipt.
+    pub(super) fn of_receipt(logs: &[Log]) -> Self {
+        Self { kept: logs.iter().cloned().enumerate().collect(), count: logs.len() }
+    }
+
+    fn push(&mut self, log: Log) {
+        self.kept.push((self.count, log));
+        self.count += 1;
+    }
+}
+
 /// Collects logs in their order; a call that fails takes back its own and those of the calls below it.
 #[derive(Debug, Default)]
 pub(super) struct CallLogs {
     with_transfers: bool,
-    logs: Vec<Log>,
+    logs: NumberedLogs,
     /// How many logs there were when each running call began.
     begins: Vec<usize>,
 }
@@ -28,7 +49,7 @@ impl CallLogs {
         Self { with_transfers, ..Self::default() }
     }
 
-    pub(super) fn into_logs(self) -> Vec<Log> {
+    pub(super) fn into_logs(self) -> NumberedLogs {
         self.logs
     }
 
@@ -43,7 +64,7 @@ impl CallLogs {
     fn end(&mut self, succeeded: bool) {
         let begin = self.begins.pop().unwrap_or_default();
         if !succeeded {
-            self.logs.truncate(begin);
+            self.logs.kept.truncate(begin);
         }
     }
 }
@@ -54,7 +75,7 @@ impl<CTX: ContextTr> Inspector<CTX> for CallLogs {
     }
 
     fn call(&mut self, _: &mut CTX, inputs: &mut CallInputs) -> Option<CallOutcome> {
-        self.begins.push(self.logs.len());
+        self.begins.push(self.logs.kept.len());
         if let Some(value) = inputs.transfer_value() {
             self.transfer(inputs.transfer_from(), inputs.transfer_to(), value);
         }
@@ -66,7 +87,7 @@ impl<CTX: ContextTr> Inspector<CTX> for CallLogs {
     }
 
     fn create(&mut self, context: &mut CTX, inputs: &mut CreateInputs) -> Option<CreateOutcome> {
-        self.begins.push(self.logs.len());
+        self.begins.push(self.logs.kept.len());
         // A state that cannot be read ends the call; the logs are then not used.
         if let Ok(creator) = context.journal_mut().load_account(inputs.caller()) {
             let created = inputs.created_address(creator.data.info.nonce);

@@ -1,7 +1,11 @@
 //! Runs simulated blocks, each on the state that the one before left.
 
 use super::{
-    Options, accesses::AccessRecorder, changes::changes, logs::CallLogs, plan::PlannedBlock,
+    Options,
+    accesses::AccessRecorder,
+    changes::changes,
+    logs::{CallLogs, NumberedLogs},
+    plan::PlannedBlock,
 };
 use crate::{
     context::{api::Api, block_id::BlockState, convert, workers::CancelToken},
@@ -23,7 +27,7 @@ use alloy_eips::{
 };
 use alloy_evm::{EvmFactory, ToTxEnv, block::BlockExecutionError, eth::EthEvmFactory};
 use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{B256, Log, Signature, TxKind, U256};
+use alloy_primitives::{B256, Signature, TxKind, U256};
 use alloy_rpc_types_eth::{
     TransactionRequest,
     simulate::{SimCallResult, SimulateError, SimulatedBlock},
@@ -66,7 +70,7 @@ struct BlockResults {
     accesses: Option<AccessListBuilder>,
     steps: u64,
     /// One a call: what it answered, and what it logged with the ether that it moved.
-    results: Vec<(SimCallResult, Vec<Log>)>,
+    results: Vec<(SimCallResult, NumberedLogs)>,
 }
 
 impl BlockResults {
@@ -209,7 +213,7 @@ impl<'a> Simulator<'a> {
         &mut self,
         tx: &Transaction,
         block: &mut BlockResults,
-    ) -> RpcResult<(ExecutionResult, Vec<Log>)> {
+    ) -> RpcResult<(ExecutionResult, NumberedLogs)> {
         let Options { validation, trace_transfers, .. } = self.options;
         let mut env: TxEnv = tx.as_ref().to_tx_env();
         let last_nonce = env.nonce == u64::MAX;
@@ -236,7 +240,7 @@ impl<'a> Simulator<'a> {
         }
         block.recorder(&mut self.simulation.state).commit(ran.state);
         let logs = match block.accesses.is_some() {
-            true => ran.result.logs().to_vec(),
+            true => NumberedLogs::of_receipt(ran.result.logs()),
             false => inspector.0.into_logs(),
         };
         Ok((ran.result, logs))
@@ -336,14 +340,12 @@ fn answer(
 ) -> SimulatedBlock {
     let BlockResults { transactions, receipts, results, .. } = ran;
     let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
-    let mut log_index = 0;
-    let mut place = |index: usize, log: Log| {
-        log_index += 1;
-        convert::place(&block, index, log_index - 1, log)
-    };
-    let located = |(index, (result, logs)): (usize, (SimCallResult, Vec<Log>))| SimCallResult {
-        logs: logs.into_iter().map(|log| place(index, log)).collect(),
-        ..result
+    let mut logs_before = 0;
+    let located = |(index, (result, logs)): (usize, (SimCallResult, NumberedLogs))| {
+        let first = logs_before;
+        logs_before += logs.count;
+        let place = |(number, log)| convert::place(&block, index, first + number, log);
+        SimCallResult { logs: logs.kept.into_iter().map(place).collect(), ..result }
     };
     let calls = results.into_iter().enumerate().map(located).collect();
     SimulatedBlock { inner: convert::block(&block, options.return_full_transactions), calls }

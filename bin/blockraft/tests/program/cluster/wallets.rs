@@ -1,0 +1,128 @@
+//! Transactions as wallets and load generators send them, over three members.
+
+use crate::cluster::harness::{
+    CHAIN_ID, Devnet, call, eventually, quantity, receipt, signed, transfer,
+};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Address, TxKind, bytes};
+use alloy_signer_local::PrivateKeySigner;
+use futures::{StreamExt, stream};
+use jsonrpsee::{
+    core::{client::ClientT, params::BatchRequestBuilder},
+    http_client::HttpClient,
+    rpc_params,
+};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const RECEIVER: Address = Address::repeat_byte(1);
+
+/// How a load generator sends. None sends a refused transaction again.
+struct Pattern {
+    name: &'static str,
+    senders: usize,
+    /// Transactions of each sender.
+    count: u64,
+    batch: usize,
+    in_flight: usize,
+}
+
+const PATTERNS: [Pattern; 7] = [
+    Pattern { name: "contender's funding", senders: 1, count: 100, batch: 1, in_flight: 25 },
+    Pattern { name: "spamoor's funding", senders: 1, count: 200, batch: 1, in_flight: 200 },
+    Pattern { name: "polycli", senders: 1, count: 500, batch: 1, in_flight: 100 },
+    Pattern { name: "contender, ten senders", senders: 10, count: 20, batch: 1, in_flight: 200 },
+    Pattern { name: "contender, batches", senders: 1, count: 1000, batch: 100, in_flight: 10 },
+    Pattern { name: "pandoras-box", senders: 10, count: 100, batch: 20, in_flight: 50 },
+    Pattern { name: "batches in order", senders: 1, count: 600, batch: 100, in_flight: 3 },
+];
+
+async fn nonce(client: &HttpClient, key: &PrivateKeySigner, tag: &str) -> u64 {
+    let params = vec![json!(key.address()), json!(tag)];
+    quantity(&call(client, "eth_getTransactionCount", params).await.unwrap())
+}
+
+/// Sends transactions in one request, and fails if one is refused.
+async fn send(client: &HttpClient, raw: &[String]) {
+    if let [raw] = raw {
+        call(client, "eth_sendRawTransaction", vec![json!(raw)]).await.unwrap();
+        return;
+    }
+    let mut batch = BatchRequestBuilder::new();
+    raw.iter().for_each(|raw| batch.insert("eth_sendRawTransaction", rpc_params![raw]).unwrap());
+    for response in client.batch_request::<Value>(batch).await.unwrap() {
+        response.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_that_load_generators_send_over_three_members_is_mined() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
+    let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
+    for Pattern { name, senders, count, batch, in_flight } in PATTERNS {
+        let (mut raw, mut ends) = (Vec::new(), Vec::new());
+        for key in &net.keys[..senders] {
+            let first = nonce(&clients[0], key, "latest").await;
+            raw.extend((first..first + count).map(|nonce| transfer(key, nonce, RECEIVER).1));
+            ends.push((key, first + count));
+        }
+        let requests = stream::iter(raw.chunks(batch).zip(clients.iter().cycle()));
+        requests.for_each_concurrent(in_flight, |(raw, client)| send(client, raw)).await;
+        for (key, end) in ends {
+            let is_mined = async || (nonce(&clients[0], key, "latest").await == end).then_some(());
+            eventually(name, Duration::from_secs(60), is_mined).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_member_that_gave_a_hash_knows_the_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0.25"]);
+    let (clients, key): (Vec<_>, _) =
+        (net.nodes.iter().map(|node| node.client()).collect(), &net.keys[0]);
+    for (sent, client) in (0..300).zip(clients.iter().cycle()) {
+        let (hash, raw) = transfer(key, sent, RECEIVER);
+        send(client, &[raw]).await;
+        if sent % 2 == 0 {
+            assert_eq!(nonce(client, key, "pending").await, sent + 1);
+        } else {
+            let found = call(client, "eth_getTransactionByHash", vec![json!(hash)]).await.unwrap();
+            assert_eq!(found["hash"], json!(hash));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_fill_by_gas_used_and_come_until_the_base_fee_has_fallen() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start(dir.path(), &["--block-time", "0", "--gas-limit", "2000000"]);
+    let (client, key) = (net.nodes[0].client(), &net.keys[0]);
+    let of_key = |nonce, gas_limit, max_fee_per_gas, to, input| {
+        let tx = TxEip1559 {
+            chain_id: CHAIN_ID,
+            nonce,
+            gas_limit,
+            max_fee_per_gas,
+            to,
+            input,
+            ..Default::default()
+        };
+        signed(key, tx)
+    };
+    let generous =
+        |nonce| of_key(nonce, 1_000_000, 10_u128.pow(11), TxKind::Call(RECEIVER), bytes!());
+    let (hashes, raw): (Vec<_>, Vec<_>) = (0..40).map(generous).unzip();
+    send(&client, &raw).await;
+    let (first, last) = (receipt(&client, hashes[0]).await, receipt(&client, hashes[39]).await);
+    assert_eq!(first["blockHash"], last["blockHash"]);
+
+    // Each fills its block with an invalid instruction, which lifts the base fee above what the next one pays.
+    let price = quantity(&call(&client, "eth_baseFee", vec![]).await.unwrap()).into();
+    let burner = |nonce| of_key(nonce, 2_000_000, price, TxKind::Create, bytes!("fe"));
+    let (hashes, raw): (Vec<_>, Vec<_>) = (40..44).map(burner).unzip();
+    send(&client, &raw).await;
+    let mined = quantity(&receipt(&client, hashes[3]).await["blockNumber"]);
+    assert_eq!(mined, quantity(&last["blockNumber"]) + 7, "one empty block between two full ones");
+}
