@@ -645,6 +645,17 @@ schemas:
             matched: {type: [integer, 'null']}
             answers: {type: [boolean, 'null']}
       fault: {type: string}
+      transfers:
+        type: array
+        items:
+          type: object
+          required: [id, percent, secondsLeft, needsUpgrade]
+          additionalProperties: false
+          properties:
+            id: {type: integer}
+            percent: {type: integer}
+            secondsLeft: {type: [integer, 'null']}
+            needsUpgrade: {type: boolean}
       blockNumber: {type: integer}
       blockHash: {$ref: '#/components/schemas/hash32'}
       poolPending: {type: integer}

@@ -34,7 +34,7 @@ pub use report::{
     BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
     PartReport, QueueReport, StageReport,
 };
-pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange};
+pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange, Transfer};
 pub use submit::{Submission, SubmitError, Verdict};
 pub use timeline::{StageTimes, TxTimeline};
 pub use tx_status::{QueueReason, TxDropReason, TxStatus};

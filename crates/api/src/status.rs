@@ -65,9 +65,26 @@ pub struct ClusterStatus {
     /// The blocks that this node may lack; `None` while it has what its leader has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub syncing: Option<SyncRange>,
+    /// Members that need more than the leader's log has: this node, or on the leader any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfers: Vec<Transfer>,
     /// When the leader's last word is too old: from then on no leader is known, and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
+}
+
+/// A member that pulls the state from another one, or would have to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Transfer {
+    /// The member.
+    pub id: NodeId,
+    /// The estimated part that is done.
+    pub percent: u8,
+    /// The estimated time to the end, once there is a rate.
+    pub seconds_left: Option<u64>,
+    /// Its release cannot pull the state.
+    pub needs_upgrade: bool,
 }
 
 /// A node on its way to its leader's head.

@@ -11,6 +11,9 @@ pub enum NodeError {
     /// The database.
     #[error(transparent)]
     Storage(#[from] blockraft_storage::StorageError),
+    /// A copy of the state has stopped.
+    #[error(transparent)]
+    Transfer(#[from] blockraft_storage::transfer::TransferError),
     /// The state could not be read.
     #[error(transparent)]
     State(#[from] StateError),

@@ -28,7 +28,7 @@ mod observe;
 mod peers;
 mod sharing;
 
-pub use admin::operator;
+pub use admin::{backup, operator};
 pub use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{

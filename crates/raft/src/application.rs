@@ -1,13 +1,13 @@
 //! The replicated state machine behind Raft, which the node implements.
 
-use alloy_primitives::B256;
-use blockraft_primitives::{AppliedPosition, LogPosition};
+use crate::HandlerError;
+use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The replicated state machine. All methods may block. `apply` and `install_snapshot` are called on one worker thread, one after
-/// the other, and the others on threads for blocking work at any time, also while `apply` runs.
+/// The replicated state machine. `apply` and `install_snapshot` are called on one worker thread, one after the other; the others at
+/// any time, also while `apply` runs. All but `applied` and `persisted` may block.
 pub trait Application: Send + Sync + 'static {
     /// The position up to which entries are applied. After a restart it is that of the state on disk, and the entries behind it are
     /// applied again. The application keeps [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those
@@ -23,20 +23,17 @@ pub trait Application: Send + Sync + 'static {
         false
     }
 
-    /// Makes a snapshot of the applied state, or of an earlier consistent one, and keeps it as the current snapshot. Older snapshots
-    /// may be deleted: one that is being sent stays readable through its open file. Returns `None` while the disk has no room
-    /// for one; Raft calls again later.
-    fn build_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError>;
+    /// The position of the state on disk, which a restart does not go back behind. The log is cut up to here.
+    fn persisted(&self) -> AppliedPosition;
 
-    /// The current snapshot, if there is one. It survives a restart.
-    fn current_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError>;
+    /// Responds to another member's [`crate::pull`].
+    fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError>;
 
-    /// The path for an incoming snapshot of this length. It may be the same each time, because one snapshot comes in at a time and
-    /// the file is truncated first. An error refuses the snapshot and is not fatal.
+    /// The path for a snapshot file of this length, which a leader of an earlier release sends. It may be the same each time, because
+    /// one file comes in at a time. An error refuses the snapshot and is not fatal.
     fn receive_snapshot_path(&self, bytes: u64) -> Result<PathBuf, ApplicationError>;
 
-    /// Replaces the whole state by the snapshot in `file`, durably, and makes it the current
-    /// snapshot. The file's bytes are complete and match the sender's hash. The caller does not
+    /// Replaces the whole state by such a file, durably. Its bytes are complete and match the sender's hash. The caller does not
     /// touch the file again.
     fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError>;
 }
@@ -78,25 +75,11 @@ pub enum ApplyResponse {
     Answer(Bytes),
 }
 
-/// A snapshot on disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotHandle {
-    /// The state it holds.
-    pub applied: AppliedPosition,
-    /// One file.
-    pub path: PathBuf,
-    /// Length of the file.
-    pub bytes: u64,
-    /// keccak256 of the file but for its last 32 bytes, which are this hash. The receiver checks both
-    /// before it installs.
-    pub hash: B256,
-}
-
 /// The state machine failed. Always fatal: the node stops and another one leads.
 #[derive(Debug, thiserror::Error)]
 #[error("state machine failed while it was to {action}")]
 pub struct ApplicationError {
-    /// The failed action: "apply", "build a snapshot" and the like.
+    /// The failed action: "apply", "install a snapshot" and the like.
     pub action: &'static str,
     /// The reason.
     #[source]

@@ -18,12 +18,6 @@ pub(crate) const LOG_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(crate) const LOG_WRITE_QUEUE_LEN_MAX: usize = 4096;
 /// Bytes that one durable write of the log merges, unless a single append is longer.
 pub(crate) const LOG_WRITE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Sending one chunk of a snapshot.
-pub(crate) const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Checking and installing a snapshot that has arrived.
-pub(crate) const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause between two tests of the connection while a snapshot is installed.
-pub(crate) const SNAPSHOT_PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest deadline of a heartbeat: openraft looks at its timers only five times in this span.
 const HEARTBEAT_DEADLINE_MS_MAX: u64 = 2000;
@@ -40,14 +34,18 @@ pub struct RaftConfig {
     pub election_min_ms: u64,
     /// Longest election timeout, and the leader's lease, milliseconds.
     pub election_max_ms: u64,
-    /// Entries between two snapshots.
+    /// Entries between two cuts of the log.
     pub snapshot_entry_interval: u64,
-    /// Entries that stay in the log behind a snapshot.
+    /// Entries that a cut leaves behind the database.
     pub log_entries_kept: u64,
     /// Entries that one replication request carries.
     pub append_entry_count_max: u64,
-    /// Bytes of a snapshot that one request carries; not zero.
-    pub snapshot_chunk_bytes: usize,
+    /// Bytes of the log at which it is cut to half of that, however few entries it has.
+    pub log_bytes_max: u64,
+    /// Bytes of the log beyond which it is not kept for any member.
+    pub log_held_bytes_max: u64,
+    /// How long the log is kept for a member that has fallen silent, milliseconds.
+    pub hold_ms: u64,
 }
 
 impl Default for RaftConfig {
@@ -59,7 +57,9 @@ impl Default for RaftConfig {
             snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,
             log_entries_kept: limits::LOG_ENTRIES_KEPT,
             append_entry_count_max: limits::APPEND_ENTRY_COUNT_MAX,
-            snapshot_chunk_bytes: limits::SNAPSHOT_CHUNK_BYTES,
+            log_bytes_max: limits::LOG_BYTES_MAX,
+            log_held_bytes_max: u64::MAX,
+            hold_ms: limits::TRANSFER_HOLD_MS,
         }
     }
 }
@@ -88,14 +88,11 @@ impl RaftConfig {
             heartbeat_interval: self.heartbeat_deadline_ms(),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
-            install_snapshot_timeout: SNAPSHOT_INSTALL_TIMEOUT.as_millis() as u64,
             max_payload_entries: self.append_entry_count_max,
             replication_lag_threshold: self.snapshot_entry_interval + self.log_entries_kept,
-            snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_entry_interval),
-            snapshot_max_chunk_size: self.snapshot_chunk_bytes as u64,
-            max_in_snapshot_log_to_keep: self.log_entries_kept,
-            // A purge is a write to the log: not one for every entry.
-            purge_batch_size: self.log_entries_kept.clamp(1, 256),
+            // `retention.rs` alone cuts the log.
+            snapshot_policy: openraft::SnapshotPolicy::Never,
+            max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(PROPOSAL_QUEUE_LEN_MAX),
             enable_pre_vote: Some(true),
             // The state machine writes behind, so a restarted leader must be elected anew before

@@ -17,11 +17,12 @@
 //!   restart it sees again what [`Application::applied`] does not cover.
 //! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new id ([`needs_new_id`]),
 //!   so that no vote and no acknowledgement of an id is ever forgotten.
+//! - The log is cut only behind [`Application::persisted`], and not behind a member that is on its way ([`StateTransfer`]).
 //! - The first failed write to the log device, and the first failed apply, end the node:
 //!   [`RaftNode::failed`] resolves, and nothing is acknowledged afterwards.
 //! - Votes and heartbeats, log replication, snapshots, the data plane and units of work use separate
 //!   connections: bulk traffic cannot delay a heartbeat.
-//! - Clock, tasks, threads, sockets and files come from `runtime.rs`, so that the simulator runs this very code.
+//! - Clock, tasks, threads and sockets come from `runtime.rs`, so that the simulator runs this very code.
 //! - Nothing that arrives from the network is allocated for before its length is checked.
 //!
 //! # Terms
@@ -40,20 +41,23 @@ mod network;
 mod node;
 mod runtime;
 mod state_machine;
+mod state_transfer;
 mod status;
 mod survivor;
 mod transport;
 mod types;
 
-pub use application::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, SnapshotHandle,
-};
+pub use application::{Application, ApplicationError, AppliedEntry, ApplyResponse, Payload};
 pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};
 pub use identity::needs_new_id;
 pub use log::LogDevice;
 pub use node::{Proposal, RaftNode};
+pub use state_transfer::{
+    TransferStatus,
+    receiver::{PulledState, StateTransfer, pull},
+};
 pub use status::{LeaderChange, MemberStatus, RaftStatus, Role, Stall};
 pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
 pub use transport::{

@@ -1,5 +1,5 @@
 //! Raft's own messages over the [`Transport`](crate::Transport): [`client`] sends them, [`handler`]
-//! answers them, [`snapshot`] is the transfer of a snapshot.
+//! answers them, [`snapshot`] receives snapshot files of earlier releases.
 
 mod client;
 mod contact;
@@ -11,9 +11,12 @@ mod wire;
 
 pub(crate) use client::NetworkFactory;
 pub(crate) use contact::Contact;
-pub(crate) use handler::RaftHandler;
+pub(crate) use handler::{RaftHandler, SnapshotHandler};
+pub(crate) use message::{HOLD, OFFER, PULL};
 pub(crate) use probe::{Probes, Report};
 pub(crate) use snapshot::Receiver;
 
 #[cfg(test)]
-pub(crate) use message::{PRE_VOTE, VOTE};
+pub(crate) use message::{
+    PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, VOTE, encode_chunk,
+};

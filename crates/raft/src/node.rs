@@ -13,11 +13,15 @@ pub use propose::Proposal;
 
 use crate::{
     Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
-    RaftStatus, Spawner, Transport,
+    RaftStatus, Spawner, StateTransfer, Transport,
     log::LogStore,
-    network::{Contact, NetworkFactory, Probes, RaftHandler, Receiver},
+    network::{Contact, NetworkFactory, Probes, RaftHandler, Receiver, SnapshotHandler},
     runtime,
     state_machine::StateMachine,
+    state_transfer::{
+        Transfers,
+        retention::{Holds, Retention},
+    },
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
@@ -37,7 +41,7 @@ use tokio_util::task::TaskTracker;
 pub struct RaftNode {
     raft: Raft<TypeConfig, StateMachine>,
     status: tokio_watch::Receiver<RaftStatus>,
-    receiver: Arc<Receiver>,
+    snapshots: Arc<SnapshotHandler>,
     contact: Arc<Contact>,
     probes: Arc<Probes>,
     /// The lock for changes of the membership, which take two steps.
@@ -72,20 +76,23 @@ impl RaftNode {
         let openraft_config = config.to_openraft()?;
         let failure = Failure::default();
         let store = {
-            let (owner, failure) = (spawner.clone(), failure.clone());
+            let (log, owner, failure) = (Arc::clone(&log), spawner.clone(), failure.clone());
             let opened =
                 runtime::run_blocking(&spawner.tasks, move || LogStore::open(log, owner, failure));
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
+        let hold_lifetime = Duration::from_millis(config.hold_ms);
+        let (holds, transfers) = (Arc::new(Holds::new(hold_lifetime)), Arc::<Transfers>::default());
         let machine =
-            StateMachine::start(Arc::clone(&application), spawner.clone(), failure.clone());
+            StateMachine::start(application.clone(), holds.clone(), &spawner, failure.clone());
         let (log_writer, state_machine) = (store.activity.clone(), machine.activity.clone());
         let barriers = TaskTracker::new();
         let network = NetworkFactory {
             barriers: barriers.clone(),
             transport: transport.clone(),
             append_timeout: config.append_timeout(),
-            snapshot_chunk_bytes: config.snapshot_chunk_bytes,
+            holds: Arc::clone(&holds),
+            transfers: Arc::clone(&transfers),
         };
         let raft = Raft::new(id, openraft_config, network, store, machine)
             .await
@@ -102,21 +109,31 @@ impl RaftNode {
             config: config.clone(),
         };
         spawner.spawn_critical("failover task", failover.run());
-        let (heard, election_min) =
-            (Arc::clone(&contact), Duration::from_millis(config.election_min_ms));
-        let status = watch::spawn(
-            &raft,
-            transport,
-            heard,
-            probes.clone(),
-            failure.clone(),
-            election_min,
-            &spawner,
+        let retention = Retention {
+            raft: raft.clone(),
+            application: Arc::clone(&application),
+            log,
+            holds: Arc::clone(&holds),
+            config: config.clone(),
+        };
+        spawner.spawn_critical("log retention task", retention.run());
+        let transfer = StateTransfer::new(transport.clone(), transfers.clone(), hold_lifetime);
+        let (seen, election_min) = (
+            (contact.clone(), probes.clone(), transfers),
+            Duration::from_millis(config.election_min_ms),
         );
-        let receiver = Arc::new(Receiver::new(application, spawner.clone()));
+        let status = watch::spawn(&raft, transport, seen, failure.clone(), election_min, &spawner);
+        let files = Receiver::new(Arc::clone(&application), spawner.clone());
+        let snapshots = Arc::new(SnapshotHandler {
+            application,
+            transfer,
+            holds,
+            files,
+            spawner: spawner.clone(),
+        });
         let change = Arc::default();
         let node =
-            Self { raft, status, receiver, contact, probes, change, barriers, failure, config };
+            Self { raft, status, snapshots, contact, probes, change, barriers, failure, config };
         let health = Health { node: node.clone(), log_writer, state_machine };
         spawner.spawn_critical("health task", health.run());
         Ok(node)
@@ -124,9 +141,9 @@ impl RaftNode {
 
     /// The handler for the transport: Raft's own planes, and `data` for the data plane.
     pub fn handler(&self, data: Arc<dyn Handler>) -> Arc<dyn Handler> {
-        let receiver = Arc::clone(&self.receiver);
+        let snapshots = Arc::clone(&self.snapshots);
         let (contact, probes) = (Arc::clone(&self.contact), Arc::clone(&self.probes));
-        Arc::new(RaftHandler { raft: self.raft.clone(), receiver, contact, probes, data })
+        Arc::new(RaftHandler { raft: self.raft.clone(), snapshots, contact, probes, data })
     }
 
     /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from the leader that it
@@ -161,9 +178,9 @@ impl RaftNode {
         others.filter_map(|(id, at)| Some((*id, Instant::elapsed(at.as_deref()?)))).collect()
     }
 
-    /// Builds a snapshot now. Returns at once; [`RaftStatus::snapshot_index`] tells when it is done.
-    pub async fn snapshot(&self) -> Result<(), RaftError> {
-        self.raft.trigger().snapshot().await.map_err(|error| self.failure.or(error))
+    /// The handle by which the application learns that it must pull the state, and hands it over.
+    pub fn state_transfer(&self) -> StateTransfer {
+        self.snapshots.transfer.clone()
     }
 
     /// Resolves when Raft has failed: the process should end, another node leads.

@@ -1,4 +1,4 @@
-//! What this crate takes from the system: clock, tasks, threads, sockets and files.
+//! What this crate takes from the system: clock, tasks, threads and sockets.
 //!
 //! Tests get the twins of `tests/runtime.rs`, which pass to the simulator on its thread and to [`system`] on any other.
 //! A `select!` in this crate is `biased`, because tokio's random choice does not follow the simulator's seed.
@@ -34,7 +34,6 @@ impl Activity {
 pub(crate) mod system {
     pub(crate) use openraft::impls::TokioRuntime as Runtime;
     pub(crate) use tokio::{
-        fs::File,
         net::{TcpListener, TcpStream},
         time::{Instant, sleep},
     };

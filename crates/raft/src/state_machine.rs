@@ -4,38 +4,37 @@
 //! to it holds one piece of work: openraft waits, and what it reads ahead stays bounded.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, RaftError, SnapshotHandle,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, PulledState, RaftError,
     Spawner,
     codec::{decode, encode, entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
     metric,
     node::Failure,
-    runtime::{self, Instant, sleep},
+    runtime::{self, Instant},
+    state_transfer::retention::Holds,
     types::{
         Entry, EntryPayload, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id,
         position,
     },
 };
-use alloy_primitives::B256;
-use blockraft_primitives::AppliedPosition;
+use blockraft_primitives::{AppliedPosition, NodeId};
 use futures::{Stream, StreamExt};
 use openraft::{
     OptionalSend,
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
-use std::{fmt, io, ops::ControlFlow, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, io, ops::ControlFlow, path::PathBuf, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// A snapshot on disk: read when it is sent, installed when it has arrived.
-#[derive(Clone, Debug)]
-pub(crate) struct SnapshotFile {
-    pub(crate) path: PathBuf,
-    pub(crate) bytes: u64,
-    pub(crate) hash: B256,
-    /// Held by a snapshot that has arrived until it is installed or given up: the next one is
-    /// written to the same path.
-    #[expect(dead_code, reason = "it is held, and dropped with the rest")]
-    pub(crate) arrival: Option<Arc<OwnedSemaphorePermit>>,
+/// The content of what openraft calls a snapshot.
+#[derive(Debug)]
+pub(crate) enum SnapshotData {
+    /// No content: the database is the snapshot, and any of these members serves it.
+    Position { members: Vec<(NodeId, String)> },
+    /// State that this member has pulled.
+    Pulled(PulledState),
+    /// A file from a leader of an earlier release. The permit keeps the next file from being written to the same path.
+    File(PathBuf, OwnedSemaphorePermit),
 }
 
 /// The state machine as openraft sees it.
@@ -44,7 +43,7 @@ pub(crate) struct StateMachine {
     work: mpsc::Sender<Work>,
     /// That of the worker.
     pub(crate) activity: runtime::Activity,
-    spawner: Spawner,
+    holds: Arc<Holds>,
     failure: Failure,
 }
 
@@ -56,21 +55,22 @@ impl fmt::Debug for StateMachine {
 
 enum Work {
     Apply { entries: Vec<AppliedEntry>, done: oneshot::Sender<io::Result<Vec<ApplyResponse>>> },
-    Install { snapshot: SnapshotFile, done: oneshot::Sender<io::Result<AppliedPosition>> },
+    Install { snapshot: SnapshotData, done: oneshot::Sender<io::Result<AppliedPosition>> },
 }
 
 impl StateMachine {
     /// Starts the worker. It ends when the state machine is dropped.
     pub(crate) fn start(
         application: Arc<dyn Application>,
-        spawner: Spawner,
+        holds: Arc<Holds>,
+        spawner: &Spawner,
         failure: Failure,
     ) -> Self {
         let (work, queue) = mpsc::channel(1);
         let worker = Worker { application: Arc::clone(&application), failure: failure.clone() };
         let activity =
             runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
-        Self { application, work, activity, spawner, failure }
+        Self { application, work, activity, holds, failure }
     }
 
     async fn perform<T>(
@@ -82,25 +82,6 @@ impl StateMachine {
         self.work.send(work).await.map_err(|_| stopped())?;
         done.await.map_err(|_| stopped())?
     }
-
-    /// Runs a query of the application on a thread for blocking work.
-    async fn ask<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&dyn Application) -> Result<T, ApplicationError> + Send + 'static,
-    ) -> io::Result<T> {
-        ask(&self.application, &self.spawner, &self.failure, query).await
-    }
-}
-
-async fn ask<T: Send + 'static>(
-    application: &Arc<dyn Application>,
-    spawner: &Spawner,
-    failure: &Failure,
-    query: impl FnOnce(&dyn Application) -> Result<T, ApplicationError> + Send + 'static,
-) -> io::Result<T> {
-    let application = Arc::clone(application);
-    let asked = runtime::run_blocking(&spawner.tasks, move || query(&*application));
-    asked.await?.map_err(|error| fail(failure, error))
 }
 
 /// Every failure of the application is final.
@@ -128,16 +109,24 @@ impl Worker {
                 failed
             }
             Work::Install { snapshot, done } => {
-                let installed = self
-                    .application
-                    .install_snapshot(&snapshot.path)
-                    .map_err(|error| fail(&self.failure, error));
+                let installed = self.install(snapshot);
                 let failed = installed.is_err();
                 let _ = done.send(installed);
                 failed
             }
         };
         if failed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn install(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
+        let installed = match snapshot {
+            SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied),
+            SnapshotData::File(path, _permit) => self.application.install_snapshot(&path),
+            SnapshotData::Position { .. } => {
+                Err(ApplicationError::new("install a snapshot", "it is a position without state"))
+            }
+        };
+        installed.map_err(|error| fail(&self.failure, error))
     }
 
     fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<ApplyResponse>> {
@@ -152,11 +141,11 @@ impl Worker {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = SnapshotData;
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.ask(|application| Ok(application.applied())).await?;
+        let applied = self.application.applied();
         Ok((applied.position.as_ref().map(log_id), decode_membership(&applied)?))
     }
 
@@ -194,24 +183,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let builder = self.get_snapshot_builder().await;
-        Some(SnapshotBuilder { is_needed: force, ..builder })
-    }
-
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder {
-            application: Arc::clone(&self.application),
-            spawner: self.spawner.clone(),
-            failure: self.failure.clone(),
-            is_needed: false,
-        }
+        SnapshotBuilder(Arc::clone(&self.application))
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: SnapshotFile,
+        snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
         let (done, installed) = oneshot::channel();
         let work = Work::Install { snapshot, done };
@@ -226,54 +205,41 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
+    /// The position that a leader offers. If a member is pulling an older one, it is that: the newest is never reached on a busy chain.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.ask(|application| application.current_snapshot()).await?;
-        current.map(to_snapshot).transpose()
+        let mut snapshot = persisted_snapshot(&*self.application)?;
+        if let Some(held) = self.holds.lowest() {
+            snapshot.meta.last_log_id = snapshot.meta.last_log_id.min(Some(log_id(&held)));
+        }
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
 
-/// Builds a snapshot while entries go on being applied.
-pub(crate) struct SnapshotBuilder {
-    application: Arc<dyn Application>,
-    spawner: Spawner,
-    failure: Failure,
-    /// The start waits for it: a disk without room is an error.
-    is_needed: bool,
-}
-
-/// Pause before a snapshot is tried again for which there was no room.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(30);
+/// Names the position of the database. It copies nothing.
+pub(crate) struct SnapshotBuilder(Arc<dyn Application>);
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let mut started = Instant::now();
-        let built = loop {
-            let build = |application: &dyn Application| application.build_snapshot();
-            if let Some(built) = ask(&self.application, &self.spawner, &self.failure, build).await?
-            {
-                break built;
-            }
-            // No other snapshot is begun meanwhile, and the log keeps what this one would cover.
-            let pause = self.spawner.stop.run_until_cancelled(sleep(FULL_DISK_PAUSE));
-            if self.is_needed || pause.await.is_none() {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            started = Instant::now();
-        };
-        tracing::info!(position = ?built.applied.position, bytes = built.bytes, elapsed = ?started.elapsed(), "snapshot built");
-        to_snapshot(built)
+        persisted_snapshot(&*self.0)
     }
 }
 
-fn to_snapshot(handle: SnapshotHandle) -> io::Result<Snapshot> {
-    let SnapshotHandle { applied, path, bytes, hash } = handle;
-    let meta = SnapshotMeta {
+fn persisted_snapshot(application: &dyn Application) -> io::Result<Snapshot> {
+    let membership = decode_membership(&application.applied())?;
+    let members = membership.membership().nodes();
+    let members = members.map(|(id, member)| (*id, member.raft_addr.clone())).collect();
+    let meta = snapshot_meta(&application.persisted())?;
+    Ok(Snapshot { meta, snapshot: SnapshotData::Position { members } })
+}
+
+/// A position in openraft's terms.
+pub(crate) fn snapshot_meta(applied: &AppliedPosition) -> io::Result<SnapshotMeta> {
+    Ok(SnapshotMeta {
         last_log_id: applied.position.as_ref().map(log_id),
-        last_membership: decode_membership(&applied)?,
-    };
-    Ok(Snapshot { meta, snapshot: SnapshotFile { path, bytes, hash, arrival: None } })
+        last_membership: decode_membership(applied)?,
+    })
 }
 
 fn decode_membership(applied: &AppliedPosition) -> io::Result<StoredMembership> {

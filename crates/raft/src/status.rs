@@ -1,9 +1,9 @@
 //! What a member tells of itself.
 
-use crate::{Member, types::TypeConfig};
+use crate::{Member, TransferStatus, types::TypeConfig};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// Longer than any election takes, and than a slow disk.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -28,12 +28,14 @@ pub struct RaftStatus {
     pub committed_index: Option<u64>,
     /// The last entry that was applied here.
     pub applied_index: Option<u64>,
-    /// The last entry that the current snapshot covers.
+    /// The position of the database when the log was last cut.
     pub snapshot_index: Option<u64>,
     /// The last entry dropped from the log.
     pub purged_index: Option<u64>,
     /// All members, ordered by id.
     pub members: Vec<MemberStatus>,
+    /// Members that need more than the log has: this node, or on a leader its followers.
+    pub transfers: BTreeMap<NodeId, TransferStatus>,
     /// A change of the membership has taken the first of its two steps.
     pub is_changing: bool,
     /// The last change of the leader that this node saw.
@@ -152,6 +154,7 @@ impl RaftStatus {
             snapshot_index: index(&metrics.snapshot),
             purged_index: index(&metrics.purged),
             members,
+            transfers: BTreeMap::new(),
             is_changing: membership.get_joint_config().len() > 1,
             leader_change: None,
             stall: None,

@@ -27,7 +27,7 @@ pub(crate) type Vote = openraft::Vote<leader_id_std::LeaderId<u64, NodeId>>;
 pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, NodeId, Member>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, NodeId, Member>;
 pub(crate) type Snapshot =
-    openraft::Snapshot<CommittedLeaderId, NodeId, Member, crate::state_machine::SnapshotFile>;
+    openraft::Snapshot<CommittedLeaderId, NodeId, Member, crate::state_machine::SnapshotData>;
 
 /// The addresses of a member, for other members and clients. Part of the replicated membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

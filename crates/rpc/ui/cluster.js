@@ -16,6 +16,19 @@ const STAGES = [
   ["apply", "Apply", "Until readers see it"],
 ];
 
+/**
+ * Describes the transfer of a member; null if it has none.
+ * @param {{node?: {transfers?: {id: number, percent: number, secondsLeft: number | null, needsUpgrade: boolean}[]} | null}[]} members
+ * @param {number} id
+ * @returns {string | null}
+ */
+function transferOf(members, id) {
+  const transfer = members.flatMap((member) => member.node?.transfers ?? []).find((known) => known.id === id);
+  if (!transfer) return null;
+  if (transfer.needsUpgrade) return "needs an upgrade";
+  return `pulls state, ${transfer.percent}%${transfer.secondsLeft === null ? "" : `, ${number(transfer.secondsLeft)} s left`}`;
+}
+
 const names = (ids) => {
   const list = ids.map((id) => `${id}`);
   return `${list.length > 1 ? "Nodes" : "Node"} ${new Intl.ListFormat("en").format(list)}`;
@@ -38,7 +51,7 @@ export function sentence(frame) {
   if (silent.length) {
     return [`${names(silent)} ${silent.length > 1 ? "do" : "does"} not answer. The others carry on under node ${leader}.`, false];
   }
-  const behind = members.filter((member) => member.lag > LAG_NEAR).map((member) => member.id);
+  const behind = members.filter((member) => member.lag > LAG_NEAR || transferOf(members, member.id)).map((member) => member.id);
   if (behind.length) return [`${names(behind)} ${behind.length > 1 ? "are" : "is"} catching up. Node ${leader} leads.`, false];
   if (members.length === 1) return ["One node, and all is well.", false];
   return [`All ${members.length} members are in step. Node ${leader} leads.`, false];
@@ -92,12 +105,13 @@ export class Map {
     for (const member of members) {
       const { title, detail, button } = this.#nodes.get(member.id);
       const isLeader = member.id === leader;
-      const isBehind = member.lag > LAG_NEAR;
+      const transfer = transferOf(members, member.id);
+      const isBehind = member.lag > LAG_NEAR || transfer !== null;
       button.className = `member ${!member.node ? "gone" : isLeader ? "leader" : isBehind ? "behind" : ""}`;
       const role = isLeader ? "leader" : member.node?.role === "candidate" ? "candidate" : member.voter ? "follower" : "learner";
       put(title, member.node ? role : "no answer");
       put(detail, !member.node ? `node ${member.id}` : isLeader ? `term ${frame.term}`
-        : isBehind ? `${number(member.lag)} entries behind` : leader === null ? `term ${member.node.term}` : "in step");
+        : isBehind ? transfer ?? `${number(member.lag)} entries behind` : leader === null ? `term ${member.node.term}` : "in step");
     }
   }
 

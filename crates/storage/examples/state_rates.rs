@@ -14,7 +14,9 @@ use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, ClusterGenesis,
     CommittedBlock, LogPosition, SealedBlock, StateDiff, StateReader,
 };
-use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
+use blockraft_storage::{
+    AppliedStep, Identity, Store, StoreOptions, init, transfer::backup::save_to_file,
+};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use signet_libmdbx::{
     DatabaseFlags, Environment, EnvironmentFlags, Geometry, Mode, SyncMode, WriteFlags,
@@ -142,11 +144,13 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
     }
     println!("a walk over {count} accounts: {:.2} us each", micros(start.elapsed(), count));
     let start = Instant::now();
-    let snapshot = store.write_snapshot()?;
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("backup");
+    let snapshot = save_to_file(&mut store.donor(), &file, &mut |_| {})?;
     let seconds = start.elapsed().as_secs_f64();
     println!("a snapshot of {} MB: {seconds:.1} s", snapshot.bytes >> 20);
     let start = Instant::now();
-    store.install_snapshot(&snapshot.path)?;
+    store.install(store.stage_backup(&file, &mut |_| {})?)?;
     println!("its installation: {:.1} s", start.elapsed().as_secs_f64());
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! **Door**: [`init`] makes a data directory, [`Store`] is an open one, [`RaftLog`] its log,
 //! [`StateView`] the state at one block. All calls are synchronous: reads take microseconds,
-//! [`RaftLog`] writes wait for the disk, [`Store::persist`] and the snapshot calls take as long as
+//! [`RaftLog`] writes wait for the disk, [`Store::persist`] and the calls of [`transfer`] take as long as
 //! they need. This crate starts no thread and reads no clock; shards are written beside one another on
 //! the rayon pool in which a call is made.
 //!
@@ -11,13 +11,13 @@
 //! - A shard's marker tells the truth: it is written in the MDBX transaction of the data it speaks of.
 //! - On disk, every shard is at the chain's head or ahead of it; opening takes back what is ahead.
 //! - Applying changes what readers see at once and all at once: a view is of one block, for good.
-//! - A snapshot, a generation or a file is there whole or not at all.
+//! - A backup, a generation or a file is there whole or not at all.
 //! - MDBX environments are never opened with a writable map.
 //!
 //! **Terms**: an *environment* is one MDBX file; a *shard* the environment of a range of partitions; a
 //! *marker* where a shard stands; the *overlay* what is applied and not on disk; the *history* what
 //! keys held before blocks; a *history index* at which blocks a key changed; a *tombstone* the record of a key that
-//! is no more and has a history; a *generation* one set of chain and shards, replaced whole by a snapshot.
+//! is no more and has a history; a *generation* one set of chain and shards, replaced whole by a transfer.
 //! What lies where: `tables.rs` and `datadir.rs`.
 
 mod chain;
@@ -48,8 +48,8 @@ pub use store::maintenance::{EnvironmentSize, Maintenance, TableSizes};
 pub use store::staging::Staging;
 pub use store::trie::{TrieStore, TrieTableLock};
 pub use store::view::StateView;
-pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules};
+pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules, transfer};
 pub use types::{
     AccountVisitor, AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
-    NamedSlot, PersistReport, SnapshotFile, StoreOptions, TransactionLocation,
+    NamedSlot, PersistReport, StoreOptions, TransactionLocation,
 };

@@ -7,7 +7,7 @@ use blockraft_primitives::{
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 
 /// The identity of a data directory. Written once by [`crate::init`], never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,21 +111,6 @@ pub struct LogQuery {
 /// The callback of [`crate::Store::for_each_account`]: hashed address, account, and its slots as hashed slot and
 /// value, in order.
 pub type AccountVisitor<'f> = dyn FnMut(B256, Account, &mut dyn Iterator<Item = (B256, U256)>) + 'f;
-
-/// A snapshot on disk: chain, state and pool at one applied position.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotFile {
-    /// The state machine's position.
-    pub applied: AppliedPosition,
-    /// Number and hash of the last block in it.
-    pub head: (u64, B256),
-    /// Where it lies.
-    pub path: PathBuf,
-    /// Its length.
-    pub bytes: u64,
-    /// keccak256 of all of it but its last 32 bytes, which are this hash.
-    pub hash: B256,
-}
 
 /// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -176,14 +176,17 @@ pub(crate) struct RunningNodeArgs {
 /// `blockraft snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Write a running node's chain, state, history and pool to a file.
+    /// Write a running node's chain, state, history and pool to a file, or add what is new to a folder.
     Save {
-        /// The file, which must not exist.
+        /// A file, which must not exist, or a folder for incremental backups.
         file: PathBuf,
+        /// Make the folder if it is not there.
+        #[arg(long)]
+        incremental: bool,
         #[command(flatten)]
         node: RunningNodeArgs,
     },
-    /// Make a data directory from such a file. Its node is the only member of a new cluster, which others can join.
+    /// Make a data directory from such a file or folder. Its node is the only member of a new cluster, which others can join.
     Restore(SnapshotRestoreArgs),
 }
 

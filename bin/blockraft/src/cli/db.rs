@@ -14,7 +14,7 @@ pub(crate) enum DbCommand {
     Check(DbArgs),
     /// Hash every subtree again from the flat state and compare it with the header's root.
     Scrub(DbArgs),
-    /// Scrub, then rebuild the damaged shards from a snapshot, or from another member's state.
+    /// Scrub, then rebuild the damaged shards from a backup, or from another member's state.
     Repair(DbRepairArgs),
 }
 
@@ -34,10 +34,10 @@ pub(crate) struct DbArgs {
 pub(crate) struct DbRepairArgs {
     #[command(flatten)]
     pub(crate) db: DbArgs,
-    /// Snapshot to rebuild from; the newest of the data directory, or else the genesis, when absent.
+    /// Backup to rebuild from, a file or a folder; the genesis and the stored blocks when absent.
     #[arg(long, conflicts_with = "peer")]
     pub(crate) from: Option<PathBuf>,
-    /// Running member to fetch a snapshot from, `id=raft-host:port`.
+    /// Running member to pull the state from, `id=raft-host:port`.
     #[arg(long, value_parser = parse_peer)]
     pub(crate) peer: Option<SnapshotPeer>,
     #[command(flatten)]

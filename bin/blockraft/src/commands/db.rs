@@ -3,7 +3,10 @@
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
     commands::node::runtime,
-    system::output::{self, OutputFormat},
+    system::{
+        output::{self, OutputFormat},
+        progress::copy_progress,
+    },
 };
 use blockraft_node::maintenance::{
     self, Damage, EnvironmentSize, Maintenance, Progress, RepairReport, ScrubReport, Source,
@@ -148,17 +151,33 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
     for damage in &report.damage {
         output::progress(&damage.to_string());
     }
-    let fetched = match args.peer.as_ref().filter(|_| !report.is_clean()) {
-        Some(peer) => {
-            output::progress(&format!("fetching a snapshot from node {}", peer.id));
-            let security = args.raft_tls.security()?;
-            let fetch = maintenance::fetch_snapshot(&maintenance, peer, security, fetch_progress());
-            Some(runtime()?.block_on(fetch)?)
+    let repaired = match &args.peer {
+        Some(peer) => maintenance::repair_from_peer(
+            &mut maintenance,
+            &report,
+            (peer, args.raft_tls.security()?),
+            runtime()?.handle(),
+            &mut copy_progress("pulled"),
+            progress(),
+        )?,
+        None => {
+            match maintenance::repair(&mut maintenance, &report, args.from.as_deref(), progress()) {
+                Err(error) if args.from.is_none() => {
+                    output::progress(&format!(
+                        "{error}\nexecuting the stored blocks again instead"
+                    ));
+                    let mut replayed = copy_progress("executed");
+                    maintenance::repair_by_replay(
+                        &mut maintenance,
+                        &report,
+                        &mut replayed,
+                        progress(),
+                    )?
+                }
+                repaired => repaired?,
+            }
         }
-        None => None,
     };
-    let from = fetched.as_deref().or(args.from.as_deref());
-    let repaired = maintenance::repair(&mut maintenance, &report, from, progress())?;
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({
             "found": report.damage,
@@ -176,6 +195,8 @@ fn repaired_lines(repaired: &RepairReport) -> String {
             let source = match source {
                 Source::Genesis => "the genesis".to_owned(),
                 Source::Snapshot(file) => file.display().to_string(),
+                Source::Blocks => "the stored blocks".to_owned(),
+                Source::Peer(id) => format!("node {id}"),
             };
             format!("rebuilt shards {:?} from {source} and the log\n", repaired.shards)
         }
@@ -222,17 +243,6 @@ fn progress() -> impl Fn(Progress) + Sync {
                 "{} of 256 partitions, {} accounts, {} slots",
                 progress.partitions, progress.accounts, progress.slots
             ));
-        }
-    }
-}
-
-/// Tells on standard error how much of a snapshot has come, at each tenth.
-fn fetch_progress() -> impl Fn(u64, u64) {
-    let told = AtomicUsize::new(0);
-    move |bytes, of| {
-        let tenth = usize::try_from(bytes.saturating_mul(10) / of.max(1)).unwrap_or(10);
-        if told.fetch_max(tenth, Ordering::Relaxed) < tenth {
-            output::progress(&format!("{bytes} of {of} bytes fetched"));
         }
     }
 }

@@ -1,12 +1,17 @@
-//! `blockraft snapshot save|restore`: a running chain in a file, and a cluster that begins with it.
+//! `blockraft snapshot save|restore`: a backup of a running chain, and a cluster that begins with it.
 
 use crate::{
     cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
     commands::{init, node::runtime},
-    system::output::{self, OutputFormat},
+    system::{
+        output::{self, OutputFormat, shell_word},
+        progress::copy_progress,
+    },
 };
 use anyhow::Context;
-use blockraft_node::{Member, maintenance, operator};
+use blockraft_node::{Member, backup::NodeSource, maintenance, operator};
+use blockraft_primitives::node_number;
+use blockraft_storage::transfer::backup::{self, Saved};
 use std::{
     fs::{self, File},
     io,
@@ -16,7 +21,9 @@ use std::{
 
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (done, text) = match command {
-        SnapshotCommand::Save { file, node } => save(&file, &node.datadir)?,
+        SnapshotCommand::Save { file, incremental, node } => {
+            save(&file, incremental, &node.datadir)?
+        }
         SnapshotCommand::Restore(args) => restore(args)?,
     };
     match format {
@@ -26,35 +33,57 @@ pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
-fn save(file: &Path, datadir: &Path) -> anyhow::Result<(serde_json::Value, String)> {
-    let saved = runtime()?.block_on(operator::save_snapshot(datadir))?;
-    let bytes =
-        copy(&saved.path, file).with_context(|| format!("cannot write {}", file.display()))?;
-    let done = serde_json::json!({ "file": file, "block": saved.block, "bytes": bytes });
+fn save(
+    file: &Path,
+    is_incremental: bool,
+    datadir: &Path,
+) -> anyhow::Result<(serde_json::Value, String)> {
+    let is_folder = is_incremental || file.is_dir();
+    let mut progress = copy_progress("saved");
+    let saved = match NodeSource::connect(datadir)? {
+        Some(mut node) if is_folder => {
+            backup::save_to_folder(&mut node, file, &mut progress).map_err(Into::into)
+        }
+        Some(mut node) => backup::save_to_file(&mut node, file, &mut progress).map_err(Into::into),
+        None if is_folder => {
+            anyhow::bail!("the node's release saves only to files: upgrade it first")
+        }
+        None => save_of_earlier_release(file, datadir),
+    };
+    let Saved { first_block, block, bytes } =
+        saved.with_context(|| format!("cannot write {}", file.display()))?;
+    let done = serde_json::json!({
+        "file": file, "block": block, "firstBlock": first_block, "bytes": bytes,
+    });
+    let content = match first_block {
+        0 | 1 => format!("everything up to block {block}"),
+        first => format!("the state and blocks {first} to {block} (the node has no earlier ones)"),
+    };
+    let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
     let text = format!(
-        "{} has everything up to block {}, {bytes} bytes\n\n\
-         to begin a cluster with it:\n  \
-         blockraft snapshot restore {} --genesis {}/genesis.json --datadir NEW-DATADIR \\\n    \
-         --cluster-name NEW-NAME --member 1=127.0.0.1:8645/127.0.0.1:8545",
+        "{} has {content}, {bytes} bytes were written\n\n\
+         to begin a cluster with it, on ONE machine, with the addresses at which others reach that machine:\n  \
+         blockraft snapshot restore {} --genesis {} --datadir NEW-DATADIR \\\n    \
+         --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
         file.display(),
-        saved.block,
-        file.display(),
-        datadir.display(),
+        shell_word(file),
+        shell_word(datadir.join("genesis.json")),
     );
     Ok((done, text))
 }
 
-/// Copies to a new file, durably. One that was not finished, on a full disk say, is removed.
-fn copy(from: &Path, to: &Path) -> io::Result<u64> {
-    let mut source = File::open(from)?;
-    let mut target = File::create_new(to)?;
+/// Has the node write a snapshot into its directory, and copies that to a new file.
+fn save_of_earlier_release(file: &Path, datadir: &Path) -> anyhow::Result<Saved> {
+    let saved = runtime()?.block_on(operator::save_snapshot(datadir))?;
+    let mut source = File::open(&saved.path)?;
+    let mut target = File::create_new(file)?;
     let copied = io::copy(&mut source, &mut target);
     let copied = copied.and_then(|bytes| target.sync_all().map(|()| bytes));
     if copied.is_err() {
         // Why the copy failed says more than why it stays.
-        let _ = fs::remove_file(to);
+        let _ = fs::remove_file(file);
     }
-    copied
+    Ok(Saved { first_block: 1, block: saved.block, bytes: copied? })
 }
 
 fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(serde_json::Value, String)> {
@@ -67,16 +96,18 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(serde_json::Value, Stri
         init::listening(&raft_addr),
         init::listening(&rpc_addr)
     );
-    let member = Member { raft_addr, rpc_addr };
-    let block = maintenance::restore(&datadir, &genesis, &identity, &file, member)
+    let (member, mut progress) = (Member { raft_addr, rpc_addr }, copy_progress("restored"));
+    let block = maintenance::restore(&datadir, &genesis, &identity, &file, member, &mut progress)
         .with_context(|| format!("cannot restore {}", file.display()))?;
+    init::record_cluster_name(&datadir, &cluster_name)?;
     let done = serde_json::json!({ "datadir": datadir, "block": block });
-    let datadir = datadir.display();
     let text = format!(
-        "{datadir} has everything up to block {block}\n\n\
-         next: blockraft node --datadir {datadir} {addresses}\n\
+        "{} has everything up to block {block}\n\n\
+         next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
-         then, for others: blockraft member add --help"
+         other machines do not restore, they join: blockraft member add --help",
+        datadir.display(),
+        shell_word(&datadir),
     );
     Ok((done, text))
 }

@@ -150,13 +150,23 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
             || "-".to_owned(),
             |matched| cluster.last_log_index.saturating_sub(matched).to_string(),
         );
+        let transfer = match cluster.transfers.iter().find(|transfer| transfer.id == member.id) {
+            Some(it) if it.needs_upgrade => {
+                styled(", too far behind for its release: upgrade it", alarm)
+            }
+            Some(it) => format!(
+                ", pulls the state: {}",
+                crate::system::progress::percent_and_time(it.percent, it.seconds_left)
+            ),
+            None => String::new(),
+        };
         let silence = match member.answers {
             Some(false) => styled(", no answer", alarm),
             Some(true) | None => String::new(),
         };
         writeln!(
             out,
-            "{:>4}  {role}  {:<21}  {:<21}  {lag}{silence}",
+            "{:>4}  {role}  {:<21}  {:<21}  {lag}{silence}{transfer}",
             member.id,
             printable(&member.raft_addr),
             printable(&member.rpc_addr)

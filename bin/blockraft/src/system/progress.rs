@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "progress is measured against the clock")]
 
 use crate::system::output;
+use blockraft_storage::transfer;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     io::IsTerminal,
@@ -61,6 +62,24 @@ impl Progress {
         }
         self.started.elapsed()
     }
+}
+
+/// Returns a callback that prints how far a copy has come, every few seconds: `saved 40%, 2m left`.
+pub(crate) fn copy_progress(verb: &'static str) -> impl FnMut(transfer::Progress) + Send {
+    let (started, mut shown) = (Instant::now(), Instant::now());
+    move |progress| {
+        if shown.elapsed() >= LINE_INTERVAL {
+            shown = Instant::now();
+            let left = progress.seconds_left(0, started.elapsed());
+            output::progress(&format!("{verb} {}", percent_and_time(progress.percent(), left)));
+        }
+    }
+}
+
+/// `40%, 2m left`
+pub(crate) fn percent_and_time(percent: u8, seconds_left: Option<u64>) -> String {
+    let left = seconds_left.map(|seconds| format!(", {} left", format_duration(seconds as f64)));
+    format!("{percent}%{}", left.unwrap_or_default())
 }
 
 /// The speed of a run: `imported 600 blocks 3,540 blk/s 720.4 Mgas/s`.

@@ -11,7 +11,7 @@ use crate::{
 use alloy_primitives::B64;
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
 use blockraft_rpc::ClusterStatus;
-use blockraft_storage::{SnapshotFile, Store};
+use blockraft_storage::Store;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -27,7 +27,6 @@ use std::{
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{UnixListener, UnixStream},
-    task::spawn_blocking,
     time::{sleep, timeout},
 };
 
@@ -40,11 +39,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An operator's request.
 #[derive(Debug, Serialize, Deserialize)]
-enum Request {
+pub(super) enum Request {
     /// Have the cluster do this. Answered with a [`Reply`].
     Members(Command),
-    /// Write a snapshot of what this node has. Answered with a [`SavedSnapshot`], or why there is none.
+    /// Write a snapshot into the data directory. Only earlier releases respond with a [`SavedSnapshot`].
     Snapshot,
+    /// Serve the parts of a backup on this connection, see `backup.rs`.
+    Backup,
     /// Tell or change the settings. Answered with a [`settings::Reply`].
     Settings(settings::Command),
 }
@@ -117,7 +118,7 @@ pub async fn settings(
     }
 }
 
-/// Has the node that runs over `datadir` write a snapshot.
+/// Has the node of an earlier release that runs over `datadir` write a snapshot.
 pub async fn save_snapshot(datadir: &Path) -> Result<SavedSnapshot, AskError> {
     let saved: Result<SavedSnapshot, String> = ask(datadir, &Request::Snapshot).await?;
     let SavedSnapshot { path, block } = saved.map_err(AskError::Refused)?;
@@ -138,13 +139,13 @@ async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T
 }
 
 /// A path to a directory's socket that fits into a socket address. A longer one leads through a temporary link.
-struct SocketPath {
-    path: PathBuf,
+pub(super) struct SocketPath {
+    pub(super) path: PathBuf,
     link: Option<PathBuf>,
 }
 
 impl SocketPath {
-    fn new(datadir: &Path) -> io::Result<Self> {
+    pub(super) fn new(datadir: &Path) -> io::Result<Self> {
         let path = datadir.join(SOCKET);
         if SocketAddr::from_pathname(&path).is_ok() {
             return Ok(Self { path, link: None });
@@ -163,7 +164,7 @@ impl Drop for SocketPath {
     }
 }
 
-fn line(message: &impl Serialize) -> Vec<u8> {
+pub(super) fn line(message: &impl Serialize) -> Vec<u8> {
     let mut line = serde_json::to_vec(message).expect("messages are plain data");
     line.push(b'\n');
     line
@@ -219,33 +220,10 @@ impl AdminContext {
         timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await??;
         let answer = match serde_json::from_str(&request)? {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
-            Request::Snapshot => line(&self.save_snapshot().await),
+            Request::Snapshot => line(&Err::<(), _>("the node is newer: save with its program")),
+            Request::Backup => return super::backup::serve(self.store.clone(), stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
         };
         stream.write_all(&answer).await
-    }
-
-    async fn save_snapshot(&self) -> Result<SavedSnapshot, String> {
-        let store = self.store.clone();
-        let writing = spawn_blocking(move || {
-            // All that clients were told by now.
-            let applied = store.applied().position;
-            loop {
-                store.persist()?;
-                if store.persisted().position >= applied {
-                    return store.write_snapshot();
-                }
-            }
-        });
-        let written = writing.await.map_err(|error| error.to_string())?;
-        written.map(SavedSnapshot::from).map_err(|error| error.to_string())
-    }
-}
-
-impl From<SnapshotFile> for SavedSnapshot {
-    fn from(snapshot: SnapshotFile) -> Self {
-        // The caller may see the data directory under another path.
-        let within = snapshot.path.components().rev().take(2).collect::<Vec<_>>();
-        Self { path: within.into_iter().rev().collect(), block: snapshot.head.0 }
     }
 }

@@ -3,16 +3,18 @@
 use crate::{
     chain::{
         Chain, Outcome,
+        donor::DonorService,
         persister::{Persistence, has_room},
     },
     error::NodeError,
 };
-use blockraft_primitives::{AppliedPosition, is_admit, limits::OVERLAY_BLOCK_COUNT_MAX};
+use blockraft_primitives::{AppliedPosition, NodeId, is_admit, limits::OVERLAY_BLOCK_COUNT_MAX};
 use blockraft_protocol::Response;
 use blockraft_raft::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, SnapshotHandle,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload,
 };
-use blockraft_storage::SnapshotFile;
+use blockraft_storage::transfer::Staged;
+use bytes::Bytes;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -26,13 +28,22 @@ const QUICK_ADMIT_BYTES_MAX: usize = 4096;
 pub(crate) struct ChainApplication {
     pub(crate) chain: Arc<Chain>,
     pub(crate) persistence: Arc<Persistence>,
-    /// Where a snapshot that comes in is written.
+    pub(crate) donor: DonorService,
+    /// The path for a snapshot file from a leader of an earlier release.
     pub(crate) incoming: PathBuf,
     /// Index of the last applied entry, for tasks that wait for it.
     pub(crate) progress: watch::Sender<u64>,
 }
 
 impl ChainApplication {
+    /// Replaces the state by another member's. On the thread that applies entries.
+    pub(crate) fn install(&self, staged: Staged) -> Result<(), ApplicationError> {
+        let index = staged.store().applied().position.map_or(0, |position| position.index);
+        self.chain.install(staged).map_err(|e| ApplicationError::new("install a snapshot", e))?;
+        self.progress.send_replace(index);
+        Ok(())
+    }
+
     fn apply_entry(&self, entry: AppliedEntry) -> Result<ApplyResponse, NodeError> {
         let mut applied = self.chain.store.applied();
         applied.position = Some(entry.position);
@@ -91,29 +102,12 @@ impl Application for ChainApplication {
             && !self.chain.pool.is_locked()
     }
 
-    fn build_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        let store = &self.chain.store;
-        let snapshot = store.persist().and_then(|_| store.write_snapshot());
-        let waits = metrics::gauge!("blockraft_snapshot_waits_for_space");
-        match snapshot {
-            Err(error) if error.is_full() => {
-                tracing::error!(%error, "NO SNAPSHOT: make room; the log grows until there is one");
-                waits.set(1.0);
-                Ok(None)
-            }
-            built => {
-                waits.set(0.0);
-                let built = built.map(|snapshot| Some(handle(snapshot)));
-                built.map_err(|e| ApplicationError::new("build a snapshot", e))
-            }
-        }
+    fn persisted(&self) -> AppliedPosition {
+        self.chain.store.persisted()
     }
 
-    fn current_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        let current = self.chain.store.latest_snapshot();
-        current
-            .map(|snapshot| snapshot.map(handle))
-            .map_err(|e| ApplicationError::new("read the current snapshot", e))
+    fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        self.donor.serve(peer, request)
     }
 
     fn receive_snapshot_path(&self, bytes: u64) -> Result<PathBuf, ApplicationError> {
@@ -123,18 +117,12 @@ impl Application for ChainApplication {
     }
 
     fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
-        let applied =
-            self.chain.install(file).map_err(|e| ApplicationError::new("install a snapshot", e))?;
-        self.progress.send_replace(applied.position.map_or(0, |p| p.index));
-        Ok(applied)
-    }
-}
-
-fn handle(snapshot: SnapshotFile) -> SnapshotHandle {
-    SnapshotHandle {
-        applied: snapshot.applied,
-        path: snapshot.path,
-        bytes: snapshot.bytes,
-        hash: snapshot.hash,
+        let staged = self.chain.store.stage_backup(file, &mut |_| {});
+        let staged = staged.map_err(|e| ApplicationError::new("install a snapshot", e))?;
+        if let Err(error) = std::fs::remove_file(file) {
+            tracing::warn!(%error, "could not remove the snapshot file");
+        }
+        self.install(staged)?;
+        Ok(self.applied())
     }
 }

@@ -4,6 +4,7 @@
 //! trie, which may be some blocks ahead on a leader. [`BlockBuilder`] builds and executes blocks.
 
 pub(crate) mod application;
+pub(crate) mod donor;
 pub(crate) mod own_entries;
 pub(crate) mod persister;
 pub(crate) mod read_only;
@@ -29,7 +30,7 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::{PayloadStore, Pool, PoolError, PrecheckedBatch};
 use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
-use blockraft_storage::{AppliedStep, StateView, StorageError, Store};
+use blockraft_storage::{AppliedStep, StateView, StorageError, Store, transfer::Staged};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
@@ -402,12 +403,12 @@ impl Chain {
         root.inspect_err(|error| self.divergence.check(error, None))
     }
 
-    /// Replaces everything by a snapshot's content, and tells subscribers what came with it.
-    pub(crate) fn install(&self, file: &std::path::Path) -> Result<AppliedPosition, NodeError> {
+    /// Replaces everything by the state of another member, and tells subscribers what came with it.
+    pub(crate) fn install(&self, staged: Staged) -> Result<(), NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;
-        let applied = self.store.install_snapshot(file)?;
+        self.store.install(staged)?;
         self.finality.send_replace(self.store.finality());
         self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, restore_pool(&self.store)?);
@@ -423,7 +424,7 @@ impl Chain {
         if to > from {
             let _ = self.heads.send(HeadChange::Jumped { from, to });
         }
-        Ok(applied)
+        Ok(())
     }
 }
 

@@ -15,3 +15,4 @@ pub(crate) mod reconcile;
 pub mod settings;
 pub(crate) mod split_brain;
 pub(crate) mod status;
+pub(crate) mod transfer;

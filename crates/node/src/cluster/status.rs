@@ -271,10 +271,23 @@ pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> Cluste
             .collect(),
         fault,
         syncing: None,
+        transfers: raft.transfers.iter().map(|(id, status)| transfer(*id, *status)).collect(),
         valid_until: None,
     };
     status.members.sort_by_key(|member| member.id);
     status
+}
+
+fn transfer(id: NodeId, status: blockraft_raft::TransferStatus) -> blockraft_api::Transfer {
+    let listed = blockraft_api::Transfer { id: node_number(id), ..Default::default() };
+    match status {
+        blockraft_raft::TransferStatus::Running { percent, seconds_left } => {
+            blockraft_api::Transfer { percent, seconds_left, ..listed }
+        }
+        blockraft_raft::TransferStatus::NeedsUpgrade => {
+            blockraft_api::Transfer { needs_upgrade: true, ..listed }
+        }
+    }
 }
 
 fn role(role: blockraft_raft::Role) -> Role {

@@ -6,7 +6,6 @@ use crate::{
     chain::Chain,
     cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
     development::DevelopmentService,
-    maintenance::answer_fetch,
     observe::shared_work::SharedWorkTotals,
     peers::{Kind, Malformed, barrier_here, propose_here},
     sharing::senders::recover_all,
@@ -66,9 +65,8 @@ impl PeerServices {
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         match kind {
             Kind::Protocol => async move { self.protocol(peer, payload).await }.boxed(),
-            Kind::Fetch => async move {
-                let fetch = move || answer_fetch(&self.chain.store, &payload);
-                spawn_blocking(fetch).await.map_err(refused)?
+            Kind::Fetch => async {
+                Err(refused("this release writes no snapshot files: repair with its program"))
             }
             .boxed(),
             Kind::Membership => {

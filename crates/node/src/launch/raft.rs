@@ -2,12 +2,12 @@
 
 use crate::{
     NodeConfig,
-    chain::{Chain, application::ChainApplication, persister::Persistence},
+    chain::{Chain, application::ChainApplication, donor::DonorService, persister::Persistence},
     cluster::programs::{ProgramGate, Programs},
     error::NodeError,
     peers::Peers,
 };
-use blockraft_primitives::{AdmissionId, NodeId};
+use blockraft_primitives::{AdmissionId, NodeId, limits::LOG_BYTES_MAX};
 use blockraft_raft::{
     Handler, Member, RaftConfig, RaftNode, Spawner, Transport, TransportConfig, members_at,
 };
@@ -25,6 +25,7 @@ pub(super) struct Restored {
 pub(super) struct Consensus {
     pub(super) peers: Peers,
     pub(super) restored: Option<Restored>,
+    pub(super) application: Arc<ChainApplication>,
     listener: TcpListener,
     address: SocketAddr,
 }
@@ -49,6 +50,7 @@ impl Consensus {
         let application = Arc::new(ChainApplication {
             chain: chain.clone(),
             persistence: persistence.clone(),
+            donor: DonorService::new(chain.store.clone()),
             incoming: config.datadir.join("incoming.snapshot"),
             progress: applied,
         });
@@ -60,14 +62,20 @@ impl Consensus {
         let listener = Transport::bind(&address.to_string()).await;
         let listener = listener.map_err(|source| NodeError::Listen { address, source })?;
         let raft = RaftNode::start(
-            raft_config(config),
+            raft_config(config, chain.store.disk_space()?.total),
             Arc::new(chain.store.raft_log()),
-            application,
+            application.clone(),
             transport.clone(),
             spawner.clone(),
         )
         .await?;
-        Ok(Self { peers: Peers { transport, raft, progress }, restored, listener, address })
+        Ok(Self {
+            peers: Peers { transport, raft, progress },
+            restored,
+            application,
+            listener,
+            address,
+        })
     }
 
     /// Responds to other members from now on; `data` serves all that is not Raft's own.
@@ -87,13 +95,15 @@ fn transport_config(config: &NodeConfig) -> TransportConfig {
     TransportConfig { security: config.raft.security.clone(), ..TransportConfig::default() }
 }
 
-fn raft_config(config: &NodeConfig) -> RaftConfig {
+fn raft_config(config: &NodeConfig, disk_bytes: u64) -> RaftConfig {
     RaftConfig {
         heartbeat_ms: config.raft.heartbeat_ms,
         election_min_ms: config.raft.election_ms,
         election_max_ms: 2 * config.raft.election_ms,
         snapshot_entry_interval: config.raft.snapshot_entry_interval,
         log_entries_kept: config.raft.log_entries_kept,
+        log_bytes_max: LOG_BYTES_MAX.min(disk_bytes / 20),
+        log_held_bytes_max: disk_bytes / 10,
         ..RaftConfig::default()
     }
 }

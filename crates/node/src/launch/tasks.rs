@@ -18,7 +18,7 @@ use crate::{
         producer::{Producer, ProducerHandle},
         trusted_setup,
     },
-    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
+    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only, trie},
     cluster::{
         bootstrap::FoundingTask,
         comparison::ChainComparison,
@@ -32,6 +32,7 @@ use crate::{
         settings::SettingsService,
         split_brain::{SplitWatcher, is_own_chain},
         status::StatusTask,
+        transfer::TransferTask,
     },
     development::DevelopmentService,
     error::NodeError,
@@ -110,6 +111,7 @@ impl Tasks {
         let (introducer, split) = launcher.start_membership(consensus.restored.as_ref());
         let founded_apart = launcher.start_watch_for_other_chains(split, &comparison);
         let cluster = launcher.start_status(&comparison);
+        launcher.start_transfers(&consensus, &cluster);
         let fitness = launcher.start_fitness(persistence, &programs, comparison);
         let settings = launcher.start_settings(&programs);
         let executor = launcher.start_executor();
@@ -160,6 +162,22 @@ impl Tasks {
 }
 
 impl Launcher<'_> {
+    /// Starts the task that pulls the state when the leader's log does not reach back to this member.
+    fn start_transfers(&self, consensus: &Consensus, cluster: &watch::Receiver<ClusterStatus>) {
+        let task = TransferTask {
+            application: consensus.application.clone(),
+            transfer: self.peers.raft.state_transfer(),
+            transport: self.peers.transport.clone(),
+            spawner: self.spawner.clone(),
+            trie_memory_bytes: self
+                .config
+                .storage
+                .trie_memory_bytes
+                .unwrap_or_else(trie::default_memory_bytes),
+        };
+        self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
+    }
+
     /// Starts the tasks that found a cluster, reconcile its membership and find a lost leader. Also returns the task that looks
     /// for a second cluster, which holds clients back from now on.
     fn start_membership(&self, restored: Option<&Restored>) -> (Arc<Introducer>, SplitWatcher) {

@@ -1,17 +1,24 @@
-//! A snapshot from another member, fetched by one whose own state is damaged. The fetching side runs no
-//! node; the answering side does, and answers on its data plane.
+//! Repairs shards from another member. The repairing side runs no node; the other one does.
 
-use super::Maintenance;
+use super::{
+    Maintenance, Progress, RepairReport, ScrubReport, Source,
+    rebuild::{rebuild, repair_with, roll_forward},
+};
 use crate::{
     error::NodeError,
-    peers::{self, Kind, Malformed, PeerRequest, wire},
+    peers::{
+        self, Kind, Malformed, PeerRequest,
+        pull::{self, PeerSource},
+        wire,
+    },
 };
-use blockraft_primitives::{limits::SNAPSHOT_CHUNK_BYTES, node_number};
-use blockraft_raft::{HandlerError, Security, Spawner, Transport, TransportConfig};
-use blockraft_storage::Store;
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_raft::{Security, Spawner, Transport, TransportConfig};
+use blockraft_storage::transfer::{self, Request};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, time::Duration};
+use tokio::runtime::Handle;
 
 /// Writing a snapshot takes the peer a while.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -26,7 +33,7 @@ pub struct SnapshotPeer {
     pub address: String,
 }
 
-/// A request for a part of a snapshot, in postcard.
+/// A request for a snapshot file, in postcard. Only members of earlier releases serve it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Fetch {
     /// A snapshot of the state as it is now; answered with a [`SnapshotInfo`].
@@ -59,56 +66,53 @@ struct SnapshotInfo {
     bytes: u64,
 }
 
-/// Answers a fetch. Blocks: for a worker thread.
-pub(crate) fn answer(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
-    let refused = |error: &dyn std::fmt::Display| HandlerError(error.to_string());
-    match wire::from_postcard(request)? {
-        Fetch::Begin => {
-            store.persist().map_err(|e| refused(&e))?;
-            let snapshot = store.write_snapshot().map_err(|e| refused(&e))?;
-            let begun = SnapshotInfo { hash: snapshot.hash.0, bytes: snapshot.bytes };
-            Ok(wire::to_postcard(&begun))
-        }
-        Fetch::Chunk { hash, offset } => {
-            let bytes = store
-                .read_snapshot(&hash.into(), offset, SNAPSHOT_CHUNK_BYTES)
-                .map_err(|e| refused(&e))?;
-            Ok(bytes.into())
-        }
-    }
-}
-
-/// Fetches a peer's state as a snapshot file within the data directory. What it holds is checked when
-/// it is read.
+/// As [`super::repair`], with the state of a running member. It blocks; `runtime` carries the requests.
 ///
 /// # Errors
-/// The peer cannot be reached, is of another cluster, or refuses.
-pub async fn fetch_snapshot(
-    maintenance: &Maintenance,
-    peer: &SnapshotPeer,
-    security: Security,
-    progress: impl Fn(u64, u64),
-) -> Result<PathBuf, NodeError> {
+/// The peer cannot be reached, is of another cluster, or its history begins after this member's last block.
+pub fn repair_from_peer(
+    maintenance: &mut Maintenance,
+    report: &ScrubReport,
+    (peer, security): (&SnapshotPeer, Security),
+    runtime: &Handle,
+    fetched: &mut (dyn FnMut(transfer::Progress) + Send),
+    scrubbed: impl Fn(Progress) + Sync,
+) -> Result<RepairReport, NodeError> {
+    let _context = runtime.enter();
     let spawner = Spawner::default();
+    let _stop = spawner.stop.clone().drop_guard();
     let config = TransportConfig { security, ..TransportConfig::default() };
     let transport = Transport::new(*maintenance.identity(), config, spawner.clone());
-    let result = fetch(maintenance, peer, &transport, progress).await;
-    spawner.stop.cancel();
-    result
+    let failed = |problem: String| NodeError::PeerSnapshot { peer: peer.id, problem };
+    repair_with(maintenance, report, scrubbed, |maintenance, shards| {
+        let id = runtime.block_on(transport.identify(&peer.address));
+        let id = id.map_err(|error| failed(error.to_string()))?;
+        if node_number(id) != peer.id {
+            return Err(failed(format!("node {} answers at {}", node_number(id), peer.address)));
+        }
+        transport.set_address(id, &peer.address);
+        let probe = runtime.block_on(pull::fetch(&transport, id, Request::Summary));
+        if probe.is_err_and(|error| error.is_earlier_release()) {
+            let file = runtime.block_on(fetch_file(maintenance, id, &transport, fetched))?;
+            rebuild(maintenance, shards, Some(&file))?;
+        } else {
+            let mut source = PeerSource::new(transport.clone(), id, spawner.stop.clone());
+            let pulled = maintenance.rebuild_from(shards, &mut source, fetched);
+            pulled.map_err(|error| failed(error.to_string()))?;
+            roll_forward(maintenance, 0)?;
+        }
+        Ok(Source::Peer(peer.id))
+    })
 }
 
-async fn fetch(
+/// Fetches a snapshot file into the data directory. Its content is checked when it is read.
+async fn fetch_file(
     maintenance: &Maintenance,
-    peer: &SnapshotPeer,
+    id: NodeId,
     transport: &Transport,
-    progress: impl Fn(u64, u64),
+    progress: &mut (dyn FnMut(transfer::Progress) + Send),
 ) -> Result<PathBuf, NodeError> {
-    let failed = |problem: String| NodeError::PeerSnapshot { peer: peer.id, problem };
-    let id = transport.identify(&peer.address).await.map_err(|e| failed(e.to_string()))?;
-    if node_number(id) != peer.id {
-        return Err(failed(format!("node {} answers at {}", node_number(id), peer.address)));
-    }
-    transport.set_address(id, &peer.address);
+    let failed = |problem: String| NodeError::PeerSnapshot { peer: node_number(id), problem };
     let ask = async |request: Fetch| {
         peers::ask(transport, id, &request).await.map_err(|e| failed(e.to_string()))
     };
@@ -124,7 +128,7 @@ async fn fetch(
         }
         path = maintenance.keep_fetched(offset, &chunk)?;
         offset += chunk.len() as u64;
-        progress(offset, bytes);
+        progress(transfer::Progress { done: offset, total: bytes });
     }
     Ok(path)
 }

@@ -1,19 +1,15 @@
-//! A node whose own state is not the chain's heals itself, while it does not run: from its log and snapshots,
-//! else from another member.
+//! A node whose own state is not the chain's heals itself, while it does not run: from its log,
+//! else from another member, else by executing its blocks again.
 
 use super::{
-    Maintenance, RepairReport, ScrubReport, SnapshotPeer, StoreOptions, fetch_snapshot, locate,
-    repair, scrub, survey,
+    Maintenance, RepairReport, SnapshotPeer, StoreOptions, locate, repair, repair_by_replay,
+    repair_from_peer, scrub, survey,
 };
 use crate::{NodeConfig, error::NodeError};
 use blockraft_primitives::node_number;
-use blockraft_storage::StorageError;
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    thread,
-    time::Duration,
-};
+use blockraft_storage::{StorageError, transfer};
+use std::{collections::BTreeSet, path::Path, thread, time::Duration};
+use tokio::runtime::Handle;
 
 /// How often it looks whether the node that has just stopped has let go of the directory.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -25,19 +21,18 @@ const LOCK_RETRIES_MAX: usize = 200;
 /// # Errors
 /// Neither this directory nor any other member has what the state could be rebuilt from.
 pub async fn heal(config: &NodeConfig) -> Result<RepairReport, NodeError> {
-    let datadir = config.datadir.clone();
-    let (maintenance, report) = on_worker(move || {
-        let mut maintenance = open(&datadir)?;
-        let mut report = scrub(&maintenance, |_| {})?;
-        locate(&mut maintenance, &mut report)?;
-        Ok((maintenance, report))
-    })
-    .await?;
+    let (config, runtime) = (config.clone(), Handle::current());
+    on_worker(move || heal_blocking(&config, &runtime)).await
+}
+
+fn heal_blocking(config: &NodeConfig, runtime: &Handle) -> Result<RepairReport, NodeError> {
+    let mut maintenance = open(&config.datadir)?;
+    let mut report = scrub(&maintenance, |_| {})?;
+    locate(&mut maintenance, &mut report)?;
     for damage in &report.damage {
         tracing::error!(%damage, "the state on disk is damaged");
     }
-    let (mut maintenance, own) = repair_from(maintenance, &report, None).await?;
-    let mut problems = match own {
+    let mut problems = match repair(&mut maintenance, &report, None, |_| {}) {
         Ok(repaired) => return Ok(repaired),
         Err(error) => vec![error.to_string()],
     };
@@ -48,34 +43,30 @@ pub async fn heal(config: &NodeConfig) -> Result<RepairReport, NodeError> {
     let expected = config.raft.members.iter().map(|(id, member)| (*id, member.raft_addr.clone()));
     let peers: BTreeSet<(u64, String)> = members.chain(expected).collect();
     for (id, address) in peers.into_iter().filter(|(id, _)| *id != own) {
-        let peer = SnapshotPeer { id, address };
-        tracing::info!(
-            peer = id,
-            address = peer.address,
-            "fetching a snapshot to heal the state from"
-        );
-        let fetched = match fetch_snapshot(
-            &maintenance,
-            &peer,
-            config.raft.security.clone(),
-            |_, _| {},
-        )
-        .await
-        {
-            Ok(fetched) => fetched,
-            Err(error) => {
-                problems.push(error.to_string());
-                continue;
-            }
-        };
-        let (back, healed) = repair_from(maintenance, &report, Some(fetched)).await?;
-        match healed {
+        tracing::info!(peer = id, address, "pulling the state to heal this member's");
+        let peer = (&SnapshotPeer { id, address }, config.raft.security.clone());
+        let mut log = log_progress("pulling the state");
+        match repair_from_peer(&mut maintenance, &report, peer, runtime, &mut log, |_| {}) {
             Ok(repaired) => return Ok(repaired),
             Err(error) => problems.push(format!("from node {id}: {error}")),
         }
-        maintenance = back;
     }
-    Err(NodeError::NoSource(problems.join("; ")))
+    tracing::info!("no other member serves the state: the stored blocks are executed again");
+    let mut log = log_progress("executing the blocks again");
+    repair_by_replay(&mut maintenance, &report, &mut log, |_| {}).map_err(|error| {
+        NodeError::NoSource(format!("{}; from the stored blocks: {error}", problems.join("; ")))
+    })
+}
+
+/// Returns a callback that logs every tenth of the work.
+fn log_progress(work: &'static str) -> impl FnMut(transfer::Progress) + Send {
+    let mut tenth = 0;
+    move |progress| {
+        let percent = progress.percent();
+        if std::mem::replace(&mut tenth, percent / 10) < percent / 10 {
+            tracing::info!(percent, "{work}");
+        }
+    }
 }
 
 fn open(datadir: &Path) -> Result<Maintenance, NodeError> {
@@ -93,21 +84,6 @@ pub(super) fn retry_while_locked<T>(
         }
     }
     open()
-}
-
-type Attempt = (Maintenance, Result<RepairReport, NodeError>);
-
-async fn repair_from(
-    mut maintenance: Maintenance,
-    report: &ScrubReport,
-    from: Option<PathBuf>,
-) -> Result<Attempt, NodeError> {
-    let report = report.clone();
-    on_worker(move || {
-        let repaired = repair(&mut maintenance, &report, from.as_deref(), |_| {});
-        Ok((maintenance, repaired))
-    })
-    .await
 }
 
 pub(super) async fn on_worker<T: Send + 'static>(

@@ -1,7 +1,7 @@
 //! Work on a data directory while no node runs over it: finding damage of the state and healing it.
 //!
 //! MDBX has no checksums, so what is on disk is believed only as far as it hashes to the header's state
-//! root ([`scrub`]). Where it does not, the shards are built anew from a snapshot or the genesis and the
+//! root ([`scrub`]). Where it does not, the shards are built anew from another member, a backup or the genesis, and the
 //! blocks of the log ([`locate`], [`repair`]), and compared record by record: that names the place.
 
 mod anew;
@@ -14,10 +14,9 @@ mod survivor;
 
 pub use anew::reset_to_genesis;
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
-pub(crate) use fetch::answer as answer_fetch;
-pub use fetch::{SnapshotPeer, fetch_snapshot};
+pub use fetch::{SnapshotPeer, repair_from_peer};
 pub use heal::heal;
-pub use rebuild::{RepairReport, Source, locate, repair};
+pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
 pub use restore::restore;
 pub use scrub::{Progress, ScrubReport, scrub};
 pub use survivor::{Survivor, found_cluster, survey};

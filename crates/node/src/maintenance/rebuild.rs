@@ -3,7 +3,9 @@
 use super::{Damage, Maintenance, Progress, ScrubReport, scrub};
 use crate::error::NodeError;
 use alloy_consensus::Header;
-use blockraft_primitives::{LogEntry, StateDiff};
+use blockraft_execution::execute_block;
+use blockraft_primitives::{LogEntry, SealedBlock, StateDiff};
+use blockraft_storage::transfer;
 use serde::Serialize;
 use std::{
     collections::BTreeSet,
@@ -22,8 +24,12 @@ const WRITE_KEYS: usize = 200_000;
 pub enum Source {
     /// The state at genesis.
     Genesis,
-    /// A snapshot file.
+    /// A backup, or a snapshot that an earlier release left in the directory.
     Snapshot(PathBuf),
+    /// The running member with this number.
+    Peer(u64),
+    /// The genesis and the stored blocks, executed again.
+    Blocks,
 }
 
 /// The result of a repair.
@@ -69,7 +75,7 @@ fn place(damage: &Damage) -> String {
 }
 
 /// Replaces the shards that `report` names, or all if it names none and the root is wrong. `from` is a
-/// snapshot to begin with; without one the newest of the directory that is whole, or the genesis.
+/// backup to begin with; without one it is a snapshot of an earlier release in the directory, or the genesis.
 ///
 /// # Errors
 /// The log does not reach back to what there is to begin with, or the result is not the chain's state;
@@ -80,6 +86,41 @@ pub fn repair(
     from: Option<&Path>,
     progress: impl Fn(Progress) + Sync,
 ) -> Result<RepairReport, NodeError> {
+    repair_with(maintenance, report, progress, |maintenance, shards| {
+        rebuild(maintenance, shards, from)
+    })
+}
+
+/// As [`repair`], by executing all stored blocks again. It takes about as long as an import of the chain.
+///
+/// # Errors
+/// Old blocks are pruned, or test methods have changed the state beside the blocks.
+pub fn repair_by_replay(
+    maintenance: &mut Maintenance,
+    report: &ScrubReport,
+    replayed: &mut dyn FnMut(transfer::Progress),
+    scrubbed: impl Fn(Progress) + Sync,
+) -> Result<RepairReport, NodeError> {
+    let total = maintenance.head().number;
+    repair_with(maintenance, report, scrubbed, |maintenance, shards| {
+        maintenance.rebuild_by_replay::<NodeError>(shards, &mut |settings, block, state| {
+            let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
+            let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+            replayed(transfer::Progress { done: header.number, total });
+            Ok(execute_block(settings.spec(), state, header, transactions, ommers, withdrawals)?
+                .diff)
+        })?;
+        Ok(Source::Blocks)
+    })
+}
+
+/// As [`repair`]; `rebuild` brings new shards to the chain's head.
+pub(super) fn repair_with(
+    maintenance: &mut Maintenance,
+    report: &ScrubReport,
+    progress: impl Fn(Progress) + Sync,
+    rebuild: impl FnOnce(&mut Maintenance, &[usize]) -> Result<Source, NodeError>,
+) -> Result<RepairReport, NodeError> {
     let named: BTreeSet<usize> = report.damage.iter().filter_map(|damage| damage.shard).collect();
     let mut shards: Vec<usize> = named.into_iter().collect();
     if shards.is_empty() && !report.root_matches() {
@@ -88,7 +129,13 @@ pub fn repair(
     if shards.is_empty() {
         return Ok(RepairReport { shards, source: None, report: report.clone() });
     }
-    let source = rebuild(maintenance, &shards, from)?;
+    let source = match rebuild(maintenance, &shards) {
+        Ok(source) => source,
+        Err(error) => {
+            maintenance.forget_rebuilt()?;
+            return Err(error);
+        }
+    };
     // What is wrong with the chain cannot be healed here, and was told.
     let after = scrub(maintenance, &progress)?;
     if let Some(damage) = after.damage.iter().find(|d| d.shard.is_some_and(|s| shards.contains(&s)))
@@ -111,34 +158,25 @@ pub fn repair(
 }
 
 /// Builds shards and brings them to the chain's head.
-fn rebuild(
+pub(super) fn rebuild(
     maintenance: &mut Maintenance,
     shards: &[usize],
     from: Option<&Path>,
 ) -> Result<Source, NodeError> {
-    let mut sources: Vec<Source> = match from {
-        Some(file) => vec![Source::Snapshot(file.to_owned())],
-        None => maintenance.snapshots()?.into_iter().map(Source::Snapshot).collect(),
+    let files: Vec<Option<PathBuf>> = match from {
+        Some(file) => vec![Some(file.to_owned())],
+        None => maintenance.snapshots()?.into_iter().map(Some).chain([None]).collect(),
     };
-    if from.is_none() {
-        sources.push(Source::Genesis);
-    }
     let mut problems = Vec::new();
-    for source in sources {
-        let file = match &source {
-            Source::Genesis => None,
-            Source::Snapshot(file) => Some(file.as_path()),
-        };
-        let built = maintenance.rebuild(shards, file).map_err(NodeError::from);
+    for file in files {
+        let built = maintenance.rebuild(shards, file.as_deref()).map_err(NodeError::from);
         let built = built.and_then(|position| {
             roll_forward(maintenance, position.position.map_or(0, |position| position.index))
         });
-        match built {
-            Ok(()) => return Ok(source),
-            Err(error) => problems.push(match &source {
-                Source::Genesis => format!("from the genesis: {error}"),
-                Source::Snapshot(file) => format!("from {}: {error}", file.display()),
-            }),
+        match (built, file) {
+            (Ok(()), file) => return Ok(file.map_or(Source::Genesis, Source::Snapshot)),
+            (Err(error), None) => problems.push(format!("from the genesis: {error}")),
+            (Err(error), Some(file)) => problems.push(format!("from {}: {error}", file.display())),
         }
     }
     maintenance.forget_rebuilt()?;
@@ -146,11 +184,12 @@ fn rebuild(
 }
 
 /// Applies the blocks of the log after entry `index` up to the chain's head.
-fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), NodeError> {
+pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), NodeError> {
     let head = maintenance.head().number;
     let Some(mut reached) = maintenance.rebuilt_to()? else { return Ok(()) };
     let end = maintenance.applied().position.map_or(0, |position| position.index) + 1;
-    let (mut next, mut waiting, mut keys) = (index + 1, Vec::new(), 0);
+    let first = maintenance.raft_log().bounds()?.first.unwrap_or(0);
+    let (mut next, mut waiting, mut keys) = (first.max(index + 1), Vec::new(), 0);
     while reached < head && next < end {
         let records = maintenance.raft_log().read(next..end, READ_BYTES)?;
         let Some(last) = records.last() else { break };
@@ -183,7 +222,7 @@ fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), NodeError> 
         return Ok(());
     }
     let problem = format!(
-        "blocks {} to {head} are no longer in the log: give a newer snapshot (--from) or a member to fetch one from (--peer)",
+        "blocks {} to {head} are no longer in the log: name a newer backup (--from) or a running member (--peer)",
         reached + 1
     );
     Err(NodeError::NoSource(problem))

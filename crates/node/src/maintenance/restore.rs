@@ -1,9 +1,9 @@
-//! A data directory from a snapshot: a cluster begins where another one was.
+//! A data directory from a backup: a cluster begins where another one was.
 
-use crate::{NodeError, cluster::bootstrap::give_new_id};
+use crate::{NodeError, chain::trie, cluster::bootstrap::give_new_id};
 use blockraft_primitives::ClusterGenesis;
 use blockraft_raft::{Member, go_alone};
-use blockraft_storage::{Identity, Staging, Store, has_chain};
+use blockraft_storage::{Identity, Staging, Store, has_chain, transfer::Progress};
 use std::path::Path;
 
 /// Makes a data directory that begins with a snapshot. Its member is then the only one of a cluster. Returns the last
@@ -18,6 +18,7 @@ pub fn restore(
     identity: &Identity,
     snapshot: &Path,
     member: Member,
+    progress: &mut dyn FnMut(Progress),
 ) -> Result<u64, NodeError> {
     if has_chain(datadir) {
         // One that was initialised for this and never used may be replaced.
@@ -31,7 +32,10 @@ pub fn restore(
     let block = {
         let mut store = Store::open(staging.path())?;
         give_new_id(&mut store)?;
-        let applied = store.install_snapshot(snapshot)?;
+        let staged = store.stage_backup(snapshot, progress)?;
+        trie::open(staged.store(), Some(trie::default_memory_bytes()))?;
+        let applied = staged.store().applied();
+        store.install(staged)?;
         go_alone(&store.raft_log(), &applied, store.identity().node_id, member)?;
         store.head().number
     };

@@ -1,17 +1,20 @@
 //! Bits flipped in the files of a real directory.
 
 use super::{
-    Damage, Maintenance, SnapshotPeer, Source, StoreOptions, answer_fetch, fetch_snapshot, locate,
-    repair, restore, scrub,
+    Damage, Maintenance, SnapshotPeer, Source, StoreOptions, locate, repair, repair_by_replay,
+    repair_from_peer, restore, scrub,
 };
-use crate::chain::tests::{World, open};
+use crate::chain::{
+    donor::DonorService,
+    tests::{World, open},
+};
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{MemoryState, NodeId, StateReader};
 use blockraft_raft::{
     Handler, HandlerError, Member, Plane, Security, Spawner, Transport, TransportConfig,
 };
-use blockraft_storage::{Identity, Store};
+use blockraft_storage::{Identity, Store, transfer::backup};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::{
@@ -32,7 +35,7 @@ struct ClosedDirectory {
 }
 
 impl ClosedDirectory {
-    /// `snapshot_at`: the block after which a snapshot is written and the log is cut.
+    /// `snapshot_at`: the block after which a backup is made and the log is cut.
     fn new(seed: u64, blocks: u64, snapshot_at: Option<u64>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::new(&dir.path().join("data"), FORKS, seed);
@@ -43,8 +46,8 @@ impl ClosedDirectory {
             world.apply_block(&entry);
             if snapshot_at == Some(number) {
                 let store = &world.chain.store;
-                store.persist().unwrap();
-                store.write_snapshot().unwrap();
+                let file = dir.path().join("backup.snapshot");
+                backup::save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
                 let index = store.persisted().position.unwrap().index;
                 store.raft_log().purge_to(index, b"purged").unwrap();
             }
@@ -60,6 +63,10 @@ impl ClosedDirectory {
 
     fn path(&self) -> PathBuf {
         self.dir.path().join("data")
+    }
+
+    fn backup(&self) -> PathBuf {
+        self.dir.path().join("backup.snapshot")
     }
 
     fn open(&self) -> Maintenance {
@@ -98,10 +105,14 @@ impl ClosedDirectory {
     }
 
     fn repair(&self) -> (Vec<usize>, Option<Source>) {
+        self.repair_from(None)
+    }
+
+    fn repair_from(&self, backup: Option<&Path>) -> (Vec<usize>, Option<Source>) {
         let mut maintenance = self.open();
         let mut report = scrub(&maintenance, |_| {}).unwrap();
         locate(&mut maintenance, &mut report).unwrap();
-        let repaired = repair(&mut maintenance, &report, None, |_| {}).unwrap();
+        let repaired = repair(&mut maintenance, &report, backup, |_| {}).unwrap();
         assert_eq!(repaired.report.damage, []);
         assert!(repaired.report.root_matches());
         (repaired.shards, repaired.source)
@@ -169,12 +180,26 @@ fn a_flipped_bit_of_an_account_is_found_with_its_place_and_healed() {
 }
 
 #[test]
-fn a_shard_is_rebuilt_from_a_snapshot_and_the_log_behind_it() {
+fn a_shard_is_rebuilt_from_a_backup_and_the_log_behind_it() {
     let closed = ClosedDirectory::new(14, 12, Some(7));
     let address = closed.funded[0];
     closed.flip(address, 31);
-    let snapshot = closed.open().snapshots().unwrap()[0].clone();
-    assert_eq!(closed.repair(), (vec![shard_of(address)], Some(Source::Snapshot(snapshot))));
+    // Only the root tells, and nothing here tells in which shard.
+    let expected = ((0..SHARDS).collect(), Some(Source::Snapshot(closed.backup())));
+    assert_eq!(closed.repair_from(Some(&closed.backup())), expected);
+    closed.check_state();
+}
+
+#[test]
+fn shards_are_rebuilt_from_the_stored_blocks_when_the_log_is_cut() {
+    let closed = ClosedDirectory::new(20, 8, Some(5));
+    closed.flip(closed.funded[0], 0);
+    let mut maintenance = closed.open();
+    let report = scrub(&maintenance, |_| {}).unwrap();
+    let repaired = repair_by_replay(&mut maintenance, &report, &mut |_| {}, |_| {}).unwrap();
+    assert_eq!(repaired.shards, [shard_of(closed.funded[0])]);
+    drop(maintenance);
+    assert_eq!(closed.damage(), []);
     closed.check_state();
 }
 
@@ -196,7 +221,7 @@ fn files_that_cannot_be_opened_are_damage_of_their_shard_and_are_replaced() {
 fn a_repair_without_anything_to_rebuild_from_says_so_and_changes_nothing() {
     let closed = ClosedDirectory::new(16, 9, Some(5));
     let address = closed.funded[1];
-    let snapshot = closed.open().snapshots().unwrap()[0].clone();
+    let snapshot = closed.backup();
     let mut bytes = fs::read(&snapshot).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 4;
@@ -209,7 +234,8 @@ fn a_repair_without_anything_to_rebuild_from_says_so_and_changes_nothing() {
     assert!(report.damage.iter().any(|d| d.problem.contains("the place cannot be told")));
     let error = repair(&mut maintenance, &report, None, |_| {}).unwrap_err().to_string();
     assert!(error.contains("no longer in the log"), "{error}");
-    assert!(error.contains(".snapshot"), "{error}");
+    let error = repair(&mut maintenance, &report, Some(&snapshot), |_| {}).unwrap_err().to_string();
+    assert!(error.contains(".snapshot is corrupt"), "{error}");
     drop(maintenance);
     assert_eq!(fs::read(closed.shard_file(shard_of(address))).unwrap().len(), before.len());
 }
@@ -238,19 +264,19 @@ fn a_flipped_bit_of_the_history_is_found() {
     assert_eq!(closed.damage(), []);
 }
 
-/// Serves its store's snapshots as a running member does.
-struct Peer(Store);
+/// Serves its store's state as a running member does.
+struct Peer(DonorService);
 
 impl Handler for Peer {
     fn handle(
         &self,
-        _peer: NodeId,
+        peer: NodeId,
         plane: Plane,
-        kind: u8,
+        _kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
-        assert_eq!((plane, kind), (Plane::Data, crate::peers::Kind::Fetch as u8));
-        std::future::ready(answer_fetch(&self.0, &payload)).boxed()
+        assert_eq!(plane, Plane::Snapshot);
+        std::future::ready(self.0.serve(peer, &payload)).boxed()
     }
 }
 
@@ -266,36 +292,42 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_shard_is_healed_from_another_member() {
-    let closed = ClosedDirectory::new(19, 9, Some(5));
-    let peer_dir = tempfile::tempdir().unwrap();
-    copy(&closed.path(), &peer_dir.path().join("data"));
-    // Neither snapshot nor whole log are left here.
-    fs::remove_dir_all(closed.path().join("snapshots")).unwrap();
-    let address = closed.funded[4];
-    closed.flip(address, 31);
+#[test]
+fn shards_are_healed_from_another_member() {
+    // A wrong address names its shard; with a wrong balance all are pulled.
+    for (offset, count) in [(0, 1), (31, SHARDS)] {
+        let closed = ClosedDirectory::new(19, 9, Some(5));
+        let peer_dir = tempfile::tempdir().unwrap();
+        copy(&closed.path(), &peer_dir.path().join("data"));
+        closed.flip(closed.funded[4], offset);
 
-    let store = Store::open(&peer_dir.path().join("data")).unwrap();
-    let identity = Identity { node_id: 2, ..*store.identity() };
-    let spawner = Spawner::default();
-    let transport = Transport::new(identity, TransportConfig::default(), spawner.clone());
-    let listener = Transport::bind("127.0.0.1:0").await.unwrap();
-    let listening = listener.local_addr().unwrap();
-    transport.serve(listener, Arc::new(Peer(store))).unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let store = Store::open(&peer_dir.path().join("data")).unwrap();
+        let identity = Identity { node_id: 2, ..*store.identity() };
+        let transport = Transport::new(identity, TransportConfig::default(), Spawner::default());
+        let listening = runtime.block_on(async {
+            let listener = Transport::bind("127.0.0.1:0").await.unwrap();
+            transport.serve(listener, Arc::new(Peer(DonorService::new(store)))).unwrap()
+        });
 
-    let mut maintenance = closed.open();
-    let report = scrub(&maintenance, |_| {}).unwrap();
-    assert!(!report.root_matches());
-    assert!(repair(&mut maintenance, &report, None, |_| {}).is_err());
-    let peer = SnapshotPeer { id: 2, address: listening.to_string() };
-    let file = fetch_snapshot(&maintenance, &peer, Security::default(), |_, _| {}).await.unwrap();
-    let repaired = repair(&mut maintenance, &report, Some(&file), |_| {}).unwrap();
-    assert_eq!(repaired.report.damage, []);
-    spawner.stop.cancel();
-    drop(maintenance);
-    assert_eq!(closed.damage(), []);
-    closed.check_state();
+        let mut maintenance = closed.open();
+        let report = scrub(&maintenance, |_| {}).unwrap();
+        assert!(repair(&mut maintenance, &report, None, |_| {}).is_err(), "the log is cut");
+        let peer = (&SnapshotPeer { id: 2, address: listening.to_string() }, Security::default());
+        let repaired = repair_from_peer(
+            &mut maintenance,
+            &report,
+            peer,
+            runtime.handle(),
+            &mut |_| {},
+            |_| {},
+        );
+        let repaired = repaired.unwrap();
+        assert_eq!((repaired.shards.len(), repaired.source), (count, Some(Source::Peer(2))));
+        drop(maintenance);
+        assert_eq!(closed.damage(), []);
+        closed.check_state();
+    }
 }
 
 #[test]
@@ -309,16 +341,14 @@ fn a_directory_in_use_is_refused() {
 #[test]
 fn a_restore_that_fails_leaves_nothing() {
     let closed = ClosedDirectory::new(29, 3, Some(3));
-    let store = Store::open(&closed.path()).unwrap();
-    let file = store.latest_snapshot().unwrap().unwrap().path;
+    let file = closed.backup();
     let genesis = blockraft_storage::read_genesis(&closed.path()).unwrap().unwrap();
-    drop(store);
     let identity = Identity { cluster_id: B256::repeat_byte(2), node_id: 7 };
     let damaged = closed.dir.path().join("damaged.snapshot");
     let whole = fs::read(&file).unwrap();
     fs::write(&damaged, &whole[..whole.len() - 40]).unwrap();
     let restored = |datadir: &Path, file: &Path| {
-        let restored = restore(datadir, &genesis, &identity, file, Member::default());
+        let restored = restore(datadir, &genesis, &identity, file, Member::default(), &mut |_| {});
         restored.map_err(|error| error.to_string())
     };
 

@@ -76,12 +76,16 @@ blockraft_rpc_server_connections_cut_total Connections that gave way to others: 
 blockraft_rpc_server_forwarded_total Transactions passed on to the leader.
 blockraft_scrub_partitions Partitions of the state on disk that the present check has read, of 256.
 blockraft_scrub_rounds_total Checks of the whole state on disk.
-blockraft_snapshot_waits_for_space 1 while there is too little room for a snapshot.
+blockraft_snapshot_waits_for_space 1 while there is too little room for the state that this member pulls.
 blockraft_state_damaged 1 when this member found its own state to be wrong.
 blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
 blockraft_storage_free_bytes Free space of the disks that hold the Raft log and the state.
 blockraft_storage_full 1 while the disk is too full to persist blocks.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.
+blockraft_transfer_left_seconds Estimated time until this member has pulled the state; 0 without an estimate.
+blockraft_transfer_progress_ratio Part of the state that this member has pulled, from 0 to 1.
+blockraft_transfer_received_bytes_total Bytes of state and blocks that this member has pulled.
+blockraft_transfer_served_bytes_total Bytes of state and blocks that other members have pulled from this one.
 blockraft_trie_memory_bytes Memory of the state trie when it was last measured.
 blockraft_trie_reads_total Accounts, slots and records that the state trie has read from disk.
 blockraft_trie_reopens_total Times that the running node opened its state trie anew from disk.

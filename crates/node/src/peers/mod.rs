@@ -6,6 +6,7 @@
 mod client;
 mod leader;
 mod protocol;
+pub(crate) mod pull;
 pub(crate) mod wire;
 
 pub(crate) use client::{PeerError, Peers, ask};

@@ -26,7 +26,7 @@ macro_rules! kinds {
 kinds! {
     /// [`blockraft_protocol::Request`], which has a version and kinds of its own.
     Protocol = 0,
-    /// A part of a snapshot, for a member that repairs its state.
+    /// A part of a snapshot file, for a member that repairs its state. Only earlier releases serve it.
     Fetch = 1,
     /// An operator's change of the membership.
     Membership = 2,

@@ -2,13 +2,17 @@
 
 use super::{
     message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
-    snapshot,
     wire::Wire,
 };
 use crate::{
     Member, Plane, Transport, TransportError,
     config::APPEND_PIPELINE_LEN,
-    state_machine::SnapshotFile,
+    state_machine::SnapshotData,
+    state_transfer::{
+        Transfers,
+        offer::{self, Offer, OfferError},
+        retention::Holds,
+    },
     types::{Snapshot, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
@@ -40,7 +44,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Transport,
     /// For requests on the replication plane.
     pub(crate) append_timeout: Duration,
-    pub(crate) snapshot_chunk_bytes: usize,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) transfers: Arc<Transfers>,
     /// The read barriers that are under way.
     pub(crate) barriers: TaskTracker,
 }
@@ -167,7 +172,7 @@ fn rpc_error(
 }
 
 impl RaftNetworkV2<TypeConfig> for Network {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
@@ -238,16 +243,19 @@ impl RaftNetworkV2<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let transport = self.transport().clone();
-        let chunk_bytes = self.factory.snapshot_chunk_bytes;
+        let NetworkFactory { transport, holds, transfers, .. } = &self.factory;
+        let SnapshotData::Position { members } = snapshot.snapshot else {
+            unreachable!("the state machine's snapshots are positions");
+        };
+        let offer = Offer { vote, meta: snapshot.meta, cut: None, members };
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = snapshot::send(&transport, self.target, vote, snapshot, chunk_bytes) => match sent {
+            sent = offer::repeat(transport, (holds, transfers), self.target, offer) => match sent {
                 Ok(response) => Ok(response),
-                Err(snapshot::SendError::Transport(error)) => {
+                Err(OfferError::Transport(error)) => {
                     let action = RPCTypes::InstallSnapshot;
-                    Err(rpc_error(&transport, self.target, action, error).into())
+                    Err(rpc_error(transport, self.target, action, error).into())
                 }
                 Err(error) => Err(StreamingError::Network(NetworkError::new(&error))),
             },

@@ -3,16 +3,18 @@
 use super::{
     Contact, Probes,
     message::{
-        APPEND, PRE_VOTE, PROBE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING,
-        TRANSFER, VOTE, decode_append, decode_chunk,
+        APPEND, HOLD, OFFER, PRE_VOTE, PROBE, PULL, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END,
+        SNAPSHOT_PING, TRANSFER, VOTE, decode_append, decode_chunk,
     },
     snapshot::Receiver,
     wire::Wire,
 };
 use crate::{
-    Handler, HandlerError, Plane,
+    Application, Handler, HandlerError, Plane, Spawner, StateTransfer,
     codec::{decode, encode},
+    runtime,
     state_machine::StateMachine,
+    state_transfer::retention::Holds,
     types::TypeConfig,
 };
 use blockraft_primitives::NodeId;
@@ -25,7 +27,7 @@ use std::{fmt::Display, future::ready, sync::Arc};
 /// Answers Raft's planes and passes the node's own on.
 pub(crate) struct RaftHandler {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
-    pub(crate) receiver: Arc<Receiver>,
+    pub(crate) snapshots: Arc<SnapshotHandler>,
     pub(crate) contact: Arc<Contact>,
     pub(crate) probes: Arc<Probes>,
     pub(crate) data: Arc<dyn Handler>,
@@ -46,8 +48,8 @@ impl Handler for RaftHandler {
                 raft_request(self.raft.clone(), Arc::clone(&self.contact), kind, payload).boxed()
             }
             Plane::Snapshot => {
-                snapshot_request(self.raft.clone(), Arc::clone(&self.receiver), kind, payload)
-                    .boxed()
+                let (raft, handler) = (self.raft.clone(), Arc::clone(&self.snapshots));
+                async move { handler.respond(&raft, peer, kind, payload).await }.boxed()
             }
         }
     }
@@ -78,21 +80,48 @@ async fn raft_request(
     }
 }
 
-async fn snapshot_request(
-    raft: Raft<TypeConfig, StateMachine>,
-    receiver: Arc<Receiver>,
-    kind: u8,
-    payload: Bytes,
-) -> Result<Bytes, HandlerError> {
-    match kind {
-        SNAPSHOT_BEGIN => answer(receiver.begin(decode(&payload).map_err(refused)?).await),
-        SNAPSHOT_CHUNK => answer(receiver.chunk(decode_chunk(payload).map_err(refused)?).await),
-        SNAPSHOT_PING if payload.is_empty() => Ok(Bytes::new()),
-        SNAPSHOT_END => {
-            let (vote, snapshot) = receiver.end().await.map_err(refused)?;
-            answer(raft.install_full_snapshot(vote, snapshot).await)
+/// Responds on the snapshot plane.
+pub(crate) struct SnapshotHandler {
+    pub(crate) application: Arc<dyn Application>,
+    pub(crate) transfer: StateTransfer,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) files: Receiver,
+    pub(crate) spawner: Spawner,
+}
+
+impl SnapshotHandler {
+    async fn respond(
+        &self,
+        raft: &Raft<TypeConfig, StateMachine>,
+        peer: NodeId,
+        kind: u8,
+        payload: Bytes,
+    ) -> Result<Bytes, HandlerError> {
+        match kind {
+            OFFER => {
+                let offer = decode(&payload).map_err(refused)?;
+                answer(self.transfer.respond(raft, &*self.application, offer).await)
+            }
+            HOLD => {
+                self.holds.renew(peer, decode(&payload).map_err(refused)?);
+                Ok(Bytes::new())
+            }
+            PULL => {
+                let application = Arc::clone(&self.application);
+                let serve = move || application.serve_transfer(peer, &payload);
+                runtime::run_blocking(&self.spawner.tasks, serve).await.map_err(refused)?
+            }
+            SNAPSHOT_BEGIN => answer(self.files.begin(decode(&payload).map_err(refused)?).await),
+            SNAPSHOT_CHUNK => {
+                answer(self.files.chunk(decode_chunk(payload).map_err(refused)?).await)
+            }
+            SNAPSHOT_PING if payload.is_empty() => Ok(Bytes::new()),
+            SNAPSHOT_END => {
+                let (vote, snapshot) = self.files.end().await.map_err(refused)?;
+                answer(raft.install_full_snapshot(vote, snapshot).await)
+            }
+            unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
         }
-        unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
     }
 }
 

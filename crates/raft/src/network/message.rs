@@ -17,12 +17,18 @@ pub(super) const TRANSFER: u8 = 4;
 /// Empty; the response is a [`Report`](super::Report). Earlier releases refuse it.
 pub(super) const PROBE: u8 = 16;
 
-/// Kinds on the snapshot plane.
-pub(super) const SNAPSHOT_BEGIN: u8 = 1;
-pub(super) const SNAPSHOT_CHUNK: u8 = 2;
-pub(super) const SNAPSHOT_END: u8 = 3;
-/// Only tests the connection. Earlier releases refuse it, which does as well.
+/// Kinds on the snapshot plane. The first four come from leaders of earlier releases.
+pub(crate) const SNAPSHOT_BEGIN: u8 = 1;
+pub(crate) const SNAPSHOT_CHUNK: u8 = 2;
+pub(crate) const SNAPSHOT_END: u8 = 3;
+/// Only tests the connection.
 pub(super) const SNAPSHOT_PING: u8 = 4;
+/// An [`Offer`](crate::state_transfer::offer::Offer).
+pub(crate) const OFFER: u8 = 5;
+/// The position behind which the sender wants the log kept.
+pub(crate) const HOLD: u8 = 6;
+/// A request for the application's state.
+pub(crate) const PULL: u8 = 7;
 
 /// Bytes before a chunk's data: the snapshot's hash and the offset.
 const CHUNK_HEADER_BYTES: usize = 40;
@@ -38,11 +44,11 @@ struct AppendHeader {
 
 /// Opens the transfer of a snapshot; answered with the offset to go on from, a u64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SnapshotBegin {
-    pub(super) vote: Vote,
-    pub(super) meta: SnapshotMeta,
-    pub(super) bytes: u64,
-    pub(super) hash: [u8; 32],
+pub(crate) struct SnapshotBegin {
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) bytes: u64,
+    pub(crate) hash: [u8; 32],
 }
 
 /// A piece of the file.
@@ -99,7 +105,8 @@ fn take_piece(bytes: &mut Bytes) -> Result<Bytes, CodecError> {
     Ok(bytes.split_to(length))
 }
 
-pub(super) fn encode_chunk(hash: &B256, offset: u64, data: &[u8]) -> Bytes {
+#[cfg(test)]
+pub(crate) fn encode_chunk(hash: &B256, offset: u64, data: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(CHUNK_HEADER_BYTES + data.len());
     out.put_slice(hash.as_slice());
     out.put_u64(offset);

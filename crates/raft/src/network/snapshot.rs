@@ -1,85 +1,24 @@
-//! The transfer of a snapshot: one file in chunks, resumable, hashed.
+//! Receives a snapshot from a leader of an earlier release: one file in chunks, resumable, hashed.
 //!
-//! The sender begins, is told how much of this very snapshot is there already, sends the rest in
+//! The sender begins, learns how much of this very snapshot is there already, sends the rest in
 //! order, and ends; the receiver then checks the hash of the whole file and installs it.
 
-use super::message::{
-    SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SNAPSHOT_PING, SnapshotBegin, SnapshotChunk,
-    encode_chunk,
-};
+use super::message::{SnapshotBegin, SnapshotChunk};
 use crate::{
-    Application, ApplicationError, Plane, Spawner, Transport, TransportError,
-    codec::{CodecError, decode, encode},
-    config::{SNAPSHOT_CHUNK_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT, SNAPSHOT_PING_INTERVAL},
-    runtime::{self, File, sleep},
-    state_machine::SnapshotFile,
-    types::{Snapshot, TypeConfig, Vote},
+    Application, ApplicationError, Spawner, runtime,
+    state_machine::SnapshotData,
+    types::{Snapshot, Vote},
 };
 use alloy_primitives::{B256, Keccak256};
-use blockraft_primitives::{NodeId, node_number};
-use bytes::Bytes;
-use openraft::raft::SnapshotResponse;
 use std::{io, path::PathBuf, sync::Arc};
 use tokio::{
-    io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt, SeekFrom},
+    fs::File,
+    io::AsyncWriteExt,
     sync::{Mutex, OwnedSemaphorePermit, Semaphore},
 };
 
 /// The end of a snapshot file: keccak256 of everything before.
 const HASH_BYTES: u64 = 32;
-
-/// Why a snapshot was not sent.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
-    #[error(transparent)]
-    Transport(#[from] TransportError),
-    #[error("snapshot file cannot be read")]
-    File(#[from] io::Error),
-    #[error("answer is malformed")]
-    Codec(#[from] CodecError),
-}
-
-/// Sends `snapshot` to `target`, which installs it before it answers.
-pub(super) async fn send(
-    transport: &Transport,
-    target: NodeId,
-    vote: Vote,
-    snapshot: Snapshot,
-    chunk_bytes: usize,
-) -> Result<SnapshotResponse<TypeConfig>, SendError> {
-    let SnapshotFile { path, bytes, hash, .. } = snapshot.snapshot;
-    // Opened first: should a newer snapshot replace it meanwhile, this one stays readable.
-    let mut file = File::open(&path).await?;
-    let ask = async |kind, payload: Bytes, deadline| {
-        transport.request(target, Plane::Snapshot, kind, payload, deadline).await
-    };
-    let begin = SnapshotBegin { vote, meta: snapshot.meta, bytes, hash: hash.0 };
-    let answer = ask(SNAPSHOT_BEGIN, encode(&begin).into(), SNAPSHOT_CHUNK_TIMEOUT).await?;
-    let mut offset: u64 = decode(&answer)?;
-    tracing::info!(target = node_number(target), bytes, offset, "sending a snapshot");
-    file.seek(SeekFrom::Start(offset)).await?;
-    let mut buffer = vec![0; chunk_bytes];
-    while offset < bytes {
-        let length = buffer.len().min(usize::try_from(bytes - offset).unwrap_or(usize::MAX));
-        file.read_exact(&mut buffer[..length]).await?;
-        let chunk = encode_chunk(&hash, offset, &buffer[..length]);
-        ask(SNAPSHOT_CHUNK, chunk, SNAPSHOT_CHUNK_TIMEOUT).await?;
-        offset += length as u64;
-    }
-    // A machine that loses power closes no connection: only a write finds that out.
-    let pings = async {
-        loop {
-            sleep(SNAPSHOT_PING_INTERVAL).await;
-            // A broken connection fails the other request, too.
-            let _ = ask(SNAPSHOT_PING, Bytes::new(), SNAPSHOT_CHUNK_TIMEOUT).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        answer = ask(SNAPSHOT_END, Bytes::new(), SNAPSHOT_INSTALL_TIMEOUT) => Ok(decode(&answer?)?),
-        never = pings => never,
-    }
-}
 
 /// Why a snapshot was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -199,8 +138,7 @@ impl Receiver {
         }
         file.flush().await?;
         file.sync_all().await?;
-        let arrival = Some(Arc::new(arrival));
-        let snapshot = SnapshotFile { path, bytes: begin.bytes, hash: expected, arrival };
+        let snapshot = SnapshotData::File(path, arrival);
         Ok((begin.vote, Snapshot { meta: begin.meta, snapshot }))
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     network::{Contact, Probes},
     runtime::{self, Instant, timeout},
     state_machine::StateMachine,
+    state_transfer::Transfers,
     types::TypeConfig,
 };
 use blockraft_primitives::node_number;
@@ -20,8 +21,7 @@ const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn spawn(
     raft: &Raft<TypeConfig, StateMachine>,
     transport: Transport,
-    contact: Arc<Contact>,
-    probes: Arc<Probes>,
+    (contact, probes, transfers): (Arc<Contact>, Arc<Probes>, Arc<Transfers>),
     failure: Failure,
     election_min: Duration,
     spawner: &Spawner,
@@ -53,6 +53,7 @@ pub(super) fn spawn(
             leaders.follow(&now, &contact, quorum_heard);
             now.leader_change = leaders.last;
             now.stall = probes.stall();
+            now.transfers = transfers.all();
             learn_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;

@@ -307,8 +307,8 @@ async fn two_of_three_elect_a_leader_whoever_led_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_member_catches_up_by_snapshot_and_takes_the_place_of_a_lost_one() {
-    let config = RaftConfig { log_entries_kept: 10, ..config() };
+async fn new_member_catches_up_by_a_transfer_and_takes_the_place_of_a_lost_one() {
+    let config = RaftConfig { snapshot_entry_interval: 50, log_entries_kept: 10, ..config() };
     let mut nodes = cluster(3, config.clone()).await;
     let leader_id = leader(&nodes).await;
     propose_all(&nodes[&leader_id], 0..600).await;
@@ -317,7 +317,6 @@ async fn new_member_catches_up_by_snapshot_and_takes_the_place_of_a_lost_one() {
     let lost = nodes.keys().copied().find(|id| *id != leader_id).unwrap();
     drop(nodes.remove(&lost).unwrap().crash().await);
     let lead = &nodes[&leader_id];
-    lead.raft.snapshot().await.unwrap();
     lead.until(|status| status.purged_index >= Some(500)).await;
 
     let fresh = TestNode::start(4, config).await;
@@ -340,7 +339,7 @@ async fn new_member_catches_up_by_snapshot_and_takes_the_place_of_a_lost_one() {
         assert_eq!(voters, nodes.keys().copied().collect::<Vec<_>>(), "node {}", node.id);
     }
 
-    // A snapshot that was received is a start like any other.
+    // State that was pulled is a start like any other.
     let node = nodes.remove(&4).unwrap().crash().await.restart().await;
     node.until(|status| status.applied_index >= Some(last)).await;
     assert_eq!(node.application.items(), items(0..650));

@@ -3,7 +3,7 @@
 use super::memory::MemoryApplication;
 use crate::{
     Application as _, Handler, HandlerError, Member, Plane, RaftConfig, RaftNode, RaftStatus,
-    Spawner, Survivor, Transport, TransportConfig, go_alone, runtime::TcpListener, survey,
+    Spawner, Survivor, Transport, TransportConfig, go_alone, pull, runtime::TcpListener, survey,
 };
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
@@ -103,6 +103,16 @@ impl TestNode {
         .await
         .unwrap();
         let address = transport.serve(listener, raft.handler(Arc::new(Echo))).unwrap().to_string();
+        let (transfer, to, from) = (raft.state_transfer(), application.clone(), transport.clone());
+        spawner.spawn_critical("receiver", async move {
+            loop {
+                transfer.needed().await;
+                let leader = *transfer.donors().last().unwrap();
+                if let Ok(state) = pull(&from, leader, Bytes::new(), PATIENCE).await {
+                    transfer.deliver(to.pulled(postcard::from_bytes(&state).unwrap())).await;
+                }
+            }
+        });
         Self { id, address, application, raft, transport, spawner, config, dir }
     }
 

@@ -1,10 +1,11 @@
 //! An application in memory that keeps its promises, and a log device that breaks them on demand.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, LogDevice, Payload, SnapshotHandle,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, LogDevice, Payload,
+    PulledState,
 };
 use alloy_primitives::{B256, keccak256};
-use blockraft_primitives::AppliedPosition;
+use blockraft_primitives::{AppliedPosition, NodeId};
 use blockraft_storage::{LogBounds, LogRecord, StorageError};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -28,26 +29,17 @@ pub(super) struct State {
     pub(super) items: Vec<Bytes>,
 }
 
-/// The data that survives a restart.
-#[derive(Debug, Default)]
-struct Disk {
-    state: State,
-    snapshot: Option<SnapshotHandle>,
-}
-
 /// Keeps all entries in order. Writes behind, like the real one: a restart goes back a little.
 #[derive(Debug)]
 pub(super) struct MemoryApplication {
     live: Mutex<State>,
-    disk: Arc<Mutex<Disk>>,
+    disk: Arc<Mutex<State>>,
     dir: Arc<TempDir>,
-    /// Snapshots installed since the start.
+    /// States installed since the start.
     pub(super) installed: AtomicU64,
     /// The next apply fails.
     pub(super) broken: AtomicBool,
-    /// There is no room for snapshots.
-    pub(super) full: AtomicBool,
-    /// openraft's suite applies entries with gaps, which the contract rules out otherwise.
+    /// openraft's suite applies entries with gaps, which the contract rules out otherwise, and expects them on disk at once.
     gaps: bool,
 }
 
@@ -61,10 +53,10 @@ impl MemoryApplication {
         Self { gaps: true, ..Self::new() }
     }
 
-    fn over(disk: Arc<Mutex<Disk>>, dir: Arc<TempDir>) -> Self {
-        let live = Mutex::new(disk.lock().state.clone());
-        let (installed, broken, full) = Default::default();
-        Self { live, disk, dir, installed, broken, full, gaps: false }
+    fn over(disk: Arc<Mutex<State>>, dir: Arc<TempDir>) -> Self {
+        let live = Mutex::new(disk.lock().clone());
+        let (installed, broken) = Default::default();
+        Self { live, disk, dir, installed, broken, gaps: false }
     }
 
     /// The same disk after a crash.
@@ -78,6 +70,22 @@ impl MemoryApplication {
 
     pub(super) fn state(&self) -> State {
         self.live.lock().clone()
+    }
+
+    /// Another member's state, ready to be installed here.
+    pub(super) fn pulled(self: &Arc<Self>, state: State) -> PulledState {
+        let (application, applied) = (Arc::clone(self), state.applied.clone());
+        let install = Box::new(move || {
+            application.install(state);
+            Ok(())
+        });
+        PulledState { applied, install }
+    }
+
+    fn install(&self, state: State) {
+        *self.disk.lock() = state.clone();
+        *self.live.lock() = state;
+        self.installed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -108,32 +116,22 @@ impl Application for MemoryApplication {
                     ApplyResponse::Admit(bytes)
                 }
             });
-            if entry.position.index % WRITE_BEHIND == 0 {
-                self.disk.lock().state = live.clone();
+            if self.gaps || entry.position.index % WRITE_BEHIND == 0 {
+                *self.disk.lock() = live.clone();
             }
         }
         Ok(responses)
     }
 
-    fn build_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        if self.full.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        let state = self.live.lock().clone();
-        self.disk.lock().state = state.clone();
-        let mut bytes = postcard::to_stdvec(&state).unwrap();
-        let hash = keccak256(&bytes);
-        bytes.extend_from_slice(hash.as_slice());
-        let path = self.dir.path().join(format!("snapshot-{hash}"));
-        std::fs::write(&path, &bytes).unwrap();
-        let handle =
-            SnapshotHandle { applied: state.applied, path, bytes: bytes.len() as u64, hash };
-        self.disk.lock().snapshot = Some(handle.clone());
-        Ok(Some(handle))
+    fn persisted(&self) -> AppliedPosition {
+        self.disk.lock().applied.clone()
     }
 
-    fn current_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        Ok(self.disk.lock().snapshot.clone())
+    fn serve_transfer(&self, _peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        if !request.is_empty() {
+            return Err(HandlerError("the only request is the empty one".to_owned()));
+        }
+        Ok(postcard::to_stdvec(&self.state()).unwrap().into())
     }
 
     fn receive_snapshot_path(&self, _bytes: u64) -> Result<PathBuf, ApplicationError> {
@@ -144,16 +142,8 @@ impl Application for MemoryApplication {
         let bytes = std::fs::read(file).unwrap();
         let (body, hash) = bytes.split_at(bytes.len() - 32);
         assert_eq!(keccak256(body), B256::from_slice(hash), "the file is whole");
-        let state: State = postcard::from_bytes(body).unwrap();
-        let path = self.dir.path().join("installed");
-        std::fs::copy(file, &path).unwrap();
-        let applied = state.applied.clone();
-        let (bytes, hash) = (bytes.len() as u64, B256::from_slice(hash));
-        let snapshot = Some(SnapshotHandle { applied: applied.clone(), path, bytes, hash });
-        *self.disk.lock() = Disk { state: state.clone(), snapshot };
-        *self.live.lock() = state;
-        self.installed.fetch_add(1, Ordering::Relaxed);
-        Ok(applied)
+        self.install(postcard::from_bytes(body).unwrap());
+        Ok(self.applied())
     }
 }
 

@@ -3,7 +3,7 @@
 mod streams;
 mod time;
 
-pub(crate) use streams::{File, TcpListener, TcpStream, configure};
+pub(crate) use streams::{TcpListener, TcpStream, configure};
 pub(crate) use time::{Instant, sleep, timeout, timeout_at};
 
 use super::sim::{

@@ -17,6 +17,7 @@ mod process;
 mod regressions;
 pub(super) mod rng;
 mod seeds;
+mod transfer;
 
 use std::{
     cell::Cell, collections::BTreeMap, ops::RangeInclusive, panic::catch_unwind, rc::Rc, thread,
@@ -39,6 +40,8 @@ enum Mutant {
     TailLostAfterAck,
     /// A leader answers reads without a barrier.
     NoBarrier,
+    /// Members cut their logs whatever a transfer holds.
+    HoldsIgnored,
 }
 
 /// The result of a seed.

@@ -1,27 +1,76 @@
 //! openraft's conformance suite for stores, over the log on disk.
 
-use super::{harness::open_log, memory::MemoryApplication};
-use crate::{
-    Spawner, log::LogStore, node::Failure, state_machine::StateMachine, types::TypeConfig,
+use super::{
+    harness::open_log,
+    memory::{MemoryApplication, State},
 };
+use crate::{
+    Spawner,
+    log::LogStore,
+    node::Failure,
+    state_machine::{SnapshotBuilder, SnapshotData, StateMachine},
+    state_transfer::retention::Holds,
+    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, position},
+};
+use blockraft_primitives::AppliedPosition;
+use futures::Stream;
 use openraft::{
-    StorageError,
+    OptionalSend, StorageError,
+    storage::{EntryResponder, RaftStateMachine},
     testing::log::{StoreBuilder, Suite},
 };
-use std::sync::Arc;
+use std::{io, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, Pulling), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(open_log(dir.path()));
         let (spawner, failure) = (Spawner::default(), Failure::default());
         let store = LogStore::open(log, spawner.clone(), failure.clone()).unwrap();
-        let machine =
-            StateMachine::start(Arc::new(MemoryApplication::with_gaps()), spawner, failure);
-        Ok((dir, store, machine))
+        let application = Arc::new(MemoryApplication::with_gaps());
+        let holds = Arc::new(Holds::new(Duration::ZERO));
+        let machine = StateMachine::start(application.clone(), holds, &spawner, failure);
+        Ok((dir, store, Pulling(machine, application)))
+    }
+}
+
+/// The state machine, with the step between an offer and its installation that the suite does not know: the pull.
+struct Pulling(StateMachine, Arc<MemoryApplication>);
+
+impl RaftStateMachine<TypeConfig> for Pulling {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        self.0.applied_state().await
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        self.0.apply(entries).await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.0.get_snapshot_builder().await
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, _: SnapshotData) -> io::Result<()> {
+        let applied = AppliedPosition {
+            position: meta.last_log_id.as_ref().map(position),
+            membership: crate::codec::encode(&meta.last_membership),
+            ..AppliedPosition::default()
+        };
+        let pulled = self.1.pulled(State { applied, items: Vec::new() });
+        self.0.install_snapshot(meta, SnapshotData::Pulled(pulled)).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        self.0.get_current_snapshot().await
     }
 }
 

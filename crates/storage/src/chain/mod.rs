@@ -10,7 +10,6 @@ mod catalog;
 mod checksum;
 mod file;
 mod format3;
-mod format3_rows;
 mod index;
 mod keys;
 mod merge;
@@ -142,7 +141,6 @@ impl Chain {
     }
 
     /// Appends blocks to a chain that is being built, durably. Behind the genesis block they may begin at any number.
-    #[allow(dead_code, reason = "transfers and restores build chains")]
     pub(crate) fn append_records(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
         self.blocks.append_records(records)
     }

@@ -1,18 +1,22 @@
 //! A data directory that may be damaged, while no node runs over it: what `blockraft db` works with.
 //!
 //! Where [`crate::Store`] stops at the first thing that is wrong, this goes on and says what and where.
-//! It rebuilds shards beside the old ones, from a snapshot or the genesis and the blocks since, and
+//! It rebuilds shards beside the old ones, from another member, a backup or the genesis and the blocks since, and
 //! puts them in their place.
+
+mod pull;
+mod replay;
 
 use crate::{
     Damage, Identity, RaftLog, ScanCounts, StorageError, StoreOptions,
     chain::{Chain, ChainMeta},
     datadir::{self, DataDir, DirLock, Generation},
     mdbx::env::Env,
-    state::shard::{Marker, Shard, shard_of},
+    state::shard::{Shard, shard_of},
     store::{
-        database::{HashedDiffs, recover},
+        database::recover,
         genesis, snapshot,
+        transfer::{backup::Backup, download::write_diffs},
     },
     tables::{CHAIN_TABLES, LOG_ENTRIES, SHARD_TABLES, Table},
 };
@@ -282,7 +286,7 @@ impl Maintenance {
         self.readable_shard(shard).map(|shard| shard.scan_rest(scanned)).unwrap_or_default()
     }
 
-    /// Snapshots of this directory, newest first.
+    /// The snapshots that an earlier release left in this directory, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, StorageError> {
         let mut paths = snapshot::list_finished(&self.dir)?;
         paths.reverse();
@@ -304,8 +308,8 @@ impl Maintenance {
         Ok(path)
     }
 
-    /// Builds some shards anew, beside the old ones: as they are in a snapshot, or without one as they
-    /// are at genesis. Returns the state machine's position there; from now on scans read these.
+    /// Builds some shards anew, beside the old ones: as they are in a backup, or without one as they are at
+    /// genesis. Returns a position from which the log continues them; from now on scans read these.
     ///
     /// # Errors
     /// The snapshot is damaged or of another chain; nothing has changed then.
@@ -314,8 +318,11 @@ impl Maintenance {
         shards: &[usize],
         from: Option<&Path>,
     ) -> Result<AppliedPosition, StorageError> {
+        if let Some(backup) = from.map(Backup::open).transpose()?.flatten() {
+            return self.rebuild_from_backup(shards, backup).map(|()| AppliedPosition::default());
+        }
         self.forget_rebuilt()?;
-        let folder = Generation { number: 0, root: self.dir.root().join(REBUILT) };
+        let folder = self.rebuilt_folder();
         let position = match from {
             Some(file) => {
                 let expected = (self.genesis.hash(), self.meta.shards);
@@ -333,16 +340,26 @@ impl Maintenance {
                 AppliedPosition::default()
             }
         };
+        self.open_rebuilt(shards)?;
+        Ok(position)
+    }
+
+    fn rebuilt_folder(&self) -> Generation {
+        Generation { number: 0, root: self.dir.root().join(REBUILT) }
+    }
+
+    /// Opens or creates these shards in the folder of rebuilt ones, and unwinds what is beyond the chain's head.
+    fn open_rebuilt(&mut self, shards: &[usize]) -> Result<(), StorageError> {
         for &index in shards {
             let count = self.shards.len();
-            let path = folder.shard(index);
+            let path = self.rebuilt_folder().shard(index);
             let shard = Shard::open(&path, index, count, self.options.map_bytes_max)?;
             if shard.marker()?.is_some_and(|marker| marker.number > self.head.number) {
                 shard.unwind(self.head.number, self.head.hash())?;
             }
             self.rebuilt[index] = Some(shard);
         }
-        Ok(position)
+        Ok(())
     }
 
     /// The block that every shard made by [`Self::rebuild`] has reached; `None` when there is none.
@@ -357,16 +374,7 @@ impl Maintenance {
 
     /// Brings rebuilt shards further: `blocks` are numbers, hashes and diffs, in order.
     pub fn roll_forward(&self, blocks: &[(u64, B256, StateDiff)]) -> Result<(), StorageError> {
-        let Some(&(number, hash, _)) = blocks.last() else { return Ok(()) };
-        let diffs: Vec<(u64, &StateDiff)> = blocks.iter().map(|(n, _, diff)| (*n, diff)).collect();
-        let hashed = HashedDiffs::new(diffs);
-        for (shard, mut work) in self.rebuilt.iter().zip(hashed.divide(self.shards.len())) {
-            let Some(shard) = shard else { continue };
-            work.sort();
-            let oldest = shard.marker()?.map_or(0, |marker| marker.oldest);
-            shard.write(&work.changes, &work.codes, Marker { number, hash, oldest })?;
-        }
-        Ok(())
+        write_diffs(&self.rebuilt, blocks)
     }
 
     /// The differences between the flat state of a damaged shard and the rebuilt one.

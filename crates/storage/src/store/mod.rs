@@ -11,13 +11,14 @@ pub(crate) mod maintenance;
 pub(crate) mod persist;
 pub(crate) mod snapshot;
 pub(crate) mod staging;
+pub mod transfer;
 pub(crate) mod trie;
 pub(crate) mod unwind;
 pub(crate) mod view;
 
 use crate::{
     AccountVisitor, AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport,
-    RaftLog, SnapshotFile, StateView, StorageError, StoreOptions, TransactionLocation,
+    RaftLog, StateView, StorageError, StoreOptions, TransactionLocation,
     chain::Chain,
     datadir::{
         DataDir, DirLock, Generation,
@@ -36,7 +37,7 @@ use blockraft_primitives::{
     AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState, NodeId,
     PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits, node_number,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
 
 /// Makes a data directory: block 0 and its state. Does nothing when it is there already with the same
@@ -118,7 +119,7 @@ pub fn read_genesis(datadir: &Path) -> Result<Option<ClusterGenesis>, StorageErr
 }
 
 /// An open data directory. A handle: clones share one store. All methods may be called from any
-/// thread; [`Self::apply`] and [`Self::install_snapshot`] only by the one that runs the state machine.
+/// thread; [`Self::apply`] and [`Self::install`] only by the one that runs the state machine.
 #[derive(Clone, Debug)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -134,11 +135,9 @@ pub(crate) struct Inner {
     /// Those of the state machine as it is now.
     settings: RwLock<Arc<Settings>>,
     development: RwLock<Arc<Development>>,
-    /// Replaced when a snapshot is installed.
+    /// Replaced by [`Store::install`].
     database: RwLock<Arc<Database>>,
     lock: Arc<DirLock>,
-    /// Held while a snapshot is written: two of one position would have one name.
-    snapshots: Mutex<()>,
     head_changes: HeadChanges,
 }
 
@@ -171,7 +170,6 @@ impl Store {
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(Arc::new(database.chain.development()?));
         let database = RwLock::new(Arc::new(database));
-        let snapshots = Mutex::default();
         let inner = Inner {
             dir,
             genesis,
@@ -182,7 +180,6 @@ impl Store {
             development,
             database,
             lock,
-            snapshots,
             head_changes: HeadChanges::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -536,72 +533,9 @@ impl Store {
         Ok(fullest)
     }
 
-    /// Whether a snapshot of this size can come in and be installed.
-    ///
-    /// # Errors
-    /// [`StorageError::NoRoom`] if not.
-    pub fn check_room_for_snapshot(&self, bytes: u64) -> Result<(), StorageError> {
-        // The file, and environments with pages that are not all full.
-        let needed = bytes.saturating_mul(3).saturating_add(limits::LEADER_DISK_BYTES_MIN);
-        disk::require(self.inner.dir.root(), needed)
-    }
-
     /// The last block that is on disk.
     pub fn persisted_head(&self) -> u64 {
         self.database().durable.read().head.0
-    }
-
-    /// Writes a snapshot of what is persisted, finishing first what an earlier failure left undone.
-    pub fn write_snapshot(&self) -> Result<SnapshotFile, StorageError> {
-        let _alone = self.inner.snapshots.lock();
-        crate::store::snapshot::write(&self.inner.dir, &self.database())
-    }
-
-    /// The newest snapshot.
-    pub fn latest_snapshot(&self) -> Result<Option<SnapshotFile>, StorageError> {
-        crate::store::snapshot::latest(&self.inner.dir)
-    }
-
-    /// A piece of the newest snapshot for a member that fetches it: up to `len` bytes from `offset`.
-    ///
-    /// # Errors
-    /// [`StorageError::Corrupt`] when the newest snapshot is not the one with this hash any more.
-    pub fn read_snapshot(
-        &self,
-        hash: &B256,
-        offset: u64,
-        len: usize,
-    ) -> Result<Vec<u8>, StorageError> {
-        crate::store::snapshot::read_piece(&self.inner.dir, hash, offset, len)
-    }
-
-    /// Replaces chain, state and pool by a snapshot's, wherever the file lies, and keeps it as the
-    /// latest snapshot. All or nothing, whenever the process dies. Views taken before keep working.
-    ///
-    /// # Errors
-    /// [`StorageError::Corrupt`] when the file is not whole, [`StorageError::AnotherSnapshotGenesis`]
-    /// when it is of another chain; nothing has changed then.
-    pub fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, StorageError> {
-        let inner = &self.inner;
-        let old = self.database();
-        // Nothing of the old generation is written from here on.
-        let _writer = old.writer.lock();
-        let new =
-            crate::store::snapshot::install(&inner.dir, &old, file, inner.options, &inner.lock)?;
-        let applied = new.durable.read().applied.clone();
-        let settings = stored_settings(&inner.genesis, &new)?;
-        let development = Arc::new(new.chain.development()?);
-        new.unwinds.continue_from(&old.unwinds);
-        *inner.database.write() = Arc::new(new);
-        *inner.settings.write() = settings;
-        *inner.development.write() = development;
-        // A persist that waits for the lock above finds nothing to do.
-        old.live.write().queue.clear();
-        // Nothing depends on this: opening removes what is left.
-        if let Err(error) = old.generation.remove(old.shards.len()) {
-            tracing::warn!(%error, "could not remove what the snapshot replaced");
-        }
-        Ok(applied)
     }
 
     fn database(&self) -> Arc<Database> {

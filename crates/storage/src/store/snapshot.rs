@@ -1,4 +1,4 @@
-//! Snapshots: chain, state, history and pool at one applied position, in one file.
+//! Reads the snapshot files of earlier releases: the tables of disk format 3 at one applied position.
 //!
 //! ```text
 //! magic (8), header length (4), header (`ChainMeta`)
@@ -8,31 +8,28 @@
 //! the table of block access lists, if it holds any
 //! keccak256 of all of the above (32)
 //! ```
-//! The file is written under another name and renamed, so one with the right name is complete; the hash shows whether
-//! a copy is. It is read in key order, so that tables are built by appending.
+//! Users keep them as backups, and a leader of such a release sends one to a member that is far behind. They are read in key order,
+//! so that tables are built by appending.
 
 use crate::{
-    SnapshotFile, StorageError, StoreOptions,
+    StorageError, Store, StoreOptions,
     chain::ChainMeta,
-    datadir::{self, DataDir, DirLock, Generation, TEMPORARY, disk},
-    mdbx::env::{Env, ReadTx},
-    store::database::Database,
-    tables::{ACCESS_LISTS, CHAIN_TABLES, POOL, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
+    datadir::{self, DataDir, Generation, disk},
+    mdbx::env::Env,
+    store::{database::Database, transfer::Staged},
+    tables::{ACCESS_LISTS, CHAIN_TABLES, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
 };
 use alloy_primitives::{B256, Keccak256};
 use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
 use signet_libmdbx::SyncMode;
 use std::{
-    fs::{self, File},
-    io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
+    fs::File,
+    io::{self, BufReader, Read, Seek},
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 const MAGIC: [u8; 8] = *b"BRSNAP\0\0";
 const EXTENSION: &str = "snapshot";
-/// The newest stays for the next follower, the one before for a follower that is reading it.
-const SNAPSHOTS_KEPT: usize = 2;
 const BUFFER_BYTES: usize = 1 << 20;
 /// A longer header is no header.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
@@ -42,153 +39,39 @@ const FIELD_BYTES_MAX: u32 = 1 << 30;
 const LOAD_BYTES: usize = 64 << 20;
 const HASH_BYTES: u64 = 32;
 
-/// See [`crate::Store::write_snapshot`].
-pub(crate) fn write(dir: &DataDir, database: &Database) -> Result<SnapshotFile, StorageError> {
-    let writer = database.writer.lock();
-    let meta = align_environments(database)?;
-    if let Some(latest) = latest(dir)?.filter(|latest| latest.applied == meta.applied) {
-        return Ok(latest);
+impl Store {
+    /// Whether a snapshot file of this size can come in and be installed.
+    ///
+    /// # Errors
+    /// [`StorageError::NoRoom`] if not.
+    pub fn check_room_for_snapshot(&self, bytes: u64) -> Result<(), StorageError> {
+        // The file, and environments with pages that are not all full.
+        let needed = bytes.saturating_mul(3).saturating_add(LEADER_DISK_BYTES_MIN);
+        disk::require(self.dir().root(), needed)
     }
-    // From here on these transactions see one position, also if blocks are persisted meanwhile.
-    let chain = database.chain.env().read()?;
-    let shards = database.shards.iter().map(|shard| shard.env().read());
-    let shards = shards.collect::<Result<Vec<_>, _>>()?;
-    drop(writer);
 
-    let folder = dir.snapshots();
-    fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
-    make_room(dir, bytes_needed(&chain, &shards)?)?;
-    let path = folder.join(file_name(&meta));
-    let temporary = with_suffix(&path);
-    let write = || {
-        let mut out = HashingWriter::create(&temporary)?;
-        out.write(&MAGIC)?;
-        out.field(&meta.encode())?;
-        let (of_blocks, others) = SNAPSHOT_CHAIN_TABLES.split_at(POOL.slot);
-        for &table in of_blocks {
-            database
-                .chain
-                .blocks
-                .write_rows(&chain, table, &mut |key, value| out.row(key, value))?;
-            out.length(0)?;
-        }
-        out.tables(&chain, others)?;
-        shards.iter().try_for_each(|shard| out.tables(shard, SHARD_TABLES))?;
-        if chain.cursor(ACCESS_LISTS)?.first()?.is_some() {
-            out.tables(&chain, &[ACCESS_LISTS])?;
-        }
-        out.finish()
-    };
-    let (hash, bytes) = write().inspect_err(|_| {
-        // Why it was not written says more than why it stays; opening removes what is left.
-        let _ = datadir::remove_dir(&temporary);
-    })?;
-    fail::fail_point!("snapshot-written", |_| Err(StorageError::Injected {
-        point: "snapshot-written"
-    }));
-    datadir::rename(&temporary, &path)?;
-    keep_newest(dir, SNAPSHOTS_KEPT)?;
-    Ok(SnapshotFile { applied: meta.applied, head: meta.head, path, bytes, hash })
-}
-
-/// What a snapshot takes at most: the pages of all tables.
-fn bytes_needed(chain: &ReadTx<'_>, shards: &[ReadTx<'_>]) -> Result<u64, StorageError> {
-    let sizes = |tx: &ReadTx<'_>, tables: &[Table]| {
-        tables.iter().map(|table| Ok(tx.table_size(*table)?.bytes)).sum::<Result<u64, _>>()
-    };
-    shards
-        .iter()
-        .map(|shard| sizes(shard, SHARD_TABLES))
-        .sum::<Result<u64, _>>()
-        .and_then(|of_shards| Ok(of_shards + sizes(chain, CHAIN_TABLES)?))
-}
-
-/// Fails unless this number of bytes can be written and leave the chain the room that it needs. Where that helps, all
-/// snapshots but the newest go.
-fn make_room(dir: &DataDir, bytes: u64) -> Result<(), StorageError> {
-    let folder = dir.snapshots();
-    let needed = bytes + LEADER_DISK_BYTES_MIN;
-    if disk::require(&folder, needed).is_err() {
-        keep_newest(dir, 1)?;
-    }
-    disk::require(&folder, needed)
-}
-
-/// Makes all environments stand at the position on disk: an earlier call may have failed between
-/// shards and chain.
-fn align_environments(database: &Database) -> Result<ChainMeta, StorageError> {
-    let meta = database.durable.read().clone();
-    for shard in &database.shards {
-        if shard.marker()?.is_none_or(|marker| marker.number != meta.head.0) {
-            database.persist_locked()?;
-            return Ok(database.durable.read().clone());
-        }
-    }
-    Ok(meta)
-}
-
-/// See [`crate::Store::latest_snapshot`].
-pub(crate) fn latest(dir: &DataDir) -> Result<Option<SnapshotFile>, StorageError> {
-    for path in list_finished(dir)?.iter().rev() {
-        match describe(path) {
-            Err(error @ StorageError::Corrupt { .. }) => {
-                tracing::warn!(%error, "a snapshot is passed over");
+    /// Deletes the snapshots that an earlier release left in the directory, once the log does not continue them: until then a
+    /// repair can begin with one.
+    pub fn remove_outdated_snapshots(&self) -> Result<(), StorageError> {
+        let first = self.raft_log().bounds()?.first.unwrap_or(0);
+        for path in list_finished(self.dir())? {
+            let index = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+            if index.is_some_and(|index| index.saturating_add(1) < first) {
+                datadir::remove_dir(&path)?;
             }
-            described => return described.map(Some),
         }
+        Ok(())
     }
-    Ok(None)
 }
 
-/// See [`crate::Store::read_snapshot`].
-pub(crate) fn read_piece(
-    dir: &DataDir,
-    hash: &B256,
-    offset: u64,
-    len: usize,
-) -> Result<Vec<u8>, StorageError> {
-    let Some(snapshot) = latest(dir)?.filter(|latest| latest.hash == *hash) else {
-        return Err(StorageError::corrupt(
-            format!("snapshot {hash}"),
-            "is not the newest any more",
-        ));
-    };
-    let read = || {
-        let mut file = File::open(&snapshot.path)?;
-        file.seek(SeekFrom::Start(offset))?;
-        let mut bytes = Vec::new();
-        file.take(len as u64).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    read().map_err(|error| StorageError::io(&snapshot.path, error))
-}
-
-/// Builds the next generation from a snapshot, and makes it the one that a restart opens.
-pub(crate) fn install(
-    dir: &DataDir,
-    old: &Database,
-    file: &Path,
-    options: StoreOptions,
-    lock: &Arc<DirLock>,
-) -> Result<Database, StorageError> {
-    let generation = dir.generation(old.generation.number + 1);
+/// Builds a generation from a snapshot file.
+pub(crate) fn stage(store: &Store, file: &Path) -> Result<Staged, StorageError> {
+    let old = store.database();
+    // The next one may belong to a download.
+    let generation = store.dir().generation(old.generation.number + 2);
     datadir::remove_dir(&generation.root)?;
-    let meta = load(file, &generation, old, options)?;
-    fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
-        point: "install-loaded"
-    }));
-    let new = Database::open(generation.clone(), old.genesis.clone(), options, lock.clone())?;
-    keep(dir, file, &meta)?;
-    datadir::sync_dir(&generation.root)?;
-    datadir::sync_dir(dir.root())?;
-    fail::fail_point!("install-before-switch", |_| Err(StorageError::Injected {
-        point: "install-before-switch"
-    }));
-    dir.set_current(generation.number)?;
-    fail::fail_point!("install-switched", |_| Err(StorageError::Injected {
-        point: "install-switched"
-    }));
-    Ok(new)
+    load(file, &generation, &old, old.options)?;
+    store.stage(generation)
 }
 
 /// Reads a snapshot into new environments, synced and closed when this returns.
@@ -264,45 +147,7 @@ pub(crate) fn load_shards(
     Ok(meta)
 }
 
-/// Makes an installed file one of this directory's snapshots. One that came in is moved: the next one is written in
-/// its place. One from elsewhere is copied: its owner may change it.
-fn keep(dir: &DataDir, file: &Path, meta: &ChainMeta) -> Result<(), StorageError> {
-    let folder = dir.snapshots();
-    fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
-    let path = folder.join(file_name(meta));
-    if path.exists() {
-        return Ok(());
-    }
-    let temporary = with_suffix(&path);
-    datadir::remove_dir(&temporary)?;
-    let moved = file.starts_with(dir.root()) && fs::rename(file, &temporary).is_ok();
-    if !moved {
-        fs::copy(file, &temporary).map_err(|error| StorageError::io(&temporary, error))?;
-    }
-    let sync = || File::open(&temporary)?.sync_all();
-    sync().map_err(|error| StorageError::io(&temporary, error))?;
-    datadir::rename(&temporary, &path)?;
-    keep_newest(dir, SNAPSHOTS_KEPT)
-}
-
-fn describe(path: &Path) -> Result<SnapshotFile, StorageError> {
-    let mut input = HashingReader::open(path)?;
-    let meta = input.header()?;
-    if path.file_name().is_none_or(|name| *name != *file_name(&meta)) {
-        return Err(input.corrupt("it holds another position than its name says"));
-    }
-    let trailer = || {
-        let mut file = File::open(path)?;
-        let bytes = file.seek(SeekFrom::End(-(HASH_BYTES as i64)))? + HASH_BYTES;
-        let mut hash = [0; HASH_BYTES as usize];
-        file.read_exact(&mut hash)?;
-        Ok((bytes, B256::from(hash)))
-    };
-    let (bytes, hash) = trailer().map_err(|error| StorageError::io(path, error))?;
-    Ok(SnapshotFile { applied: meta.applied, head: meta.head, path: path.to_owned(), bytes, hash })
-}
-
-/// Finished snapshots, oldest first: names sort by log index.
+/// The snapshots that an earlier release left in the directory, oldest first: names sort by log index.
 pub(crate) fn list_finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
     let folder = dir.snapshots();
     if !folder.exists() {
@@ -311,86 +156,6 @@ pub(crate) fn list_finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError>
     let mut paths = datadir::list(&folder)?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
     Ok(paths)
-}
-
-fn keep_newest(dir: &DataDir, count: usize) -> Result<(), StorageError> {
-    let paths = list_finished(dir)?;
-    let surplus = paths.len().saturating_sub(count);
-    paths[..surplus].iter().try_for_each(|path| datadir::remove_dir(path))
-}
-
-fn file_name(meta: &ChainMeta) -> String {
-    let index = meta.applied.position.map_or(0, |position| position.index);
-    format!("{index:020}.{EXTENSION}")
-}
-
-fn with_suffix(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(TEMPORARY);
-    name.into()
-}
-
-struct HashingWriter<'a> {
-    path: &'a Path,
-    file: BufWriter<File>,
-    hasher: Keccak256,
-    bytes: u64,
-}
-
-impl<'a> HashingWriter<'a> {
-    fn create(path: &'a Path) -> Result<Self, StorageError> {
-        let file = File::create(path).map_err(|error| StorageError::io(path, error))?;
-        let file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        Ok(Self { path, file, hasher: Keccak256::new(), bytes: 0 })
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.hasher.update(bytes);
-        self.bytes += bytes.len() as u64;
-        self.file.write_all(bytes).map_err(|error| StorageError::io(self.path, error))
-    }
-
-    fn length(&mut self, length: usize) -> Result<(), StorageError> {
-        let length = u32::try_from(length).expect("no key or value is longer than 1 GiB");
-        self.write(&length.to_be_bytes())
-    }
-
-    fn field(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.length(bytes.len())?;
-        self.write(bytes)
-    }
-
-    fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        self.length(key.len())?;
-        self.length(value.len())?;
-        self.write(key)?;
-        self.write(value)
-    }
-
-    fn tables(&mut self, tx: &ReadTx<'_>, tables: &[Table]) -> Result<(), StorageError> {
-        for &table in tables {
-            let mut cursor = tx.cursor(table)?;
-            let mut next = cursor.first()?;
-            while let Some((key, value)) = next {
-                self.row(&key, &value)?;
-                next = cursor.next()?;
-            }
-            self.length(0)?;
-        }
-        Ok(())
-    }
-
-    /// Adds the hash; the file is on disk when this returns.
-    fn finish(mut self) -> Result<(B256, u64), StorageError> {
-        let hash = self.hasher.finalize();
-        let mut end = || {
-            self.file.write_all(hash.as_slice())?;
-            self.file.flush()?;
-            self.file.get_ref().sync_all()
-        };
-        end().map_err(|error| StorageError::io(self.path, error))?;
-        Ok((hash, self.bytes + HASH_BYTES))
-    }
 }
 
 struct HashingReader<'a> {

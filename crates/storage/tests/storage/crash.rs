@@ -5,7 +5,7 @@
 
 use crate::common::{Chain, options};
 use blockraft_primitives::AppliedPosition;
-use blockraft_storage::{LogRecord, StorageError, Store};
+use blockraft_storage::{LogRecord, StorageError, Store, transfer::backup::save_to_file};
 use bytes::Bytes;
 use std::{
     env, fs,
@@ -35,7 +35,7 @@ fn chain() -> Chain {
     chain
 }
 
-/// What a node does: init, then log, apply, persist and snapshot its blocks; at last it installs a snapshot from
+/// What a node does: init, then log, apply and persist its blocks; at last it installs a backup from
 /// elsewhere. Continues from the present content.
 fn run(datadir: &Path, snapshot: &Path) {
     let chain = chain();
@@ -51,12 +51,9 @@ fn run(datadir: &Path, snapshot: &Path) {
         if number % 4 == 0 {
             store.persist().unwrap();
         }
-        if number % 8 == 0 {
-            store.write_snapshot().unwrap();
-        }
     }
     if store.head().number < SNAPSHOT_BLOCKS {
-        store.install_snapshot(snapshot).unwrap();
+        store.install(store.stage_backup(snapshot, &mut |_| {}).unwrap()).unwrap();
     }
 }
 
@@ -105,7 +102,9 @@ fn snapshot_from_elsewhere(dir: &TempDir) -> PathBuf {
         store.apply(step.clone());
     }
     store.persist().unwrap();
-    store.write_snapshot().unwrap().path
+    let file = dir.path().join("backup");
+    save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
+    file
 }
 
 /// A directory must be whole, at a block that was applied, with what was logged. Returns its position.
@@ -124,13 +123,6 @@ fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
     let log = store.raft_log().read(0..u64::MAX, usize::MAX).unwrap();
     assert!(log.iter().enumerate().all(|(i, record)| record.index == i as u64 + 1));
     assert!(log.len() as u64 >= head.min(BLOCKS), "every block that is on disk was logged before");
-    if let Some(snapshot) = store.latest_snapshot().unwrap() {
-        assert_eq!(snapshot.head.1, chain.blocks[snapshot.head.0 as usize].hash());
-    }
-    let leftovers: Vec<_> = fs::read_dir(datadir.join("snapshots"))
-        .map(|entries| entries.map(|entry| entry.unwrap().path()).collect())
-        .unwrap_or_default();
-    assert!(leftovers.iter().all(|path: &PathBuf| path.extension().unwrap() == "snapshot"));
     store.applied()
 }
 
@@ -180,7 +172,8 @@ fn death_between_shards_and_chain() {
 
 #[test]
 fn death_in_a_snapshot() {
-    check("snapshot-written", &[1, 2]);
+    check("download-state-written", &[1, 2]);
+    check("download-diffs-written", &[1]);
     check("install-loaded", &[1]);
     check("install-before-switch", &[1]);
     check("install-switched", &[1]);

@@ -1,7 +1,9 @@
 //! A file system that is really full: nothing is lost, readers go on, and room heals it.
 
 use crate::common::Chain;
-use blockraft_storage::{LogRecord, Maintenance, StorageError, Store, StoreOptions};
+use blockraft_storage::{
+    LogRecord, Maintenance, StorageError, Store, StoreOptions, transfer::backup::save_to_file,
+};
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
 
@@ -87,7 +89,7 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
 }
 
 #[test]
-fn a_disk_that_is_too_full_for_a_snapshot_gets_none_and_keeps_what_it_has() {
+fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
     let Some(disk) = SmallDisk::mount(192) else {
         eprintln!("SKIPPED: snapshots on a full disk need the right to mount a tmpfs");
         return;
@@ -101,20 +103,18 @@ fn a_disk_that_is_too_full_for_a_snapshot_gets_none_and_keeps_what_it_has() {
         store.persist().unwrap();
     };
     extend();
-    let kept = store.write_snapshot().unwrap();
-    extend();
+    let file = disk.path().join("backup");
+    save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
     let filler = disk.path().join("filler");
     let free = store.disk_space().unwrap().free;
-    fs::write(&filler, vec![7; (free - (20 << 20)) as usize]).unwrap();
-    let before = store.disk_space().unwrap().free;
-    let refused = store.write_snapshot().unwrap_err();
+    fs::write(&filler, vec![7; (free - (50 << 20)) as usize]).unwrap();
+    let refused = store.stage_backup(&file, &mut |_| {}).unwrap_err();
     assert!(matches!(refused, StorageError::NoRoom { .. }) && refused.is_full(), "{refused:?}");
-    assert_eq!(store.latest_snapshot().unwrap(), Some(kept));
-    assert_eq!(store.disk_space().unwrap().free, before, "nothing of it is left");
     extend();
 
     fs::remove_file(&filler).unwrap();
-    assert_eq!(store.write_snapshot().unwrap().head.0, store.head().number);
+    let staged = store.stage_backup(&file, &mut |_| {}).unwrap();
+    assert!(staged.store().head().number > 0);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Writes that fail are repeated.
 
 use crate::common::{Chain, options, passes_in_own_process};
-use blockraft_storage::{StorageError, Store};
+use blockraft_storage::{StorageError, Store, transfer::Source};
 use tempfile::TempDir;
 
 #[test]
@@ -37,8 +37,8 @@ fn a_failed_write_may_be_repeated_and_readers_do_not_notice() {
         fail::remove(*point);
         assert_eq!(store.persisted(), before);
         chain.check_store(&store, 0);
-        // A snapshot needs all environments at one block, and so finishes the work.
-        store.write_snapshot().unwrap();
+        // A transfer's position has all that is applied, and so finishes the work.
+        store.donor().position().unwrap();
         chain.check_store(&store, 0);
         store.persist().unwrap();
         assert_eq!(store.persisted(), store.applied());

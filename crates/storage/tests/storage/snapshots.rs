@@ -1,10 +1,23 @@
-//! Snapshots: written, carried elsewhere, installed.
+//! Transfers and backups: pulled in parts, interrupted, saved to files, installed.
 
 use crate::common::{Chain, IDENTITY, options};
 use blockraft_primitives::{AppliedPosition, LogPosition, SettingsChange, SettingsRecord};
-use blockraft_storage::{AppliedStep, StorageError, Store, init};
-use std::{fs, sync::Arc};
+use blockraft_storage::{
+    AppliedStep, StorageError, Store, init,
+    transfer::{
+        Donor, Part, Plan, Request, Source, TransferError,
+        backup::{Saved, save_to_file, save_to_folder},
+    },
+};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 use tempfile::TempDir;
+
+/// Small enough to split a contract's slots.
+const PART_BYTES: usize = 400;
 
 fn store_with(chain: &mut Chain, blocks: u64) -> (TempDir, Store) {
     let dir = TempDir::new().unwrap();
@@ -15,6 +28,61 @@ fn store_with(chain: &mut Chain, blocks: u64) -> (TempDir, Store) {
     }
     store.persist().unwrap();
     (dir, store)
+}
+
+fn grow(chain: &mut Chain, store: &Store, blocks: u64) {
+    (0..blocks).for_each(|_| store.apply(chain.extend()));
+    store.persist().unwrap();
+}
+
+fn empty_store(chain: &Chain) -> (TempDir, Store) {
+    let dir = TempDir::new().unwrap();
+    chain.init(dir.path());
+    let store = Store::open_with(dir.path(), options(30)).unwrap();
+    (dir, store)
+}
+
+fn save(store: &Store, dir: &TempDir) -> PathBuf {
+    let file = dir.path().join("backup");
+    save_to_file(&mut store.donor().with_part_bytes(PART_BYTES), &file, &mut |_| {}).unwrap();
+    file
+}
+
+fn restore(store: &Store, path: &Path) -> Result<(), StorageError> {
+    store.install(store.stage_backup(path, &mut |_| {})?)
+}
+
+/// The store must have all of the chain, with the history from `oldest` on.
+fn check_copy(chain: &Chain, store: &Store, oldest: u64) {
+    let head = chain.head();
+    assert_eq!(store.head(), chain.blocks[head as usize].header);
+    assert_eq!(store.persisted(), chain.steps[head as usize - 1].applied);
+    assert_eq!(store.pool_records().unwrap(), chain.pools[head as usize]);
+    chain.check_store(store, oldest);
+    chain.check_flat_state(store, head);
+}
+
+fn plan_of(donor: &mut Donor) -> Plan {
+    let summary = donor.summary().unwrap();
+    Plan::new(&summary, donor.block_id(summary.oldest_state).unwrap())
+}
+
+/// A donor that fails after some ranges.
+struct Failing<'a> {
+    donor: &'a Donor,
+    ranges_left: usize,
+    served: &'a mut Vec<Request>,
+}
+
+impl Source for Failing<'_> {
+    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+        if matches!(request, Request::State { .. } | Request::Blocks { .. }) {
+            let gone = || TransferError::Unavailable("gone".to_owned());
+            self.ranges_left = self.ranges_left.checked_sub(1).ok_or_else(gone)?;
+            self.served.push(*request);
+        }
+        self.donor.serve(request)
+    }
 }
 
 #[test]
@@ -37,187 +105,199 @@ fn settings_are_kept_and_go_with_a_snapshot() {
         assert_eq!([3, 4].map(|block| settings.at(block).gas_limit), [Some(own), Some(50_000_000)]);
     };
     check(&store);
-    store.persist().unwrap();
-    let written = store.write_snapshot().unwrap();
+    let written = save(&store, &dir);
     drop(store);
     check(&Store::open_with(dir.path(), options(30)).unwrap());
 
     let target = TempDir::new().unwrap();
     chain.init(target.path());
     let other = Store::open_with(target.path(), options(30)).unwrap();
-    other.install_snapshot(&written.path).unwrap();
+    restore(&other, &written).unwrap();
     check(&other);
     drop(other);
     check(&Store::open_with(target.path(), options(30)).unwrap());
 }
 
 #[test]
-fn a_snapshot_carries_everything_to_another_directory() {
+fn a_backup_carries_everything_to_another_directory() {
     for shards in [1, 4] {
         let mut chain = Chain::new(u64::from(shards), shards);
-        let (_dir, store) = store_with(&mut chain, 50);
-        // Applied but not persisted: not part of it.
+        let (dir, store) = store_with(&mut chain, 45);
+        grow(&mut chain, &store, 5);
+        // Applied but not persisted: part of it, because a client may have seen it.
         store.apply(chain.extend());
-        let written = store.write_snapshot().unwrap();
-        assert_eq!(written.head, (50, chain.blocks[50].hash()));
-        assert_eq!(written.applied, chain.steps[49].applied);
-        assert_eq!(written.bytes, fs::metadata(&written.path).unwrap().len());
-        assert_eq!(store.latest_snapshot().unwrap(), Some(written.clone()));
-        assert_eq!(store.write_snapshot().unwrap(), written, "nothing new to write");
+        let file = save(&store, &dir);
+        assert_eq!(store.oldest_state(), 20);
 
-        let target = TempDir::new().unwrap();
-        chain.init(target.path());
-        let other = Store::open_with(target.path(), options(30)).unwrap();
+        let (target, other) = empty_store(&chain);
         let genesis_view = other.view(0).unwrap();
-        assert_eq!(other.latest_snapshot().unwrap(), None);
-        assert_eq!(other.install_snapshot(&written.path).unwrap(), written.applied);
-        let check = |store: &Store| {
-            assert_eq!(store.applied(), written.applied);
-            assert_eq!(store.persisted(), written.applied);
-            assert_eq!(store.head(), chain.blocks[50].header);
-            assert_eq!(store.pool_records().unwrap(), chain.pools[50]);
-            chain.check_flat_state(store, 50);
-        };
-        check(&other);
-        let latest = other.latest_snapshot().unwrap().unwrap();
-        assert_eq!((latest.hash, latest.bytes), (written.hash, written.bytes));
+        restore(&other, &file).unwrap();
+        check_copy(&chain, &other, 20);
         chain.check_state(&genesis_view, 0);
         drop(genesis_view);
 
-        // It goes on from there.
-        other.apply(chain.steps[50].clone());
-        other.persist().unwrap();
+        grow(&mut chain, &other, 1);
         drop(other);
-        let other = Store::open_with(target.path(), options(30)).unwrap();
-        chain.check_store(&other, other.oldest_state());
+        check_copy(&chain, &Store::open_with(target.path(), options(30)).unwrap(), 22);
         assert!(!target.path().join("chain").exists(), "the old generation is gone");
     }
 }
 
 #[test]
-fn a_snapshot_of_the_own_future_may_be_installed_again_and_again() {
-    let mut chain = Chain::new(9, 2);
-    let (dir, store) = store_with(&mut chain, 20);
-    let first = store.write_snapshot().unwrap();
-    for _ in 0..10 {
-        store.apply(chain.extend());
-    }
-    store.persist().unwrap();
-    let second = store.write_snapshot().unwrap();
-    for snapshot in [&first, &second, &first] {
-        store.install_snapshot(&snapshot.path).unwrap();
-        assert_eq!(store.head().number, snapshot.head.0);
-        chain.check_flat_state(&store, snapshot.head.0);
-    }
-    for step in &chain.steps[20..] {
-        store.apply(step.clone());
-    }
-    store.persist().unwrap();
-    chain.check_store(&store, store.oldest_state());
+fn a_download_goes_on_after_restarts_with_any_donor_while_the_chain_grows() {
+    let mut chain = Chain::new(21, 4);
+    let (_first_dir, first) = store_with(&mut chain, 40);
+    let (_second_dir, second) = empty_store(&chain);
+    chain.steps.iter().for_each(|step| second.apply(step.clone()));
+    second.persist().unwrap();
+    let extend = |chain: &mut Chain| {
+        let step = chain.extend();
+        for store in [&first, &second] {
+            store.apply(step.clone());
+            store.persist().unwrap();
+        }
+    };
+    extend(&mut chain);
+    let mut donors = [&first, &second].map(|store| store.donor().with_part_bytes(PART_BYTES));
+    let plan = plan_of(&mut donors[0]);
+    assert_eq!(plan.base.0, 11);
+
+    let (target, store) = empty_store(&chain);
+    drop(store.begin_download(plan).unwrap());
     drop(store);
-    let store = Store::open_with(dir.path(), options(30)).unwrap();
-    chain.check_store(&store, store.oldest_state());
+    let (mut served, mut turns) = (Vec::new(), donors.iter().cycle());
+    let store = loop {
+        extend(&mut chain);
+        let store = Store::open_with(target.path(), options(30)).unwrap();
+        assert_eq!(store.head().number, 0, "nothing counts before the end");
+        let mut download = store.resume_download().unwrap().unwrap();
+        let mut source =
+            Failing { donor: turns.next().unwrap(), ranges_left: 9, served: &mut served };
+        if let Ok(position) = download.pull(&mut source, &mut |_| {}) {
+            store.install(download.finish(&position).unwrap()).unwrap();
+            break store;
+        }
+    };
+    check_copy(&chain, &store, 11);
+    let start = |request: &Request| match request {
+        Request::Blocks { from, .. } => from.to_string(),
+        other => format!("{other:?}"),
+    };
+    let starts: std::collections::BTreeSet<String> = served.iter().map(start).collect();
+    assert!(
+        served.len() > 40 && starts.len() == served.len(),
+        "no range is sent twice: {served:?}"
+    );
+    assert!(store.resume_download().unwrap().is_none());
+
+    assert_eq!(first.oldest_state(), 11, "the history is held");
+    drop(donors);
+    extend(&mut chain);
+    assert_eq!(first.oldest_state(), chain.head() - 30);
 }
 
 #[test]
-fn only_the_newest_snapshots_stay() {
-    let mut chain = Chain::new(10, 1);
-    let (dir, store) = store_with(&mut chain, 1);
-    let mut last = None;
-    for _ in 0..5 {
-        store.apply(chain.extend());
-        store.persist().unwrap();
-        last = Some(store.write_snapshot().unwrap());
-    }
-    assert_eq!(fs::read_dir(dir.path().join("snapshots")).unwrap().count(), 2);
-    assert_eq!(store.latest_snapshot().unwrap(), last);
+fn a_download_follows_a_chain_that_goes_back_and_ends_at_a_later_position() {
+    let mut chain = Chain::new(22, 2);
+    let (_dir, store) = store_with(&mut chain, 20);
+    let (_target, other) = empty_store(&chain);
+    let mut donor = store.donor();
+    let mut download = other.begin_download(plan_of(&mut donor)).unwrap();
+    let position = download.pull(&mut donor, &mut |_| {}).unwrap();
+    drop(download.finish(&position).unwrap());
+
+    // The same chain up to block 15, then another.
+    let mut fork = Chain::new(22, 2);
+    (0..15).for_each(|_| drop(fork.extend()));
+    fork.random_diff();
+    let (_fork_dir, forked) = empty_store(&fork);
+    fork.steps.iter().for_each(|step| forked.apply(step.clone()));
+    grow(&mut fork, &forked, 3);
+    assert_ne!(fork.blocks[16].hash(), chain.blocks[16].hash());
+    let mut download = other.resume_download().unwrap().unwrap();
+    let position = download.pull(&mut forked.donor(), &mut |_| {}).unwrap();
+    other.install(download.finish(&position).unwrap()).unwrap();
+    check_copy(&fork, &other, 0);
 }
 
 #[test]
-fn a_damaged_snapshot_is_refused_and_changes_nothing() {
+fn a_damaged_backup_is_refused_and_changes_nothing() {
     let mut chain = Chain::new(11, 2);
-    let (_dir, store) = store_with(&mut chain, 12);
-    let whole = fs::read(store.write_snapshot().unwrap().path).unwrap();
-
-    let target = TempDir::new().unwrap();
-    chain.init(target.path());
-    let other = Store::open_with(target.path(), options(30)).unwrap();
-    let file = target.path().join("incoming");
+    let (dir, store) = store_with(&mut chain, 6);
+    let file = save(&store, &dir);
+    let whole = fs::read(&file).unwrap();
+    let (_target, other) = empty_store(&chain);
     let refused = |bytes: &[u8], what: &str| {
         fs::write(&file, bytes).unwrap();
-        match other.install_snapshot(&file) {
-            Err(StorageError::Corrupt { .. } | StorageError::Version { .. }) => {}
-            Err(StorageError::AnotherSnapshotGenesis { .. }) => {}
-            unexpected => panic!("{what}: {unexpected:?}"),
-        }
+        let result = restore(&other, &file);
+        assert!(matches!(result, Err(StorageError::Corrupt { .. })), "{what}: {result:?}");
         assert_eq!(other.applied(), AppliedPosition::default());
         assert_eq!(other.head(), chain.genesis.header);
-        assert_eq!(other.latest_snapshot().unwrap(), None);
     };
-    let step = whole.len() / 30;
-    for at in (0..whole.len()).step_by(step) {
+    for at in (0..whole.len()).step_by(whole.len() / 8) {
         let mut flipped = whole.clone();
         flipped[at] ^= 1;
         refused(&flipped, &format!("bit flipped in byte {at} of {}", whole.len()));
         refused(&whole[..at], &format!("cut at byte {at}"));
     }
     refused(&[&whole[..], &[0]].concat(), "a byte too many");
-    chain.check_state(&other.view(0).unwrap(), 0);
+    // Without its second part, each of the others is whole.
+    let end =
+        |at: usize| at + 4 + u32::from_be_bytes(whole[at..at + 4].try_into().unwrap()) as usize;
+    refused(&[&whole[..end(8)], &whole[end(end(8))..]].concat(), "a part is missing");
     fs::write(&file, &whole).unwrap();
-    other.install_snapshot(&file).unwrap();
-    chain.check_flat_state(&other, 12);
+    restore(&other, &file).unwrap();
+    check_copy(&chain, &other, 0);
 }
 
 #[test]
-fn a_kept_snapshot_is_no_file_that_others_write() {
-    let mut chain = Chain::new(13, 2);
-    let (_dir, store) = store_with(&mut chain, 5);
-    let snapshot = store.write_snapshot().unwrap();
-    let whole = fs::read(&snapshot.path).unwrap();
+fn a_backup_in_a_folder_adds_what_is_new() {
+    let mut chain = Chain::new(23, 2);
+    let (dir, store) = store_with(&mut chain, 298);
+    grow(&mut chain, &store, 1);
+    grow(&mut chain, &store, 1);
+    let folder = dir.path().join("backups");
+    let save = |store: &Store| save_to_folder(&mut store.donor(), &folder, &mut |_| {});
+    let check = |chain: &Chain, oldest| {
+        let (_target, other) = empty_store(chain);
+        restore(&other, &folder).unwrap();
+        assert_eq!((other.head().number, other.oldest_state()), (chain.head(), oldest));
+        assert_eq!(other.pool_records().unwrap(), *chain.pools.last().unwrap());
+        chain.check_state(&other.view(chain.head()).unwrap(), chain.head());
+        [1, chain.head()].into_iter().for_each(|number| chain.check_block(&other, number));
+    };
+    let Saved { bytes: first, .. } = save(&store).unwrap();
+    grow(&mut chain, &store, 3);
+    let second = save(&store).unwrap();
+    assert!(second.block == 303 && second.bytes * 20 < first, "{second:?} after {first} bytes");
+    check(&chain, 270);
 
-    let target = TempDir::new().unwrap();
-    chain.init(target.path());
-    let other = Store::open_with(target.path(), options(30)).unwrap();
-    let (incoming, elsewhere) = (target.path().join("incoming"), TempDir::new().unwrap());
-    for file in [incoming, elsewhere.path().join("saved")] {
-        fs::write(&file, &whole).unwrap();
-        other.install_snapshot(&file).unwrap();
-        let kept = other.latest_snapshot().unwrap().unwrap();
-        // The next one is written to the same place, and cut off.
-        fs::write(&file, &whole[..whole.len() / 2]).unwrap();
-        assert_eq!(other.latest_snapshot().unwrap(), Some(kept.clone()));
-        assert_eq!(fs::read(&kept.path).unwrap(), whole);
-        fs::remove_file(&kept.path).unwrap();
-    }
-}
+    // The history does not reach back to the last backup: the state is copied again, the blocks are not.
+    grow(&mut chain, &store, 40);
+    grow(&mut chain, &store, 1);
+    assert!(save(&store).unwrap().bytes * 3 < first);
+    check(&chain, 314);
+    let names = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name.to_string_lossy().starts_with("state")).count(), 1);
 
-#[test]
-fn a_snapshot_that_was_overwritten_is_passed_over() {
-    let mut chain = Chain::new(14, 2);
-    let (_dir, store) = store_with(&mut chain, 3);
-    let first = store.write_snapshot().unwrap();
-    store.apply(chain.extend());
-    store.persist().unwrap();
-    let second = store.write_snapshot().unwrap();
-    let whole = fs::read(&second.path).unwrap();
-    for damaged in [&whole[..0], &whole[..20], &fs::read(&first.path).unwrap()[..]] {
-        fs::write(&second.path, damaged).unwrap();
-        assert_eq!(store.latest_snapshot().unwrap(), Some(first.clone()));
-    }
+    // A chain that was reset does not take its backup with it.
+    let (_reset_dir, reset) = empty_store(&chain);
+    assert!(save(&reset).unwrap_err().to_string().contains("does not continue block 344"));
+    check(&chain, 314);
 }
 
 #[test]
 fn a_snapshot_of_another_chain_is_refused() {
     let mut chain = Chain::new(12, 2);
-    let (_dir, store) = store_with(&mut chain, 3);
-    let snapshot = store.write_snapshot().unwrap();
+    let (dir, store) = store_with(&mut chain, 3);
+    let snapshot = save(&store, &dir);
     let mut text = serde_json::to_value(chain.genesis.to_genesis()).unwrap();
     text["timestamp"] = "0x7".into();
     let another = blockraft_primitives::ClusterGenesis::from_json(&text.to_string()).unwrap();
     let target = TempDir::new().unwrap();
     init(target.path(), &another, &IDENTITY).unwrap();
     let other = Store::open_with(target.path(), options(30)).unwrap();
-    let refused = other.install_snapshot(&snapshot.path);
+    let refused = restore(&other, &snapshot);
     assert!(
         matches!(&refused, Err(StorageError::AnotherSnapshotGenesis { got, expected })
             if *got == chain.genesis.hash() && *expected == another.hash()),

@@ -19,6 +19,7 @@ mod settings;
 mod slots;
 mod snapshot;
 mod timeline;
+mod transfer;
 mod two_chains;
 mod upgrade;
 mod wallets;

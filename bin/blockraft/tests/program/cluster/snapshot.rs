@@ -21,11 +21,22 @@ async fn a_cluster_begins_with_what_another_one_had() {
     let again = run(&old, &["snapshot", "save", file]).unwrap_err();
     assert!(again.contains("File exists"), "{again}");
 
+    let folder = dir.path().join("backups");
+    let folder = folder.to_str().unwrap();
+    let bytes = |args: &[&str]| run(&old, args).unwrap()["bytes"].as_u64().unwrap();
+    assert!(
+        bytes(&["snapshot", "save", folder, "--incremental"])
+            > 2 * bytes(&["snapshot", "save", folder])
+    );
+
     let new = dir.path().join("new");
     let genesis = old.join("genesis.json");
     let restore = ["snapshot", "restore", file, "--genesis", genesis.to_str().unwrap(), "--member"];
     let restore = [&restore[..], &["7=127.0.0.1:1/127.0.0.1:2"]].concat();
     assert_eq!(run(&new, &restore).unwrap()["block"], 1);
+    let from_folder: Vec<_> =
+        restore.iter().map(|word| if *word == file { folder } else { *word }).collect();
+    assert_eq!(run(&dir.path().join("other"), &from_folder).unwrap()["block"], 1);
     let again = run(&new, &restore).unwrap_err();
     assert!(again.contains("holds a chain already"), "{again}");
 

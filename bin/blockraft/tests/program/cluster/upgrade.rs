@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The program of the first release, from the folder beside the public fixtures.
-fn first_release(dir: &Path) -> Option<PathBuf> {
+pub(super) fn first_release(dir: &Path) -> Option<PathBuf> {
     let beside = |fixtures: PathBuf| fixtures.join("../released/850412d/blockraft.zst");
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
     let packed = beside(std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from));

@@ -1,19 +1,15 @@
-//! Sockets and files.
+//! Sockets.
 
-use super::sleep;
 use crate::{
     runtime::system,
     tests::sim::{
-        disk,
         executor::is_simulated,
         network::{Listener, Socket},
     },
 };
 use std::{
-    io::{self, Cursor},
+    io,
     net::SocketAddr,
-    ops::{Deref, DerefMut},
-    path::{Path, PathBuf},
     pin::Pin,
     task::{Context, Poll},
 };
@@ -114,56 +110,5 @@ impl AsyncWrite for TcpStream {
             Left(_) => unreachable!("only TLS shuts a stream down"),
             Right(stream) => Pin::new(stream).poll_shutdown(cx),
         }
-    }
-}
-
-/// A file. What is written to a simulated one is lost unless it is synced.
-pub(crate) struct File {
-    path: PathBuf,
-    content: Either<Cursor<Vec<u8>>, system::File>,
-}
-
-impl File {
-    pub(crate) async fn open(path: &Path) -> io::Result<Self> {
-        let content = if is_simulated() {
-            sleep(disk::latency()).await;
-            Left(Cursor::new(disk::read_file(path)?))
-        } else {
-            Right(system::File::open(path).await?)
-        };
-        Ok(Self { path: path.to_owned(), content })
-    }
-
-    pub(crate) async fn create(path: &Path) -> io::Result<Self> {
-        if is_simulated() {
-            disk::write_file(path, Vec::new());
-            return Self::open(path).await;
-        }
-        Ok(Self { path: path.to_owned(), content: Right(system::File::create(path).await?) })
-    }
-
-    pub(crate) async fn sync_all(&self) -> io::Result<()> {
-        match &self.content {
-            Left(content) => {
-                sleep(disk::latency()).await;
-                disk::write_file(&self.path, content.get_ref().clone());
-                Ok(())
-            }
-            Right(file) => file.sync_all().await,
-        }
-    }
-}
-
-impl Deref for File {
-    type Target = Either<Cursor<Vec<u8>>, system::File>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.content
-    }
-}
-
-impl DerefMut for File {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.content
     }
 }

@@ -1,20 +1,22 @@
-//! The simulated state machine: the list of all entries, written behind, with snapshots in simulated files.
+//! The simulated state machine: the list of all entries, written behind, which other members can pull in ranges.
 
 use super::{
-    disk, executor,
+    Host,
     history::{self, Item},
     rng,
 };
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, SnapshotHandle,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload,
     codec::{decode, encode},
 };
-use alloy_primitives::keccak256;
-use blockraft_primitives::AppliedPosition;
-use bytes::Buf;
+use blockraft_primitives::{AppliedPosition, NodeId};
+use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+
+/// Items of one response.
+const RANGE_LEN: usize = 8;
 
 #[derive(Default)]
 pub(super) struct Ledger(Mutex<Store>);
@@ -23,15 +25,23 @@ pub(super) struct Ledger(Mutex<Store>);
 struct Store {
     live: State,
     durable: State,
-    snapshot: Option<SnapshotHandle>,
-    is_receiving: bool,
+    /// The items that a transfer has pulled. They survive a crash.
+    download: Vec<Item>,
+    donor: Option<Host>,
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct State {
-    applied: AppliedPosition,
+#[derive(Clone, Default)]
+pub(super) struct State {
+    pub(super) applied: AppliedPosition,
     /// By log index.
-    items: Vec<Item>,
+    pub(super) items: Vec<Item>,
+}
+
+/// A request of a transfer.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Pull {
+    Position,
+    Items(usize),
 }
 
 impl Ledger {
@@ -39,32 +49,42 @@ impl Ledger {
     pub(super) fn crash(&self) {
         let mut store = self.0.lock();
         store.live = store.durable.clone();
-        store.is_receiving = false;
+        store.donor = None;
     }
 
     pub(super) fn entry_count(&self) -> usize {
         self.0.lock().live.items.len()
     }
 
-    /// Whether a snapshot has begun to arrive and is not installed.
-    pub(super) fn is_receiving(&self) -> bool {
-        self.0.lock().is_receiving
+    /// The machine that this one pulls from, while it does.
+    pub(super) fn donor(&self) -> Option<Host> {
+        self.0.lock().donor
     }
-}
 
-impl Store {
-    fn keep_snapshot(&mut self) {
-        self.durable = self.live.clone();
-        let mut file = encode(&self.live);
-        let hash = keccak256(&file);
-        file.extend_from_slice(hash.as_slice());
-        let path = PathBuf::from(format!("{}/{}", executor::host(), self.live.items.len()));
-        if let Some(old) = &self.snapshot {
-            disk::remove_file(&old.path);
+    pub(super) fn set_donor(&self, donor: Option<Host>) {
+        self.0.lock().donor = donor;
+    }
+
+    pub(super) fn downloaded(&self) -> usize {
+        self.0.lock().download.len()
+    }
+
+    pub(super) fn download(&self, range: Vec<Item>) {
+        self.0.lock().download.extend(range);
+    }
+
+    pub(super) fn download_prefix(&self, len: usize) -> Vec<Item> {
+        self.0.lock().download[..len].to_vec()
+    }
+
+    pub(super) fn install(&self, state: State) {
+        history::event("transfer installed", state.items.len());
+        for (index, item) in state.items.iter().enumerate() {
+            history::check_entry(index, *item);
         }
-        let (applied, bytes) = (self.live.applied.clone(), file.len() as u64);
-        disk::write_file(&path, file);
-        self.snapshot = Some(SnapshotHandle { applied, path, bytes, hash });
+        let mut store = self.0.lock();
+        assert!(state.items.len() >= store.live.items.len(), "the state does not go back");
+        *store = Store { live: state.clone(), durable: state, ..Store::default() };
     }
 }
 
@@ -97,35 +117,29 @@ impl Application for Ledger {
         Ok(responses)
     }
 
-    fn build_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        history::event("snapshot built", self.entry_count());
-        self.0.lock().keep_snapshot();
-        self.current_snapshot()
+    fn persisted(&self) -> AppliedPosition {
+        self.0.lock().durable.applied.clone()
     }
 
-    fn current_snapshot(&self) -> Result<Option<SnapshotHandle>, ApplicationError> {
-        Ok(self.0.lock().snapshot.clone())
+    fn serve_transfer(&self, _peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let Store { live, durable, .. } = &mut *self.0.lock();
+        Ok(match decode(request).unwrap() {
+            Pull::Position => {
+                *durable = live.clone();
+                encode(&durable.applied).into()
+            }
+            Pull::Items(from) if from < durable.items.len() => {
+                encode(&durable.items[from..].iter().take(RANGE_LEN).collect::<Vec<_>>()).into()
+            }
+            Pull::Items(from) => return Err(HandlerError(format!("item {from} is not there"))),
+        })
     }
 
-    fn receive_snapshot_path(&self, bytes: u64) -> Result<PathBuf, ApplicationError> {
-        history::event("snapshot begun", format_args!("{bytes} bytes"));
-        self.0.lock().is_receiving = true;
-        Ok(format!("{}/incoming", executor::host()).into())
+    fn receive_snapshot_path(&self, _bytes: u64) -> Result<PathBuf, ApplicationError> {
+        unreachable!("no simulated member runs an earlier release")
     }
 
-    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
-        let file = disk::read_file(file).unwrap();
-        let (body, hash) = file.split_last_chunk::<32>().expect("the file is whole");
-        assert_eq!(keccak256(body).0, *hash, "the file is whole");
-        let state: State = decode(body).unwrap();
-        history::event("snapshot installed", state.items.len());
-        for (index, item) in state.items.iter().enumerate() {
-            history::check_entry(index, *item);
-        }
-        let mut store = self.0.lock();
-        assert!(state.items.len() >= store.live.items.len(), "the state does not go back");
-        (store.live, store.is_receiving) = (state, false);
-        store.keep_snapshot();
-        Ok(store.live.applied.clone())
+    fn install_snapshot(&self, _file: &Path) -> Result<AppliedPosition, ApplicationError> {
+        unreachable!("no simulated member runs an earlier release")
     }
 }

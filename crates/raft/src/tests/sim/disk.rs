@@ -1,4 +1,4 @@
-//! Simulated disks: their latency, files, and a log that keeps the contract of [`LogDevice`] and no more.
+//! Simulated disks: their latency, and a log that keeps the contract of [`LogDevice`] and no more.
 
 use super::{
     Host,
@@ -11,16 +11,13 @@ use parking_lot::Mutex;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    io,
     ops::Range,
-    path::{Path, PathBuf},
     time::Duration,
 };
 
 thread_local! {
     static STALL_PERMILLE: Cell<u64> = const { Cell::new(0) };
     static DISKS: RefCell<BTreeMap<Host, Disk>> = RefCell::default();
-    static FILES: RefCell<BTreeMap<PathBuf, Vec<u8>>> = RefCell::default();
 }
 
 /// Sets how many operations of a thousand stall.
@@ -81,18 +78,6 @@ pub(super) fn forget_workers() {
 pub(crate) fn latency() -> Duration {
     let usual_ms = if with_disk(executor::host(), |disk| disk.slow_end > now()) { 150 } else { 3 };
     rng::millis(0..=if rng::chance(STALL_PERMILLE.get()) { 400 } else { usual_ms })
-}
-
-pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    Ok(FILES.with_borrow(|files| files.get(path).cloned()).ok_or(io::ErrorKind::NotFound)?)
-}
-
-pub(crate) fn write_file(path: &Path, bytes: Vec<u8>) {
-    FILES.with_borrow_mut(|files| files.insert(path.to_owned(), bytes));
-}
-
-pub(super) fn remove_file(path: &Path) {
-    FILES.with_borrow_mut(|files| files.remove(path));
 }
 
 /// The log of one machine.

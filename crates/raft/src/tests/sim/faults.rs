@@ -5,7 +5,7 @@ use super::{
     cluster::Cluster,
     disk::{self, Worker},
     executor::{self, Timer, now},
-    history, network, rng,
+    history, network, rng, transfer,
 };
 use crate::{RaftConfig, runtime::sleep};
 use std::{rc::Rc, time::Duration};
@@ -50,9 +50,10 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
         snapshot_entry_interval: rng::pick(&[10, 40, 10_000]),
         log_entries_kept: rng::pick(&[0, 4, 20]),
         append_entry_count_max: rng::pick(&[2, 8, 256]),
-        snapshot_chunk_bytes: rng::pick(&[100, 500, 10_000]),
+        hold_ms: 1500,
         ..RaftConfig::default()
     };
+    transfer::set_check_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));
     network::set_latency(rng::pick(&[1, 4, 12]));
     // With a single founder this mutant would be found by the fault of the other old id.
     let sizes: &[u64] =
@@ -66,7 +67,7 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
     // Each schedule has a few kinds of faults, so that rare combinations of them are frequent in some.
     let kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
     let end = now() + FAULT_PHASE;
-    executor::spawn(cut_snapshots(Rc::clone(&cluster), end));
+    executor::spawn(cut_transfers(Rc::clone(&cluster), end));
     let mut peace = end;
     while now() < end {
         let (name, fault) = rng::pick(&kinds);
@@ -151,16 +152,17 @@ fn enrol(cluster: &Rc<Cluster>, host: Host) {
     cluster.restart(host, Duration::ZERO);
 }
 
-/// Strikes the receiver, the sender or the connection while a snapshot is on its way.
-async fn cut_snapshots(cluster: Rc<Cluster>, end: Duration) {
+/// Strikes the receiver, the donor, the leader or a connection during a transfer.
+async fn cut_transfers(cluster: Rc<Cluster>, end: Duration) {
     while now() < end {
-        let receiver = HOSTS.into_iter().find(|host| cluster.machine(*host).ledger.is_receiving());
-        if let Some(host) = receiver.filter(|_| rng::chance(200)) {
-            history::event("snapshot cut off", host);
+        let pair = |host| Some((host, cluster.machine(host).ledger.donor()?));
+        if let Some((host, donor)) = HOSTS.into_iter().find_map(pair).filter(|_| rng::chance(200)) {
+            history::event("transfer cut off", host);
             let time = rng::millis(0..=200);
-            match rng::index(3) {
+            match rng::index(4) {
                 0 => cluster.cut_power(host, time),
-                1 => cluster.restart(cluster.leader(), time),
+                1 => cluster.restart(donor, time),
+                2 => cluster.restart(cluster.leader(), time),
                 _ => network::reject(host, cluster.leader(), time),
             }
             sleep(Duration::from_secs(1)).await;

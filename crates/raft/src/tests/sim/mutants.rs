@@ -33,3 +33,8 @@ fn a_log_that_is_not_synced_is_found() {
 fn a_leader_that_ignores_the_barrier_is_found() {
     check(Mutant::NoBarrier, "reads_are_linearizable");
 }
+
+#[test]
+fn a_log_that_is_not_held_for_a_transfer_is_found() {
+    check(Mutant::HoldsIgnored, "progress");
+}

@@ -5,11 +5,12 @@ use super::{
     application::Ledger,
     cluster::{Cluster, member},
     disk, executor, history, rng,
+    transfer::Receiver,
 };
 use crate::{
     Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode, RaftStatus,
     Spawner, Transport, TransportConfig, needs_new_id,
-    network::{PRE_VOTE, VOTE},
+    network::{HOLD, PRE_VOTE, VOTE},
     runtime::{sleep, timeout},
     tests::harness::{CLUSTER, Echo},
 };
@@ -46,11 +47,16 @@ pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
     let raft =
         RaftNode::start(cluster.config.clone(), log, ledger.clone(), transport.clone(), spawner);
     let raft = raft.await.expect("a member starts after any crash");
-    let guard =
-        ReplayGuard { raft: raft.handler(Arc::new(Echo)), replays: Arc::clone(&cluster.replays) };
+    let guard = MutantHandler {
+        raft: raft.handler(Arc::new(Echo)),
+        replays: Arc::clone(&cluster.replays),
+        ignores_holds: cluster.mutant == Some(Mutant::HoldsIgnored),
+    };
     transport.serve(listener, Arc::new(guard)).unwrap();
     cluster.machine(host).raft = Some(raft.clone());
 
+    let transfer = raft.state_transfer();
+    executor::spawn(Receiver { transfer, transport, ledger: Arc::clone(&ledger) }.run());
     executor::spawn(observe(raft.clone(), Arc::clone(&cluster.replays)));
     executor::spawn(serve_clients(raft.clone(), ledger, cluster.mutant));
     executor::spawn(keep_up(raft.clone(), cluster));
@@ -143,13 +149,15 @@ async fn approach(
     }
 }
 
-/// The guard of [`Mutant::OldIdLeadsInReplay`]: a machine neither gives nor gets votes before it has its log again.
-struct ReplayGuard {
+/// For [`Mutant::OldIdLeadsInReplay`], a machine neither gives nor gets votes before it has its log again. For
+/// [`Mutant::HoldsIgnored`], holds do not arrive.
+struct MutantHandler {
     raft: Arc<dyn Handler>,
     replays: Arc<Replays>,
+    ignores_holds: bool,
 }
 
-impl Handler for ReplayGuard {
+impl Handler for MutantHandler {
     fn handle(
         &self,
         peer: NodeId,
@@ -157,6 +165,9 @@ impl Handler for ReplayGuard {
         kind: u8,
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
+        if self.ignores_holds && (plane, kind) == (Plane::Snapshot, HOLD) {
+            return async { Ok(Bytes::new()) }.boxed();
+        }
         let is_vote = plane == Plane::Control && matches!(kind, VOTE | PRE_VOTE);
         let replays = |host| self.replays.lock().contains_key(&host);
         if is_vote && (replays(executor::host()) || replays(node_number(peer))) {

@@ -1,9 +1,9 @@
 //! Faults that long runs have found, as scenarios of their own: a seed means another run after each change of the code.
 
-use super::{cluster::Cluster, network, rng, run};
+use super::{cluster::Cluster, network, rng, run, transfer};
 use crate::{RaftConfig, runtime::sleep};
 use bytes::Bytes;
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 
 fn check<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
     for seed in 0..20 {
@@ -12,17 +12,41 @@ fn check<F: Future<Output = ()> + 'static>(scenario: fn() -> F) {
     }
 }
 
+/// A cluster with a short log, whose member 3 has begun to pull the state.
+async fn transferring(check_time: Duration) -> Rc<Cluster> {
+    network::set_latency(1);
+    transfer::set_check_time(check_time);
+    let config = RaftConfig {
+        snapshot_entry_interval: 5,
+        log_entries_kept: 0,
+        hold_ms: 1500,
+        ..RaftConfig::default()
+    };
+    let cluster = Cluster::found(3, config, None).await;
+    cluster.restart(3, Duration::from_secs(6));
+    cluster.until("a transfer begins", || cluster.machine(3).ledger.donor().is_some()).await;
+    cluster
+}
+
 #[test]
-fn a_member_that_loses_power_while_it_installs_a_snapshot_gets_another() {
+fn a_member_that_loses_power_while_it_installs_a_transfer_gets_another() {
     check(|| async {
-        network::set_latency(1);
-        let config =
-            RaftConfig { snapshot_entry_interval: 5, log_entries_kept: 0, ..RaftConfig::default() };
-        let cluster = Cluster::found(3, config, None).await;
-        cluster.restart(3, Duration::from_secs(2));
-        cluster.until("a snapshot arrives", || cluster.machine(3).ledger.is_receiving()).await;
-        sleep(rng::millis(0..=10)).await;
+        let cluster = transferring(Duration::ZERO).await;
+        sleep(rng::millis(0..=250)).await;
         cluster.cut_power(3, Duration::from_millis(100));
+        cluster.settle().await;
+    });
+}
+
+#[test]
+fn a_transfer_that_outlasts_the_log_survives_its_donor_its_receiver_and_the_leader() {
+    check(|| async {
+        let cluster = transferring(Duration::from_secs(4)).await;
+        let donor = cluster.machine(3).ledger.donor().unwrap();
+        for victim in [Some(donor), Some(3), None] {
+            sleep(rng::millis(0..=1500)).await;
+            cluster.restart(victim.unwrap_or_else(|| cluster.leader()), rng::millis(0..=300));
+        }
         cluster.settle().await;
     });
 }

@@ -48,8 +48,9 @@ fn every_invariant_holds_for_every_seed() {
         "member added",
         "member removed",
         "read",
-        "snapshot cut off",
-        "snapshot installed",
+        "transfer cut off",
+        "transfer installed",
+        "transfer resumed",
         "write torn",
     ];
     for kind in FAULTS.map(|(name, _)| name).into_iter().chain(effects) {

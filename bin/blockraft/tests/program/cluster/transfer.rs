@@ -1,0 +1,92 @@
+//! Members that the log cannot bring up to date: they pull the state, also in clusters with members of earlier releases.
+
+use crate::cluster::{
+    harness::{Devnet, assert_same_chain, block_number, call, eventually, receipt, run, transfer},
+    upgrade::first_release,
+};
+use alloy_primitives::{Address, B256};
+use jsonrpsee::http_client::HttpClient;
+use std::{fs, time::Duration};
+
+const SHORT_LOG: [(&str, &str); 2] =
+    [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
+const PATIENCE: Duration = Duration::from_secs(60);
+const RECIPIENT: Address = Address::repeat_byte(7);
+
+/// Sends a transfer, and waits until the log has moved far beyond it.
+async fn transfer_and_cut(net: &Devnet, client: &HttpClient) -> B256 {
+    let (hash, raw) = transfer(&net.keys[0], 0, RECIPIENT);
+    call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let height = block_number(client).await.unwrap();
+    let is_far = async || block_number(client).await.filter(|number| *number > height + 100);
+    eventually("the log moves on and is cut", PATIENCE, is_far).await;
+    hash
+}
+
+/// Waits until `client` has what `other` has, with the history from before the transfer.
+async fn catches_up(client: HttpClient, other: HttpClient, hash: B256) {
+    let target = block_number(&other).await.unwrap();
+    let has_it = async || block_number(&client).await.filter(|number| *number > target);
+    eventually("the member catches up", PATIENCE, has_it).await;
+    assert_eq!(receipt(&client, hash).await["status"], "0x1");
+    for (block, expected) in [("0x0", "0x0"), ("latest", "0x1")] {
+        let balance =
+            call(&client, "eth_getBalance", vec![RECIPIENT.to_string().into(), block.into()]);
+        assert_eq!(balance.await.unwrap(), expected);
+    }
+    assert_same_chain(&[other, client]).await;
+}
+
+/// Kills a follower, and hands over to a member that has never heard from it and so keeps no log for it. Returns the ids of the
+/// dead member and of the remaining follower.
+async fn leave_one_behind(net: &mut Devnet) -> (u64, u64) {
+    let old = net.leader;
+    let (late, new) = (old % 3 + 1, (old + 1) % 3 + 1);
+    net.node(late).kill();
+    let datadir = net.node(new).datadir.clone();
+    let hand_over = async || run(&datadir, &["member", "move-leader", &new.to_string()]).ok();
+    eventually("another member leads", PATIENCE, hand_over).await;
+    net.leader = new;
+    (late, old)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_behind_the_log_pulls_the_state_from_a_follower_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start_with(dir.path(), &["--block-time", "0.03"], &SHORT_LOG);
+    let (late, follower) = leave_one_behind(&mut net).await;
+    let other = net.node(follower).client();
+    let hash = transfer_and_cut(&net, &other).await;
+    net.node(late).restart();
+    catches_up(net.node(late).client(), other, hash).await;
+
+    let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
+    assert_eq!(log.matches("snapshot installed").count(), 1, "{log}");
+    assert!(log.contains(&format!("donor={follower}")), "{log}");
+    assert!(net.nodes.iter().all(|node| !node.datadir.join("snapshots").exists()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_an_earlier_release_sends_its_file_and_its_backup_is_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = first_release(dir.path()) else { return };
+    let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.03"]);
+    let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG);
+    let late = net.leader % 3 + 1;
+    net.node(late).kill();
+    let leader = net.node(net.leader);
+    let (other, datadir) = (leader.client(), leader.datadir.clone());
+    let hash = transfer_and_cut(&net, &other).await;
+    net.node(late).restart();
+    catches_up(net.node(late).client(), other, hash).await;
+    let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
+    assert!(log.contains("snapshot installed"), "{log}");
+
+    net.stop();
+    let files = fs::read_dir(datadir.join("snapshots")).unwrap().map(|entry| entry.unwrap().path());
+    let file = files.filter(|path| path.extension().unwrap() == "snapshot").max().unwrap();
+    let genesis = datadir.join("genesis.json");
+    let (file, genesis) = (file.to_str().unwrap(), genesis.to_str().unwrap());
+    let restore = ["snapshot", "restore", file, "--genesis", genesis, "--member", "7=a:1/a:2"];
+    assert!(run(&dir.path().join("restored"), &restore).unwrap()["block"].as_u64() > Some(50));
+}

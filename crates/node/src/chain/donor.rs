@@ -1,0 +1,104 @@
+//! Serves this member's state to members that pull it, and holds the history for as long as they ask.
+
+use crate::peers::{
+    pull::{Pull, chunk},
+    wire,
+};
+use blockraft_primitives::{
+    NodeId,
+    limits::{LEADER_DISK_BYTES_MIN, TRANSFER_HOLD_MS},
+    node_number,
+};
+use blockraft_raft::HandlerError;
+use blockraft_storage::{StorageError, Store, transfer::Donor};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// Free space below which the history is pruned although a member pulls it.
+const HOLD_DISK_BYTES_MIN: u64 = 4 * LEADER_DISK_BYTES_MIN;
+
+/// The donor's side of all transfers.
+#[derive(Debug)]
+pub(crate) struct DonorService {
+    store: Store,
+    session: Mutex<Option<Session>>,
+}
+
+/// Lasts from a request until none has come for [`TRANSFER_HOLD_MS`].
+#[derive(Debug)]
+struct Session {
+    donor: Arc<Donor>,
+    asked_at: Instant,
+    /// The part that each member has begun to fetch, if it is longer than a chunk.
+    long_parts: BTreeMap<u64, Bytes>,
+}
+
+impl Session {
+    fn begin(store: &Store) -> Self {
+        Self {
+            donor: Arc::new(store.donor()),
+            asked_at: Instant::now(),
+            long_parts: BTreeMap::new(),
+        }
+    }
+}
+
+impl DonorService {
+    /// Holds the history at once if this member was a donor when it stopped.
+    pub(crate) fn new(store: Store) -> Self {
+        let session = Mutex::new(store.was_donating().then(|| Session::begin(&store)));
+        Self { store, session }
+    }
+
+    /// Responds to a request. It blocks.
+    pub(crate) fn serve(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let Pull { request, offset } = wire::from_postcard(request)?;
+        let peer = node_number(peer);
+        let part = if offset == 0 {
+            let donor = self.with_session(|session| session.donor.clone());
+            donor.serve(&request).map_err(|error| HandlerError(error.to_string()))?.encode().into()
+        } else {
+            let begun = self.with_session(|session| session.long_parts.remove(&peer));
+            begun.ok_or_else(|| HandlerError("no part is begun".to_owned()))?
+        };
+        let (response, has_more) = chunk(&part, offset);
+        if has_more {
+            self.with_session(|session| session.long_parts.insert(peer, part));
+        }
+        metrics::counter!("blockraft_transfer_served_bytes_total").increment(response.len() as u64);
+        Ok(response)
+    }
+
+    /// Releases the history once no member asks any more, or the disk is nearly full. It blocks.
+    pub(crate) fn expire(&self) -> Result<(), StorageError> {
+        let mut session = self.session.lock();
+        let Some(asked_at) = session.as_ref().map(|session| session.asked_at) else {
+            return Ok(());
+        };
+        if asked_at.elapsed() < Duration::from_millis(TRANSFER_HOLD_MS) {
+            if self.store.disk_space()?.free >= HOLD_DISK_BYTES_MIN {
+                return Ok(());
+            }
+            tracing::warn!(
+                "the history is not held for a member that pulls it: the disk is nearly full"
+            );
+        }
+        *session = None;
+        self.store.set_donating(false)
+    }
+
+    fn with_session<T>(&self, act: impl FnOnce(&mut Session) -> T) -> T {
+        let mut slot = self.session.lock();
+        slot.take_if(|session| !session.donor.is_current());
+        let session = slot.get_or_insert_with(|| {
+            if let Err(error) = self.store.set_donating(true) {
+                tracing::warn!(%error, "a restart would not hold the history for a member that pulls it");
+            }
+            Session::begin(&self.store)
+        });
+        session.asked_at = Instant::now();
+        act(session)
+    }
+}

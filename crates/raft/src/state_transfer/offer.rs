@@ -1,0 +1,124 @@
+//! The leader's side of a transfer: it repeats an offer until the member has pulled the state.
+
+use super::{TransferStatus, Transfers, retention::Holds};
+use crate::{
+    Plane, Transport, TransportError,
+    codec::{decode, encode},
+    network::OFFER,
+    runtime::sleep,
+    types::{SnapshotMeta, TypeConfig, Vote},
+};
+use blockraft_primitives::{NodeId, node_number};
+use openraft::raft::SnapshotResponse;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Pause between two offers.
+const OFFER_PAUSE: Duration = Duration::from_millis(200);
+/// The time for a response. A member that installs for longer responds to a later offer.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Notifies a member that the leader's log does not reach back to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub(crate) vote: Vote,
+    /// The position that the member must have reached to respond with success.
+    pub(crate) meta: SnapshotMeta,
+    /// The last entry that the leader has dropped. State of an earlier position is of no use.
+    pub(crate) cut: Option<u64>,
+    /// Ids and addresses of the members. A new member has no other source for them.
+    pub(crate) members: Vec<(NodeId, String)>,
+}
+
+/// The response to an [`Offer`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum OfferResponse {
+    /// The member has the position, or a higher vote.
+    Done(SnapshotResponse<TypeConfig>),
+    /// The member does not have the position yet.
+    Busy(TransferStatus),
+}
+
+/// Why an offer has ended without success.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfferError {
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    #[error(transparent)]
+    Codec(#[from] crate::codec::CodecError),
+    /// openraft asks the state machine for the position again.
+    #[error("the offer is replaced by one of another position")]
+    Outdated,
+}
+
+/// Repeats `offer` until `target` has its position.
+pub(crate) async fn repeat(
+    transport: &Transport,
+    (holds, transfers): (&Holds, &Transfers),
+    target: NodeId,
+    mut offer: Offer,
+) -> Result<SnapshotResponse<TypeConfig>, OfferError> {
+    let _listed = Listed { transfers, target };
+    let offered = offer.meta.last_log_id.map(|id| id.index);
+    let first_held = holds.lowest().map(|position| position.index);
+    loop {
+        offer.cut = holds.cut();
+        let payload = encode(&offer).into();
+        let response = transport.request(target, Plane::Snapshot, OFFER, payload, OFFER_TIMEOUT);
+        let status = match response.await {
+            Ok(bytes) => match decode(&bytes)? {
+                OfferResponse::Done(response) => return Ok(response),
+                OfferResponse::Busy(status) => status,
+            },
+            Err(TransportError::Refused { message, .. }) if message.starts_with("unknown") => {
+                TransferStatus::NeedsUpgrade
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let is_new = transfers.set(target, Some(status)) != Some(status);
+        if is_new && status == TransferStatus::NeedsUpgrade {
+            tracing::warn!(
+                "node {} is too far behind for the log, and its release cannot pull the state: upgrade it",
+                node_number(target)
+            );
+        }
+        sleep(OFFER_PAUSE).await;
+        let held = holds.lowest().map(|position| position.index);
+        let is_outdated =
+            held != first_held || (held.is_some() && held < offered) || holds.cut() > offered;
+        if is_outdated && status != TransferStatus::NeedsUpgrade {
+            return Err(OfferError::Outdated);
+        }
+    }
+}
+
+/// Takes a member off the list of transfers when its offer ends.
+struct Listed<'a> {
+    transfers: &'a Transfers,
+    target: NodeId,
+}
+
+impl Drop for Listed<'_> {
+    fn drop(&mut self) {
+        self.transfers.set(self.target, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{StoredMembership, log_id};
+    use alloy_primitives::hex;
+    use blockraft_primitives::LogPosition;
+
+    #[test]
+    fn bytes_of_an_offer_are_frozen() {
+        let last_log_id = Some(log_id(&LogPosition { term: 2, leader: 0, index: 9 }));
+        let meta = SnapshotMeta { last_log_id, last_membership: StoredMembership::default() };
+        let members = vec![(1, "a".to_owned())];
+        let offer = Offer { vote: Vote::new_committed(3, 1), meta, cut: Some(7), members };
+        assert_eq!(hex::encode(encode(&offer)), "0301010101020900000000010701010161");
+        let busy = TransferStatus::Running { percent: 40, seconds_left: Some(5) };
+        assert_eq!(hex::encode(encode(&OfferResponse::Busy(busy))), "0100280105");
+    }
+}

@@ -1,0 +1,289 @@
+//! Serves the parts of a running store, each from short read transactions.
+
+use super::{
+    BlockId, BlockRange, Part, Position, Request, Source, StateCursor, StateRange, Summary,
+    TransferError,
+};
+use crate::{
+    BlockRecord, StorageError, Store,
+    datadir::{self, write_file},
+    state::shard::shard_of,
+    store::database::Database,
+    tables::{ACCOUNTS, CODES, STORAGE},
+};
+use alloy_primitives::{B256, keccak256};
+use blockraft_primitives::{
+    AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader,
+    limits::TRANSFER_PART_BYTES,
+};
+use bytes::Bytes;
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
+
+/// Accounts of one read transaction.
+const ACCOUNT_BATCH_LEN: usize = 1024;
+/// More than an account or a slot takes in a part.
+const KEY_BYTES: usize = 128;
+
+/// Serves parts. The store prunes no history while this exists.
+#[derive(Debug)]
+pub struct Donor {
+    store: Store,
+    /// The generation whose history is held.
+    held: Arc<Database>,
+    part_bytes: usize,
+}
+
+impl Store {
+    /// Holds the history, and serves parts.
+    pub fn donor(&self) -> Donor {
+        let held = self.database();
+        // A write that is under way has decided what it prunes.
+        let writer = held.writer.lock();
+        held.history_holds.fetch_add(1, Ordering::AcqRel);
+        drop(writer);
+        Donor { store: self.clone(), held, part_bytes: TRANSFER_PART_BYTES }
+    }
+
+    /// Records on disk whether another member is pulling the state, for [`Self::was_donating`].
+    pub fn set_donating(&self, is_donating: bool) -> Result<(), StorageError> {
+        let path = self.hold_file();
+        if is_donating { write_file(&path, &[]) } else { datadir::remove_dir(&path) }
+    }
+
+    /// Whether another member was pulling the state when this one stopped.
+    pub fn was_donating(&self) -> bool {
+        self.hold_file().exists()
+    }
+
+    fn hold_file(&self) -> PathBuf {
+        self.dir().root().join("HOLD")
+    }
+}
+
+impl Donor {
+    /// Serves parts of about this size instead of the usual one.
+    pub fn with_part_bytes(mut self, part_bytes: usize) -> Self {
+        self.part_bytes = part_bytes;
+        self
+    }
+
+    /// Whether the store still uses the generation that this holds.
+    pub fn is_current(&self) -> bool {
+        Arc::ptr_eq(&self.held, &self.store.database())
+    }
+
+    /// Reads one part.
+    pub fn serve(&self, request: &Request) -> Result<Part, TransferError> {
+        Ok(match *request {
+            Request::Summary => Part::Summary(self.read_summary()?),
+            Request::Hash(number) => Part::Hash(self.persisted_hash(number)?),
+            Request::State { base, from } => {
+                Part::State(self.on_chain_of(base, || self.state(base.0, from))?)
+            }
+            Request::Blocks { from, base, last } => {
+                Part::Blocks(self.on_chain_of(last, || self.blocks(from, base, last.0))?)
+            }
+            Request::Position => Part::Position(self.read_position()?),
+        })
+    }
+
+    fn read_summary(&self) -> Result<Summary, StorageError> {
+        let mut keys = 0;
+        for shard in &self.store.database().shards {
+            let tx = shard.env().read()?;
+            keys += tx.table_size(ACCOUNTS)?.entries + tx.table_size(STORAGE)?.entries;
+        }
+        Ok(Summary {
+            genesis: self.store.genesis().hash(),
+            oldest_state: self.store.oldest_state(),
+            head: self.store.persisted_head(),
+            first_block: self.store.first_block()?.max(self.store.genesis().header.number + 1),
+            keys,
+        })
+    }
+
+    fn persisted_hash(&self, number: u64) -> Result<Option<B256>, StorageError> {
+        if number > self.store.persisted_head() {
+            return Ok(None);
+        }
+        match self.store.database().chain.blocks.hash(number) {
+            Err(StorageError::BlockPruned { .. }) => Ok(None),
+            hash => hash,
+        }
+    }
+
+    /// The result of `read`, if `block` was part of the chain on disk all the while.
+    fn on_chain_of<T>(
+        &self,
+        (number, hash): BlockId,
+        read: impl FnOnce() -> Result<T, TransferError>,
+    ) -> Result<T, TransferError> {
+        let database = self.store.database();
+        let unwinds = database.unwinds.count();
+        let check = || match self.persisted_hash(number)? {
+            Some(own) if own == hash => Ok(database.unwinds.check(unwinds, number)?),
+            _ => Err(TransferError::Unavailable(format!("block {number} {hash} is not there"))),
+        };
+        check()?;
+        let result = read()?;
+        check().map(|()| result)
+    }
+
+    fn state(&self, base: u64, from: StateCursor) -> Result<StateRange, TransferError> {
+        let mut diff = StateDiff::default();
+        let next = match from {
+            StateCursor::Code(hash) => Some(self.read_codes(hash, &mut diff)?),
+            StateCursor::Account(account, slot) => {
+                self.read_accounts(base, (account, slot), &mut diff)?
+            }
+        };
+        let keys = diff.key_count() as u64;
+        Ok(StateRange { from, next, keys, diff: alloy_rlp::encode(&diff).into() })
+    }
+
+    fn read_codes(&self, from: B256, diff: &mut StateDiff) -> Result<StateCursor, StorageError> {
+        let (database, mut bytes) = (self.store.database(), 0);
+        for shard in &database.shards[shard_of(&from, database.shards.len())..] {
+            let tx = shard.env().read()?;
+            let mut codes = tx.cursor(CODES)?;
+            let mut next = codes.seek(from.as_slice())?;
+            while let Some((key, code)) = next {
+                // The state root does not cover codes.
+                let hash = keccak256(&code);
+                if hash[..] != key[..] {
+                    return Err(StorageError::corrupt("codes", "a code does not match its hash"));
+                }
+                if bytes >= self.part_bytes {
+                    return Ok(StateCursor::Code(hash));
+                }
+                bytes += code.len() + 1;
+                diff.codes.push(code.to_vec().into());
+                next = codes.next()?;
+            }
+        }
+        Ok(StateCursor::Account(B256::ZERO, B256::ZERO))
+    }
+
+    fn read_accounts(
+        &self,
+        base: u64,
+        (mut from, mut from_slot): (B256, B256),
+        diff: &mut StateDiff,
+    ) -> Result<Option<StateCursor>, StateError> {
+        let mut room = self.part_bytes.div_ceil(KEY_BYTES);
+        loop {
+            let mut accounts = self.store.accounts_at(&from, base, ACCOUNT_BATCH_LEN + 1)?;
+            let following = (accounts.len() > ACCOUNT_BATCH_LEN).then(|| accounts.pop()).flatten();
+            for named in accounts {
+                if room == 0 {
+                    return Ok(Some(StateCursor::Account(named.hash, B256::ZERO)));
+                }
+                let mut slots = self.store.slots_at(&named.address, &from_slot, base, room + 1)?;
+                let rest = (slots.len() > room).then(|| slots.pop()).flatten();
+                (room, from_slot) = (room.saturating_sub(1 + slots.len()), B256::ZERO);
+                let slots = slots.iter().map(|at| SlotChange { slot: at.slot, value: at.value });
+                diff.accounts.push(AccountDiff {
+                    address: named.address,
+                    change: AccountChange::Set(named.account),
+                    storage_wiped: false,
+                    storage: slots.collect(),
+                });
+                if let Some(rest) = rest {
+                    return Ok(Some(StateCursor::Account(named.hash, rest.hash)));
+                }
+            }
+            let Some(following) = following else { return Ok(None) };
+            from = following.hash;
+        }
+    }
+
+    fn blocks(&self, from: u64, base: u64, last: u64) -> Result<BlockRange, TransferError> {
+        if from > last {
+            return Err(TransferError::Unavailable(format!("block {from} is after block {last}")));
+        }
+        let mut records = self.store.block_records(from..last + 1, self.part_bytes / 2)?;
+        let (mut diffs, mut bytes, mut count) = (Vec::new(), 0, 0);
+        for record in &records {
+            if record.number() > base {
+                let diff = Bytes::from(alloy_rlp::encode(self.forward_diff(record.number())?));
+                bytes += diff.len();
+                diffs.push(diff);
+            }
+            count += 1;
+            if bytes >= self.part_bytes / 2 {
+                break;
+            }
+        }
+        records.truncate(count);
+        let last = records.last().map_or(last, BlockRecord::number);
+        Ok(BlockRange { last, records: BlockRecord::encode_all(&records).into(), diffs })
+    }
+
+    /// The keys of a block's reverse diff, with their values after the block.
+    fn forward_diff(&self, number: u64) -> Result<StateDiff, StateError> {
+        let mut diff = self.store.reverse_diff(number)?;
+        let after = self.store.view_with(number, None)?;
+        for account in &mut diff.accounts {
+            for change in &mut account.storage {
+                change.value = after.storage(account.address, change.slot)?;
+            }
+            let code_before = match account.change {
+                AccountChange::Unchanged => continue,
+                AccountChange::Deleted => None,
+                AccountChange::Set(before) => Some(before.code_hash),
+            };
+            let now = after.account(account.address)?;
+            account.change = now.map_or(AccountChange::Deleted, AccountChange::Set);
+            if let Some(now) =
+                now.filter(|now| now.has_code() && Some(now.code_hash) != code_before)
+            {
+                diff.codes.extend(self.store.code(&now.code_hash)?);
+            }
+        }
+        Ok(diff)
+    }
+
+    fn read_position(&self) -> Result<Position, StorageError> {
+        let database = self.store.database();
+        let _writer = database.writer.lock();
+        // All that clients were told by now.
+        let applied = database.live.read().applied.position;
+        while database.durable.read().applied.position < applied
+            && !database.live.read().queue.is_empty()
+        {
+            database.persist_locked()?;
+        }
+        let (chain, meta) = (&database.chain, database.durable.read().clone());
+        let finality = *chain.finality.lock();
+        let settings = serde_json::to_vec(&chain.settings()?).expect("settings are plain data");
+        Ok(Position {
+            applied: meta.applied,
+            head: meta.head,
+            finality: (finality.safe, finality.finalized),
+            settings: settings.into(),
+            development: Bytes::copy_from_slice(&chain.development()?.to_bytes()),
+            pool: chain.pool()?.iter().map(|record| record.encode().into()).collect(),
+        })
+    }
+}
+
+impl Source for Donor {
+    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+        self.serve(request)
+    }
+}
+
+impl Drop for Donor {
+    fn drop(&mut self) {
+        self.held.history_holds.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl From<StateError> for TransferError {
+    fn from(error: StateError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}

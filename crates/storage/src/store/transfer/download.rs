@@ -1,0 +1,407 @@
+//! Builds the next generation of a data directory from parts, beside the one in use.
+//!
+//! A range of the state is synced before the cursor behind it is written, and writing a range twice changes nothing. Diffs are
+//! synced before their blocks, and the chain's last block is the cursor of both. So a download goes on after any crash.
+
+use super::{
+    BLOCK_WEIGHT, BlockId, BlockRange, Part, Plan, Position, Progress, Request, Source,
+    StateCursor, StateRange, TransferError, for_each_part, unexpected_part,
+};
+use crate::{
+    BlockRecord, StorageError, Store,
+    chain::{Chain, ChainMeta},
+    datadir::{self, DOWNLOAD, Generation, disk, write_file},
+    state::shard::{Marker, Shard},
+    store::{
+        Inner,
+        database::{Database, HashedDiffs},
+        stored_settings,
+    },
+    types::PoolEffect,
+};
+use blockraft_primitives::{
+    AppliedPosition, Development, Finality, PoolRecord, SettingsRecord, StateDiff,
+    limits::{ENGINE_REORG_BLOCK_COUNT_MAX, LEADER_DISK_BYTES_MIN},
+};
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc};
+
+/// A generation that is being filled.
+#[derive(Debug)]
+pub struct Download {
+    store: Store,
+    generation: Generation,
+    chain: Chain,
+    /// None is absent; a repair shares the functions that write them.
+    shards: Vec<Option<Shard>>,
+    cursor: Cursor,
+}
+
+/// The content of the file [`DOWNLOAD`], JSON.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Cursor {
+    plan: Plan,
+    /// `None` once the state at the base is whole.
+    state: Option<StateCursor>,
+    keys: u64,
+}
+
+/// A whole generation that is not in use. Its state is not checked against the header's root yet.
+#[derive(Debug)]
+pub struct Staged(Store);
+
+impl Store {
+    /// Begins a download, in the place of an earlier one.
+    ///
+    /// # Errors
+    /// [`StorageError::AnotherSnapshotGenesis`] for a plan of another chain.
+    pub fn begin_download(&self, plan: Plan) -> Result<Download, StorageError> {
+        let expected = self.genesis().hash();
+        if plan.genesis != expected {
+            return Err(StorageError::AnotherSnapshotGenesis { got: plan.genesis, expected });
+        }
+        self.discard_download()?;
+        let download =
+            self.open_download(Cursor { plan, state: Some(StateCursor::START), keys: 0 })?;
+        let genesis = self.genesis().header.number;
+        download.chain.append_records(&self.block_records(genesis..genesis + 1, 0)?)?;
+        download.save_cursor()?;
+        datadir::sync_dir(self.dir().root())?;
+        Ok(download)
+    }
+
+    /// The download that was interrupted, if there is one.
+    pub fn resume_download(&self) -> Result<Option<Download>, StorageError> {
+        let cursor = fs::read(self.next_generation().root.join(DOWNLOAD)).ok();
+        let Some(cursor) = cursor.and_then(|bytes| serde_json::from_slice(&bytes).ok()) else {
+            return Ok(None);
+        };
+        let download = self.open_download(cursor)?;
+        if cursor.state.is_none() {
+            download.unwind_shards(download.last_block()?.max(cursor.plan.base))?;
+        }
+        Ok(Some(download))
+    }
+
+    /// Deletes the files of a download that is not open.
+    pub fn discard_download(&self) -> Result<(), StorageError> {
+        let root = self.next_generation().root;
+        // Without its cursor, the rest is a leftover.
+        datadir::remove_dir(&root.join(DOWNLOAD))?;
+        datadir::remove_dir(&root)
+    }
+
+    /// Replaces chain, state and pool by those of `staged`: all or nothing, whenever the process dies. Views taken before keep
+    /// working. By the thread that calls [`Self::apply`] alone.
+    pub fn install(&self, Staged(staged): Staged) -> Result<(), StorageError> {
+        let (inner, old, new) = (&self.inner, self.database(), staged.database());
+        // Nothing of the old generation is written from here on.
+        let _writer = old.writer.lock();
+        datadir::sync_dir(&new.generation.root)?;
+        datadir::sync_dir(inner.dir.root())?;
+        fail::fail_point!("install-before-switch", |_| Err(StorageError::Injected {
+            point: "install-before-switch"
+        }));
+        inner.dir.set_current(new.generation.number)?;
+        fail::fail_point!("install-switched", |_| Err(StorageError::Injected {
+            point: "install-switched"
+        }));
+        let cursor = new.generation.root.join(DOWNLOAD);
+        new.unwinds.continue_from(&old.unwinds);
+        *inner.database.write() = new;
+        *inner.settings.write() = staged.settings();
+        *inner.development.write() = staged.development();
+        // A persist that waits for the lock above finds nothing to do.
+        old.live.write().queue.clear();
+        // Nothing depends on this: opening removes what is left.
+        let removed = datadir::remove_dir(&cursor);
+        if let Err(error) = removed.and_then(|()| old.generation.remove(old.shards.len())) {
+            tracing::warn!(%error, "could not remove the replaced database");
+        }
+        Ok(())
+    }
+
+    /// Opens a generation whose environments are whole and closed.
+    pub(crate) fn stage(&self, generation: Generation) -> Result<Staged, StorageError> {
+        let (inner, genesis) = (&self.inner, self.database().genesis.clone());
+        let database = Database::open(generation, genesis, inner.options, inner.lock.clone())?;
+        let inner = Inner {
+            dir: inner.dir.clone(),
+            genesis: inner.genesis.clone(),
+            identity: inner.identity,
+            options: inner.options,
+            log: inner.log.clone(),
+            settings: RwLock::new(stored_settings(&inner.genesis, &database)?),
+            development: RwLock::new(Arc::new(database.chain.development()?)),
+            database: RwLock::new(Arc::new(database)),
+            lock: inner.lock.clone(),
+            head_changes: Default::default(),
+        };
+        Ok(Staged(Self { inner: Arc::new(inner) }))
+    }
+
+    fn next_generation(&self) -> Generation {
+        self.dir().generation(self.database().generation.number + 1)
+    }
+
+    fn open_download(&self, cursor: Cursor) -> Result<Download, StorageError> {
+        let (generation, map_bytes_max) =
+            (self.next_generation(), self.inner.options.map_bytes_max);
+        let chain = Chain::open(&generation.chain(), map_bytes_max)?;
+        let count = self.database().shards.len();
+        let open = |index| Shard::open(&generation.shard(index), index, count, map_bytes_max);
+        let shards = (0..count).map(|index| open(index).map(Some)).collect::<Result<_, _>>()?;
+        Ok(Download { store: self.clone(), generation, chain, shards, cursor })
+    }
+}
+
+impl Download {
+    /// The extent of the copy.
+    pub fn plan(&self) -> &Plan {
+        &self.cursor.plan
+    }
+
+    /// The oldest block whose state a source must have for this download to go on.
+    pub fn oldest_needed(&self) -> Result<u64, StorageError> {
+        Ok(self.cursor.plan.base.0.max(self.last_block()?.0))
+    }
+
+    /// How far it has come.
+    pub fn progress(&self) -> Progress {
+        let Cursor { plan, state, keys } = self.cursor;
+        let blocks = self.chain.blocks.range().map_or(0, |range| range.end - range.start);
+        let all_blocks = (plan.head + 1).saturating_sub(plan.first_block).max(blocks);
+        let all_keys = if state.is_some() { plan.keys.max(keys) } else { keys };
+        Progress { done: keys + blocks * BLOCK_WEIGHT, total: all_keys + all_blocks * BLOCK_WEIGHT }
+    }
+
+    /// Fetches what is missing up to the source's present position, which it returns. After an error it may be called again, also
+    /// with another source.
+    pub fn pull(
+        &mut self,
+        source: &mut dyn Source,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Position, TransferError> {
+        let Plan { base, first_block, .. } = self.cursor.plan;
+        if let Some(from) = self.cursor.state {
+            self.fetch_all(source, Request::State { base, from }, progress)?;
+        }
+        let position = source.position()?;
+        let last = position.head;
+        if last.0 < base.0 {
+            return Err(TransferError::Unavailable(format!(
+                "it has only reached block {}",
+                last.0
+            )));
+        }
+        self.cursor.plan.head = last.0;
+        self.return_to_chain_of(source, last.0)?;
+        let from = first_block.max(self.last_block()?.0 + 1);
+        if from <= last.0 {
+            self.fetch_all(source, Request::Blocks { from, base: base.0, last }, progress)?;
+        }
+        if self.last_block()? != last {
+            return Err(TransferError::Unavailable(format!("block {} was unwound", last.0)));
+        }
+        Ok(position)
+    }
+
+    /// Writes the next part of the state or of the blocks.
+    pub fn write(&mut self, part: Part) -> Result<(), TransferError> {
+        // The log needs room, too.
+        disk::require(&self.generation.root, 2 * LEADER_DISK_BYTES_MIN)?;
+        match (part, self.cursor.state) {
+            (Part::State(range), Some(expected)) if range.from == expected => {
+                write_state(&self.shards, &range, self.cursor.plan.base)?;
+                fail::fail_point!("download-state-written", |_| Err(StorageError::Injected {
+                    point: "download-state-written"
+                }
+                .into()));
+                self.cursor.keys += range.keys;
+                self.cursor.state = range.next;
+                Ok(self.save_cursor()?)
+            }
+            (Part::Blocks(range), None) => self.write_blocks(&range),
+            _ => Err(unexpected_part().into()),
+        }
+    }
+
+    /// Ends the download at the position of its last block. If the result is dropped, the download can be resumed.
+    pub fn finish(self, position: &Position) -> Result<Staged, StorageError> {
+        if self.cursor.state.is_some() || self.last_block()? != position.head {
+            return Err(unexpected_part());
+        }
+        let settings: SettingsRecord =
+            serde_json::from_slice(&position.settings).map_err(bad_part)?;
+        let development = Development::from_bytes(&position.development).map_err(bad_part)?;
+        let pool = position.pool.iter().map(|bytes| PoolRecord::decode(bytes).map_err(bad_part));
+        let pool = pool.collect::<Result<Vec<_>, _>>()?;
+        // An earlier position may have left its pool.
+        let mut effects: BTreeMap<_, _> =
+            self.chain.pool()?.iter().map(|old| (old.id, None)).collect();
+        effects.extend(pool.iter().map(|record| (record.id, Some(record))));
+        let effects: Vec<PoolEffect<'_>> = effects.into_iter().collect();
+        let (safe, finalized) = position.finality;
+        *self.chain.finality.lock() = Finality { safe, finalized };
+        let meta = self.meta(position.head, position.applied.clone());
+        self.chain.write(&[], &effects, (Some(&settings), Some(&development)), &meta)?;
+        let Self { store, generation, chain, shards, .. } = self;
+        drop((chain, shards));
+        fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
+            point: "install-loaded"
+        }));
+        store.stage(generation)
+    }
+
+    fn fetch_all(
+        &mut self,
+        source: &mut dyn Source,
+        first: Request,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<(), TransferError> {
+        for_each_part(source, first, |part| {
+            self.write(part)?;
+            progress(self.progress());
+            Ok(())
+        })
+    }
+
+    /// Unwinds the blocks that the source's chain does not have, and those above `head`.
+    fn return_to_chain_of(&self, source: &mut dyn Source, head: u64) -> Result<(), TransferError> {
+        let (base, last) = (self.cursor.plan.base, self.last_block()?.0);
+        let mut kept = last.min(head);
+        while kept > base.0 && source.block_hash(kept)? != self.chain.hash(kept)? {
+            kept = kept.saturating_sub(ENGINE_REORG_BLOCK_COUNT_MAX).max(base.0);
+        }
+        if kept <= base.0 && source.block_id(base.0)? != base {
+            return Err(TransferError::Diverged(base.0));
+        }
+        if kept < last {
+            let to = (kept, self.chain.hash(kept)?.ok_or_else(unexpected_part)?);
+            self.chain.truncate(&[], None, &self.meta(to, AppliedPosition::default()))?;
+        }
+        Ok(self.unwind_shards(self.last_block()?.max(base))?)
+    }
+
+    /// Unwinds diffs whose blocks are not in the chain.
+    fn unwind_shards(&self, (number, hash): BlockId) -> Result<(), StorageError> {
+        for shard in self.shards.iter().flatten() {
+            if shard.marker()?.is_some_and(|marker| marker.number > number) {
+                shard.unwind(number, hash)?;
+                shard.env().sync()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_blocks(&self, range: &BlockRange) -> Result<(), TransferError> {
+        let Plan { base, first_block, .. } = self.cursor.plan;
+        let records = BlockRecord::decode_all(&range.records)?;
+        let mut parent = self.last_block()?;
+        for record in &records {
+            if record.number() != first_block.max(parent.0 + 1) {
+                return Err(unexpected_part().into());
+            }
+            let is_orphan = record.number() == parent.0 + 1 && record.parent_hash() != parent.1;
+            parent = (record.number(), record.hash());
+            if is_orphan {
+                return Err(TransferError::Unavailable(format!(
+                    "block {} has another parent",
+                    parent.0
+                )));
+            }
+            if parent.0 == base.0 && parent != base {
+                return Err(TransferError::Diverged(base.0));
+            }
+        }
+        write_diffs(&self.shards, &diffs_after(base.0, range, &records)?)?;
+        self.shards.iter().flatten().try_for_each(|shard| shard.env().sync())?;
+        fail::fail_point!("download-diffs-written", |_| Err(StorageError::Injected {
+            point: "download-diffs-written"
+        }
+        .into()));
+        Ok(self.chain.append_records(&records)?)
+    }
+
+    fn last_block(&self) -> Result<BlockId, StorageError> {
+        let number = self.chain.blocks.range()?.end.checked_sub(1).ok_or_else(unexpected_part)?;
+        Ok((number, self.chain.hash(number)?.ok_or_else(unexpected_part)?))
+    }
+
+    fn meta(&self, head: BlockId, applied: AppliedPosition) -> ChainMeta {
+        let shards = self.store.genesis().options.shards;
+        ChainMeta { genesis: self.cursor.plan.genesis, shards, head, applied }
+    }
+
+    fn save_cursor(&self) -> Result<(), StorageError> {
+        let json = serde_json::to_vec(&self.cursor).expect("a cursor is plain data");
+        write_file(&self.generation.root.join(DOWNLOAD), &json)
+    }
+}
+
+impl Staged {
+    /// The generation as a store of its own, to read it.
+    pub fn store(&self) -> &Store {
+        &self.0
+    }
+}
+
+/// Writes a range of the state at `base` to the shards that are present, durably. After the last range they get their markers.
+pub(crate) fn write_state(
+    shards: &[Option<Shard>],
+    range: &StateRange,
+    (number, hash): BlockId,
+) -> Result<(), StorageError> {
+    let diff: StateDiff = alloy_rlp::decode_exact(&range.diff).map_err(bad_part)?;
+    let hashed = HashedDiffs::new(vec![(0, &diff)]);
+    for (shard, mut work) in shards.iter().zip(hashed.divide(shards.len())) {
+        let Some(shard) = shard else { continue };
+        let has_work = !work.changes.is_empty() || !work.codes.is_empty();
+        if has_work {
+            work.sort();
+            shard.write_genesis_part(&work.changes, &work.codes)?;
+        }
+        if range.next.is_none() {
+            shard.write(&[], &[], Marker { number, hash, oldest: number })?;
+        }
+        if has_work || range.next.is_none() {
+            shard.env().sync()?;
+        }
+    }
+    Ok(())
+}
+
+/// Applies the diffs of consecutive blocks to the shards that are present, without a sync.
+pub(crate) fn write_diffs(
+    shards: &[Option<Shard>],
+    blocks: &[(u64, alloy_primitives::B256, StateDiff)],
+) -> Result<(), StorageError> {
+    let Some(&(number, hash, _)) = blocks.last() else { return Ok(()) };
+    let hashed = HashedDiffs::new(blocks.iter().map(|(n, _, diff)| (*n, diff)).collect());
+    for (shard, mut work) in shards.iter().zip(hashed.divide(shards.len())) {
+        let Some(shard) = shard else { continue };
+        work.sort();
+        let oldest = shard.marker()?.map_or(0, |marker| marker.oldest);
+        shard.write(&work.changes, &work.codes, Marker { number, hash, oldest })?;
+    }
+    Ok(())
+}
+
+/// Numbers, hashes and diffs of the blocks of a range that are above `base`.
+pub(crate) fn diffs_after(
+    base: u64,
+    range: &BlockRange,
+    records: &[BlockRecord],
+) -> Result<Vec<(u64, alloy_primitives::B256, StateDiff)>, StorageError> {
+    let records = &records[records.partition_point(|record| record.number() <= base)..];
+    let skipped = range.diffs.len().checked_sub(records.len()).ok_or_else(unexpected_part)?;
+    let decode = |(record, diff): (&BlockRecord, &bytes::Bytes)| {
+        Ok((record.number(), record.hash(), alloy_rlp::decode_exact(diff).map_err(bad_part)?))
+    };
+    records.iter().zip(&range.diffs[skipped..]).map(decode).collect()
+}
+
+fn bad_part(error: impl Display) -> StorageError {
+    StorageError::corrupt("a part of the copy", error.to_string())
+}
