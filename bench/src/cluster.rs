@@ -42,6 +42,7 @@ struct Member {
     process: Option<Process>,
     endpoint: Endpoint,
     client: Client,
+    datadir: PathBuf,
     config: PathBuf,
     log: PathBuf,
     join: Vec<PathBuf>,
@@ -53,6 +54,7 @@ struct Member {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     members: Vec<Member>,
+    genesis: PathBuf,
 }
 
 /// The settings of a cluster to start.
@@ -83,7 +85,7 @@ impl Cluster {
     pub(crate) async fn start(plan: &ClusterPlan<'_>) -> anyhow::Result<Self> {
         let ClusterPlan { binary, genesis, dir, count, port, raft_proxy, settings, .. } = *plan;
         let raft_proxy = raft_proxy.unwrap_or(port + RAFT_PORT_OFFSET);
-        let mut cluster = Self { members: Vec::new() };
+        let mut cluster = Self { members: Vec::new(), genesis: genesis.to_owned() };
         for index in 0..count {
             ensure_free(port + index)?;
             ensure_free(port + RAFT_PORT_OFFSET + index)?;
@@ -98,6 +100,7 @@ impl Cluster {
                 process: None,
                 client: Client::new(endpoint.clone()),
                 endpoint,
+                datadir,
                 config,
                 log: dir.join(format!("node{}.log", index + 1)),
                 binary: binary.to_owned(),
@@ -161,6 +164,44 @@ impl Cluster {
     /// Sets the program that a member runs from its next start on.
     pub(crate) fn set_binary(&mut self, id: u64, binary: &Path) {
         binary.clone_into(&mut self.member(id).binary);
+    }
+
+    /// Adds variables for all members, from their next start on.
+    pub(crate) fn add_env(&mut self, env: &Environment) {
+        self.members.iter_mut().for_each(|member| member.env.extend(env.iter().cloned()));
+    }
+
+    /// Kills a member, and gives it an empty data directory.
+    pub(crate) fn wipe_member(&mut self, id: u64) -> anyhow::Result<()> {
+        self.kill_member(id)?;
+        let Member { datadir, binary, .. } = &self.members[id as usize - 1];
+        // The directory itself may be a mount point.
+        for entry in std::fs::read_dir(datadir)? {
+            let path = entry?.path();
+            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }?;
+        }
+        init(binary, &self.genesis, datadir, id as u16)
+    }
+
+    /// Waits until a member is a voter and knows a leader.
+    pub(crate) async fn wait_until_it_votes(
+        &mut self,
+        id: u64,
+        within: Duration,
+    ) -> anyhow::Result<()> {
+        let until = Instant::now() + within;
+        loop {
+            let call =
+                self.member(id).client.call::<serde_json::Value>("blockraft_status", json!([]));
+            if let Ok(Ok(status)) = tokio::time::timeout(STATUS_TIMEOUT, call).await
+                && status["leader"].is_u64()
+                && status["role"] != "learner"
+            {
+                return Ok(());
+            }
+            ensure!(Instant::now() < until, "node {id} does not vote after {within:?}");
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Fails if a member has ended without being stopped or killed.

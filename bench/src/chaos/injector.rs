@@ -8,8 +8,11 @@ use super::{
     plan::{Fault, Step},
     proxies::{Conditions, Proxies},
 };
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Environment};
 use std::{path::PathBuf, time::Duration};
+
+/// The time that a member with an empty disk has to pull the state and to get its vote back.
+const REJOINED_WITHIN: Duration = Duration::from_secs(60);
 
 /// A cluster with its network, disks and clocks.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub(crate) struct Injector {
     pub(crate) earlier_binary: Option<PathBuf>,
     /// The folder of the data directories.
     pub(crate) dir: PathBuf,
+    /// Variables that members get once none runs the older program.
+    pub(crate) short_log: Environment,
 }
 
 impl Injector {
@@ -58,12 +63,17 @@ impl Injector {
         ended.retain(|pid| !self.cluster.pids().contains(pid));
         ended.into_iter().for_each(remove_shared_memory);
         self.proxies.set(Conditions::default());
-        step.faults.iter().try_for_each(|fault| self.end(fault))
+        step.faults.iter().try_for_each(|fault| self.end(fault))?;
+        if let [Fault::Wipe(id)] = step.faults[..] {
+            self.cluster.wait_until_it_votes(id, REJOINED_WITHIN).await?;
+        }
+        Ok(())
     }
 
     async fn begin(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
+            Fault::Wipe(id) => self.cluster.wipe_member(*id),
             Fault::Restart(id) => self.restart(*id).await,
             Fault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;
@@ -89,6 +99,7 @@ impl Injector {
     fn end(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.start_member(*id)),
+            Fault::Wipe(id) => self.cluster.start_member(*id),
             Fault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
             Fault::FullDisk(id) => self.disks().free(*id),
             Fault::ClockJump { id, .. } => self.clocks().set(*id, 0),

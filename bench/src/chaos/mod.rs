@@ -14,7 +14,7 @@ mod proxies;
 mod report;
 
 use crate::{
-    cluster::{Cluster, ClusterPlan, RAFT_PORT_OFFSET},
+    cluster::{Cluster, ClusterPlan, Environment, RAFT_PORT_OFFSET},
     output::Format,
     process::{blockraft_binary, scratch_dir},
     scenario::{SETTLED_WITHIN, Scenario, load::RunningLoad},
@@ -145,6 +145,8 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
     std::fs::write(&genesis, include_str!("../../../genesis/devnet-3.json"))?;
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies = Proxies::open(args.nodes, raft + PROXY_PORT_OFFSET, raft).await?;
+    // Members of an older release cannot pull the state, so their log is short only after the upgrade.
+    let log = if args.upgrade_from.is_none() { short_log(args) } else { Vec::new() };
     let mut cluster = Cluster::start(&ClusterPlan {
         binary: first_binary,
         genesis: &genesis,
@@ -152,14 +154,33 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
         count: args.nodes,
         port: args.port,
         raft_proxy: Some(raft + PROXY_PORT_OFFSET),
-        env: ids().map(env).collect(),
+        env: ids().map(|id| [env(id), log.clone()].concat()).collect(),
         settings: &format!("block-time = 0.1\n{}\n", args.setting.join("\n")),
         join: Vec::new(),
     })
     .await?;
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
     let (earlier_binary, dir) = (args.upgrade_from.clone(), scenario.dir.clone());
-    Ok(Injector { cluster, proxies, disks, clocks, flushes, binary, earlier_binary, dir })
+    let short_log = short_log(args);
+    Ok(Injector {
+        cluster,
+        proxies,
+        disks,
+        clocks,
+        flushes,
+        binary,
+        earlier_binary,
+        dir,
+        short_log,
+    })
+}
+
+/// Variables for a log of a few seconds, so that a member with an empty disk needs a transfer; none if `--setting` bounds the log.
+fn short_log(args: &ChaosArgs) -> Environment {
+    let is_set = args.setting.iter().any(|line| line.contains("-entries"));
+    let short =
+        [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "200"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "100")];
+    short.into_iter().filter(|_| !is_set).map(|(name, value)| (name, value.into())).collect()
 }
 
 /// Runs the steps of a plan for `length`, and at least one after the upgrade. A new block has to follow every step:
@@ -178,6 +199,7 @@ async fn disturb(
         is_upgraded = !plan.is_upgrading();
         if is_upgraded {
             readers.expect_linearizable();
+            injector.cluster.add_env(&std::mem::take(&mut injector.short_log));
         }
         let mut step = plan.next_step();
         step.faults.retain(|fault| injector.supports(fault));

@@ -16,6 +16,8 @@ const NOTICED_AFTER: Duration = Duration::from_secs(4);
 pub(crate) enum Fault {
     /// SIGKILL to one member or to all, and a new start at the end of the step.
     Crash(Vec<u64>),
+    /// SIGKILL, and a new start with an empty disk. The step ends when the member votes again.
+    Wipe(u64),
     /// SIGTERM, and a new start at once.
     Restart(u64),
     /// A restart with the newer program.
@@ -83,11 +85,12 @@ impl Plan {
         self.step_count += 1;
         let mut faults = Vec::from_iter(upgrade.map(Fault::Upgrade));
         let count = self.rng.random_range(1..=3);
-        while faults.len() < count {
+        // A lost disk comes alone: with a second fault the majority would be gone.
+        while faults.len() < count && !matches!(faults[..], [Fault::Wipe(_)]) {
             let fault = self.draw();
-            // The first release promises nothing about full disks and wrong clocks.
-            let is_early =
-                is_upgrading && matches!(fault, Fault::FullDisk(_) | Fault::ClockJump { .. });
+            // The first release promises nothing about full or lost disks and wrong clocks.
+            let is_early = is_upgrading
+                && matches!(fault, Fault::FullDisk(_) | Fault::Wipe(_) | Fault::ClockJump { .. });
             if !(is_early || faults.iter().any(|other| other.excludes(&fault))) {
                 faults.push(fault);
             }
@@ -109,7 +112,7 @@ impl Plan {
         let rng = &mut self.rng;
         let mut ids: Vec<u64> = (1..=self.members).collect();
         ids.shuffle(rng);
-        match rng.random_range(0..19) {
+        match rng.random_range(0..21) {
             0..3 => Fault::Crash(vec![ids[0]]),
             3..5 => Fault::Restart(ids[0]),
             5..7 => Fault::Pause(ids[0]),
@@ -121,6 +124,7 @@ impl Plan {
             13..15 => Fault::Delay(rng.random_range(0..=DELAY_MS_MAX)),
             15 => Fault::SlowDisk { id: ids[0], ms: rng.random_range(1..=DELAY_MS_MAX) },
             16 => Fault::HangingDisk(ids[0]),
+            17..19 => Fault::Wipe(ids[0]),
             _ => {
                 let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
                 Fault::ClockJump {
@@ -138,6 +142,7 @@ impl Fault {
         match self {
             Self::Crash(ids) if ids.len() > 1 => "crash of all",
             Self::Crash(_) => "crash",
+            Self::Wipe(_) => "wipe",
             Self::Restart(_) => "restart",
             Self::Upgrade(_) => "upgrade",
             Self::Pause(_) => "pause",
@@ -167,6 +172,7 @@ impl Fault {
     /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to stay right.
     fn excludes(&self, other: &Self) -> bool {
         self == other
+            || matches!(other, Self::Wipe(_))
             || matches!((self, other), (Self::ClockJump { .. }, Self::ClockJump { .. }))
             || matches!((self, other), (Self::Delay(_), Self::Delay(_)))
             || self.processes().iter().any(|id| other.processes().contains(id))
@@ -176,7 +182,8 @@ impl Fault {
     fn processes(&self) -> &[u64] {
         match self {
             Self::Crash(ids) => ids,
-            Self::Restart(id)
+            Self::Wipe(id)
+            | Self::Restart(id)
             | Self::Upgrade(id)
             | Self::Pause(id)
             | Self::FullDisk(id)
@@ -202,7 +209,8 @@ impl fmt::Display for Fault {
             Self::ClockJump { id, ahead_s } => write!(f, "{kind} of node {id} by {ahead_s:+} s"),
             Self::Delay(ms) => write!(f, "{kind} of {ms} ms"),
             Self::SlowDisk { id, ms } => write!(f, "{kind} of node {id}, {ms} ms a flush"),
-            Self::Restart(id)
+            Self::Wipe(id)
+            | Self::Restart(id)
             | Self::Upgrade(id)
             | Self::Pause(id)
             | Self::FullDisk(id)
@@ -239,7 +247,7 @@ mod tests {
     fn a_seed_repeats_its_faults_and_a_long_plan_has_every_kind() {
         assert_eq!(steps(7, true), steps(7, true));
         assert_ne!(steps(7, true), steps(8, true));
-        assert_eq!(kinds(&steps(7, true)).len(), 13);
+        assert_eq!(kinds(&steps(7, true)).len(), 14);
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());
@@ -253,7 +261,7 @@ mod tests {
             for id in 1..=5 {
                 assert!(first.iter().any(|step| step.faults.contains(&Fault::Upgrade(id))));
             }
-            assert!(kinds(first).is_disjoint(&["full disk", "clock jump"].into()));
+            assert!(kinds(first).is_disjoint(&["full disk", "wipe", "clock jump"].into()));
             assert!(!kinds(rest).contains("upgrade"));
         }
     }
