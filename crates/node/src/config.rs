@@ -124,6 +124,8 @@ impl RpcOptions {
 pub struct StorageOptions {
     /// Blocks whose state can be read back.
     pub history_blocks: Option<u64>,
+    /// Last blocks that are kept with their receipts; all when absent. A block whose state is kept stays.
+    pub blocks_kept: Option<u64>,
     /// Memory that the state trie may hold, bytes. The least recently used branches are evicted and read from disk on demand.
     pub trie_memory_bytes: Option<usize>,
     /// `--trie-checkpoint` was given. It has no effect, and the node says so.

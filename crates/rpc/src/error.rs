@@ -169,7 +169,13 @@ impl From<StateError> for RpcError {
 
 impl From<StorageError> for RpcError {
     fn from(error: StorageError) -> Self {
-        Self::new(INTERNAL, error.to_string())
+        match error {
+            StorageError::BlockPruned { .. } => {
+                Self::new(PRUNED_HISTORY, "pruned history unavailable")
+            }
+            StorageError::IndexIncomplete => Self::server(error.to_string()),
+            _ => Self::new(INTERNAL, error.to_string()),
+        }
     }
 }
 

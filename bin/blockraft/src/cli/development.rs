@@ -35,9 +35,12 @@ pub(crate) struct ChainArgs {
     /// Data directory, kept across restarts; when absent, a temporary one is made and printed.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: Option<PathBuf>,
-    /// Blocks below the head whose state can be read back, or `full` for all.
-    #[arg(long, env = "BLOCKRAFT_HISTORY", default_value = "full", value_parser = parse_history)]
-    pub(crate) history: History,
+    /// Blocks below the head whose state can be read back, or `full` for all, which is the default.
+    #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
+    pub(crate) history: Option<History>,
+    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the default. It also bounds `--history`.
+    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
+    pub(crate) blocks: Option<History>,
 }
 
 /// `blockraft dev`

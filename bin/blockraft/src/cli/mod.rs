@@ -115,7 +115,7 @@ pub(crate) enum Hardfork {
     Amsterdam,
 }
 
-/// How many blocks below the head keep a state that can be read.
+/// How many blocks below the head keep a state that can be read, or are kept themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "HistoryValue")]
 pub(crate) enum History {
@@ -131,6 +131,23 @@ impl History {
             Self::Full => u64::MAX,
             Self::Blocks(blocks) => blocks,
         }
+    }
+
+    /// Returns the history for `--history` and `--blocks`: without the first, `default` or as many as blocks are kept.
+    pub(crate) fn within(
+        history: Option<Self>,
+        blocks: Option<Self>,
+        default: Self,
+    ) -> anyhow::Result<Self> {
+        let kept = blocks.unwrap_or(Self::Full);
+        let history =
+            history.unwrap_or_else(|| std::cmp::min_by_key(default, kept, |h| h.blocks()));
+        anyhow::ensure!(
+            history.blocks() <= kept.blocks(),
+            "--history is longer than --blocks {}, and a block whose state is kept cannot be dropped: lower --history, or leave it out",
+            kept.blocks()
+        );
+        Ok(history)
     }
 }
 

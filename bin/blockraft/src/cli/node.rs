@@ -113,6 +113,9 @@ pub(crate) struct NodeArgs {
     /// Blocks below the head whose state can be read back, or `full` for all; 100,000 when absent.
     #[arg(long, env = "BLOCKRAFT_HISTORY", value_parser = parse_history)]
     pub(crate) history: Option<History>,
+    /// Last blocks that are kept with their receipts and logs, or `full` for all, which is the default. It also bounds `--history`.
+    #[arg(long, env = "BLOCKRAFT_BLOCKS", value_parser = parse_history)]
+    pub(crate) blocks: Option<History>,
     /// Memory that the state trie may hold, MiB; a quarter of the machine's, or the container's, when absent.
     #[arg(long, env = "BLOCKRAFT_TRIE_MEMORY", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) trie_memory: Option<u32>,
@@ -228,6 +231,7 @@ impl NodeArgs {
             raft_snapshot_entries: self.raft_snapshot_entries.or(file.raft_snapshot_entries),
             raft_log_entries_kept: self.raft_log_entries_kept.or(file.raft_log_entries_kept),
             history: self.history.or(file.history),
+            blocks: self.blocks.or(file.blocks),
             trie_memory: self.trie_memory.or(file.trie_memory),
             trie_checkpoint: self.trie_checkpoint.or(file.trie_checkpoint),
             threads: self.threads.or(file.threads),

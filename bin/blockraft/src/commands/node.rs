@@ -157,6 +157,9 @@ fn log(default: &str, json: bool) {
 }
 
 fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
+    let default_history =
+        History::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
+    let history = History::within(args.history, args.blocks, default_history)?;
     let submission = args.submission()?;
     let datadir = args.datadir.context("a node needs a data directory: --datadir")?;
     let rpc_addr = args.rpc_addr.unwrap_or_else(|| ([127, 0, 0, 1], 8545).into());
@@ -221,7 +224,8 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
         },
         storage: StorageOptions {
-            history_blocks: args.history.map(History::blocks),
+            history_blocks: Some(history.blocks()),
+            blocks_kept: args.blocks.map(History::blocks),
             trie_memory_bytes: args.trie_memory.map(|mib| mib as usize * (1 << 20)),
             trie_checkpoint: args.trie_checkpoint.unwrap_or(false),
             is_temporary: false,

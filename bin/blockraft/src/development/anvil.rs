@@ -67,6 +67,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         genesis,
         accounts,
         history_blocks: History::Full.blocks(),
+        blocks_kept: None,
         is_temporary: true,
         cors_domains: if args.no_cors { Vec::new() } else { vec![args.allow_origin.clone()] },
         // Containers call each other by names.

@@ -2,7 +2,7 @@
 
 use crate::{
     accounts::{self, DevAccount},
-    cli::{DEFAULT_CLUSTER_NAME, DevArgs},
+    cli::{DEFAULT_CLUSTER_NAME, DevArgs, History},
     commands::{
         engine_api, init,
         node::{runtime, serve_started, start_logging},
@@ -34,6 +34,7 @@ use tokio::sync::mpsc;
 
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
+    let history = History::within(args.chain.history, args.chain.blocks, History::Full)?;
     memory::use_small_pages();
     let rpc_addr = SocketAddr::new(args.host, args.port);
     ports::check_free(rpc_addr, "--port")?;
@@ -53,7 +54,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         genesis,
         accounts,
         block_time_ms,
-        history_blocks: args.chain.history.blocks(),
+        history_blocks: history.blocks(),
+        blocks_kept: args.chain.blocks.map(History::blocks),
         is_temporary: false,
         cors_domains: vec!["*".to_owned()],
         virtual_hosts: virtual_hosts(args.host),
@@ -97,6 +99,7 @@ pub(crate) struct DevNode {
     pub(crate) accounts: Vec<DevAccount>,
     pub(crate) block_time_ms: u64,
     pub(crate) history_blocks: u64,
+    pub(crate) blocks_kept: Option<u64>,
     /// The chain ends with the process.
     pub(crate) is_temporary: bool,
     /// Origins of pages that may call.
@@ -139,6 +142,7 @@ impl DevNode {
             },
             storage: StorageOptions {
                 history_blocks: Some(self.history_blocks),
+                blocks_kept: self.blocks_kept,
                 is_temporary: self.is_temporary,
                 ..StorageOptions::default()
             },

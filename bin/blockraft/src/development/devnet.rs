@@ -64,6 +64,7 @@ struct Plan {
     mnemonic: String,
     nodes: Vec<PlannedNode>,
     history: History,
+    blocks: Option<History>,
     client_name: Option<String>,
 }
 
@@ -113,7 +114,8 @@ impl Plan {
             accounts,
             mnemonic: args.chain.mnemonic.clone(),
             nodes,
-            history: args.chain.history,
+            history: History::within(args.chain.history, args.chain.blocks, History::Full)?,
+            blocks: args.chain.blocks,
             client_name: args.client_name.clone(),
         })
     }
@@ -135,6 +137,7 @@ struct ConfigFile<'a> {
     /// Seconds. The data directory may have been made with another one.
     block_time: f64,
     history: History,
+    blocks: Option<History>,
     members: Vec<MemberArg>,
     client_name: Option<&'a str>,
     /// Any page may ask a development chain.
@@ -169,6 +172,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         rpc_addr: node.rpc_addr,
         block_time: plan.genesis.options.block_time_ms as f64 / 1000.0,
         history: plan.history,
+        blocks: plan.blocks,
         client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
         http_corsdomain: ["*"],

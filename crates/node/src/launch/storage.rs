@@ -30,6 +30,7 @@ pub(super) async fn open(
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
+    options.blocks_kept = config.storage.blocks_kept.unwrap_or(options.blocks_kept);
     let mut store = open_store(&config.datadir, options, LOCK_PATIENCE, spawner).await?;
     let config = config.clone();
     let opening = spawner.tasks.spawn_blocking(move || {

@@ -29,7 +29,7 @@ impl Api {
     pub(crate) fn number(&self, tag: BlockNumberOrTag, head: u64) -> u64 {
         match tag {
             BlockNumberOrTag::Number(number) => number,
-            BlockNumberOrTag::Earliest => 0,
+            BlockNumberOrTag::Earliest => self.store.first_block().unwrap_or_default(),
             BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
             BlockNumberOrTag::Safe => self.finality_number(head, 1, |finality| finality.safe),
             BlockNumberOrTag::Finalized => {

@@ -2,7 +2,7 @@
 
 use crate::{
     accounts::DevAccount,
-    cli::{AnvilArgs, ChainArgs, History},
+    cli::{AnvilArgs, ChainArgs},
     commands::init,
 };
 use alloy_genesis::{ChainConfig, Genesis};
@@ -78,7 +78,8 @@ fn built_in(args: &AnvilArgs) -> anyhow::Result<Genesis> {
         block_time: None,
         gas_limit: None,
         datadir: None,
-        history: History::Full,
+        history: None,
+        blocks: None,
     };
     let genesis = init::development_genesis(&chain, &[], None)?.to_genesis();
     Ok(Genesis { gas_limit: GAS_LIMIT, ..genesis })

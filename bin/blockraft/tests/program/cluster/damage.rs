@@ -103,3 +103,25 @@ async fn readiness(url: &str) -> (u16, String) {
     let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap();
     (status, answer)
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_beyond_the_flag_get_the_error_for_pruned_history() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--blocks", "2"]);
+    let client = net.node(net.leader).client();
+    let block = async |number: &str| {
+        call(&client, "eth_getBlockByNumber", vec![number.into(), false.into()]).await
+    };
+    let refusal = eventually("block 1 is pruned", Duration::from_secs(30), async || {
+        call(&client, "evm_mine", vec![]).await.unwrap();
+        block("0x1").await.err()
+    })
+    .await;
+    assert!(refusal.to_string().contains("pruned history unavailable"), "{refusal}");
+    let logs = call(&client, "eth_getLogs", vec![serde_json::json!({"fromBlock": "0x0"})]).await;
+    assert_eq!(logs.unwrap_err().to_string(), refusal.to_string());
+    for kept in ["0x0", "latest"] {
+        assert!(block(kept).await.unwrap().is_object(), "{kept}");
+    }
+    call(&client, "eth_gasPrice", vec![]).await.unwrap();
+}

@@ -61,7 +61,9 @@ impl Api {
 
     fn recent_tip(&self, head: u64) -> RpcResult<u128> {
         let mut tips = Vec::new();
-        for number in head.saturating_sub(ORACLE_BLOCK_COUNT - 1)..=head {
+        for number in
+            head.saturating_sub(ORACLE_BLOCK_COUNT - 1).max(self.store.first_block()?)..=head
+        {
             let Some(block) = self.store.block(number)? else { continue };
             let mut of_block: Vec<u128> =
                 (0..block.transactions.len()).filter_map(|index| tip(&block, index)).collect();
