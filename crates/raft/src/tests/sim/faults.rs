@@ -46,7 +46,7 @@ pub(super) const FAULTS: [(&str, Fault); 17] = [
 
 pub(super) async fn schedule(mutant: Option<Mutant>) {
     // Small limits, so that a few hundred entries reach them.
-    let config = RaftConfig {
+    let mut config = RaftConfig {
         snapshot_entry_interval: rng::pick(&[10, 40, 10_000]),
         log_entries_kept: rng::pick(&[0, 4, 20]),
         append_entry_count_max: rng::pick(&[2, 8, 256]),
@@ -55,9 +55,17 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
     };
     transfer::set_check_time(Duration::from_millis(rng::pick(&[0, 200, 3000])));
     network::set_latency(rng::pick(&[1, 4, 12]));
-    // With a single founder this mutant would be found by the fault of the other old id.
-    let sizes: &[u64] =
-        if mutant == Some(Mutant::OldIdWithoutLog) { &[3] } else { &[1, 1, 3, 3, 3, 5] };
+    let sizes: &[u64] = match mutant {
+        // With a single founder this mutant would be found by the fault of the other old id.
+        Some(Mutant::OldIdWithoutLog) => &[3],
+        Some(Mutant::OldIdLeadsInReplay) => &[1],
+        _ => &[1, 1, 3, 3, 3, 5],
+    };
+    // This mutant does harm only where a single founder is wiped, and gets its first entries again in small appends.
+    let needs_replay = mutant == Some(Mutant::OldIdLeadsInReplay);
+    if needs_replay {
+        (config.snapshot_entry_interval, config.append_entry_count_max) = (10_000, 2);
+    }
     let cluster = Cluster::found(rng::pick(sizes), config, mutant).await;
     if cluster.hosts().len() == 1 {
         sleep(rng::millis(0..=1000)).await;
@@ -65,7 +73,10 @@ pub(super) async fn schedule(mutant: Option<Mutant>) {
     }
     disk::set_stalls(rng::pick(&[0, 5, 50]));
     // Each schedule has a few kinds of faults, so that rare combinations of them are frequent in some.
-    let kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
+    let mut kinds: Vec<_> = (0..rng::within(3..=10)).map(|_| rng::pick(&FAULTS)).collect();
+    if needs_replay {
+        kinds.push(("attempt to wipe the founder", |cluster, _, time| wipe(cluster, 1, time)));
+    }
     let end = now() + FAULT_PHASE;
     executor::spawn(cut_transfers(Rc::clone(&cluster), end));
     let mut peace = end;
