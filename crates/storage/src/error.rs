@@ -157,7 +157,7 @@ pub enum StorageError {
         /// The first block beside the genesis block.
         first: u64,
     },
-    /// A part of the index was damaged and is being made again from the blocks. The text is geth's.
+    /// A part of the index is being made again, or older blocks are still to come. The text is geth's.
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The chain cannot go back so far.

@@ -12,10 +12,12 @@ pub(crate) enum DbCommand {
     Stats(DbArgs),
     /// Check quickly that all files open and are at one block.
     Check(DbArgs),
-    /// Hash every subtree again from the flat state and compare it with the header's root.
+    /// Hash every subtree again from the flat state and compare it with the header's root; read all blocks and their index.
     Scrub(DbArgs),
-    /// Scrub, then rebuild the damaged shards from a backup, or from another member's state.
+    /// Scrub, then rebuild the damaged shards from a backup, or from another member's state; damaged blocks from that member.
     Repair(DbRepairArgs),
+    /// Move all blocks into segments and give free space back to the disk.
+    Compact(DbArgs),
 }
 
 /// Arguments of all `blockraft db` commands.

@@ -1,4 +1,4 @@
-//! `blockraft db stats|check|scrub|repair`: the state on disk, while no node runs over it.
+//! `blockraft db stats|check|scrub|repair|compact`: state and blocks on disk, while no node runs over it.
 
 use crate::{
     cli::{DbArgs, DbCommand, DbRepairArgs},
@@ -14,6 +14,7 @@ use blockraft_node::maintenance::{
 };
 use blockraft_storage::StorageError;
 use std::{
+    cell::Cell,
     fmt::Write as _,
     process::ExitCode,
     sync::atomic::{AtomicUsize, Ordering},
@@ -33,6 +34,7 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
         DbCommand::Check(args) => check(&args, format),
         DbCommand::Scrub(args) => scrub(&args, format),
         DbCommand::Repair(args) => repair(&args, format),
+        DbCommand::Compact(args) => compact(&args, format),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,
@@ -49,12 +51,28 @@ fn open(args: &DbArgs) -> anyhow::Result<Maintenance> {
         // Only the first command of a process can, and there is only one.
         rayon::ThreadPoolBuilder::new().num_threads(threads).build_global()?;
     }
-    Maintenance::open(&args.datadir, StoreOptions::default()).map_err(|error| match error {
+    Maintenance::open(&args.datadir, StoreOptions::default()).map_err(with_advice)
+}
+
+fn with_advice(error: StorageError) -> anyhow::Error {
+    match error {
         StorageError::Locked { .. } => {
             anyhow::Error::new(error).context("stop the node that runs on it first")
         }
         other => other.into(),
-    })
+    }
+}
+
+fn compact(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
+    let done = blockraft_storage::compact(&args.datadir, output::progress).map_err(with_advice)?;
+    match format {
+        OutputFormat::Json => output::print_json(&serde_json::to_value(done)?),
+        OutputFormat::Text => output::print(&format!(
+            "chain and state took {} bytes and take {} now",
+            done.bytes_before, done.bytes_after
+        )),
+    }
+    Ok(true)
 }
 
 fn stats(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
@@ -131,9 +149,43 @@ fn check(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
 
 fn scrub(args: &DbArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let mut maintenance = open(args)?;
-    let report = scrub_and_locate(&mut maintenance)?;
+    let mut report = scrub_and_locate(&mut maintenance)?;
+    let mut found = scrub_blocks(&maintenance)?;
+    found.retain(|new| !report.damage.iter().any(|d| (d.table, d.block) == (new.table, new.block)));
+    report.damage.extend(found);
     print_report(&report, format);
     Ok(report.is_clean())
+}
+
+fn scrub_blocks(maintenance: &Maintenance) -> anyhow::Result<Vec<Damage>> {
+    let (blocks, told) = (maintenance.head().number + 1, Cell::new(0));
+    Ok(maintenance.scrub_blocks(|done| {
+        let tenth = 10 * done / blocks;
+        if told.replace(tenth) < tenth {
+            output::progress(&format!("{done} of {blocks} blocks"));
+        }
+    })?)
+}
+
+/// Heals blocks and their index. Returns the directory, the damage found, and the damage that is left.
+fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage>, Vec<Damage>)> {
+    let maintenance = open(&args.db)?;
+    let found = scrub_blocks(&maintenance)?;
+    if found.is_empty() {
+        return Ok((maintenance, found, Vec::new()));
+    }
+    found.iter().for_each(|damage| output::progress(&damage.to_string()));
+    let peer = args.peer.as_ref().map(|peer| anyhow::Ok((peer, args.raft_tls.security()?)));
+    let repair = maintenance::repair_blocks(maintenance, peer.transpose()?);
+    let (maintenance, healed) = runtime()?.block_on(repair)?;
+    let left = scrub_blocks(&maintenance)?;
+    output::progress(&format!("{healed} blocks were replaced"));
+    if !left.is_empty() && args.peer.is_none() {
+        output::progress(
+            "damaged blocks come from another member: name one with --peer, or start this one",
+        );
+    }
+    Ok((maintenance, found, left))
 }
 
 fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport> {
@@ -146,12 +198,12 @@ fn scrub_and_locate(maintenance: &mut Maintenance) -> anyhow::Result<ScrubReport
 }
 
 fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
-    let mut maintenance = open(&args.db)?;
+    let (mut maintenance, mut found, mut left) = repair_blocks(args)?;
     let report = scrub_and_locate(&mut maintenance)?;
     for damage in &report.damage {
         output::progress(&damage.to_string());
     }
-    let repaired = match &args.peer {
+    let mut repaired = match &args.peer {
         Some(peer) => maintenance::repair_from_peer(
             &mut maintenance,
             &report,
@@ -178,9 +230,13 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
             }
         }
     };
+    left.retain(|damage| !repaired.report.damage.contains(damage));
+    repaired.report.damage.extend(left);
+    found.retain(|damage| !report.damage.contains(damage));
+    found.extend(report.damage);
     match format {
         OutputFormat::Json => output::print_json(&serde_json::json!({
-            "found": report.damage,
+            "found": found,
             "repaired": repaired,
         })),
         OutputFormat::Text => output::print(&repaired_lines(&repaired)),

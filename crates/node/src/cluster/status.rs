@@ -210,6 +210,11 @@ impl StatusTask {
     fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
         let mut status = standing.status(raft, Instant::now(), self.position());
         status.fault = self.faults.first().or_else(|| raft.stall.map(|stall| stall.to_string()));
+        if self.chain.store.awaits_older_blocks() {
+            // It would not find old transactions that the other members find.
+            let highest_block = self.chain.store.head_number();
+            status.syncing.get_or_insert(SyncRange { starting_block: 0, highest_block });
+        }
         let (before, now) = (self.published.borrow().unready_reasons(), status.unready_reasons());
         let block = self.chain.store.head().number;
         if before.is_empty() && !now.is_empty() {

@@ -6,6 +6,7 @@ use crate::{
     chain::Chain,
     cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
     development::DevelopmentService,
+    maintenance::blocks,
     observe::shared_work::SharedWorkTotals,
     peers::{Kind, Malformed, barrier_here, propose_here},
     sharing::senders::recover_all,
@@ -67,6 +68,11 @@ impl PeerServices {
             Kind::Protocol => async move { self.protocol(peer, payload).await }.boxed(),
             Kind::Fetch => async {
                 Err(refused("this release writes no snapshot files: repair with its program"))
+            }
+            .boxed(),
+            Kind::Blocks => async move {
+                let read = move || blocks::respond(&self.chain.store, &payload);
+                spawn_blocking(read).await.map_err(refused)?
             }
             .boxed(),
             Kind::Membership => {

@@ -36,6 +36,7 @@ use crate::{
     },
     development::DevelopmentService,
     error::NodeError,
+    maintenance::blocks::BlockKeeper,
     peers::Peers,
     sharing::{
         distributor::Distributor, root_distributor::RootDistributor, senders::Recovery,
@@ -119,6 +120,7 @@ impl Tasks {
         let producer = launcher.start_producer(&fitness);
         let submissions = launcher.start_gateway(&producer);
         let scrub_failed = launcher.start_scrub();
+        launcher.start_block_keeper();
         launcher.start_operator_socket(&settings);
         let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
@@ -412,6 +414,13 @@ impl Launcher<'_> {
         };
         self.spawner.spawn_critical("scrub", scrub.run());
         scrub_failed
+    }
+
+    /// Starts the task that seals, scrubs and heals the stored blocks.
+    fn start_block_keeper(&self) {
+        let (store, peers) = (self.chain.store.clone(), self.peers.clone());
+        let keeper = BlockKeeper { store, peers, spawner: self.spawner.clone() };
+        self.spawner.spawn_critical("upkeep of the blocks", keeper.run());
     }
 
     /// Starts the task that serves operators' commands.

@@ -5,6 +5,7 @@
 //! blocks of the log ([`locate`], [`repair`]), and compared record by record: that names the place.
 
 mod anew;
+pub(crate) mod blocks;
 mod fetch;
 mod heal;
 mod rebuild;
@@ -14,6 +15,7 @@ mod survivor;
 
 pub use anew::reset_to_genesis;
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
+pub use blocks::repair_blocks;
 pub use fetch::{SnapshotPeer, repair_from_peer};
 pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};

@@ -22,6 +22,10 @@ blockraft_block_gas_used Gas of the last block.
 blockraft_block_gas_used_total Gas of all blocks applied since the start.
 blockraft_block_height Number of the last block.
 blockraft_block_txs_total Transactions of all blocks applied since the start.
+blockraft_blocks_damaged Stored blocks that are known to be damaged and are not healed yet.
+blockraft_blocks_healed_total Damaged blocks that were replaced.
+blockraft_blocks_missing Older blocks that this member would keep and does not have.
+blockraft_blocks_scrub_rounds_total Checks of all stored blocks and their index.
 blockraft_build_info 1; the label names the version.
 blockraft_clock_difference_seconds Time by which the clock of the voter that differs most is ahead of this member's.
 blockraft_engine_unwound_blocks_total Blocks that a consensus client took back.

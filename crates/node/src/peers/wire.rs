@@ -32,6 +32,8 @@ kinds! {
     Membership = 2,
     /// The identity and the cluster of a node that may not be a member yet.
     Introduction = 3,
+    /// Stored blocks, for a member that has them damaged or not at all.
+    Blocks = 12,
     /// An operator's change of the settings, and the forks that a member can run.
     Settings = 16,
     /// A member's clock, and whether it may lead.

@@ -77,15 +77,12 @@ impl Store {
 
     /// The blocks that this store would keep and does not have, because it joined without them or once kept fewer.
     pub fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
-        let database = self.database();
-        let end = database.chain.blocks.range()?.start;
-        Ok(database.stored_from().clamp(database.genesis.header.number + 1, end)..end)
+        self.database().missing_blocks()
     }
 
     /// Whether blocks are missing that other members may still supply.
     pub fn awaits_older_blocks(&self) -> bool {
-        !self.database().chain.blocks.are_older_unavailable.load(Ordering::Relaxed)
-            && self.missing_blocks().is_ok_and(|missing| !missing.is_empty())
+        self.database().awaits_older_blocks()
     }
 
     /// Records that no member supplies [`Self::missing_blocks`]: until a restart they count as pruned.
@@ -168,6 +165,16 @@ impl Maintenance {
 }
 
 impl Database {
+    pub(super) fn awaits_older_blocks(&self) -> bool {
+        !self.chain.blocks.are_older_unavailable.load(Ordering::Relaxed)
+            && self.missing_blocks().is_ok_and(|missing| !missing.is_empty())
+    }
+
+    fn missing_blocks(&self) -> Result<Range<u64>, StorageError> {
+        let end = self.chain.blocks.range()?.start;
+        Ok(self.stored_from().clamp(self.genesis.header.number + 1, end)..end)
+    }
+
     /// Fails for a block that `blocks_kept` leaves out. Its segment may still be there, but clients see one clear limit.
     pub(super) fn check_retained(&self, number: u64) -> Result<(), StorageError> {
         let first = self.retained_from();

@@ -344,7 +344,11 @@ impl Database {
         if let Some(location) = self.recent.read().transaction(hash) {
             return Ok(Some(location));
         }
-        self.chain.blocks.transaction(hash)
+        match self.chain.blocks.transaction(hash)? {
+            // It may be in a block that is still to come.
+            None if self.awaits_older_blocks() => Err(StorageError::IndexIncomplete),
+            found => Ok(found),
+        }
     }
 
     pub(crate) fn shard(&self, hashed: &B256) -> &Shard {

@@ -221,11 +221,14 @@ fn pruned_blocks_are_an_error_and_can_be_brought_back() {
 
     let store = Store::open_with(dir.path(), options(4)).unwrap();
     assert_eq!(store.missing_blocks().unwrap(), 1..41);
+    let unknown = || store.transaction(&Default::default());
+    assert!(matches!(unknown(), Err(StorageError::IndexIncomplete)));
     let older = |blocks| store.write_older_blocks(&peer.block_records(blocks, usize::MAX).unwrap());
     assert!(older(1..40).is_err());
     older(25..41).and_then(|()| older(1..25)).unwrap();
     seal(&store);
     assert_eq!((store.first_block().unwrap(), scrub(&store)), (0, vec![]));
+    assert_eq!(unknown().unwrap(), None);
     check(&chain, &store, 0);
 }
 

@@ -1,6 +1,6 @@
 //! A bit flips on the leader's disk while it runs: it finds out, says where, and leads no more.
 
-use crate::cluster::harness::{Devnet, call, eventually, receipt, transfer};
+use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, transfer};
 use alloy_primitives::{Address, keccak256};
 use std::{
     fs,
@@ -124,4 +124,56 @@ async fn blocks_beyond_the_flag_get_the_error_for_pruned_history() {
         assert!(block(kept).await.unwrap().is_object(), "{kept}");
     }
     call(&client, "eth_gasPrice", vec![]).await.unwrap();
+}
+
+/// Flips a bit in the middle of each of a member's segments.
+fn flip_segments(datadir: &std::path::Path) {
+    let files = fs::read_dir(datadir.join("chain/segments")).unwrap().map(|f| f.unwrap().path());
+    let segments: Vec<_> = files.filter(|path| path.extension().unwrap() == "blocks").collect();
+    assert!(!segments.is_empty());
+    for path in segments {
+        let mut bytes = fs::read(&path).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::write(&path, bytes).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_segment_is_healed_from_another_member_by_repair_and_while_running() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &[]);
+    let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
+    let (client, datadir) = (net.node(id).client(), net.node(id).datadir.clone());
+    let mut receipts = Vec::new();
+    for nonce in 0..2 {
+        let (hash, raw) = transfer(&net.keys[0], nonce, Address::repeat_byte(7));
+        call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        receipts.push(receipt(&client, hash).await);
+    }
+    net.node(id).terminate();
+    let db = |args: &[&str]| {
+        let args = [&["db"], args, &["--datadir", datadir.to_str().unwrap()]].concat();
+        blockraft(&args).output().unwrap().status.code()
+    };
+    assert_eq!(db(&["compact"]), Some(0));
+    flip_segments(&datadir);
+    assert_eq!([db(&["check"]), db(&["scrub"]), db(&["repair"])], [Some(1); 3]);
+    let peer = format!("{}={}", net.leader, net.node(net.leader).raft.clone());
+    eventually("the repair succeeds", Duration::from_secs(30), async || {
+        (db(&["repair", "--peer", &peer]) == Some(0)).then_some(())
+    })
+    .await;
+    assert_eq!(db(&["scrub"]), Some(0));
+
+    flip_segments(&datadir);
+    net.node(id).restart();
+    let expected = &receipts[0];
+    eventually("the receipt is served again", Duration::from_secs(60), async || {
+        let hash = expected["transactionHash"].clone();
+        let got = call(&client, "eth_getTransactionReceipt", vec![hash]).await.ok()?;
+        assert_eq!(got, *expected, "nothing wrong is ever served");
+        Some(())
+    })
+    .await;
 }

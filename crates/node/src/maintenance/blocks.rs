@@ -1,0 +1,319 @@
+//! Keeps the stored blocks in order: seals and prunes them, scrubs them, and gets damaged and missing ones from other
+//! members.
+//!
+//! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing else depends on it.
+
+use super::{Maintenance, SnapshotPeer, heal::on_worker};
+use crate::{
+    clock::Stopwatch,
+    error::NodeError,
+    peers::{self, Kind, Malformed, PeerRequest, Peers, wire},
+};
+use blockraft_primitives::{
+    NodeId,
+    limits::{BLOCK_FETCH_BYTES_MAX, SEGMENT_BLOCK_COUNT_MAX, SEGMENT_BYTES},
+    node_number,
+};
+use blockraft_raft::{HandlerError, Security, Spawner, Transport, TransportConfig};
+use blockraft_storage::{BlockRecord, BlockScrub, Sealing, StorageError, Store};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::{ops::Range, time::Duration};
+use tokio::{sync::mpsc, time::sleep};
+
+/// Pause when there is nothing to do.
+const IDLE_PAUSE: Duration = Duration::from_millis(250);
+/// Pause after work that failed or that no member could help with.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Pause before a round of the scrub.
+const ROUND_PAUSE: Duration = Duration::from_secs(10);
+/// Pause after a step of the scrub, as a multiple of its time: the scrub takes a fiftieth of a core at most.
+const SCRUB_REST: u32 = 49;
+/// Rounds in which no member supplies the missing blocks, after which this one serves clients without them.
+const BACKFILL_ATTEMPTS: u32 = 4;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Asks a member for stored blocks, as many as fit into a response. In postcard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum FetchBlocks {
+    /// The first blocks of the range.
+    First(Range<u64>),
+    /// The last blocks of the range.
+    Last(Range<u64>),
+}
+
+impl PeerRequest for FetchBlocks {
+    const KIND: Kind = Kind::Blocks;
+    type Response = Vec<BlockRecord>;
+
+    fn timeout(&self) -> Duration {
+        FETCH_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_postcard(self)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Self::Response, Malformed> {
+        BlockRecord::decode_all(&bytes).map_err(Malformed::new)
+    }
+}
+
+/// Responds to [`FetchBlocks`]. Reads the disk: for a worker thread.
+pub(crate) fn respond(store: &Store, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let records = match wire::from_postcard(request)? {
+        FetchBlocks::First(blocks) => store.block_records(blocks, BLOCK_FETCH_BYTES_MAX),
+        FetchBlocks::Last(blocks) => last_records(store, blocks),
+    };
+    Ok(BlockRecord::encode_all(&records.map_err(|error| HandlerError(error.to_string()))?).into())
+}
+
+fn last_records(store: &Store, blocks: Range<u64>) -> Result<Vec<BlockRecord>, StorageError> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for number in blocks.rev() {
+        let record = match store.block_records(number..number + 1, 0).map(|mut one| one.pop()) {
+            Ok(Some(record)) => record,
+            Err(error) if records.is_empty() => return Err(error),
+            Ok(None) | Err(_) => break,
+        };
+        bytes += record.size_bytes();
+        if bytes > BLOCK_FETCH_BYTES_MAX && !records.is_empty() {
+            break;
+        }
+        records.push(record);
+    }
+    records.reverse();
+    Ok(records)
+}
+
+/// The task that works on the stored blocks.
+pub(crate) struct BlockKeeper {
+    pub(crate) store: Store,
+    pub(crate) peers: Peers,
+    pub(crate) spawner: Spawner,
+}
+
+impl BlockKeeper {
+    /// Runs until it is dropped. No error ends it: the blocks stay where they are, and the work is tried again.
+    pub(crate) async fn run(self) {
+        tokio::join!(self.maintain(), self.scrub(), self.heal(), self.backfill());
+    }
+
+    async fn maintain(&self) {
+        loop {
+            match self.on_store(|store| store.maintain_blocks(Sealing::Full)).await {
+                Ok(true) => {}
+                Ok(false) => sleep(IDLE_PAUSE).await,
+                Err(error) => {
+                    tracing::warn!(%error, "old blocks are not sealed for now");
+                    sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn scrub(&self) {
+        loop {
+            sleep(ROUND_PAUSE).await;
+            if let Err(error) = self.scrub_round().await {
+                tracing::warn!(%error, "the stored blocks could not be checked");
+            }
+        }
+    }
+
+    async fn scrub_round(&self) -> Result<(), NodeError> {
+        let mut position = Some(BlockScrub::default());
+        while let Some(mut at) = position {
+            let step = self.on_store(move |store| {
+                let (stopwatch, mut damage) = (Stopwatch::start(), Vec::new());
+                let has_more = store.scrub_blocks(&mut at, &mut damage)?;
+                damage.iter().for_each(|damage| tracing::error!(%damage, "the scrub found damage"));
+                Ok((has_more.then_some(at), stopwatch.elapsed()))
+            });
+            let took;
+            (position, took) = step.await?;
+            sleep(took * SCRUB_REST).await;
+        }
+        metrics::counter!("blockraft_blocks_scrub_rounds_total").increment(1);
+        Ok(())
+    }
+
+    async fn heal(&self) {
+        loop {
+            let damaged = self.store.damaged_block_count();
+            metrics::gauge!("blockraft_blocks_damaged").set(damaged as f64);
+            if damaged == 0 {
+                sleep(IDLE_PAUSE).await;
+                continue;
+            }
+            let (mut source, requests) = source_channel();
+            let healing = self.on_store(move |store| store.heal_blocks(&mut source));
+            let fetch = |blocks| self.fetch(FetchBlocks::First(blocks));
+            match tokio::join!(healing, serve(requests, fetch)).0 {
+                Ok(0) => {}
+                Ok(blocks) => {
+                    tracing::info!(blocks, "damaged blocks were replaced");
+                    metrics::counter!("blockraft_blocks_healed_total").increment(blocks);
+                    continue;
+                }
+                Err(error) => tracing::warn!(%error, "damaged blocks could not be replaced"),
+            }
+            let blocks = self.store.damaged_block_count();
+            if blocks > 0 {
+                tracing::error!(
+                    blocks,
+                    "stored blocks are damaged, and no other member has sent a copy: requests for them fail. `blockraft db scrub` names them"
+                );
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Gets the blocks below the first one, newest first, a segment at a time.
+    async fn backfill(&self) {
+        let mut failures = 0;
+        loop {
+            let missing = self.store.missing_blocks().unwrap_or_default();
+            metrics::gauge!("blockraft_blocks_missing").set((missing.end - missing.start) as f64);
+            if missing.is_empty() {
+                failures = 0;
+                sleep(IDLE_PAUSE).await;
+                continue;
+            }
+            let records = self.fetch_last(missing.clone()).await;
+            let is_fetched = !records.is_empty();
+            match self.on_store(move |store| store.write_older_blocks(&records)).await {
+                Ok(()) if is_fetched => {
+                    failures = 0;
+                    continue;
+                }
+                Ok(()) => {}
+                Err(error) => tracing::warn!(%error, "older blocks could not be stored"),
+            }
+            failures += 1;
+            if failures >= BACKFILL_ATTEMPTS && self.store.awaits_older_blocks() {
+                let (first, last) = (missing.start, missing.end - 1);
+                tracing::warn!(
+                    first,
+                    last,
+                    "no member sends these blocks: they count as pruned here"
+                );
+                self.store.stop_awaiting_older_blocks();
+            }
+            sleep(if failures < BACKFILL_ATTEMPTS { IDLE_PAUSE } else { RETRY_PAUSE }).await;
+        }
+    }
+
+    async fn fetch_last(&self, blocks: Range<u64>) -> Vec<BlockRecord> {
+        let mut blocks =
+            blocks.start.max(blocks.end.saturating_sub(SEGMENT_BLOCK_COUNT_MAX))..blocks.end;
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        while !blocks.is_empty() && bytes < SEGMENT_BYTES {
+            let older = self.fetch(FetchBlocks::Last(blocks.clone())).await;
+            let Some(first) = older.first().filter(|first| blocks.contains(&first.number())) else {
+                break;
+            };
+            blocks.end = first.number();
+            bytes += older.iter().map(|record| record.size_bytes() as u64).sum::<u64>();
+            records.splice(0..0, older);
+        }
+        records
+    }
+
+    /// Asks the other members in turn, the leader last.
+    async fn fetch(&self, request: FetchBlocks) -> Vec<BlockRecord> {
+        let status = self.peers.raft.status().borrow().clone();
+        let members = status.members.iter().map(|member| member.id);
+        let mut others: Vec<NodeId> = members.filter(|id| *id != status.id).collect();
+        others.sort_by_key(|id| Some(*id) == status.leader);
+        for peer in others {
+            match self.peers.ask(peer, &request).await {
+                Ok(records) if !records.is_empty() => return records,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(peer = node_number(peer), %error, "no blocks"),
+            }
+        }
+        Vec::new()
+    }
+
+    async fn on_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let store = self.store.clone();
+        let done = self.spawner.tasks.spawn_blocking(move || work(&store)).await;
+        Ok(done.map_err(|_| NodeError::TaskEnded("work on the stored blocks"))??)
+    }
+}
+
+/// Heals the blocks and the index that a scrub has found damaged, the blocks from a running member if one is given.
+/// Returns the directory and the number of healed blocks.
+///
+/// # Errors
+/// The member cannot be reached, or its blocks are of another chain.
+pub async fn repair_blocks(
+    maintenance: Maintenance,
+    peer: Option<(&SnapshotPeer, Security)>,
+) -> Result<(Maintenance, u64), NodeError> {
+    let spawner = Spawner::default();
+    let _stop = spawner.stop.clone().drop_guard();
+    let mut member = None;
+    if let Some((peer, security)) = peer {
+        let config = TransportConfig { security, ..TransportConfig::default() };
+        let transport = Transport::new(*maintenance.identity(), config, spawner);
+        let id = transport.identify(&peer.address).await.map_err(|error| {
+            NodeError::NoSource(format!("node {} at {}: {error}", peer.id, peer.address))
+        })?;
+        transport.set_address(id, &peer.address);
+        member = Some((transport, id));
+    }
+    let (mut source, requests) = source_channel();
+    let repairing = on_worker(move || {
+        let healed = maintenance.repair_blocks(&mut source)?;
+        Ok((maintenance, healed))
+    });
+    let member = member.as_ref();
+    let fetch = |blocks| async move {
+        let Some((transport, id)) = member else { return Vec::new() };
+        let fetched = peers::ask(transport, *id, &FetchBlocks::First(blocks)).await;
+        fetched.inspect_err(|error| tracing::warn!(%error, "no blocks")).unwrap_or_default()
+    };
+    tokio::join!(repairing, serve(requests, fetch)).0
+}
+
+type SourceRequest = (Range<u64>, tokio::sync::oneshot::Sender<Vec<BlockRecord>>);
+
+/// Returns a source of blocks for a worker thread, and its requests. Once those are dropped, the source has no blocks, so
+/// a node that stops does not wait for a member.
+fn source_channel()
+-> (impl FnMut(Range<u64>) -> Vec<BlockRecord> + Send + 'static, mpsc::Receiver<SourceRequest>) {
+    let (sender, requests) = mpsc::channel(1);
+    let source = move |blocks| {
+        let (respond, response) = tokio::sync::oneshot::channel();
+        let sent = sender.blocking_send((blocks, respond)).ok();
+        sent.and_then(|()| response.blocking_recv().ok()).unwrap_or_default()
+    };
+    (source, requests)
+}
+
+/// Serves the requests of a source until it is dropped.
+async fn serve<F: Future<Output = Vec<BlockRecord>> + Send>(
+    mut requests: mpsc::Receiver<SourceRequest>,
+    fetch: impl Fn(Range<u64>) -> F + Send,
+) {
+    while let Some((blocks, respond)) = requests.recv().await {
+        // The worker waits for it unless it has panicked.
+        let _ = respond.send(fetch(blocks).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        wire::golden(Kind::Blocks, "first", &FetchBlocks::First(1..300).encode());
+        wire::golden(Kind::Blocks, "last", &FetchBlocks::Last(1..300).encode());
+    }
+}
