@@ -53,9 +53,9 @@ pub struct RaftOptions {
     pub heartbeat_ms: u64,
     /// Shortest election timeout, milliseconds.
     pub election_ms: u64,
-    /// Applied log entries between two snapshots.
+    /// Applied log entries between two cuts of the Raft log.
     pub snapshot_entry_interval: u64,
-    /// Log entries that stay behind a snapshot, for members that lag a little.
+    /// Log entries that a cut leaves, for members that lag a little.
     pub log_entries_kept: u64,
 }
 

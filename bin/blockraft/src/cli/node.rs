@@ -104,10 +104,10 @@ pub(crate) struct NodeArgs {
     /// Shortest Raft election timeout, milliseconds; the longest is twice that.
     #[arg(long, env = "BLOCKRAFT_RAFT_ELECTION_MS")]
     pub(crate) raft_election_ms: Option<u64>,
-    /// Applied log entries between two snapshots.
+    /// Applied log entries between two cuts of the Raft log.
     #[arg(long, env = "BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES")]
     pub(crate) raft_snapshot_entries: Option<NonZeroU64>,
-    /// Log entries kept behind a snapshot, for members that lag a little.
+    /// Log entries that a cut leaves, for members that lag a little.
     #[arg(long, env = "BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT")]
     pub(crate) raft_log_entries_kept: Option<u64>,
     /// Blocks below the head whose state can be read back, or `full` for all; 100,000 when absent.
