@@ -28,7 +28,7 @@ pub struct StoreOptions {
     /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its disk has, but for
     /// small disks.
     pub map_bytes_max: usize,
-    /// Whether writes to the log wait for the disk. Without it the directory outlives a killed process, but not a machine
+    /// Whether writes to log, chain and state wait for the disk. Without it the directory outlives a killed process, but not a machine
     /// that stops: for a chain that ends with its process.
     pub is_durable: bool,
 }

@@ -22,7 +22,7 @@ mod segment;
 pub(crate) mod upkeep;
 
 use crate::{
-    BlockRecord, StorageError,
+    BlockRecord, StorageError, StoreOptions,
     chain::blocks::Blocks,
     mdbx::env::{Env, WriteTx},
     tables::{CHAIN_META, CHAIN_TABLES, FORMAT_VERSION, POOL},
@@ -66,8 +66,9 @@ pub(crate) struct ChainMeta {
 }
 
 impl Chain {
-    pub(crate) fn open(path: &Path, map_bytes_max: usize) -> Result<Self, StorageError> {
-        let env = Arc::new(Env::open(path, CHAIN_TABLES, SyncMode::Durable, map_bytes_max)?);
+    pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+        let sync = if options.is_durable { SyncMode::Durable } else { SyncMode::UtterlyNoSync };
+        let env = Arc::new(Env::open(path, CHAIN_TABLES, sync, options.map_bytes_max)?);
         let finality = read_finality(&env)?;
         let blocks = Blocks::open(env.clone(), read_meta(&env)?.map(|meta| meta.head.0))?;
         Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })

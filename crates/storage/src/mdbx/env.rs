@@ -51,6 +51,7 @@ pub(crate) type Record<'tx> = (Cow<'tx, [u8]>, Cow<'tx, [u8]>);
 pub(crate) struct Env {
     path: PathBuf,
     databases: Vec<Database>,
+    sync: SyncMode,
     readers: Mutex<Readers>,
     /// After the pooled transactions above in drop order.
     environment: Environment,
@@ -117,7 +118,7 @@ impl Env {
             .collect::<Result<_, _>>()?;
         tx.commit().map_err(error)?;
         sync_dir(path)?;
-        Ok(Self { path: path.to_owned(), databases, readers: Mutex::default(), environment })
+        Ok(Self { path: path.to_owned(), databases, sync, readers: Mutex::default(), environment })
     }
 
     /// The environment's directory.
@@ -144,8 +145,11 @@ impl Env {
         Ok(Tx { env: self, tx })
     }
 
-    /// Flushes everything MDBX committed to disk.
+    /// Flushes everything MDBX committed to disk, unless the environment need not outlive its machine.
     pub(crate) fn sync(&self) -> Result<(), StorageError> {
+        if self.sync == SyncMode::UtterlyNoSync {
+            return Ok(());
+        }
         self.environment.sync(true).map(drop).map_err(|e| self.error("sync", e))
     }
 

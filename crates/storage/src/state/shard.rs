@@ -20,7 +20,7 @@ pub use self::{
     trie::{StaleKeys, TrieWrite, TrieWriteKind},
 };
 use crate::{
-    AccountVisitor, StorageError,
+    AccountVisitor, StorageError, StoreOptions,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
         env::{Env, ReadTx, WriteTx},
@@ -91,9 +91,10 @@ impl Shard {
         path: &Path,
         index: usize,
         count: usize,
-        map_bytes_max: usize,
+        options: StoreOptions,
     ) -> Result<Self, StorageError> {
-        let env = Env::open(path, ALL_SHARD_TABLES, SyncMode::SafeNoSync, map_bytes_max)?;
+        let sync = if options.is_durable { SyncMode::SafeNoSync } else { SyncMode::UtterlyNoSync };
+        let env = Env::open(path, ALL_SHARD_TABLES, sync, options.map_bytes_max)?;
         Ok(Self { env, writer: Mutex::default(), index, count })
     }
 

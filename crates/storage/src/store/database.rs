@@ -82,7 +82,7 @@ impl Database {
             head: (genesis.header.number, genesis.hash()),
             applied: AppliedPosition::default(),
         };
-        let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
+        let chain = Chain::open(&generation.chain(), options)?;
         let block =
             CommittedBlock { block: Arc::new(block), diff: Arc::default(), access_list: None };
         chain.write(&[&block], &[], (None, None), &meta)
@@ -95,7 +95,7 @@ impl Database {
         options: StoreOptions,
         lock: Arc<DirLock>,
     ) -> Result<Self, StorageError> {
-        let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
+        let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain().display().to_string();
         let meta =
             chain.meta()?.ok_or_else(|| StorageError::corrupt(place(), "the chain is empty"))?;
@@ -115,7 +115,7 @@ impl Database {
         let mut shards = Vec::with_capacity(count);
         let mut oldest = 0;
         for index in 0..count {
-            let opened = Shard::open(&generation.shard(index), index, count, options.map_bytes_max);
+            let opened = Shard::open(&generation.shard(index), index, count, options);
             let recovered =
                 opened.and_then(|shard| Ok((recover(&shard, index, meta.head)?, shard)));
             let (oldest_here, shard) =

@@ -18,7 +18,7 @@ pub(crate) fn write_state(
 ) -> Result<(), StorageError> {
     let count = usize::from(genesis.options.shards);
     let open = |index| {
-        Ok((index, Shard::open(&generation.shard(index), index, count, options.map_bytes_max)?))
+        Ok((index, Shard::open(&generation.shard(index), index, count, options)?))
     };
     let shards = indices.map(open).collect::<Result<Vec<_>, StorageError>>()?;
     for part in genesis.accounts.parts() {

@@ -111,7 +111,7 @@ impl Maintenance {
         datadir::remove_dir(&dir.root().join(REBUILT))?;
         datadir::remove_dir(&dir.root().join(FETCHED))?;
         let log = RaftLog::open(&dir.log(), options, lock.clone())?;
-        let chain = Chain::open(&generation.chain(), options.map_bytes_max)?;
+        let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain().display().to_string();
         let meta =
             chain.meta()?.ok_or_else(|| StorageError::corrupt(place(), "the chain is empty"))?;
@@ -353,7 +353,7 @@ impl Maintenance {
         for &index in shards {
             let count = self.shards.len();
             let path = self.rebuilt_folder().shard(index);
-            let shard = Shard::open(&path, index, count, self.options.map_bytes_max)?;
+            let shard = Shard::open(&path, index, count, self.options)?;
             if shard.marker()?.is_some_and(|marker| marker.number > self.head.number) {
                 shard.unwind(self.head.number, self.head.hash())?;
             }
@@ -433,7 +433,7 @@ fn open_shard(
     if !path.join(DATA_FILE).exists() {
         return Err(StorageError::corrupt(format!("state shard {index}"), "its file is missing"));
     }
-    let shard = Shard::open(&path, index, usize::from(meta.shards), options.map_bytes_max)?;
+    let shard = Shard::open(&path, index, usize::from(meta.shards), options)?;
     recover(&shard, index, meta.head)?;
     Ok(shard)
 }

@@ -96,7 +96,7 @@ fn stored_rules(
     for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
         disk::require(place, limits::START_DISK_BYTES_MIN)?;
     }
-    let first = Chain::open(&current.chain(), options.map_bytes_max)?.header(0)?;
+    let first = Chain::open(&current.chain(), options)?.header(0)?;
     match first {
         Some(header) => dir.read_rules(header.state_root),
         None => dir.read_genesis()?.ok_or_else(|| dir.not_initialised()),

@@ -146,11 +146,10 @@ impl Store {
     }
 
     fn open_download(&self, cursor: Cursor) -> Result<Download, StorageError> {
-        let (generation, map_bytes_max) =
-            (self.next_generation(), self.inner.options.map_bytes_max);
-        let chain = Chain::open(&generation.chain(), map_bytes_max)?;
+        let (generation, options) = (self.next_generation(), self.inner.options);
+        let chain = Chain::open(&generation.chain(), options)?;
         let count = self.database().shards.len();
-        let open = |index| Shard::open(&generation.shard(index), index, count, map_bytes_max);
+        let open = |index| Shard::open(&generation.shard(index), index, count, options);
         let shards = (0..count).map(|index| open(index).map(Some)).collect::<Result<_, _>>()?;
         Ok(Download { store: self.clone(), generation, chain, shards, cursor })
     }
