@@ -214,6 +214,15 @@ impl Chain {
         index: u64,
         entry: BlockEntry,
     ) -> Result<Outcome, NodeError> {
+        let development = self.store.development();
+        if !development.holds_for(entry.pool_index) {
+            tracing::debug!(
+                number = entry.header.number,
+                "block left out: it was made before a client changed the chain, and is made again"
+            );
+            self.apply_blank(applied);
+            return Ok(Outcome::Block { accepted: false });
+        }
         let head = self.store.head();
         if entry.header.parent_hash != head.hash() || entry.header.number != head.number + 1 {
             tracing::warn!(
@@ -229,15 +238,6 @@ impl Chain {
             tracing::debug!(
                 number = entry.header.number,
                 "block left out: it was made before the settings changed, and is made again"
-            );
-            self.apply_blank(applied);
-            return Ok(Outcome::Block { accepted: false });
-        }
-        let development = self.store.development();
-        if !development.holds_for(entry.pool_index) {
-            tracing::debug!(
-                number = entry.header.number,
-                "block left out: it was made before a client changed the chain, and is made again"
             );
             self.apply_blank(applied);
             return Ok(Outcome::Block { accepted: false });
