@@ -125,12 +125,16 @@ pub(crate) async fn serve_started(
     }
 }
 
+/// Stack of a thread that serves calls. Decoding a blob from JSON puts many copies of its 128 KiB there.
+const STACK_BYTES: usize = 8 << 20;
+
 /// The runtime of a serving process.
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     files::open_as_many_as_allowed();
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("blockraft")
+        .thread_stack_size(STACK_BYTES)
         .build()
         .context("cannot start the runtime")
 }

@@ -17,9 +17,7 @@ pub(crate) fn write_state(
     options: StoreOptions,
 ) -> Result<(), StorageError> {
     let count = usize::from(genesis.options.shards);
-    let open = |index| {
-        Ok((index, Shard::open(&generation.shard(index), index, count, options)?))
-    };
+    let open = |index| Ok((index, Shard::open(&generation.shard(index), index, count, options)?));
     let shards = indices.map(open).collect::<Result<Vec<_>, StorageError>>()?;
     for part in genesis.accounts.parts() {
         let hashed = HashedDiffs::new(vec![(0, &part)]);
