@@ -23,9 +23,7 @@ pub const POOL_GAPPED_TX_COUNT_MAX: usize = POOL_TX_COUNT_MAX / 4;
 pub const POOL_GAPPED_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
 /// Transactions that left the pool without a receipt and whose reason a member remembers.
 pub const POOL_DEPARTURE_COUNT_MAX: usize = 65_536;
-/// Transactions of the pool that the state of `pending` has applied.
-pub const PENDING_TX_COUNT_MAX: usize = 1_024;
-/// Time after which no further one is applied, milliseconds.
+/// Time after which the block of the tag `pending` takes no further transaction, milliseconds.
 pub const PENDING_RUN_MS_MAX: u64 = 500;
 /// Least rise of the fee with which a transaction replaces another, percent (geth: PriceBump).
 pub const POOL_PRICE_BUMP_PERCENT: u128 = 10;

@@ -139,7 +139,9 @@ impl Gateway {
                     for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
                         under_way.push(self.admit_blobs(with_blobs, &blob_turn).boxed());
                     }
-                    decoding.push_back(self.decode(batch, turn));
+                    if !batch.is_empty() {
+                        decoding.push_back(self.decode(batch, turn));
+                    }
                 }
             }
         }

@@ -16,6 +16,11 @@ use tokio::sync::watch;
 
 /// Silence is no change: it is looked for so often.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
+/// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. Every entry changes them several times, and
+/// every publication wakes all tasks that watch the status.
+const BURST_LEN_MAX: u32 = 16;
+/// The longest time by which the published indexes lag under load. A change of vote, role or members never waits.
+const BURST_WINDOW: Duration = Duration::from_millis(25);
 
 /// Starts the task that publishes the status. It ends when Raft does.
 pub(super) fn spawn(
@@ -26,7 +31,7 @@ pub(super) fn spawn(
     election_min: Duration,
     spawner: &Spawner,
 ) -> watch::Receiver<RaftStatus> {
-    let mut metrics = raft.metrics();
+    let (mut metrics, mut roles) = (raft.metrics(), raft.server_metrics());
     let first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
     learn_addresses(&transport, &first);
     let (sender, status) = watch::channel(first);
@@ -36,7 +41,17 @@ pub(super) fn spawn(
     let guard = spawner.guard("raft status task");
     runtime::spawn(&spawner.tasks, async move {
         let _guard = guard;
+        let (mut burst_began, mut burst_len) = (Instant::now(), 0);
         loop {
+            let left = BURST_WINDOW.saturating_sub(burst_began.elapsed());
+            if burst_len >= BURST_LEN_MAX && !left.is_zero() {
+                // However the wait ends, the latest metrics are published next.
+                let _ = timeout(left, roles.changed()).await;
+            }
+            if burst_len >= BURST_LEN_MAX || left.is_zero() {
+                (burst_began, burst_len) = (Instant::now(), 0);
+            }
+            burst_len += 1;
             let ended = matches!(timeout(LISTENING_INTERVAL, metrics.changed()).await, Ok(Err(_)));
             let (mut now, stopped) = {
                 let metrics = metrics.borrow_watched();
