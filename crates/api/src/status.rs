@@ -59,7 +59,7 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// All members, by id.
     pub members: Vec<MemberStatus>,
-    /// What is wrong with this node itself, if anything is: it then does not lead.
+    /// This node's own fault, if it has one; it then does not lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
     /// The blocks that this node may lack; `None` while it has what its leader has.
@@ -103,7 +103,7 @@ impl ClusterStatus {
         self.committed_index.saturating_sub(self.applied_index)
     }
 
-    /// What still holds of it at `now`, on a node whose head is `block`. A process that was paused wakes up with what it
+    /// Returns the status as it still holds at `now`, on a node whose head is `block`. A process that was paused wakes up with what it
     /// had last published.
     pub fn at(&self, now: Instant, block: u64) -> Self {
         let mut status = self.clone();
@@ -135,19 +135,19 @@ impl ClusterStatus {
 pub struct MemberStatus {
     /// Its id.
     pub id: NodeId,
-    /// Where it takes Raft traffic.
+    /// Its Raft address.
     pub raft_addr: String,
-    /// Where it serves JSON-RPC.
+    /// Its JSON-RPC address.
     pub rpc_addr: String,
     /// Whether it votes.
     pub voter: bool,
     /// How far its log agrees with the leader's; only the leader knows.
     pub matched: Option<u64>,
-    /// Whether it has answered the leader of late; only the leader knows.
+    /// Whether it has responded to the leader recently; only the leader knows.
     pub answers: Option<bool>,
 }
 
-/// The answer of `blockraft_status`.
+/// The result of `blockraft_status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
@@ -162,6 +162,6 @@ pub struct NodeStatus {
     pub pool_pending: u64,
     /// Transactions in the pool that wait for an earlier nonce.
     pub pool_queued: u64,
-    /// What `web3_clientVersion` says.
+    /// The result of `web3_clientVersion`.
     pub client_version: String,
 }

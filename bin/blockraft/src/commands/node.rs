@@ -141,7 +141,8 @@ pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 
 /// The default of `RUST_LOG`. openraft logs every unanswered heartbeat, and errors for work that a stop ends; our own
 /// crates log the leader, unreachable members and the reason of Raft's end.
-const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,hyper=warn";
+/// jsonrpsee-core would log an error for each response that exceeds its limit, which any client can cause.
+const LOGGED: &str = "info,openraft=off,jsonrpsee=warn,jsonrpsee-core=off,hyper=warn";
 
 /// Log lines go to standard error; `RUST_LOG` filters them.
 pub(crate) fn start_logging(json: bool) {
@@ -150,7 +151,7 @@ pub(crate) fn start_logging(json: bool) {
 
 /// The same for a node whose terminal is for its chain: warnings and errors alone.
 pub(crate) fn start_quiet_logging() {
-    log("warn,openraft=off", false);
+    log("warn,openraft=off,jsonrpsee-core=off", false);
 }
 
 fn log(default: &str, json: bool) {

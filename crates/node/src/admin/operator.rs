@@ -9,8 +9,8 @@ use crate::{
     peers::Peers,
 };
 use alloy_primitives::B64;
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
-use blockraft_rpc::ClusterStatus;
 use blockraft_storage::Store;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

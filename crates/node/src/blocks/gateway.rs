@@ -18,13 +18,13 @@ use crate::{
 };
 use alloy_consensus::constants::EIP4844_TX_TYPE_ID;
 use alloy_primitives::Bytes;
+use blockraft_api::{Submission, SubmitError, Verdict};
 use blockraft_primitives::{
     AdmitBatch, NodeId, Transaction,
     limits::{ADMIT_BYTES_MAX, ADMIT_TX_COUNT_MAX, LEADER_WAIT_MS},
 };
 use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
 use blockraft_raft::RaftStatus;
-use blockraft_rpc::{Submission, SubmitError, Verdict};
 use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},

@@ -23,13 +23,13 @@ use crate::{
 use alloy_consensus::{Sealed, Transaction as _};
 use alloy_eips::{eip4895::Withdrawals, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR};
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
+use blockraft_api::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_primitives::{
     Account, AccountProof, AdmitBatch, AppliedPosition, BlockEntry, CommittedBlock,
     DevelopmentReply, Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader,
     Transaction, node_number,
 };
 use blockraft_protocol::{PayloadStore, Pool, PoolError, PrecheckedBatch};
-use blockraft_rpc::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_storage::{AppliedStep, StateView, StorageError, Store, transfer::Staged};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;

@@ -10,9 +10,9 @@ use super::{
     faults::Faults,
 };
 use crate::{chain::Chain, peers::Peers};
+use blockraft_api::{ClusterStatus, MemberStatus, Role, SyncRange};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::{RaftNode, RaftStatus};
-use blockraft_rpc::{ClusterStatus, MemberStatus, Role, SyncRange};
 use futures::future::{BoxFuture, FutureExt, pending};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{

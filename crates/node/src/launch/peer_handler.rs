@@ -11,10 +11,11 @@ use crate::{
     peers::{Kind, Malformed, barrier_here, propose_here},
     sharing::senders::recover_all,
 };
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::{AdmitBatch, NodeId, node_number};
 use blockraft_protocol::{NodeStatus, Refusal, Request, Response};
 use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
-use blockraft_rpc::{ClusterStatus, MemberCalls};
+use blockraft_rpc::MemberCalls;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::sync::{Arc, OnceLock};

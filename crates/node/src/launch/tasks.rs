@@ -43,10 +43,11 @@ use crate::{
         watcher::ClusterWatcher,
     },
 };
+use blockraft_api::{ClusterStatus, Submission};
 use blockraft_execution::Watchdog;
 use blockraft_primitives::{AdmissionId, limits::SUBMISSION_QUEUE_LEN_MAX, node_number};
 use blockraft_raft::{Member, RaftNode, Spawner};
-use blockraft_rpc::{ClusterStatus, MemberCalls, Submission};
+use blockraft_rpc::MemberCalls;
 use std::{
     collections::BTreeSet,
     future::Future,

@@ -150,7 +150,7 @@ pub(super) async fn sign_transaction(
         .await
 }
 
-/// With geth's defaults: the pending nonce, the gas that it takes, twice the base fee and the tip of late.
+/// Fills a request with geth's defaults: the pending nonce, the estimated gas, twice the base fee and the suggested tip.
 fn complete(
     api: &Api,
     mut request: TransactionRequest,

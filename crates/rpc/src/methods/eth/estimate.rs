@@ -62,7 +62,7 @@ pub(crate) fn estimate_gas(
         _ => simulation.env.block_env.gas_limit,
     };
     if amsterdam {
-        // What a transaction asks for beyond the cap is for state gas alone (EIP-8037), as in a block.
+        // A transaction's gas beyond the cap is for state gas alone (EIP-8037), as in a block.
         simulation.env.cfg_env.tx_gas_limit_cap = None;
     } else if simulation.env.cfg_env.spec >= SpecId::OSAKA && !api.spec().exemptions().any_gas_limit
     {
@@ -141,7 +141,7 @@ impl Search<'_> {
         Ok(account.is_none_or(|account| account.is_empty_code_hash()))
     }
 
-    /// What a plain transfer takes, whatever it is given; `None` where it fails with all that there is.
+    /// Returns the gas of a transfer to an account without code; `None` if it fails with the highest limit.
     fn transfer_gas(&mut self, high: u64) -> RpcResult<Option<u64>> {
         for gas in [TRANSFER_GAS.min(high), high] {
             if let Attempt::Ok { peak, .. } = self.attempt(gas)? {
@@ -161,7 +161,7 @@ impl Search<'_> {
             }
         };
         let mut low = used.saturating_sub(1);
-        // What most calls come to: the peak, and the 1/64 that each call holds back (EIP-150).
+        // The usual result: the peak, and the 1/64 that each call holds back (EIP-150).
         let likely = (peak + CALL_STIPEND) * 64 / 63;
         if likely < high {
             self.narrow(likely, &mut low, &mut high)?;

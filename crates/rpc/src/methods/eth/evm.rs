@@ -259,7 +259,7 @@ impl<'a> Simulation<'a> {
     }
 }
 
-/// Where an account is overridden, no precompile answers any more.
+/// Moves precompiles as the overrides ask, and removes those at overridden addresses.
 pub(crate) fn replace_precompiles(
     precompiles: &mut PrecompilesMap,
     overridden: &[(Address, Option<Address>)],

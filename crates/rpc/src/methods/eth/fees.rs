@@ -16,7 +16,7 @@ use blockraft_primitives::{SealedBlock, limits::RPC_FEE_HISTORY_BLOCK_COUNT_MAX}
 const ORACLE_BLOCK_COUNT: u64 = 20;
 /// Lowest tips of each block that it looks at (geth: 3).
 const ORACLE_TIPS_PER_BLOCK: usize = 3;
-/// Which of the tips it answers (geth: 60 %).
+/// The percentile of those tips that it suggests (geth: 60 %).
 const ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip where a higher one buys nothing, wei.
 const TIP_DEFAULT: u128 = 1;

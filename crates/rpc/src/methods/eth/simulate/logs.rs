@@ -1,4 +1,4 @@
-//! What a simulated call logs, with the ether that it moves.
+//! The logs of a simulated call, including its ether transfers.
 
 use alloy_primitives::{Address, B256, Log, U256, address, b256};
 use revm::{
@@ -35,7 +35,7 @@ impl NumberedLogs {
     }
 }
 
-/// Collects logs in their order; a call that fails takes back its own and those of the calls below it.
+/// Collects logs in their order; a call that fails discards its own and those of the calls below it.
 #[derive(Debug, Default)]
 pub(super) struct CallLogs {
     with_transfers: bool,

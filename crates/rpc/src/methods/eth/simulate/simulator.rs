@@ -69,7 +69,7 @@ struct BlockResults {
     /// From Amsterdam on.
     accesses: Option<AccessListBuilder>,
     steps: u64,
-    /// One a call: what it answered, and what it logged with the ether that it moved.
+    /// The result and the logs of each call, including its ether transfers.
     results: Vec<(SimCallResult, NumberedLogs)>,
 }
 
@@ -146,7 +146,7 @@ impl<'a> Simulator<'a> {
         simulation.relax_checks();
         simulation.env.cfg_env.disable_nonce_check = !self.options.validation;
         if header.block_access_list_hash.is_some() {
-            // What a call asks for beyond the cap is for state gas alone, as in a real block (EIP-8037).
+            // A call's gas beyond the cap is for state gas alone, as in a real block (EIP-8037).
             simulation.env.cfg_env.tx_gas_limit_cap = None;
         }
         if let (Some(blobs), Some(price)) =
