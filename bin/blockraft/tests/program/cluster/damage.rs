@@ -159,7 +159,8 @@ async fn a_damaged_segment_is_healed_from_another_member_by_repair_and_while_run
     assert_eq!(db(&["compact"]), Some(0));
     flip_segments(&datadir);
     assert_eq!([db(&["check"]), db(&["scrub"]), db(&["repair"])], [Some(1); 3]);
-    let peer = format!("{}={}", net.leader, net.node(net.leader).raft.clone());
+    let leader = net.node(net.leader);
+    let peer = format!("{}={}", leader.id, leader.raft);
     eventually("the repair succeeds", Duration::from_secs(30), async || {
         (db(&["repair", "--peer", &peer]) == Some(0)).then_some(())
     })
