@@ -22,7 +22,7 @@ use node::{Cost, Node, NodePlan};
 use rayon::prelude::*;
 use report::{Limit, Report};
 use serde_json::{Value, json};
-use std::{fs, path::PathBuf, process::Command};
+use std::{fs, ops::Range, path::PathBuf, process::Command};
 
 /// Recipients of the chains that age without growing.
 const ACCOUNT_COUNT: u64 = 10_000;
@@ -87,6 +87,8 @@ struct Grown {
     proof_ms: f64,
     /// After a kill, and after a stop.
     start_seconds: [f64; 2],
+    /// A second backup over the first.
+    backup_percent: f64,
     /// Under the limit of the trie.
     memory_mib: f64,
 }
@@ -131,6 +133,11 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     grown("start after a stop, s", &|of| of.start_seconds[1], Limit::AtMost(1.0));
     grown("start after kill -9, s", &|of| of.start_seconds[0], Limit::AtMost(10.0));
     grown("proof 10,000 changed keys back, ms", &|of| of.proof_ms, Limit::AtMost(1000.0));
+    grown(
+        "a second backup after 1 % more, % of the first",
+        &|of| of.backup_percent,
+        Limit::AtMost(5.0),
+    );
     let memory = format!("memory with a busy contract and --trie-memory {}, MiB", args.trie_memory);
     grown(&memory, &|of| of.memory_mib, Limit::AtMost(CONTAINER_MIB));
     let transfer_bytes =
@@ -150,7 +157,7 @@ impl Bench<'_> {
         let rare = filler.rare_log(&plan.datadir)?;
         filler.transfers(&plan.datadir, 0..age, ACCOUNT_COUNT)?;
         drop(filler);
-        let transfers = self.transfers(|number| number % ACCOUNT_COUNT);
+        let transfers = self.transfers(0..self.args.count, |number| number % ACCOUNT_COUNT);
         let mut node = plan.start().await?;
         // Blocks all over the chain, so that no cache has them.
         let head = head(&mut node).await?;
@@ -182,7 +189,7 @@ impl Bench<'_> {
         let (chain, state) = stored_bytes(&plan.datadir)?;
         filler.slots(&plan.datadir, accounts / 2)?;
         drop(filler);
-        let transfers = self.transfers(|number| accounts + number);
+        let transfers = self.transfers(0..self.args.count, |number| accounts + number);
         // The first start builds the trie's table.
         plan.start().await?.stop()?;
         let mut node = plan.start().await?;
@@ -200,8 +207,12 @@ impl Bench<'_> {
         let node = plan.start().await?;
         let after_kill = node.start_seconds;
         node.stop()?;
-        let node = plan.start().await?;
+        let mut node = plan.start().await?;
         let after_stop = node.start_seconds;
+        let first_backup = plan.back_up()?;
+        let more = self.args.count..self.args.count + (accounts + self.args.count) / 100;
+        node.load(self.transfers(more, |number| accounts + number)).await?;
+        let backup_percent = 100.0 * plan.back_up()? as f64 / first_backup as f64;
         node.stop()?;
 
         let limited = NodePlan { trie_memory: Some(self.args.trie_memory), ..plan };
@@ -211,7 +222,14 @@ impl Bench<'_> {
         node.stop()?;
         fs::remove_dir_all(&limited.datadir)?;
         let start_seconds = [after_kill, after_stop];
-        Ok(Grown { bytes: chain + state, cost, proof_ms, start_seconds, memory_mib })
+        Ok(Grown {
+            bytes: chain + state,
+            cost,
+            proof_ms,
+            start_seconds,
+            backup_percent,
+            memory_mib,
+        })
     }
 
     /// What an empty block takes for good. Its history of the state goes with `--history`.
@@ -235,13 +253,13 @@ impl Bench<'_> {
     }
 
     /// The load: the senders take turns, and `to` gives the number of each transfer's recipient.
-    fn transfers(&self, to: impl Fn(u64) -> u64 + Sync) -> Vec<SignedTx> {
+    fn transfers(&self, numbers: Range<u64>, to: impl Fn(u64) -> u64 + Sync) -> Vec<SignedTx> {
         let senders = self.signers.len() as u64;
         let transfer = |number: u64| {
             let signer = &self.signers[(number % senders) as usize];
             generate::transfer(signer, CHAIN_ID, number / senders, to(number))
         };
-        (0..self.args.count).into_par_iter().map(transfer).collect()
+        numbers.into_par_iter().map(transfer).collect()
     }
 
     /// Calls that give the busy contract new slots above `slots`, as many as a load has transfers.

@@ -11,6 +11,7 @@ use crate::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -68,6 +69,17 @@ impl NodePlan {
             tokio::time::sleep(POLL).await;
         }
         Ok(Node { process, client, start_seconds: started.elapsed().as_secs_f64() })
+    }
+
+    /// Adds to the running node's incremental backup, and returns the bytes of the new files.
+    pub(super) fn back_up(&self) -> anyhow::Result<u64> {
+        let folder = self.datadir.with_extension("backup");
+        let before = files(&folder).unwrap_or_default();
+        let mut save = Command::new(&self.binary);
+        save.args(["snapshot", "save", "--incremental"]).arg(&folder);
+        let output = save.arg("--datadir").arg(&self.datadir).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(files(&folder)?.difference(&before).map(|(_, bytes)| bytes).sum())
     }
 }
 
@@ -131,6 +143,19 @@ impl Node {
     pub(super) fn memory_mib(&self) -> anyhow::Result<f64> {
         Ok(proc_field(self.process.pid(), "status", "RssAnon:")? as f64 / 1024.0)
     }
+}
+
+/// Returns the files in a folder and below it, with their sizes.
+fn files(folder: &Path) -> anyhow::Result<BTreeSet<(PathBuf, u64)>> {
+    let mut all = BTreeSet::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        match path.is_dir() {
+            true => all.extend(files(&path)?),
+            false => all.extend([(path.clone(), path.metadata()?.len())]),
+        }
+    }
+    Ok(all)
 }
 
 /// Reads a number from a file of `/proc/PID`.
