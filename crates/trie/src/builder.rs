@@ -21,7 +21,7 @@ pub struct SubtrieBuilder {
 }
 
 /// A subtrie that was built and hashed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BuiltSubtrie {
     pub(crate) prefix: u8,
     pub(crate) part: Subtrie<AccountLeaf>,

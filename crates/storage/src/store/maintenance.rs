@@ -18,7 +18,7 @@ use crate::{
         genesis, snapshot,
         transfer::{backup::Backup, download::write_diffs},
     },
-    tables::{CHAIN_TABLES, LOG_ENTRIES, SHARD_TABLES, Table},
+    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
@@ -217,7 +217,7 @@ impl Maintenance {
             match shard {
                 Ok(shard) => {
                     let marker = shard.marker().ok().flatten();
-                    let size = size_of_env(name, &path, shard.env(), SHARD_TABLES);
+                    let size = size_of_env(name, &path, shard.env(), ALL_SHARD_TABLES);
                     let block = marker.map(|marker| marker.number);
                     let oldest_state = marker.map(|marker| marker.oldest);
                     EnvironmentSize { block, oldest_state, ..size }
@@ -268,7 +268,7 @@ impl Maintenance {
     }
 
     /// Reads one partition that may be damaged: `visit` gets the accounts with intact records, with their slots, in
-    /// order. [`Self::check`] reports a shard that cannot be opened.
+    /// order; many slots come in several calls. [`Self::check`] reports a shard that cannot be opened.
     pub fn scan_partition(
         &self,
         partition: u8,

@@ -126,7 +126,7 @@ impl TrieStore {
     }
 
     /// The keys whose values after a block may not be those of the table; valid while the table's version stays. Beyond `count_max`
-    /// keys the partitions with the most are given up, and all are once `is_stopped` says so.
+    /// keys the partitions with the most are given up, and all are if the search grows too long or `is_stopped` says so.
     pub fn stale_keys(
         &self,
         number: u64,

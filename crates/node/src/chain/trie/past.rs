@@ -39,20 +39,24 @@ pub(crate) type IsCancelled<'a> = &'a dyn Fn() -> bool;
 #[derive(Debug, Default)]
 pub(super) struct PastTries {
     pool: LazyPool,
-    last: Mutex<Option<Arc<PastTrie>>>,
+    last: Mutex<Option<PastTrie>>,
 }
 
 /// A thread pool that starts at its first use.
 #[derive(Debug, Default)]
 pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
 
+/// The partitions of one block's trie. Those that a cancelled request has loaded serve the next one.
 #[derive(Debug)]
 struct PastTrie {
     block: B256,
-    /// The version of the table for which its stubs and `stale` hold.
-    version: u64,
-    stale: Arc<StaleKeys>,
-    trie: StateTrie,
+    /// The store's count of unwinds before anything was read.
+    unwind_count: usize,
+    partitions: Vec<Option<BuiltSubtrie>>,
+    /// The stale keys, with the version of the table for which they hold.
+    stale: Option<(u64, Arc<StaleKeys>)>,
+    /// The table gave a wrong root.
+    is_table_distrusted: bool,
 }
 
 impl LazyPool {
@@ -75,7 +79,7 @@ impl LazyPool {
 }
 
 impl PastTries {
-    /// Drops the last trie, and with it the generation of the store that it reads.
+    /// Drops the last trie: the versions of another generation's table say nothing about it.
     pub(super) fn clear(&self) {
         *self.last.lock() = None;
     }
@@ -89,10 +93,13 @@ impl HeadTrie {
         is_cancelled: IsCancelled<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
     ) -> Result<T, NodeError> {
+        // No unwind is half done while the slot is locked.
+        let slot = self.lock();
         let unwind_count = self.store.unwind_count();
+        drop(slot);
         self.persist_up_to(number)?;
         let block = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
-        let result = self.read_past(&block, is_cancelled, read);
+        let result = self.read_past(&block, unwind_count, is_cancelled, read);
         // Every failure is explained if the block left the chain meanwhile.
         match result.is_err()
             && self.store.unwound_since(unwind_count).is_some_and(|to| to < number)
@@ -105,11 +112,16 @@ impl HeadTrie {
     fn read_past<T: Send>(
         &self,
         block: &Sealed<Header>,
+        unwind_count: usize,
         is_cancelled: IsCancelled<'_>,
         read: impl FnOnce(&mut StateTrie) -> Result<T, TrieError> + Send,
     ) -> Result<T, NodeError> {
-        let last = || self.past.last.lock().clone().filter(|last| last.block == block.hash());
-        if last().is_none() {
+        let is_of_block = |past: &PastTrie| {
+            let unwound = self.store.unwound_since(past.unwind_count);
+            past.block == block.hash() && unwound.is_none_or(|to| to >= block.number)
+        };
+        let is_known = self.past.last.lock().as_ref().is_some_and(is_of_block);
+        if !is_known {
             self.flush_beyond(UNFLUSHED_KEY_COUNT_MAX)?;
         }
         // Half of the cores are left for the head.
@@ -117,18 +129,15 @@ impl HeadTrie {
         let disk = self.store.trie();
         run_cancellable(is_cancelled, |is_stopped| {
             let table = lock_table(&disk, is_stopped)?;
-            let past = match last().filter(|last| last.version == table.version()) {
-                Some(past) => past,
-                None => {
-                    table.write_queued()?;
-                    let version = table.version();
-                    Arc::new(pool.install(|| open_past(&disk, block, version, is_stopped))?)
-                }
-            };
-            *self.past.last.lock() = Some(past.clone());
-            let source = source_of(&disk, block, past.stale.clone(), is_stopped);
-            let mut trie = past.trie.clone();
-            trie.set_source(source.clone());
+            let last = self.past.last.lock().take().filter(is_of_block);
+            if last.is_none() {
+                table.write_queued()?;
+            }
+            let mut past = last.unwrap_or_else(|| PastTrie::new(block.hash(), unwind_count));
+            let version = table.version();
+            let opened = pool.install(|| past.open(&disk, block, version, is_stopped));
+            *self.past.last.lock() = Some(past);
+            let (mut trie, source) = opened?;
             pool.install(|| read(&mut trie)).map_err(|error| source.explain(error))
         })
     }
@@ -142,41 +151,63 @@ impl HeadTrie {
     }
 }
 
-/// Opens the trie of a block with the table's help, and without it if that gives a wrong root.
-fn open_past(
-    disk: &TrieStore,
-    block: &Sealed<Header>,
-    version: u64,
-    is_stopped: &Arc<AtomicBool>,
-) -> Result<PastTrie, NodeError> {
-    let open = |stale: StaleKeys| {
-        let (stale, budget) = (Arc::new(stale), MemoryBudget::new(BUDGET_BYTES));
-        let source = source_of(disk, block, stale.clone(), is_stopped);
-        let load = |prefix| BuiltSubtrie::load(prefix, &*source, &budget, None);
-        let partitions: Result<Vec<_>, _> = (0..=u8::MAX).into_par_iter().map(load).collect();
-        let mut trie = StateTrie::open(partitions.map_err(|error| source.explain(error))?, source);
-        let (number, got, expected) = (block.number, trie.root(), block.state_root);
-        match got == expected {
-            true => Ok(PastTrie { block: block.hash(), version, stale, trie }),
-            false => Err(NodeError::WrongRoot { number, got, expected }),
-        }
-    };
-    let is_stopped = || is_stopped.load(Ordering::Relaxed);
-    match open(disk.stale_keys(block.number, STALE_KEY_COUNT_MAX, &is_stopped)?) {
-        Err(NodeError::WrongRoot { .. }) => open(vec![None; 256]),
-        opened => opened,
+impl PastTrie {
+    fn new(block: B256, unwind_count: usize) -> Self {
+        let partitions = vec![None; 256];
+        Self { block, unwind_count, partitions, stale: None, is_table_distrusted: false }
     }
-}
 
-fn source_of(
-    disk: &TrieStore,
-    block: &Header,
-    stale: Arc<StaleKeys>,
-    is_stopped: &Arc<AtomicBool>,
-) -> Arc<StoredSource> {
-    let mut source = StoredSource::at(disk, block.number, stale);
-    source.is_stopped = is_stopped.clone();
-    Arc::new(source)
+    /// Loads the missing partitions with the table's help, and all without it if that gives a wrong root.
+    fn open(
+        &mut self,
+        disk: &TrieStore,
+        block: &Header,
+        version: u64,
+        is_stopped: &Arc<AtomicBool>,
+    ) -> Result<(StateTrie, Arc<StoredSource>), NodeError> {
+        let stale = self.stale_keys(disk, block.number, version, is_stopped)?;
+        let mut source = StoredSource::at(disk, block.number, stale);
+        source.is_stopped = is_stopped.clone();
+        let (source, budget) = (Arc::new(source), MemoryBudget::new(BUDGET_BYTES));
+        let missing = self.partitions.par_iter_mut().enumerate().filter(|(_, at)| at.is_none());
+        let loaded: Result<(), TrieError> = missing.try_for_each(|(prefix, partition)| {
+            *partition = Some(BuiltSubtrie::load(prefix as u8, &*source, &budget, None)?);
+            Ok(())
+        });
+        loaded.map_err(|error| source.explain(error))?;
+        let mut trie = StateTrie::open(self.partitions.iter().flatten().cloned(), source.clone());
+        let (number, got, expected) = (block.number, trie.root(), block.state_root);
+        if got == expected {
+            return Ok((trie, source));
+        }
+        if std::mem::replace(&mut self.is_table_distrusted, true) {
+            return Err(NodeError::WrongRoot { number, got, expected });
+        }
+        self.partitions.fill(None);
+        self.open(disk, block, version, is_stopped)
+    }
+
+    fn stale_keys(
+        &mut self,
+        disk: &TrieStore,
+        number: u64,
+        version: u64,
+        is_stopped: &AtomicBool,
+    ) -> Result<Arc<StaleKeys>, NodeError> {
+        if self.is_table_distrusted {
+            return Ok(Arc::new(vec![None; 256]));
+        }
+        if let Some((_, stale)) = self.stale.as_ref().filter(|(then, _)| *then == version) {
+            return Ok(stale.clone());
+        }
+        let is_stopped = || is_stopped.load(Ordering::Relaxed);
+        let stale = Arc::new(disk.stale_keys(number, STALE_KEY_COUNT_MAX, &is_stopped)?);
+        if is_stopped() {
+            return Err(cancelled().into());
+        }
+        self.stale = Some((version, stale.clone()));
+        Ok(stale)
+    }
 }
 
 fn lock_table<'a>(

@@ -23,6 +23,9 @@ const MARKER: u8 = 0xff;
 /// A byte above every nibble.
 const PATH_END: u8 = 0x10;
 
+/// Changes that a search for stale keys reads for each key that it may keep: hot keys come again in every block.
+const CHANGES_PER_KEY_MAX: usize = 16;
+
 /// The new content of the trie's table below a path.
 #[derive(Clone, Debug)]
 pub struct TrieWrite {
@@ -169,7 +172,7 @@ impl Shard {
     }
 
     /// Fills this shard's partitions of `stale` for block `number`. Beyond `count_max` keys the partitions with the most are given up,
-    /// and all are once `is_stopped` says so.
+    /// and all of this shard are if the search grows too long or `is_stopped` says so.
     pub(crate) fn stale_trie_keys(
         &self,
         number: u64,
@@ -205,15 +208,18 @@ impl Shard {
         }
         let blocks = markers.iter().flatten().copied().chain([number]);
         let blocks = (blocks.clone().min().unwrap_or(number), blocks.max().unwrap_or(number));
+        let mut changes_left = count_max.saturating_mul(CHANGES_PER_KEY_MAX) / self.count;
         let mut visit = |block: u64, key: Key| {
+            changes_left = changes_left.saturating_sub(1);
             let is_between = |marker: u64| (marker < block) == (block <= number);
             if markers[usize::from(key.0[0])].is_some_and(is_between) {
                 add(key);
             }
-            Ok(!is_stopped())
+            Ok(changes_left > 0 && !is_stopped())
         };
         if !changed_keys(&mut tx.cursor(REVERSE_DIFFS)?, blocks, &mut visit)? {
-            stale.fill(None);
+            let own = stale.iter_mut().zip(&markers).filter(|(_, marker)| marker.is_some());
+            own.for_each(|(keys, _)| *keys = None);
         }
         Ok(())
     }
