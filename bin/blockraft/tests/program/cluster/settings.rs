@@ -194,3 +194,17 @@ async fn an_idle_chain_gets_one_block_when_a_fork_begins_and_lacking_contracts_a
     assert_eq!(quantity(&call(&client, "eth_estimateGas", vec![request]).await.unwrap()), 204_600);
     assert_eq!(latest(&client).await, first);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn eth_coinbase_names_the_fee_recipient_of_the_nodes_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    let recipient = Address::repeat_byte(0xfe).to_string().to_lowercase();
+    let net = Devnet::start_many(1, dir.path(), &[], &[("BLOCKRAFT_FEE_RECIPIENT", &recipient)]);
+    let client = net.nodes[0].client();
+    assert_eq!(call(&client, "eth_coinbase", vec![]).await.unwrap(), recipient);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    let number = receipt(&client, hash).await["blockNumber"].clone();
+    let block = call(&client, "eth_getBlockByNumber", vec![number, json!(false)]).await.unwrap();
+    assert_eq!(block["miner"], recipient);
+}
