@@ -9,6 +9,7 @@ use crate::cluster::{
     },
 };
 use alloy_primitives::{Address, B256};
+use blockraft_node::operator::AskError;
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Write},
@@ -127,7 +128,7 @@ async fn the_last_member_goes_on_alone_when_it_is_told_to() {
     assert_eq!(ids(&member(&left, &["list"]).unwrap()), [vec![1], vec![]]);
     let other = net.nodes[1].client();
     eventually("it answers", Duration::from_secs(20), async || block_number(&other).await).await;
-    assert_eq!(member(&lost, &["list"]), Err("no leader is known".to_owned()));
+    assert_eq!(member(&lost, &["list"]), Err(AskError::NoLeader.to_string()));
 }
 
 /// The machine of a node with another disk: prepared again as before.
@@ -242,5 +243,5 @@ async fn two_members_without_a_disk_begin_no_other_chain() {
     let new = net.nodes[1].client();
     eventually("it answers", Duration::from_secs(20), async || block_number(&new).await).await;
     let asked = member(&net.nodes[1].datadir, &["list"]);
-    assert_eq!(asked, Err("no leader is known".to_owned()), "a majority without a log elected one");
+    assert_eq!(asked, Err(AskError::NoLeader.to_string()), "a majority without a log elected one");
 }
