@@ -77,6 +77,7 @@ class Pair:
             wait_for(node.is_up, "a node does not start")
         self.anvil, self.ours = self.nodes
         self.ignored = dict(IGNORED)
+        self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
 
     def head(self) -> Json:
         """Returns anvil's last block."""
@@ -91,6 +92,8 @@ class Pair:
                 return hex(max(0, quantity(self.head()["number"]) + step))
             case {"$": "time", "value": step}:
                 return quantity(self.head()["timestamp"]) + step
+            case {"$": "base fee"}:
+                return self.head()["baseFeePerGas"]
             case {"$": kind, "value": age}:
                 if age >= len(node.named[kind]):
                     raise NothingNamedError
@@ -117,12 +120,22 @@ class Pair:
         if method.endswith("_reset") and kept("snapshots"):
             for node in self.nodes:
                 node.named["snapshot"].clear()
+            self.ignored_in_block_0 += ["baseFeePerGas", "gasLimit", "miner"]
         if kind == "transaction":
             self.wait_for_anvil()
             if all("error" in response for response in responses) and has_several_faults(*responses):
                 return None
         self.compare(f"{method}{json.dumps(resolved[0])}", method.replace("anvil_", "evm_"), *responses)
+        if kind == "transaction" and "result" in responses[0]:
+            self.drop_if_it_fills_a_block(responses[0]["result"])
         return None
+
+    def drop_if_it_fills_a_block(self, sent: str) -> None:
+        """A transaction whose estimate fails gets the gas of a block, so it would not fit behind another."""
+        tx = self.anvil.result("eth_getTransactionByHash", sent)
+        is_waiting = tx is not None and tx["blockNumber"] is None and quantity(tx["gas"]) > 10**6
+        if is_waiting and kept("full blocks"):
+            self.call(steps.DROP_ALL)
 
     def wait_for_anvil(self) -> None:
         """anvil makes its instant blocks after the response."""
@@ -146,7 +159,8 @@ class Pair:
         """Raises `DifferenceError` unless two values are the same."""
         if isinstance(theirs, dict) and isinstance(ours, dict):
             if theirs.keys() == ours.keys() or "result" not in theirs | ours:
-                for field in sorted(theirs | ours):
+                is_block_0 = theirs.get("number") == "0x0" and kept("block 0")
+                for field in sorted((theirs | ours).keys() - (self.ignored_in_block_0 if is_block_0 else [])):
                     if not (field in theirs and field in ours and field in self.ignored and kept(self.ignored[field])):
                         inner = key if field == "result" else field
                         self.compare(f"{place}.{field}", inner, theirs.get(field, "absent"), ours.get(field, "absent"))

@@ -48,7 +48,9 @@ CODES = [
 CONTRACTS = ["0x" + f"{0xC0 + index:02x}" * 20 for index in range(len(CODES))]
 ACCOUNTS = SIGNERS + STRANGERS + CONTRACTS[:2]
 SETUP: Step = [("anvil_setCode", [address, "0x" + code]) for address, code in zip(CONTRACTS, CODES, strict=True)]
-SETUP += [("anvil_setBalance", [STRANGERS[0], hex(10**20)])]
+# Whom the signature r = s = 1 of the one authorization names. anvil refunds gas as if it existed, so it does.
+AUTHORITY = "0x77babee0a3ab0c5a449ed53039836eb3de1e5f4d"
+SETUP += [("anvil_setBalance", [address, hex(10**20)]) for address in (STRANGERS[0], AUTHORITY)]
 DROP_ALL: Call = ("anvil_dropAllTransactions", [])
 MINE: Call = ("evm_mine", [])
 
@@ -111,7 +113,7 @@ def request(rng: Random) -> Json:
         {"maxFeePerGas": price},
         {"maxFeePerGas": price, "maxPriorityFeePerGas": hex(rng.choice([0, 1, 2 * GWEI]))},
         {"maxFeePerGas": price, "maxPriorityFeePerGas": hex(6 * GWEI), "gas": "0x20000"},
-        {"authorizationList": [delegation]} if "to" in tx else {},
+        {"authorizationList": [delegation], "gas": "0x20000"} if "to" in tx else {},
     ]
     return tx | rng.choice(fees)
 
@@ -149,7 +151,7 @@ def mine(rng: Random) -> Step:
     blocks, seconds = number(rng, rng.randrange(4)), TIME_STEP * rng.randrange(1, 4)
     ways: list[Step] = [
         [MINE],
-        [("evm_mine", [rng.choice([late("time", seconds), {"blocks": 2}, {"timestamp": late("time", seconds)}])])],
+        [("evm_mine", [rng.choice([late("time", seconds), {"timestamp": None, "blocks": 2}, {"timestamp": late("time", seconds)}])])],
         [(spelled(rng, "mine"), rng.choice([[], [blocks], [blocks, number(rng, seconds)]]))],
         [DROP_ALL, (spelled(rng, "setAutomine", "evm"), [rng.random() < 0.5])],
         [(spelled(rng, "setIntervalMining", "evm"), [rng.choice([0, 5000])])],
@@ -188,7 +190,7 @@ def go_back(rng: Random) -> Step:
         [DROP_ALL, (spelled(rng, "revert", "evm"), [late("snapshot")]), ALIGN],
         [DROP_ALL, (spelled(rng, "revert", "evm"), [late("snapshot")]), ALIGN],
         [DROP_ALL, MINE, MINE, ("anvil_rollback", rng.choice([[None], [1], [2]])), ALIGN],
-        [DROP_ALL, MINE, ("anvil_reorg", [1, rng.choice([[], pairs])]), ALIGN],
+        [DROP_ALL, MINE, MINE, ("anvil_setNextBlockBaseFeePerGas", [late("base fee")]), ("anvil_reorg", [1, rng.choice([[], pairs])]), ALIGN],
     ]
     reset: Step = [(spelled(rng, "reset"), []), ALIGN, *SETUP]
     return reset if rng.random() < 0.1 else rng.choice(ways)

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use alloy_eips::eip2718::Encodable2718;
-use alloy_primitives::U128;
+use alloy_primitives::{U128, U256};
 use alloy_rpc_types_eth::Log;
 use blockraft_api::{ClusterStatus, HeadChange};
 use blockraft_primitives::{Transaction, limits::RPC_MISSED_BLOCK_COUNT_MAX};
@@ -137,7 +137,7 @@ async fn follow_heads(
     loop {
         let change = next(subscriber, &mut heads).await?;
         let HeadChange::Jumped { from, to } = change else {
-            notify_head(subscriber, logs, &change).await?;
+            notify_head(api, subscriber, logs, &change).await?;
             continue;
         };
         if to - from > RPC_MISSED_BLOCK_COUNT_MAX {
@@ -147,20 +147,29 @@ async fn follow_heads(
             let reader = api.clone();
             let read = api.workers.read(move || Ok(reader.store.block(number)?)).await;
             let Ok(Some(block)) = read else { return Err(EndReason::Missed) };
-            notify_head(subscriber, logs, &HeadChange::Added(block)).await?;
+            notify_head(api, subscriber, logs, &HeadChange::Added(block)).await?;
         }
     }
 }
 
 /// Logs are made one at a time: a block has more of them than may wait for a client.
 async fn notify_head(
+    api: &Api,
     subscriber: &Subscriber,
     logs: Option<&LogFilter>,
     change: &HeadChange,
 ) -> Result<(), EndReason> {
     match (logs, change) {
         (None, HeadChange::Added(block)) => {
-            subscriber.notify(PLAIN_BYTES, || text(&convert::header(&block.header))).await
+            let header = || {
+                let mut header = convert::header(&block.header);
+                if api.spec().dialect().is_anvil() {
+                    header.size = Some(U256::from(block.rlp_length()));
+                    header.total_difficulty = header.difficulty.is_zero().then_some(U256::ZERO);
+                }
+                text(&header)
+            };
+            subscriber.notify(PLAIN_BYTES, header).await
         }
         (Some(filter), HeadChange::Added(block)) => {
             for log in filter.matching_logs(block) {

@@ -8,10 +8,6 @@ use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
 /// EIP-1474: the transaction is rejected.
 pub(super) const REJECTED: i32 = -32003;
 
-/// A call with a tip above its fee cap.
-pub(super) const INVALID_FEES: &str =
-    "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
-
 /// A part of geth's text, and anvil's code and text. The first row that matches counts.
 const ERRORS: &[(&str, i32, &str)] = &[
     ("insufficient funds", REJECTED, "Insufficient funds for gas * price + value"),
@@ -20,7 +16,6 @@ const ERRORS: &[(&str, i32, &str)] = &[
     ("nonce has max value", REJECTED, "nonce has max value"),
     ("already known", REJECTED, "transaction already imported"),
     ("replacement transaction underpriced", REJECTED, "replacement transaction underpriced"),
-    ("err: max priority fee", INVALID_PARAMS, INVALID_FEES),
     ("less than block base fee", REJECTED, "max fee per gas less than block base fee"),
     (
         "higher than max fee per gas",

@@ -1,6 +1,6 @@
 //! anvil's `eth_estimateGas`: the exact lowest gas limit, on the pending state unless a block is named.
 
-use super::errors::{INVALID_FEES, REJECTED};
+use super::errors::REJECTED;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
@@ -46,12 +46,9 @@ pub(super) fn estimate_gas(api: &Api, params: CallParams, cancel: &CancelToken) 
     if is_plain_transfer(&mut simulation, &request)? {
         return Ok(U64::from(TRANSFER_GAS));
     }
-    if request.max_fee_per_gas.is_some_and(|cap| request.max_priority_fee_per_gas > Some(cap)) {
-        return Err(RpcError::invalid_params(INVALID_FEES));
-    }
-    let allowance = allowance(&mut simulation, &request)?;
+    let allowance = allowance(&mut simulation, &request);
     let tx = simulation.transaction(request)?;
-    let mut high = tx.gas_limit.min(allowance);
+    let mut high = tx.gas_limit.min(allowance?);
     let mut run = |gas_limit| simulation.run(TxEnv { gas_limit, ..tx.clone() });
     let out_of_gas =
         || RpcError::new(REJECTED, format!("Out of gas: gas required exceeds allowance: {high}"));

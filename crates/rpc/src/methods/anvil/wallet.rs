@@ -11,7 +11,7 @@ use crate::{
     },
 };
 use alloy_consensus::{TxEnvelope, TxType, transaction::Recovered};
-use alloy_eips::eip2718::Encodable2718;
+use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
@@ -94,7 +94,9 @@ pub(crate) fn complete(
     request.to.get_or_insert(TxKind::Create);
     request.populate_blob_hashes();
     if request.gas.is_none() {
-        let estimate = estimate_gas(api, (request.clone(), None, None, None), cancel);
+        // Unlike its `eth_estimateGas`, anvil does not look at the pool here.
+        let params = (request.clone(), Some(BlockId::latest()), None, None);
+        let estimate = estimate_gas(api, params, cancel);
         let cap = match spec.exemptions().any_gas_limit
             || !spec.is_osaka_active_at_timestamp(next.timestamp)
         {

@@ -164,6 +164,11 @@ impl<'a> Simulation<'a> {
     /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
     /// nothing and sees a base fee of zero, as in geth.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
+        let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
+        if self.dialect.is_anvil() && request.max_fee_per_gas.is_some_and(is_tip_above) {
+            let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
+            return Err(RpcError::invalid_params(text));
+        }
         let default = if self.dialect.is_anvil() { self.env.block_env.gas_limit } else { u64::MAX };
         let gas = request.gas.unwrap_or(default).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
