@@ -312,6 +312,9 @@ async fn new_member_catches_up_by_a_transfer_and_takes_the_place_of_a_lost_one()
     let mut nodes = cluster(3, config.clone()).await;
     let leader_id = leader(&nodes).await;
     propose_all(&nodes[&leader_id], 0..600).await;
+    // The log would be kept for a follower that lags when it is lost.
+    let has_all = |status: &RaftStatus| status.members.iter().all(|m| m.matched_index >= Some(600));
+    nodes[&leader_id].until(has_all).await;
 
     // The disk of a follower is lost, and with it its identity.
     let lost = nodes.keys().copied().find(|id| *id != leader_id).unwrap();
