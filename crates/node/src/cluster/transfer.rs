@@ -10,7 +10,7 @@ use blockraft_primitives::{LogPosition, NodeId, node_number};
 use blockraft_raft::{PulledState, Spawner, StateTransfer, TransferStatus, Transport};
 use blockraft_storage::{
     StorageError, Store,
-    transfer::{Download, Part, Plan, Progress, Request, Source, Staged, Summary, TransferError},
+    transfer::{BLOCK_HASH_WINDOW, Download, Part, Plan, Progress, Request, Source, Staged, Summary, TransferError},
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;
@@ -26,8 +26,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two lines of progress in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Blocks below a state whose hashes the EVM can ask for. Older ones are fetched after the transfer.
-const BLOCK_HASH_WINDOW: u64 = 256;
 /// Blocks that a member may lack and still count as up to date.
 const NEAR_BLOCK_COUNT: u64 = 1024;
 
@@ -232,6 +230,7 @@ impl TransferTask {
         let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(unheard)?;
         let (donor, summary) = choose(base, base).ok_or_else(unheard)?;
         let plan = Plan::new(&summary, self.source(donor).block_id(base)?);
+        // Older blocks are fetched after the transfer.
         let first_block =
             base.saturating_sub(BLOCK_HASH_WINDOW).max(self.store().genesis().header.number + 1);
         *run.meter.lock() = Meter::default();

@@ -1,7 +1,7 @@
 //! Serves the parts of a running store, each from short read transactions.
 
 use super::{
-    BlockId, BlockRange, Part, Position, Request, Source, StateCursor, StateRange, Summary,
+    BLOCK_HASH_WINDOW, BlockId, BlockRange, Part, Position, Request, Source, StateCursor, StateRange, Summary,
     TransferError,
 };
 use crate::{
@@ -96,11 +96,14 @@ impl Donor {
             let tx = shard.env().read()?;
             keys += tx.table_size(ACCOUNTS)?.entries + tx.table_size(STORAGE)?.entries;
         }
+        // Clients are not served the blocks that are kept for `BLOCKHASH`, but a copy needs them.
+        let stored = self.store.database().chain.blocks.range()?.start;
+        let first_block = self.store.first_block()?.saturating_sub(BLOCK_HASH_WINDOW).max(stored);
         Ok(Summary {
             genesis: self.store.genesis().hash(),
             oldest_state: self.store.oldest_state(),
             head: self.store.persisted_head(),
-            first_block: self.store.first_block()?.max(self.store.genesis().header.number + 1),
+            first_block,
             keys,
         })
     }

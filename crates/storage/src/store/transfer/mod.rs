@@ -24,6 +24,8 @@ use crate::StorageError;
 use alloy_primitives::B256;
 use std::time::Duration;
 
+/// Blocks below a state whose hashes the EVM can ask for. A copy has at least those below its base.
+pub const BLOCK_HASH_WINDOW: u64 = 256;
 /// The weight of a block in [`Progress`], in keys of the state.
 const BLOCK_WEIGHT: u64 = 16;
 
