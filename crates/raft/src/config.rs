@@ -46,6 +46,8 @@ pub struct RaftConfig {
     pub log_held_bytes_max: u64,
     /// How long the log is kept for a member that has fallen silent, milliseconds.
     pub hold_ms: u64,
+    /// The application has state that no entry made. The first entry is then cut at once, so that new members pull that state.
+    pub has_unlogged_state: bool,
 }
 
 impl Default for RaftConfig {
@@ -60,6 +62,7 @@ impl Default for RaftConfig {
             log_bytes_max: limits::LOG_BYTES_MAX,
             log_held_bytes_max: u64::MAX,
             hold_ms: limits::TRANSFER_HOLD_MS,
+            has_unlogged_state: false,
         }
     }
 }

@@ -10,7 +10,10 @@ use blockraft_primitives::{LogPosition, NodeId, node_number};
 use blockraft_raft::{PulledState, Spawner, StateTransfer, TransferStatus, Transport};
 use blockraft_storage::{
     StorageError, Store,
-    transfer::{BLOCK_HASH_WINDOW, Download, Part, Plan, Progress, Request, Source, Staged, Summary, TransferError},
+    transfer::{
+        BLOCK_HASH_WINDOW, Download, Part, Plan, Progress, Request, Source, Staged, Summary,
+        TransferError,
+    },
 };
 use futures::future::{join, join_all};
 use parking_lot::Mutex;

@@ -41,6 +41,9 @@ impl Consensus {
         let identity = *chain.store.identity();
         // Raft replaces the backup's membership as soon as it runs.
         let stored = chain.store.applied();
+        // Blocks of an import.
+        let has_unlogged_state =
+            stored.position.is_none() && chain.store.head() != chain.store.genesis().header;
         let members = members_at(&stored)?;
         let is_restored = !members.is_empty() && !members.contains_key(&identity.node_id);
         let restored =
@@ -62,7 +65,10 @@ impl Consensus {
         let listener = Transport::bind(&address.to_string()).await;
         let listener = listener.map_err(|source| NodeError::Listen { address, source })?;
         let raft = RaftNode::start(
-            raft_config(config, chain.store.disk_space()?.total),
+            RaftConfig {
+                has_unlogged_state,
+                ..raft_config(config, chain.store.disk_space()?.total)
+            },
             Arc::new(chain.store.raft_log()),
             application.clone(),
             transport.clone(),

@@ -79,7 +79,7 @@ fn next_cut(config: &RaftConfig, marks: Marks) -> Option<u64> {
     let length = (marks.persisted + 1).saturating_sub(marks.cut.map_or(0, |cut| cut + 1));
     let is_long = length >= config.snapshot_entry_interval.saturating_add(config.log_entries_kept);
     let by_count = marks.persisted.checked_sub(config.log_entries_kept).filter(|_| is_long);
-    let wanted = by_count.max(marks.oversize)?;
+    let wanted = by_count.max(marks.oversize).max(config.has_unlogged_state.then_some(0))?;
     let allowed = marks.needed.map_or(u64::MAX, |needed| needed.max(marks.forced.unwrap_or(0)));
     Some(wanted.min(allowed).min(marks.persisted)).filter(|cut| Some(*cut) > marks.cut)
 }
@@ -195,5 +195,8 @@ mod tests {
         ] {
             assert_eq!(next_cut(&config, marks), expected, "{marks:?}");
         }
+        let imported = RaftConfig { has_unlogged_state: true, ..config };
+        assert_eq!(next_cut(&imported, Marks { cut: None, ..at(2) }), Some(0));
+        assert_eq!(next_cut(&imported, Marks { cut: Some(0), ..at(3) }), None);
     }
 }

@@ -1,8 +1,8 @@
 //! Serves the parts of a running store, each from short read transactions.
 
 use super::{
-    BLOCK_HASH_WINDOW, BlockId, BlockRange, Part, Position, Request, Source, StateCursor, StateRange, Summary,
-    TransferError,
+    BLOCK_HASH_WINDOW, BlockId, BlockRange, Part, Position, Request, Source, StateCursor,
+    StateRange, Summary, TransferError,
 };
 use crate::{
     BlockRecord, StorageError, Store,
