@@ -6,6 +6,7 @@ use alloy_primitives::B256;
 use alloy_rpc_types_engine::{ExecutionPayloadBodyV1, ExecutionPayloadBodyV2};
 use blockraft_api::EngineError;
 use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
+use blockraft_storage::StorageError;
 
 /// `engine_getPayloadBodiesByHash`: in the order asked for, `null` where there is no such block.
 pub(super) fn by_hash<T>(
@@ -17,7 +18,7 @@ pub(super) fn by_hash<T>(
     hashes
         .iter()
         .map(|hash| match api.store.number_of(hash)? {
-            Some(number) => api.store.block(number)?.map(|block| body(api, &block)).transpose(),
+            Some(number) => body_of(api, number, body),
             None => Ok(None),
         })
         .collect()
@@ -36,8 +37,19 @@ pub(super) fn by_range<T>(
     }
     check_count(count)?;
     let last = (start.saturating_add(count - 1)).min(api.store.head_number());
-    let body = |number| api.store.block(number)?.map(|block| body(api, &block)).transpose();
-    (start..=last).map(body).collect()
+    (start..=last).map(|number| body_of(api, number, body)).collect()
+}
+
+/// The specification wants `null` for a pruned block.
+fn body_of<T>(
+    api: &Api,
+    number: u64,
+    body: fn(&Api, &SealedBlock) -> RpcResult<T>,
+) -> RpcResult<Option<T>> {
+    match api.store.block(number) {
+        Err(StorageError::BlockPruned { .. }) => Ok(None),
+        block => block?.map(|block| body(api, &block)).transpose(),
+    }
 }
 
 fn check_count(count: u64) -> Result<(), EngineError> {

@@ -118,7 +118,7 @@ fn fee_history(
         return Err(RpcError::server(text));
     }
     let count = block_count.min(RPC_FEE_HISTORY_BLOCK_COUNT_MAX).min(newest + 1);
-    let oldest = newest + 1 - count;
+    let oldest = (newest + 1 - count).max(api.store.first_block()?.min(newest));
 
     let mut history = FeeHistory { oldest_block: oldest, ..Default::default() };
     let mut rewards = Vec::new();
