@@ -203,6 +203,21 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
+    fn bytes_of_a_run_are_frozen() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("run");
+        let mut writer = RunWriter::create(path.clone(), 10).unwrap();
+        [(5, 12), (5, 13), (300, 10)].into_iter().for_each(|posting| writer.push(posting).unwrap());
+        writer.finish().unwrap();
+        let file = alloy_primitives::hex::encode(std::fs::read(path).unwrap());
+        let page = |postings: &str, checksum: &str| format!("{postings:0<8184}{checksum}");
+        let expected = page("000305020001a70200", "6d8e7cd7")
+            + &page("00010502", "012623e1")
+            + "0a0101050c1668973100000009";
+        assert_eq!(file, expected);
+    }
+
+    #[test]
     fn a_run_finds_what_a_sorted_set_finds() {
         let mut rng = SmallRng::seed_from_u64(1);
         let dir = tempfile::tempdir().unwrap();

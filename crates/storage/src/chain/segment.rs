@@ -182,3 +182,24 @@ impl Segment {
         content.map(Bytes::from).map_err(|error| self.file.corrupt(error.to_string()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The compressor's output may change with its version, so the format is frozen by a file that must stay readable.
+    #[test]
+    fn bytes_of_a_segment_are_frozen() {
+        let file = concat!(
+            "28b52ffd200a51000000000006686561646572ca3842c728b52ffd200841000000000004626f6479",
+            "f066b70428b52ffd200c610000000000087265636569707473f552a0ed03000700170a0107171508",
+            "02072c190cd9fa5fe800000014",
+        );
+        let dir = tempfile::tempdir().unwrap();
+        let reader = SegmentReader::new(dir.path());
+        std::fs::write(reader.path(1), alloy_primitives::hex::decode(file).unwrap()).unwrap();
+        let values = Part::STORED.map(|part| reader.value(1, 7, part).unwrap().to_vec());
+        assert_eq!(values, ["header", "body", "receipts"].map(str::as_bytes));
+        assert!(reader.value(1, 8, Part::Body).is_err());
+    }
+}
