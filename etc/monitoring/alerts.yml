@@ -95,6 +95,14 @@ groups:
           summary: "{{ $labels.instance }} may not lead."
           action: Its log says why. docs/operate/failures.md
 
+      - alert: BlockraftBlocksDamaged
+        expr: blockraft_blocks_damaged > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged blocks that no other member has replaced."
+          action: Repair them from a backup, and check the disk. docs/operate/failures.md
+
       - alert: BlockraftLeaderChanges
         expr: max by (job) (increase(blockraft_raft_leader_changes_seen_total[15m])) > 5
         labels: { severity: warning }

@@ -14,7 +14,7 @@ pub(crate) enum DbCommand {
     Check(DbArgs),
     /// Hash every subtree again from the flat state and compare it with the header's root; read all blocks and their index.
     Scrub(DbArgs),
-    /// Scrub, then rebuild the damaged shards from a backup, or from another member's state; damaged blocks from that member.
+    /// Scrub, then rebuild damaged shards and blocks from a backup or from another member.
     Repair(DbRepairArgs),
     /// Move all blocks into segments and give free space back to the disk.
     Compact(DbArgs),

@@ -175,14 +175,21 @@ fn repair_blocks(args: &DbRepairArgs) -> anyhow::Result<(Maintenance, Vec<Damage
         return Ok((maintenance, found, Vec::new()));
     }
     found.iter().for_each(|damage| output::progress(&damage.to_string()));
-    let peer = args.peer.as_ref().map(|peer| anyhow::Ok((peer, args.raft_tls.security()?)));
-    let repair = maintenance::repair_blocks(maintenance, peer.transpose()?);
-    let (maintenance, healed) = runtime()?.block_on(repair)?;
+    let (maintenance, healed) = match &args.from {
+        Some(backup) => {
+            let healed = maintenance.repair_blocks_from(backup)?;
+            (maintenance, healed)
+        }
+        None => {
+            let peer = args.peer.as_ref().map(|peer| anyhow::Ok((peer, args.raft_tls.security()?)));
+            runtime()?.block_on(maintenance::repair_blocks(maintenance, peer.transpose()?))?
+        }
+    };
     let left = scrub_blocks(&maintenance)?;
     output::progress(&format!("{healed} blocks were replaced"));
-    if !left.is_empty() && args.peer.is_none() {
+    if !left.is_empty() && args.peer.is_none() && args.from.is_none() {
         output::progress(
-            "damaged blocks come from another member: name one with --peer, or start this one",
+            "damaged blocks need a copy: name a member with --peer or a backup with --from, or start this member",
         );
     }
     Ok((maintenance, found, left))
@@ -239,14 +246,15 @@ fn repair(args: &DbRepairArgs, format: OutputFormat) -> anyhow::Result<bool> {
             "found": found,
             "repaired": repaired,
         })),
-        OutputFormat::Text => output::print(&repaired_lines(&repaired)),
+        OutputFormat::Text => output::print(&repaired_lines(&repaired, found.is_empty())),
     }
     Ok(repaired.report.is_clean())
 }
 
-fn repaired_lines(repaired: &RepairReport) -> String {
+fn repaired_lines(repaired: &RepairReport, was_clean: bool) -> String {
     let mut out = match &repaired.source {
-        None => "nothing to repair\n".to_owned(),
+        None if was_clean => "nothing to repair\n".to_owned(),
+        None => "the state needs no repair\n".to_owned(),
         Some(source) => {
             let source = match source {
                 Source::Genesis => "the genesis".to_owned(),

@@ -114,6 +114,10 @@ impl Blocks {
         self.damaged.lock().len()
     }
 
+    pub(crate) fn is_damaged(&self, number: u64) -> bool {
+        self.damaged.lock().contains(&number)
+    }
+
     /// See [`crate::Store::heal_blocks`].
     pub(crate) fn heal(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
         let (mut below, mut healed, mut failure) = (u64::MAX, 0, None);

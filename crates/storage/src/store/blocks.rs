@@ -1,12 +1,16 @@
 //! The store's blocks as a whole: which it has, searches, their exchange with other members, and background work.
 
-use super::{Store, database::Database};
+use super::{
+    Store,
+    database::Database,
+    transfer::{Part, backup::Backup},
+};
 use crate::{
     BlockRecord, BlockScrub, BlockSearch, BlockSource, Damage, LogQuery, Maintenance, Order,
     Sealing, StorageError, chain::search::Wanted,
 };
 use alloy_primitives::Address;
-use std::{ops::Range, sync::atomic::Ordering};
+use std::{collections::BTreeMap, ops::Range, path::Path, sync::atomic::Ordering};
 
 /// Blocks below a state whose hashes the EVM can ask for.
 const BLOCK_HASH_WINDOW: u64 = 256;
@@ -161,6 +165,21 @@ impl Maintenance {
         let healed = self.chain.blocks.heal(source)?;
         while self.chain.blocks.maintain(Sealing::Full, 0)? {}
         Ok(healed)
+    }
+
+    /// As [`Self::repair_blocks`], from a backup. A snapshot file of an earlier release supplies no blocks.
+    pub fn repair_blocks_from(&self, backup: &Path) -> Result<u64, StorageError> {
+        let (mut backup, mut copies) = (Backup::open(backup)?, BTreeMap::new());
+        while let Some(part) = backup.as_mut().map(Backup::next).transpose()?.flatten() {
+            if let Part::Blocks(range) = part {
+                let records = BlockRecord::decode_all(&range.records)?.into_iter();
+                let needed = records.filter(|record| self.chain.blocks.is_damaged(record.number()));
+                copies.extend(needed.map(|record| (record.number(), record)));
+            }
+        }
+        self.repair_blocks(&mut |blocks: Range<u64>| {
+            copies.remove(&blocks.start).into_iter().collect()
+        })
     }
 }
 

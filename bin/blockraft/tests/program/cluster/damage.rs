@@ -1,6 +1,6 @@
 //! A bit flips on the leader's disk while it runs: it finds out, says where, and leads no more.
 
-use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, transfer};
+use crate::cluster::harness::{Devnet, blockraft, call, eventually, receipt, run, transfer};
 use alloy_primitives::{Address, keccak256};
 use std::{
     fs,
@@ -140,7 +140,7 @@ fn flip_segments(datadir: &std::path::Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_segment_is_healed_from_another_member_by_repair_and_while_running() {
+async fn a_damaged_segment_is_healed_by_repair_and_while_the_node_runs() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = Devnet::start(dir.path(), &[]);
     let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
@@ -151,6 +151,8 @@ async fn a_damaged_segment_is_healed_from_another_member_by_repair_and_while_run
         call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
         receipts.push(receipt(&client, hash).await);
     }
+    let backup = dir.path().join("backup").to_str().unwrap().to_owned();
+    run(&datadir, &["snapshot", "save", &backup]).unwrap();
     net.node(id).terminate();
     let db = |args: &[&str]| {
         let args = [&["db"], args, &["--datadir", datadir.to_str().unwrap()]].concat();
@@ -159,6 +161,8 @@ async fn a_damaged_segment_is_healed_from_another_member_by_repair_and_while_run
     assert_eq!(db(&["compact"]), Some(0));
     flip_segments(&datadir);
     assert_eq!([db(&["check"]), db(&["scrub"]), db(&["repair"])], [Some(1); 3]);
+    assert_eq!(db(&["repair", "--from", &backup]), Some(0));
+    flip_segments(&datadir);
     let leader = net.node(net.leader);
     let peer = format!("{}={}", leader.id, leader.raft);
     eventually("the repair succeeds", Duration::from_secs(30), async || {
