@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let _owner = datadir(&matches).and_then(|datadir| OwnerGuard::of(datadir));
     let result = match cli.command {
-        Command::Dev(args) => development::dev::run(args, cli.output),
+        Command::Dev(args) => development::dev::run(*args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),
         Command::Devnet(args) => development::devnet::run(args, cli.output),
         Command::Node(args) => commands::node::run(*args),

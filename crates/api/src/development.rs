@@ -1,8 +1,10 @@
 //! The services that only a development chain has.
 
 use crate::async_trait;
+use blockraft_fork::{Base, Upstream};
 use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome};
 use blockraft_protocol::Pace;
+use std::{fmt, sync::Arc};
 use tokio::sync::watch;
 
 /// Services of the node that test methods call.
@@ -25,6 +27,38 @@ pub trait DevelopmentBackend: Send + Sync {
 
     /// Returns a receiver that changes with every log entry that this node applies.
     fn progress(&self) -> watch::Receiver<u64>;
+
+    /// Returns the other chain's state, if this chain is a fork.
+    fn fork(&self) -> Option<Base>;
+
+    /// Returns the source of other forks; `None` where the chain cannot be replaced.
+    fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>>;
+
+    /// Hands over the base for the next `Restart` command, which holds no URL.
+    fn stage_base(&self, base: Option<Base>);
+}
+
+/// The fork that a reset asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForkTarget {
+    /// The upstream; the present one if absent.
+    pub url: Option<String>,
+    /// The block; the upstream's head if absent.
+    pub number: Option<u64>,
+}
+
+/// Makes the chain that the program's flags give on another fork. Errors are texts for the client.
+#[async_trait]
+pub trait ForkOpener: fmt::Debug + Send + Sync {
+    /// Returns the genesis file and the base of a fork; without a target, those of a chain that is no fork.
+    async fn open(
+        &self,
+        target: Option<ForkTarget>,
+        present: Option<Base>,
+    ) -> Result<(String, Option<Base>), String>;
+
+    /// Returns a client of the upstream at a URL that a request names.
+    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, String>;
 }
 
 /// Why a command for a development chain has no result.

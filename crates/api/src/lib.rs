@@ -25,7 +25,7 @@ pub use alloy_rpc_types_engine::{
 pub use backend::{Backend, ExecutionWitness, ForwardedCalls, HeadChange, ProofError, RpcContext};
 pub use bad_blocks::BadBlocks;
 pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
-pub use development::{DevelopmentBackend, DevelopmentError};
+pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};
 pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineReply};
 pub use evidence::{Disagreement, DisagreementAnswer};
 pub use jsonrpsee::core::async_trait;

@@ -52,6 +52,9 @@ pub enum SubmitError {
     /// The node serves a chain that no cluster made.
     #[error("this chain was imported and is served for reading alone: transactions are not taken")]
     ReadOnly,
+    /// A fork cannot read the sender's account. Nothing was written.
+    #[error("{0}")]
+    Upstream(String),
     /// The node's queue of submissions is full.
     #[error("too many transactions wait for admission")]
     Busy,

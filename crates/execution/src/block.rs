@@ -4,6 +4,7 @@ pub(crate) mod build;
 pub(crate) mod execute;
 mod finish;
 pub(crate) mod listed;
+pub(crate) mod ring_buffers;
 pub(crate) mod runner;
 pub(crate) mod serial;
 pub(crate) mod transaction;

@@ -7,7 +7,7 @@ use blockraft_primitives::limits;
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
 use blockraft_rpc::{CertificateSource, Drain, JwtSecret};
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::sync::mpsc;
 
 /// Milliseconds between Raft heartbeats unless configured.
@@ -189,4 +189,8 @@ pub struct DevelopmentOptions {
     pub signers: Vec<PrivateKeySigner>,
     /// Receives a line for each transaction and block, for the terminal.
     pub activity: Option<mpsc::Sender<String>>,
+    /// The state of the chain that a fork continues.
+    pub base: Option<blockraft_fork::Base>,
+    /// Opens the chains that a reset can change to; only for a temporary chain.
+    pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }

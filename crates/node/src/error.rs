@@ -8,6 +8,11 @@ use std::{net::SocketAddr, path::PathBuf};
 /// Why a node does not start, or stops.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    /// The directory holds a fork, and the node has no upstream.
+    #[error(
+        "this directory holds a fork of another chain: start it with `blockraft dev --fork-url URL`"
+    )]
+    ForkWithoutUpstream,
     /// The database.
     #[error(transparent)]
     Storage(#[from] blockraft_storage::StorageError),

@@ -83,6 +83,8 @@ pub enum DevelopmentCommand {
     SetChainId(u64),
     /// Append blocks of a saved state, without running them. In anvil's dialect alone.
     Restore(Vec<RestoredBlock>),
+    /// Replace a temporary chain by the one of this genesis file. In anvil's dialect alone.
+    Restart(String),
 }
 
 /// A block of a saved state.
@@ -100,6 +102,16 @@ pub struct RestoredBlock {
 }
 
 impl DevelopmentCommand {
+    /// Returns the changes of accounts that it carries.
+    pub fn edits(&self) -> impl Iterator<Item = &AccountEdit> {
+        let (edits, blocks): (&[_], &[_]) = match self {
+            Self::Edit(edits) => (edits, &[]),
+            Self::Restore(blocks) => (&[], blocks),
+            _ => (&[], &[]),
+        };
+        edits.iter().chain(blocks.iter().flat_map(|block| &block.edits))
+    }
+
     /// Whether the command takes blocks back.
     pub fn goes_back(&self) -> bool {
         matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
@@ -335,6 +347,17 @@ impl Development {
         let reset = self.after_reset(index, now_ms);
         let Controls { time_offset_ms, next, owed, .. } = reset.controls;
         reset.with_controls(index, Controls { time_offset_ms, next, owed, ..self.controls.clone() })
+    }
+
+    /// Returns the state on a new chain that begins with `genesis`: the start's controls, and the genesis' time.
+    pub fn after_restart(&self, index: u64, now_ms: u64, genesis: &Header) -> Self {
+        let mut controls = self.after_reset(index, now_ms).controls;
+        let behind_ms = (genesis.timestamp as i64)
+            .saturating_mul(1000)
+            .saturating_sub(controls.time_ms(now_ms));
+        controls.time_offset_ms = controls.time_offset_ms.saturating_add(behind_ms);
+        controls.next = NextBlock::default();
+        Self { reset_index: index, controls, ..Self::default() }.with_start(index, now_ms)
     }
 
     /// After the blocks above `head` were taken back.

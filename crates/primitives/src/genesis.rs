@@ -9,7 +9,7 @@ pub use allocation::Allocation;
 pub use difference::Difference;
 pub use foreign::{KeyEffect, KeyFinding};
 
-use crate::{ChainSpec, Dialect, StateDiff, TextError, chain_spec::portable_config};
+use crate::{ChainSpec, Dialect, ForkedBlock, StateDiff, TextError, chain_spec::portable_config};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -84,6 +84,9 @@ pub struct ClusterOptions {
     /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
+    /// The block of another chain that the genesis stands for. Not replicated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fork: Option<ForkedBlock>,
     /// Keys of the genesis that this release cannot obey, and that the operator accepts without effect. Not replicated.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored_keys: Vec<String>,
@@ -105,6 +108,7 @@ impl Default for ClusterOptions {
             dialect: Dialect::Geth,
             code_size_limit: None,
             keep_genesis_base_fee: false,
+            fork: None,
             ignored_keys: Vec::new(),
         }
     }
@@ -180,7 +184,7 @@ pub enum GenesisError {
         /// The key found.
         got: String,
     },
-    /// Block 0 must be block 0.
+    /// Only a development chain can begin above block 0.
     #[error("genesis number must be 0, got {got}")]
     Number {
         /// The value found.
@@ -249,11 +253,15 @@ impl ClusterGenesis {
         if !options.shards.is_power_of_two() || options.shards > 16 {
             return Err(GenesisError::Shards { got: options.shards });
         }
-        if let Some(got) = genesis.number.filter(|number| *number != 0) {
+        if let Some(got) = genesis.number.filter(|number| *number != 0 && !options.development) {
             return Err(GenesisError::Number { got });
         }
         let spec = spec.with_settings(&options, &[]);
-        let header = genesis_header(&genesis, state_root, &spec, &options).seal_slow();
+        let header = genesis_header(&genesis, state_root, &spec, &options);
+        let header = match &options.fork {
+            Some(forked) => Sealed::new_unchecked(header, forked.hash),
+            None => header.seal_slow(),
+        };
         genesis.slot_number = header.slot_number;
         Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
     }
@@ -262,7 +270,9 @@ impl ClusterGenesis {
     /// Amsterdam brings. `None` where there is no difference.
     pub fn of_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
-        header.block_access_list_hash?;
+        header
+            .block_access_list_hash
+            .filter(|_| header.number == 0 && self.options.fork.is_none())?;
         let header = Header { block_access_list_hash: None, slot_number: None, ..header.clone() };
         let genesis = Genesis { slot_number: None, ..self.genesis.clone() };
         Some(Self { genesis, header: header.seal_slow(), ..self.clone() })
@@ -283,6 +293,7 @@ impl ClusterGenesis {
         ClusterOptions {
             gas_limit: Some(self.block_gas_limit()),
             keep_genesis_base_fee: false,
+            fork: None,
             ignored_keys: Vec::new(),
             ..self.options.clone()
         }
@@ -340,7 +351,8 @@ fn genesis_header(
         transactions_root: EMPTY_TRANSACTIONS,
         receipts_root: EMPTY_RECEIPTS,
         difficulty: genesis.difficulty,
-        number: 0,
+        number: genesis.number.unwrap_or(0),
+        gas_used: options.fork.as_ref().map_or(0, |forked| forked.gas_used),
         gas_limit: genesis.gas_limit,
         timestamp: time,
         extra_data: genesis.extra_data.clone(),

@@ -24,6 +24,9 @@ pub enum StateError {
     /// The database failed; the node stops over this.
     #[error("state database: {0}")]
     Database(String),
+    /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may succeed later.
+    #[error("{0}")]
+    Remote(String),
     /// What was read cannot be what was written.
     #[error("state database is corrupt at {place}: {problem}")]
     Corrupt {

@@ -2,6 +2,7 @@
 
 use alloy_primitives::{B256, Bytes, hex};
 use blockraft_api::{ProofError, SubmitError};
+use blockraft_fork::ForkError;
 use blockraft_primitives::StateError;
 use blockraft_storage::StorageError;
 use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
@@ -157,12 +158,30 @@ impl fmt::Display for RpcError {
 impl From<StateError> for RpcError {
     fn from(error: StateError) -> Self {
         match error {
-            StateError::Pruned { .. } | StateError::UnknownBlock(_) => {
+            StateError::Pruned { .. } | StateError::UnknownBlock(_) | StateError::Remote(_) => {
                 Self::server(error.to_string())
             }
             StateError::Database(_) | StateError::Corrupt { .. } => {
                 Self::new(INTERNAL, error.to_string())
             }
+        }
+    }
+}
+
+impl From<ErrorObjectOwned> for RpcError {
+    fn from(error: ErrorObjectOwned) -> Self {
+        Self(error)
+    }
+}
+
+/// The upstream's own errors are handed on with their code and data.
+impl From<ForkError> for RpcError {
+    fn from(error: ForkError) -> Self {
+        match error.remote() {
+            Some(remote) => {
+                Self(ErrorObject::owned(remote.code, &*remote.message, remote.data.as_ref()))
+            }
+            None => Self::server(format!("the forked chain is needed: {error}")),
         }
     }
 }
@@ -192,7 +211,9 @@ impl From<SubmitError> for RpcError {
     fn from(error: SubmitError) -> Self {
         let message = error.to_string();
         match error {
-            SubmitError::Pool(_) | SubmitError::ReadOnly => Self::server(message),
+            SubmitError::Pool(_) | SubmitError::ReadOnly | SubmitError::Upstream(_) => {
+                Self::server(message)
+            }
             SubmitError::NoLeader { term, last_leader, retry_after_ms } => {
                 Self::new(UNAVAILABLE, message).with_data(&NoLeaderData {
                     term,

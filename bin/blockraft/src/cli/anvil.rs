@@ -1,6 +1,6 @@
 //! Arguments of `blockraft anvil`: anvil's, with its defaults.
 
-use super::{BlockTimeMs, parse_seconds, parse_wei};
+use super::{BlockTimeMs, ForkArgs, parse_seconds, parse_wei};
 use crate::accounts::{DERIVATION_PATH, DEV_MNEMONIC};
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, U256};
@@ -131,6 +131,9 @@ pub(crate) struct AnvilArgs {
     /// Let no pages from elsewhere call.
     #[arg(long)]
     pub(crate) no_cors: bool,
+    /// The chain that this one continues.
+    #[command(flatten)]
+    pub(crate) fork: ForkArgs,
     /// Flags of anvil's that do nothing here, or cannot be followed.
     #[command(flatten)]
     pub(crate) other: OtherFlags,
@@ -165,7 +168,7 @@ fn parse_fork(name: &str) -> Result<NewestFork, String> {
     })
 }
 
-fn parse_chain(text: &str) -> Result<u64, String> {
+pub(super) fn parse_chain(text: &str) -> Result<u64, String> {
     let chain = text.to_lowercase().parse::<alloy_chains::Chain>();
     chain.map(|chain| chain.id()).map_err(|_| "neither a number nor a known chain".to_owned())
 }
@@ -205,7 +208,6 @@ enum Effect {
 const KEPT: Effect = Effect::Without("the chain is on disk, with all of its history");
 const PLAIN: Effect = Effect::Without("lines are plain text");
 const ETHEREUM: Effect = Effect::Refused("the chain follows Ethereum's rules");
-const NO_FORK: Effect = Effect::Refused("this node cannot fork another chain");
 
 const fn other(names: &'static str, values: Values, effect: Effect) -> OtherFlag {
     OtherFlag { names, values, effect }
@@ -235,24 +237,19 @@ const OTHERS: &[OtherFlag] = &[
         Values::None,
         Effect::Without("debug_traceTransaction has them"),
     ),
-    other("compute-units-per-second cups", Values::One, Effect::Given),
-    other("no-rate-limit no-rpc-rate-limit", Values::None, Effect::Given),
-    other("no-storage-caching", Values::None, Effect::Given),
-    other("retries", Values::One, Effect::Given),
-    other("timeout", Values::One, Effect::Given),
-    other("fork-retry-backoff", Values::One, Effect::Given),
-    other("fork-url -f rpc-url", Values::One, NO_FORK),
-    other("fork-block-number", Values::One, NO_FORK),
-    other("fork-chain-id", Values::One, NO_FORK),
-    other("fork-header", Values::One, NO_FORK),
-    other("fork-transaction-hash", Values::One, NO_FORK),
+    other("no-fork-node-info", Values::None, Effect::Given),
+    other("no-bal", Values::None, Effect::Given),
     other(
         "disable-pool-balance-checks",
         Values::None,
         Effect::Refused("a sender pays for its transaction"),
     ),
     other("celo", Values::None, ETHEREUM),
-    other("optimism", Values::None, ETHEREUM),
+    other(
+        "optimism",
+        Values::None,
+        Effect::Without("local blocks follow Ethereum's rules, without L1 fee and deposits"),
+    ),
     other("tempo", Values::None, ETHEREUM),
     other("network -n", Values::One, ETHEREUM),
 ];
@@ -344,9 +341,8 @@ mod tests {
         assert_eq!(check(&usual), Ok(Vec::new()));
         let note = "--prune-history changes nothing: the chain is on disk, with all of its history";
         assert_eq!(check(&["--prune-history", "--no-mining"]), Ok(vec![note.to_owned()]));
-        let fork = check(&["-f", "http://127.0.0.1:1", "--retries", "5"]);
-        let refusal = "--fork-url is not supported: this node cannot fork another chain";
-        assert_eq!(fork, Err(refusal.to_owned()));
+        let refusal = "--celo is not supported: the chain follows Ethereum's rules";
+        assert_eq!(check(&["--celo"]), Err(refusal.to_owned()));
         assert!(check(&["--hardfork", "bedrock"]).unwrap_err().contains("latest, frontier"));
         let other_names = [
             "--chain",

@@ -1,8 +1,8 @@
 //! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
 
-use super::{History, parse_history};
-use clap::Args;
-use std::path::PathBuf;
+use super::{History, parse_history, settings::parse_fork};
+use clap::{Args, ValueEnum};
+use std::{fmt, path::PathBuf};
 
 /// `blockraft import`
 #[derive(Debug, Args)]
@@ -69,9 +69,33 @@ fn parse_executors(text: &str) -> Result<usize, String> {
 /// `blockraft replay`
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArgs {
-    /// Folders with `block.json` and `pre_state.json`, and folders of such.
-    #[arg(required = true)]
+    /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of them.
+    #[arg(required_unless_present = "rpc_url")]
     pub(crate) dirs: Vec<PathBuf>,
+    /// Fetch the blocks, and what they read, from this node.
+    #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
+    pub(crate) rpc_url: Option<String>,
+    /// A header for every request to that node; may be repeated.
+    #[arg(long, value_name = "NAME: VALUE", requires = "rpc_url")]
+    pub(crate) rpc_header: Vec<String>,
+    /// First block to fetch.
+    #[arg(long, requires = "rpc_url", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) from: Option<u64>,
+    /// Last block to fetch; the first when absent.
+    #[arg(long, requires = "rpc_url")]
+    pub(crate) to: Option<u64>,
+    /// Folder that keeps the fetched blocks. Those that it has are not fetched again.
+    #[arg(long, value_name = "FOLDER", default_value = "replay-pack", requires = "rpc_url")]
+    pub(crate) pack: PathBuf,
+    /// How the reads of a block are found; the first of these that the node has when absent.
+    #[arg(long, value_enum, ignore_case = true, requires = "rpc_url")]
+    pub(crate) source: Option<ReplaySource>,
+    /// Genesis file with the chain's rules; when absent, those of the pack, of the node, or of mainnet.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) genesis: Option<PathBuf>,
+    /// When a fork begins that was scheduled after this release: `amsterdam=1800000000`.
+    #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
+    pub(crate) forks: Vec<(String, Option<u64>)>,
     /// Executors that run each block's shares; with one, the leader runs blocks alone.
     #[arg(long, default_value_t = 1, value_parser = parse_executors)]
     pub(crate) executors: usize,
@@ -81,6 +105,25 @@ pub(crate) struct ReplayArgs {
     /// Number of measured rounds; each runs every block both ways.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) repeats: u32,
+}
+
+/// How the reads of a block are found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ReplaySource {
+    /// `debug_executionWitness`, which also lets the state root be checked.
+    Witness,
+    /// `prestateTracer` over the block.
+    Prestate,
+    /// The block's access list (EIP-7928).
+    AccessList,
+    /// Trial runs and plain reads; any archive node will do.
+    Reads,
+}
+
+impl fmt::Display for ReplaySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no source is hidden").get_name())
+    }
 }
 
 fn parse_threads(text: &str) -> Result<usize, String> {

@@ -1,6 +1,8 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
-use super::{AuthRpcArgs, BlockTimeMs, Hardfork, History, parse_history, parse_seconds, parse_wei};
+use super::{
+    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, parse_history, parse_seconds, parse_wei,
+};
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
 use std::{net::IpAddr, path::PathBuf};
@@ -63,6 +65,8 @@ pub(crate) struct DevArgs {
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: ChainArgs,
+    #[command(flatten)]
+    pub(crate) fork: ForkArgs,
 }
 
 /// `blockraft devnet`

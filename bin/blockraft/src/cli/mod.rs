@@ -6,6 +6,7 @@ mod cluster;
 pub(crate) mod config_file;
 mod db;
 mod development;
+mod fork;
 mod genesis;
 mod node;
 mod settings;
@@ -13,13 +14,14 @@ mod terminal;
 mod variables;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
-pub(crate) use blocks::{ExportArgs, FixtureArgs, ImportArgs, ReplayArgs};
+pub(crate) use blocks::{ExportArgs, FixtureArgs, ImportArgs, ReplayArgs, ReplaySource};
 pub(crate) use cluster::{
     CaArgs, CertArgs, ClusterCommand, MemberCommand, RaftTlsArgs, RecoverArgs, RunningNodeArgs,
     SnapshotCommand, SnapshotRestoreArgs, StatusArgs,
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
+pub(crate) use fork::ForkArgs;
 pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
 pub(crate) use settings::SettingsCommand;
@@ -48,7 +50,7 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run one node for development: instant blocks, funded accounts.
-    Dev(DevArgs),
+    Dev(Box<DevArgs>),
     /// Run one node for tests, with anvil's flags and defaults.
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.

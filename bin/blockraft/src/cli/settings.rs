@@ -75,7 +75,7 @@ impl SettingsSetArgs {
 }
 
 /// A fork by its name or by its key of a genesis file, and its time or height.
-fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
+pub(super) fn parse_fork(text: &str) -> Result<(String, Option<u64>), String> {
     let (name, when) = text.split_once('=').ok_or("FORK=WHEN is needed, as osaka=1767225600")?;
     let is_named = |key: &&str| {
         let fork = key.strip_suffix("Time").or_else(|| key.strip_suffix("Block"));

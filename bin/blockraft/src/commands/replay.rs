@@ -6,31 +6,59 @@
 
 mod blocks;
 mod chain;
+mod fetch;
+mod pack;
 mod pre_state;
 mod report;
 mod run;
 
 use crate::{
     cli::ReplayArgs,
+    commands::node::runtime,
     system::{
         output::{self, OutputFormat},
         processors,
     },
 };
-use anyhow::Context;
+use alloy_genesis::ChainConfig;
+use anyhow::{Context, ensure};
 use blockraft_execution::CodeCache;
+use blockraft_fork::{Upstream, UpstreamOptions};
 use report::{BlockReport, Status, Total};
 use run::Set;
-use std::{path::Path, process::ExitCode};
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+};
+use tempfile::TempDir;
 
 /// Stack of a thread that executes transactions.
 const STACK_BYTES: usize = 64 << 20;
 
+/// Goes with every figure.
+const WARM: &str =
+    "The state is warm, in memory: these figures do not compare with runs on a full database.";
+
 pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let folders = blocks::find(&args.dirs)?;
+    let given = args.genesis.as_deref().map(read_config).transpose()?;
+    // Unpacked archives last as long as this list.
+    let mut unpacked = Vec::new();
+    let (folders, config) = match &args.rpc_url {
+        Some(url) => runtime()?.block_on(fetch_pack(args, url, given))?,
+        None => {
+            let folders = blocks::find(&open_packs(&args.dirs, &mut unpacked)?)?;
+            let config = match (given, blocks::chain_file(&folders[0])?) {
+                (Some(config), _) => config,
+                (None, Some(file)) => read_config(&file)?,
+                (None, None) => chain::known(chain::MAINNET).expect("mainnet is known"),
+            };
+            (folders, chain::with_forks(&config, &args.forks)?)
+        }
+    };
     let threads = processors::threads(args.threads);
     let set = Set {
-        spec: chain::mainnet()?,
+        spec: chain::spec(config)?,
         pool: rayon::ThreadPoolBuilder::new()
             .num_threads(threads)
             .stack_size(STACK_BYTES)
@@ -54,11 +82,14 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     let passed = reports.iter().filter(|report| report.status == Status::Passed).count();
     let failed = reports.len() - passed;
     match format {
-        OutputFormat::Text => output::print(&format!("{total}\n{passed} passed, {failed} failed")),
+        OutputFormat::Text => {
+            output::print(&format!("{total}\n{WARM}\n{passed} passed, {failed} failed"))
+        }
         OutputFormat::Json => {
             let result = serde_json::json!({
                 "executors": set.executors,
                 "threads": set.threads,
+                "state": "warm",
                 "blocks": reports,
                 "total": total,
                 "passed": passed,
@@ -70,8 +101,47 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Fetches the blocks of the arguments, and returns their folders and their chain's rules.
+async fn fetch_pack(
+    args: &ReplayArgs,
+    url: &str,
+    given: Option<ChainConfig>,
+) -> anyhow::Result<(Vec<PathBuf>, ChainConfig)> {
+    let from = args.from.context("--rpc-url needs --from")?;
+    let to = args.to.unwrap_or(from);
+    ensure!(from <= to, "--from {from} lies after --to {to}");
+    let options =
+        UpstreamOptions { headers: args.rpc_header.clone(), ..UpstreamOptions::default() };
+    let upstream = Arc::new(Upstream::new(vec![url.parse()?], options)?);
+    let config =
+        chain::with_forks(&fetch::chain_config(&upstream, &args.pack, given).await?, &args.forks)?;
+    let fetcher =
+        fetch::Fetcher::new(upstream, args.pack.clone(), chain::spec(config.clone())?, args.source);
+    let folders = fetcher.fetch(from..=to).await?;
+    output::progress(&format!(
+        "`blockraft replay {}` runs the pack again without a request",
+        output::shell_word(&args.pack)
+    ));
+    Ok((folders, config))
+}
+
+/// Returns the folders of these packs. Archives are unpacked into temporary ones.
+fn open_packs(packs: &[PathBuf], unpacked: &mut Vec<TempDir>) -> anyhow::Result<Vec<PathBuf>> {
+    let mut folders = packs.to_vec();
+    for folder in folders.iter_mut().filter(|pack| !pack.is_dir()) {
+        let temporary = pack::unpack(folder).with_context(|| folder.display().to_string())?;
+        *folder = temporary.path().to_owned();
+        unpacked.push(temporary);
+    }
+    Ok(folders)
+}
+
+fn read_config(file: &Path) -> anyhow::Result<ChainConfig> {
+    chain::parse(blocks::read(file)?).with_context(|| file.display().to_string())
+}
+
 fn replay(set: &Set, folder: &Path, library: &mut blocks::Library) -> BlockReport {
-    match library.load(folder) {
+    match library.load(folder, &set.spec) {
         Ok(block) => set.replay(folder, &block),
         Err(error) => BlockReport::unreadable(folder, &error),
     }

@@ -1,8 +1,11 @@
 //! `blockraft anvil`: a development node that takes anvil's flags, and whose chain ends with it.
 
 mod genesis;
+mod refork;
 mod relays;
 mod state_file;
+
+pub(crate) use genesis::set_forks;
 
 use crate::{
     accounts::{self, DevAccount},
@@ -11,6 +14,7 @@ use crate::{
     development::{
         activity, banner,
         dev::{DevNode, fresh_datadir, reachable},
+        fork::{self, Fork},
     },
     system::{
         memory,
@@ -22,6 +26,7 @@ use crate::{
 use alloy_signer_local::coins_bip39::{English, Mnemonic};
 use anyhow::Context;
 use blockraft_node::{MemberCalls, Node};
+use blockraft_primitives::DevelopmentCommand;
 use futures::{StreamExt, stream::FuturesUnordered};
 use rand_08::{SeedableRng, rngs::StdRng};
 use relays::Relay;
@@ -33,6 +38,7 @@ use std::{
     path::{Path, PathBuf},
     pin::pin,
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
@@ -53,7 +59,18 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let saved_timestamp = state.as_ref().and_then(StateFile::genesis_timestamp);
-    let genesis = genesis::build(&args, &accounts, saved_timestamp)?;
+    let runtime = runtime()?;
+    let fork = runtime.block_on(Fork::from_flags(&args.fork, address, None))?;
+    let genesis =
+        runtime.block_on(genesis::build_on(&args, &accounts, saved_timestamp, fork.as_ref()))?;
+    let (base, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
+    let prefix = prefix
+        .flatten()
+        .zip(base.as_ref())
+        .map(|(prefix, base)| prefix.execute(&genesis, base))
+        .transpose()?;
+    let args = Arc::new(args);
+    let opener = refork::Opener { args: args.clone(), accounts: accounts.clone(), address };
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let lines = if args.silent || format == OutputFormat::Json {
         None
@@ -76,12 +93,21 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         // Hardhat's helpers look at how it begins.
         client_version: version::client_version(Some("anvil")),
         activity: lines,
+        base,
+        fork_opener: Some(Arc::new(opener)),
     };
-    let runtime = runtime()?;
     let ended = runtime.block_on(async {
         let (mut running, _) = node.start().await?;
         let calls = running.calls();
         begin(&args, &calls, &node).await?;
+        if let Some(block) = prefix {
+            let time = block.header.timestamp;
+            running
+                .develop(DevelopmentCommand::Restore(vec![block]))
+                .await
+                .map_err(anyhow::Error::msg)?;
+            call(&calls, "evm_setTime", json!([time])).await?;
+        }
         let mut target = state_file::target(&args);
         if let Some(state) = state {
             state.load(&calls, &mut target).await?;
@@ -108,6 +134,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         ended
     });
     std::mem::forget(runtime);
+    // Tasks still run while the chain's folder is removed. Holding the lock keeps their complaints off standard error.
+    std::mem::forget(std::io::stderr().lock());
     ended.map(|()| ExitCode::SUCCESS)
 }
 
@@ -132,14 +160,16 @@ async fn begin(args: &AnvilArgs, calls: &MemberCalls, node: &DevNode) -> anyhow:
         call(calls, "anvil_autoImpersonateAccount", json!([true])).await?;
     }
     call(calls, "blockraft_orderByTip", json!([args.order == TransactionOrder::Fees])).await?;
-    let has_own_time = args.timestamp.is_some() || args.init.is_some();
+    let has_own_time = args.timestamp.is_some() || args.init.is_some() || node.base.is_some();
     if has_own_time {
         call(calls, "evm_setTime", json!([header.timestamp])).await?;
     }
     call(calls, "blockraft_markStart", json!([])).await?;
     if args.block_time.is_some() {
         // Blocks may have been made already: with the time of the machine, or in the place of saved ones.
-        call(calls, "anvil_reset", json!([])).await?;
+        let same_fork =
+            node.base.as_ref().map(|_| json!({ "forking": { "blockNumber": header.number } }));
+        call(calls, "anvil_reset", json!([same_fork])).await?;
     }
     Ok(())
 }
@@ -235,7 +265,7 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
     let keys = |show: fn(&DevAccount) -> String| -> Vec<String> {
         node.accounts.iter().map(show).collect()
     };
-    json!({
+    let mut config = json!({
         "available_accounts": keys(|account| format!("{:#x}", account.address)),
         "private_keys": keys(|account| account.private_key.to_string()),
         "wallet": { "derivation_path": args.derivation_path, "mnemonic": args.mnemonic },
@@ -244,7 +274,11 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
         "gas_price": args.gas_price.to_string(),
         "gas_limit": header.gas_limit.to_string(),
         "genesis_timestamp": header.timestamp.to_string(),
-    })
+    });
+    for (key, value) in node.base.iter().flat_map(fork::describe) {
+        config[key] = value;
+    }
+    config
 }
 
 /// The same for people, in the places where anvil has it.
@@ -279,7 +313,8 @@ fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
         ("Genesis Timestamp", header.timestamp.to_string()),
     ];
     let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::VERSION);
-    for (title, content) in sections {
+    let fork = node.base.as_ref().map(|base| ("Fork", fork::summary(base)));
+    for (title, content) in sections.into_iter().chain(fork) {
         text += &format!("\n{title}\n==================\n\n{content}\n");
     }
     if let Some(socket) = &args.ipc {

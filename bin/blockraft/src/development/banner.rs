@@ -1,10 +1,17 @@
 //! What a newcomer sees: accounts, addresses, and a line that works when pasted.
 
-use crate::accounts::{DEV_MNEMONIC, DevAccount};
+use crate::{
+    accounts::{DEV_MNEMONIC, DevAccount},
+    cli::AuthRpcArgs,
+    commands::engine_api,
+};
 use alloy_primitives::{U256, utils::format_ether};
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use serde::Serialize;
-use std::{fmt::Write as _, path::PathBuf};
+use std::{
+    fmt::Write as _,
+    path::{Path, PathBuf},
+};
 
 /// A development chain that is up.
 #[derive(Debug, Serialize)]
@@ -20,6 +27,9 @@ pub(crate) struct Banner {
     pub(crate) leader: Option<NodeId>,
     /// The chain was imported and is served for reading alone.
     pub(crate) read_only: bool,
+    /// The block of another chain that this one continues.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) fork: Option<String>,
 }
 
 /// A node of it.
@@ -30,6 +40,24 @@ pub(crate) struct RunningNode {
     pub(crate) raft: String,
     pub(crate) datadir: PathBuf,
     pub(crate) pid: u32,
+    #[serde(rename = "engineApi", skip_serializing_if = "Option::is_none")]
+    pub(crate) engine_api: Option<EngineEndpoint>,
+}
+
+/// Where a consensus client reaches a node.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EngineEndpoint {
+    url: String,
+    jwt_secret: PathBuf,
+}
+
+impl EngineEndpoint {
+    /// Returns `None` unless the flags turn the Engine API on.
+    pub(crate) fn of(args: &AuthRpcArgs, datadir: &Path) -> Option<Self> {
+        let url = format!("http://{}", engine_api::address(args));
+        args.is_on().then(|| Self { url, jwt_secret: engine_api::secret_file(args, datadir) })
+    }
 }
 
 /// The newest fork that a chain begins with.
@@ -72,7 +100,14 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
     }
     writeln!(out, "Chain id    {}", banner.chain_id)?;
     writeln!(out, "Hardfork    {}", banner.hardfork)?;
+    if let Some(fork) = &banner.fork {
+        writeln!(out, "Fork of     {fork}")?;
+    }
+    let engine = banner.nodes.first().and_then(|node| node.engine_api.as_ref());
     let block_time = match banner.block_time_ms {
+        _ if engine.is_some() => {
+            "none by themselves: a consensus client makes them, through the Engine API".to_owned()
+        }
         _ if banner.read_only => "none: an imported chain, served for reading alone".to_owned(),
         0 => "as soon as there is a transaction".to_owned(),
         millis => format!("every {millis} ms"),
@@ -89,6 +124,11 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
             node.datadir.display()
         )?;
     }
+    if let Some(engine) = engine {
+        let urls = banner.nodes.iter().filter_map(|node| Some(&*node.engine_api.as_ref()?.url));
+        writeln!(out, "\nEngine API  {}", urls.collect::<Vec<_>>().join("  "))?;
+        writeln!(out, "JWT secret  {}", engine.jwt_secret.display())?;
+    }
     if let Some(first) = banner.nodes.first() {
         writeln!(
             out,
@@ -102,7 +142,8 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
     let (Some(first), Some(from), Some(to)) = (banner.nodes.first(), from, to) else {
         return Ok(());
     };
-    writeln!(out, "\nTry it:")?;
+    let when = if engine.is_some() { ", while a consensus client runs" } else { "" };
+    writeln!(out, "\nTry it{when}:")?;
     writeln!(
         out,
         "  cast send --rpc-url {} --private-key {} {} --value 1ether",
@@ -155,6 +196,7 @@ mod tests {
             nodes: Vec::new(),
             leader: None,
             read_only: false,
+            fork: None,
         };
         let text = text(&banner);
         let bare = text.replace(&format!(" {}  {}", Address::ZERO, B256::ZERO), "");

@@ -10,7 +10,8 @@ use crate::{
     },
     development::{
         activity,
-        banner::{self, Banner, RunningNode},
+        banner::{self, Banner, EngineEndpoint, RunningNode},
+        fork::{self, Fork},
     },
     system::{
         memory,
@@ -20,15 +21,18 @@ use crate::{
     version,
 };
 use anyhow::Context;
+use blockraft_api::ForkOpener;
+use blockraft_fork::Base;
 use blockraft_node::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, Member, Node, NodeConfig, RaftOptions,
     RpcOptions, StorageOptions, SubmissionRules,
 };
-use blockraft_primitives::ClusterGenesis;
+use blockraft_primitives::{ClusterGenesis, Control, DevelopmentCommand};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
 };
 use tokio::sync::mpsc;
 
@@ -43,8 +47,24 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let (mnemonic, count) = (&args.chain.mnemonic, args.chain.accounts);
     let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
+    let runtime = runtime()?;
     let genesis = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
     let genesis = init::existing_genesis(&datadir, &args.chain, genesis, &mut accounts)?;
+    let is_new = !blockraft_storage::has_chain(&datadir);
+    let (genesis, base) = runtime.block_on(async {
+        if !is_new {
+            let base = Fork::resume(&args.fork, rpc_addr, &datadir)?;
+            return anyhow::Ok(
+                base.map_or((genesis, None), |(genesis, base)| (genesis, Some(base))),
+            );
+        }
+        Ok(match Fork::from_flags(&args.fork, rpc_addr, Some(&datadir)).await? {
+            Some(fork) => {
+                (fork.development_genesis(genesis, &args.chain, &accounts).await?, Some(fork.base))
+            }
+            None => (genesis, None),
+        })
+    })?;
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
     let node = DevNode {
@@ -61,9 +81,17 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         virtual_hosts: virtual_hosts(args.host),
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
+        base,
+        fork_opener: None,
     };
-    runtime()?.block_on(async move {
+    runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
+        if is_new && node.base.is_some() {
+            let time = Control::Time(node.genesis.header.timestamp);
+            for command in [DevelopmentCommand::Set(time), DevelopmentCommand::MarkStart] {
+                running.develop(command).await.map_err(anyhow::Error::msg)?;
+            }
+        }
         running.admit_clients();
         let banner = Banner {
             chain_id: node.genesis.spec.chain_id,
@@ -75,11 +103,13 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
                 id: 1,
                 rpc: format!("http://{}", reachable(running.rpc_addr())),
                 raft: raft_addr.to_string(),
+                engine_api: EngineEndpoint::of(&args.authrpc, &node.datadir),
                 datadir: node.datadir,
                 pid: std::process::id(),
             }],
             leader: Some(1),
             read_only: running.read_only(),
+            fork: node.base.as_ref().map(fork::summary),
         };
         match format {
             OutputFormat::Text => output::print(&banner::text(&banner)),
@@ -108,6 +138,9 @@ pub(crate) struct DevNode {
     pub(crate) engine_api: Option<EngineApiConfig>,
     pub(crate) client_version: String,
     pub(crate) activity: Option<mpsc::Sender<String>>,
+    /// The state of the chain that this one continues.
+    pub(crate) base: Option<Base>,
+    pub(crate) fork_opener: Option<Arc<dyn ForkOpener>>,
 }
 
 impl DevNode {
@@ -115,6 +148,9 @@ impl DevNode {
     /// admits them: scripts begin as soon as the port answers.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
+        if let Some(base) = &self.base {
+            fork::warn_of_replays(base, &self.genesis, self.rpc_addr);
+        }
         let raft_addr = ports::any_free()?;
         let node = Node::start(self.config(raft_addr)?).await?;
         node.ready().await.context("the node did not become ready")?;
@@ -160,6 +196,8 @@ impl DevNode {
             development: Some(DevelopmentOptions {
                 signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 activity: self.activity.clone(),
+                base: self.base.clone(),
+                fork_opener: self.fork_opener.clone(),
             }),
         })
     }

@@ -254,6 +254,7 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
         nodes: plan.nodes.iter().zip(&*running).map(|(n, child)| running_node(n, child)).collect(),
         leader: Some(leader),
         read_only: false,
+        fork: None,
     };
     match format {
         OutputFormat::Text => output::print(&banner::text(&banner)),
@@ -284,6 +285,7 @@ fn running_node(node: &PlannedNode, child: &Child) -> RunningNode {
         id: node.id,
         rpc: format!("http://{}", reachable(node.rpc_addr)),
         raft: node.raft_addr.to_string(),
+        engine_api: banner::EngineEndpoint::of(&node.authrpc, &node.datadir),
         datadir: node.datadir.clone(),
         pid: child.id().unwrap_or_default(),
     }

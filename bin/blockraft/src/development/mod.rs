@@ -5,3 +5,4 @@ pub(crate) mod anvil;
 pub(crate) mod banner;
 pub(crate) mod dev;
 pub(crate) mod devnet;
+pub(crate) mod fork;

@@ -6,6 +6,7 @@ mod clients;
 mod cluster;
 mod conformance;
 mod db;
+mod fork;
 mod import;
 #[path = "../../../../tests/packs.rs"]
 mod packs;

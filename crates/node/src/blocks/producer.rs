@@ -250,7 +250,11 @@ impl Producer {
                 Some(event) = self.admissions.next() => self.step(event).await,
                 _ = fork_checks.tick() => {
                     self.fork_time = self.chain.fork_begun(started_ms, self.clock.now().unix_ms);
-                    self.follow_chain().await;
+                    match self.chain.fork() {
+                        // Transactions that waited for base values may have them now.
+                        Some(_) => self.applied().await,
+                        None => self.follow_chain().await,
+                    }
                     self.expire().await;
                 }
                 Some(input) = queue.queue.recv() => {

@@ -26,8 +26,8 @@ use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_api::Disagreement;
 use blockraft_execution::{
     BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, Deadline,
-    ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, Watchdog, build, execute,
-    execute_share, next_header,
+    ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, RingBuffers, Watchdog, build,
+    execute, execute_share, next_header,
 };
 use blockraft_primitives::{
     AdmissionId, BlockEntry, ChainSpec, DropReason, DroppedTransaction, NodeId, Receipt, Settings,
@@ -277,7 +277,15 @@ impl BlockBuilder {
 
     fn try_to_build(&self, order: &BuildOrder, cut: Cut) -> Result<Proposal, NodeError> {
         let (mut plan, head, unapplied) = self.plan(order, cut)?;
-        let state = state_after(self.chain.store.view(head)?, unapplied);
+        let view = self.chain.store.view(head)?;
+        let base = self.chain.fork();
+        if let Some(base) = &base {
+            let Plan { settings, parent, attributes, ids, candidates, .. } = &mut plan;
+            let input = BuildInput { spec: settings.spec(), parent, attributes, candidates: &[] };
+            let mut offered = ids.drain(..).zip(candidates.drain(..)).collect();
+            self.fetch_base_values(base, input, (&view, unapplied), &mut offered)?;
+            (*ids, *candidates) = offered.into_iter().unzip();
+        }
         let Plan { settings, parent, attributes, ids, candidates, pool_index, developed, .. } =
             &plan;
         let source = |count: usize| {
@@ -292,8 +300,9 @@ impl BlockBuilder {
         };
         let input = BuildInput { spec: settings.spec(), parent, attributes, candidates };
         let source = developed.is_plain().then_some(&source as _);
+        let state = RingBuffers::new(state_after(view, unapplied), base.map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
-        built.diff = developed.changes(built.diff);
+        built.diff = self.chain.stored_changes(developed.changes(built.diff), &state)?;
         if let Cut::Without(id) = cut
             && let Some(tx) = self.chain.pool.read().by_id(id)
         {
@@ -591,11 +600,14 @@ impl BlockBuilder {
         let controls = &self.chain.store.development().controls;
         let options = self.chain.options_at(settings, controls, parent.number + 1);
         let number = (parent.number + 1).to_be_bytes();
+        let fixed_randao =
+            self.chain.store.genesis().options.fork.as_ref().and_then(|forked| forked.prev_randao);
         BlockAttributes {
             timestamp,
             fee_recipient: options.fee_recipient,
             gas_limit: options.gas_limit.unwrap_or(parent.gas_limit),
-            prev_randao: keccak256([parent.hash().as_slice(), &number].concat()),
+            prev_randao: fixed_randao
+                .unwrap_or_else(|| keccak256([parent.hash().as_slice(), &number].concat())),
             extra_data: extra_data(term, proposer),
             parent_beacon_block_root: settings
                 .spec()

@@ -130,9 +130,9 @@ impl Chain {
                 return go_back(moment.block.0, after, &moment.transactions);
             }
             DevelopmentCommand::Rollback { depth } => {
-                let Some(to) = head.number.checked_sub(depth) else {
-                    let reason =
-                        format!("the chain has {} blocks, not {depth}, to take back", head.number);
+                let Some(to) = head.number.checked_sub(depth).filter(|to| *to >= start) else {
+                    let count = head.number - start;
+                    let reason = format!("the chain has {count} blocks, not {depth}, to take back");
                     return Ok(self.refuse(applied, reason));
                 };
                 let mut after = before.after_unwind(index, to);
@@ -162,6 +162,11 @@ impl Chain {
                 let refusal = self.restore_blocks(index, blocks)?;
                 control(before.controls.clone());
                 return Ok(refusal.map_or(DevelopmentOutcome::Done, DevelopmentOutcome::Refused));
+            }
+            DevelopmentCommand::Restart(genesis) => {
+                if let Some(reason) = self.restart(applied.clone(), (index, now_ms), &genesis)? {
+                    return Ok(self.refuse(applied, reason));
+                }
             }
             DevelopmentCommand::DropTransaction(hash) => {
                 return Ok(self.drop_transactions(applied, index, |tx| *tx.tx_hash() == hash));

@@ -24,6 +24,7 @@ use alloy_consensus::{Sealed, Transaction as _};
 use alloy_eips::{eip4895::Withdrawals, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR};
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
 use blockraft_api::{BadBlocks, HeadChange, TxTimeline};
+use blockraft_fork::Base;
 use blockraft_primitives::{
     Account, AccountProof, AdmitBatch, AppliedPosition, BlockEntry, CommittedBlock,
     DevelopmentReply, Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader,
@@ -69,6 +70,10 @@ pub(crate) struct Chain {
     pub(crate) own_entries: OwnEntries,
     pub(crate) trie: HeadTrie,
     pub(crate) divergence: Divergence,
+    /// The state of the chain that a fork continues.
+    base: RwLock<Option<Base>>,
+    /// The base of the fork that the next `Restart` command changes to.
+    pub(crate) next_base: Mutex<Option<Base>>,
 }
 
 /// Opens the state machine and the block builder over what the store holds: loads the trie, checks it against the head, and
@@ -95,6 +100,8 @@ pub(crate) fn open(
         own_entries: OwnEntries::default(),
         trie,
         divergence: Divergence::new(store.clone()),
+        base: RwLock::default(),
+        next_base: Mutex::default(),
         store,
     });
     let builder = Arc::new(BlockBuilder::new(chain.clone(), workers));
@@ -468,6 +475,7 @@ mod build;
 mod contracts;
 mod development;
 mod divergence;
+mod fork;
 mod gas_ratio;
 mod listed;
 mod mode;

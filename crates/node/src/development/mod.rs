@@ -7,6 +7,7 @@ use crate::{
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerRequest, Peers, wire},
 };
 use blockraft_api::DevelopmentError;
+use blockraft_fork::Key;
 use blockraft_primitives::{
     DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, LogEntry,
     limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
@@ -69,6 +70,13 @@ impl DevelopmentService {
         self,
         command: DevelopmentCommand,
     ) -> Result<DevelopmentOutcome, DevelopmentError> {
+        if let Some(base) = self.chain.fork() {
+            // Applying the entry must not depend on the upstream.
+            let accounts: Vec<_> = command.edits().map(|edit| Key::Account(edit.address)).collect();
+            if let Err(error) = base.fetch(accounts).await {
+                return Ok(DevelopmentOutcome::Refused(error.to_string()));
+            }
+        }
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let here = || self.propose(command.clone());
         let reply = match self.peers.at_leader(&command, here, deadline).await {

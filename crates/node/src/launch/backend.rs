@@ -11,8 +11,9 @@ use crate::{
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     Backend, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError, Disagreement,
-    ExecutionWitness, ProofError, RpcContext, TxTimeline, async_trait,
+    ExecutionWitness, ForkOpener, ProofError, RpcContext, TxTimeline, async_trait,
 };
+use blockraft_fork::Base;
 use blockraft_primitives::{
     AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, SealedBlock, StateDiff,
     StateError, node_number,
@@ -26,10 +27,14 @@ use tokio::{sync::watch, time::Instant};
 const BARRIER_WAIT: Duration = Duration::from_secs(2);
 
 /// Returns everything that the RPC server needs of this node.
-pub(super) fn context(builder: &Arc<BlockBuilder>, tasks: &Tasks) -> RpcContext {
+pub(super) fn context(
+    builder: &Arc<BlockBuilder>,
+    tasks: &Tasks,
+    fork_opener: Option<Arc<dyn ForkOpener>>,
+) -> RpcContext {
     let chain = &builder.chain;
     let development = |service| -> Arc<dyn DevelopmentBackend> {
-        Arc::new(Development { chain: chain.clone(), service })
+        Arc::new(Development { chain: chain.clone(), service, fork_opener })
     };
     RpcContext {
         store: chain.store.clone(),
@@ -117,6 +122,7 @@ impl Backend for NodeBackend {
 struct Development {
     chain: Arc<Chain>,
     service: DevelopmentService,
+    fork_opener: Option<Arc<dyn ForkOpener>>,
 }
 
 #[async_trait]
@@ -138,6 +144,18 @@ impl DevelopmentBackend for Development {
         let status = status.borrow();
         let ids = status.members.iter().map(|member| member.id);
         ids.min_by_key(|id| (blockraft_primitives::node_number(*id), *id)).unwrap_or(status.id)
+    }
+
+    fn fork(&self) -> Option<Base> {
+        self.chain.fork()
+    }
+
+    fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>> {
+        self.fork_opener.clone()
+    }
+
+    fn stage_base(&self, base: Option<Base>) {
+        *self.chain.next_base.lock() = base;
     }
 
     fn pace(&self) -> Pace {

@@ -10,11 +10,12 @@ mod tasks;
 use crate::{
     NodeConfig,
     chain::{Chain, ChainMode},
+    development::DevelopmentService,
     error::NodeError,
     observe::telemetry,
 };
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome, NodeId, node_number};
 use blockraft_raft::{RaftNode, Spawner};
 use blockraft_rpc::{Drain, MemberCalls, RunningRpc};
 use blockraft_storage::Store;
@@ -56,6 +57,7 @@ pub struct Node {
     node_id: NodeId,
     mode: ChainMode,
     drain: Drain,
+    development: Option<DevelopmentService>,
 }
 
 impl Node {
@@ -88,7 +90,7 @@ impl Node {
         }
         let rpc = rpc::start(&config, &builder, &tasks, metrics, &spawner).await?;
         tasks.producer.serve().await;
-        let Tasks { raft, scrub_failed, founded_apart, cluster, mode, .. } = tasks;
+        let Tasks { raft, scrub_failed, founded_apart, cluster, mode, development, .. } = tasks;
         let node_id = store.identity().node_id;
         tracing::info!(node_id = node_number(node_id), raft = %config.raft.listen, rpc = %rpc.local_addr(), head = store.head().number, "node started");
         let drain = config.rpc.drain;
@@ -104,6 +106,7 @@ impl Node {
             node_id,
             mode,
             drain,
+            development,
         })
     }
 
@@ -125,6 +128,15 @@ impl Node {
     /// The methods that clients have.
     pub fn calls(&self) -> MemberCalls {
         self.rpc.member_calls()
+    }
+
+    /// Carries out a command of a development chain. The error is a text for people.
+    pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), String> {
+        let service = self.development.clone().ok_or("this chain is not for development")?;
+        match service.carry_out(command).await.map_err(|error| error.to_string())? {
+            DevelopmentOutcome::Refused(reason) => Err(reason),
+            _ => Ok(()),
+        }
     }
 
     /// The address of the Engine API, if it is served, with the chosen port if the configured one was 0.

@@ -63,7 +63,11 @@ pub(super) async fn start(
         engine,
         ..RpcConfig::new(config.rpc.listen)
     };
-    let rpc = RpcServer::start(rpc_config, backend::context(builder, tasks)).await?;
+    let rpc = RpcServer::start(
+        rpc_config,
+        backend::context(builder, tasks, development.fork_opener.clone()),
+    )
+    .await?;
     // Nothing else sets it.
     let _ = tasks.calls.set(rpc.member_calls());
     if development.activity.is_some() {

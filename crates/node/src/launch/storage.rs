@@ -57,8 +57,17 @@ pub(super) async fn open(
             fee_recipient: config.blocks.fee_recipient,
             threads: config.blocks.threads,
         };
+        let base = config.development.as_ref().and_then(|development| development.base.clone());
+        match &base {
+            Some(base) => store.set_base(Arc::new(base.clone())),
+            None if store.genesis().options.fork.is_some() => {
+                return Err(NodeError::ForkWithoutUpstream);
+            }
+            None => {}
+        }
         let (chain, builder) =
             chain::open(store.clone(), block_options, trie_memory_bytes(&config))?;
+        chain.set_fork(base);
         if is_driven {
             chain.restore_named()?;
         }

@@ -38,6 +38,11 @@ blockraft_execution_units_not_run_total Units of work that this member refused t
 blockraft_execution_units_refused_total Answers of other members to units of work that did not count, by reason.
 blockraft_execution_units_run_total Units of work that this member ran for others.
 blockraft_execution_units_total Units of work given to other members, by what became of them.
+blockraft_fork_base_values Accounts, slots and block hashes of the forked chain that are in memory.
+blockraft_fork_calls_total Calls to the upstream of a fork, by method and outcome.
+blockraft_fork_misses_total Values of the forked chain that had to be fetched.
+blockraft_fork_request_seconds Time of one HTTP request to the upstream of a fork.
+blockraft_fork_waiting_senders Senders whose transactions wait for the upstream of a fork.
 blockraft_gateway_recovered_total Transactions from clients by where their sender was recovered.
 blockraft_leader_fit 1 while this member may lead: clock, disks and state are in order.
 blockraft_network_certificate_expiry_timestamp_seconds When this member's certificate for other members ends, since unix epoch in seconds.

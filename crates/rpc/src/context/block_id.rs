@@ -4,7 +4,7 @@
 //! last visible block. Only where a consensus client drives the chain, it says what is safe and final. `pending` is the pool on top of it: the same state, later nonces.
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, fork::in_trial},
     error::{RpcError, RpcResult},
 };
 use alloy_consensus::{Header, Sealed};
@@ -29,6 +29,7 @@ impl Api {
     pub(crate) fn number(&self, tag: BlockNumberOrTag, head: u64) -> u64 {
         match tag {
             BlockNumberOrTag::Number(number) => number,
+            BlockNumberOrTag::Earliest if self.fork().is_some() => 0,
             BlockNumberOrTag::Earliest => self.store.first_block().unwrap_or_default(),
             BlockNumberOrTag::Latest | BlockNumberOrTag::Pending => head,
             BlockNumberOrTag::Safe => self.finality_number(head, 1, |finality| finality.safe),
@@ -101,6 +102,6 @@ impl Api {
             StateError::Pruned { .. } => RpcError::pruned_state(&header.state_root),
             error => error.into(),
         })?;
-        Ok(BlockState { header, view })
+        Ok(BlockState { header, view: in_trial(view) })
     }
 }

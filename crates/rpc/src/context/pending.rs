@@ -9,7 +9,7 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_execution::{
-    BlockAttributes, BuildInput, Deadline, ExecutionOptions, build, next_header,
+    BlockAttributes, BuildInput, Deadline, ExecutionOptions, RingBuffers, build, next_header,
 };
 use blockraft_primitives::{
     AdmissionId, DiffIndex, SealedBlock, Transaction,
@@ -80,7 +80,8 @@ impl Api {
         let until = Instant::now() + Duration::from_millis(PENDING_RUN_MS_MAX);
         let deadline = Some(Deadline::new(move || Instant::now() >= until));
         let options = ExecutionOptions { deadline, ..ExecutionOptions::default() };
-        let built = build(&input, &head_view, options);
+        let built =
+            build(&input, &RingBuffers::new(head_view, self.fork().map(|_| &input)), options);
         let built = built.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?.block;
         let changes = match development.edits_on(parent.number) {
             Some(edits) => DiffIndex::new(&edits.diff.followed_by(&built.diff)),

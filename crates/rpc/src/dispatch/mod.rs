@@ -3,10 +3,11 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> Turns -> MethodService -> jsonrpsee's Methods
+//! parse -> Batches -> Metrics -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
 //! ```
 
 mod batches;
+mod fork;
 mod ids;
 mod members;
 mod metrics;
@@ -23,6 +24,7 @@ use crate::{
     methods::module::Module,
 };
 use batches::Batches;
+use fork::Fork;
 use ids::into_text;
 use jsonrpsee::{
     MethodResponse,
@@ -51,13 +53,19 @@ trait Service:
 }
 
 /// The methods of one port, behind their middleware.
-pub(crate) struct Dispatcher(Batches<Metrics<Turns<MethodService>>>);
+pub(crate) struct Dispatcher(Batches<Metrics<Turns<Fork<MethodService>>>>);
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads } = module;
-        let service =
-            Turns::new(MethodService::new(api, methods.clone(), response_bytes_max), reads);
+        let service = Turns::new(
+            Fork::new(
+                MethodService::new(api.clone(), methods.clone(), response_bytes_max),
+                api,
+                response_bytes_max,
+            ),
+            reads,
+        );
         Self(Batches::new(Metrics::new(service, &methods), response_bytes_max, batch_timeout))
     }
 

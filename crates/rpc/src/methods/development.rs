@@ -2,10 +2,13 @@
 //! answers are anvil's; where Hardhat's differ, both are taken.
 
 mod dump;
+mod fork;
 mod load;
 mod node;
 mod saved_state;
 mod tokens;
+
+pub(super) use fork::reset;
 
 use crate::{
     context::{api::Api, convert},
@@ -17,7 +20,7 @@ use crate::{
     },
 };
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
-use alloy_rpc_types_anvil::{Forking, TransactionData};
+use alloy_rpc_types_anvil::TransactionData;
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::{DevelopmentBackend, DevelopmentError, Quantity};
 use blockraft_primitives::{
@@ -145,13 +148,7 @@ fn register_blocks(module: &mut Module) {
         api.without_intervals(unwind).await
     });
     module.add_async(["anvil_reorg", "hardhat_reorg"], reorganise);
-    // anvil keeps what clients have set; Hardhat returns to its configuration.
-    module.add_async("anvil_reset", |api, (options,): (Value,)| {
-        reset(api, options, Command::ResetChain)
-    });
-    module.add_async("hardhat_reset", |api, (options,): (Value,)| {
-        reset(api, options, Command::Reset)
-    });
+    fork::register(module);
     module.add_async("blockraft_orderByTip", |api, (enabled,): (bool,)| async move {
         api.set(Control::OrderByTip(enabled)).await
     });
@@ -235,7 +232,7 @@ fn register_time(module: &mut Module) {
         Ok(had_one)
     });
     module.add(Run::Read, "anvil_getGenesisTime", |api, ()| {
-        Ok(api.store.header(0)?.map(|header| header.timestamp))
+        Ok(Some(api.store.genesis().header.timestamp))
     });
 }
 
@@ -418,14 +415,6 @@ impl Param for ReorgOptions {
     }
 }
 
-/// Goes back to block 0 by `command`, unless the argument asks for a fork.
-pub(super) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
-    if asks_for_fork(&options) {
-        return Err(fork_error());
-    }
-    api.develop(command).await.map(drop)
-}
-
 /// Takes the last blocks back and makes as many others: a number of blocks, and pairs of a transaction and the new block that it
 /// goes into, counted from 0.
 async fn reorganise(
@@ -509,16 +498,6 @@ impl Param for IntervalMs {
     }
 }
 
-/// Whether the argument of a reset names another chain to go on from.
-fn asks_for_fork(options: &Value) -> bool {
-    let is_empty = options.as_object().is_none_or(|fields| fields.values().all(Value::is_null));
-    !is_empty && Forking::deserialize(options).map_or(true, |forking| forking != Forking::default())
-}
-
-fn fork_error() -> RpcError {
-    RpcError::invalid_params("this node has a chain of its own: it cannot fork another one")
-}
-
 fn outcome_error(outcome: &Outcome) -> RpcError {
     RpcError::new(INTERNAL, format!("unexpected outcome: {outcome:?}"))
 }
@@ -548,18 +527,5 @@ mod tests {
             assert_eq!(interval_ms(value).expect("a number"), expected);
         }
         assert!(interval_ms(json!([])).is_err() && interval_ms(json!("soon")).is_err());
-    }
-
-    #[test]
-    fn a_reset_without_a_fork_is_one() {
-        let rows = [
-            (json!(null), false),
-            (json!({ "forking": { "blockNumber": null } }), false),
-            (json!({ "forking": { "jsonRpcUrl": "http://127.0.0.1:1" } }), true),
-            (json!({ "blockNumber": 7 }), true),
-        ];
-        for (options, expected) in rows {
-            assert_eq!(asks_for_fork(&options), expected, "{options}");
-        }
     }
 }

@@ -5,9 +5,14 @@
 
 use super::params::{self, FromParams};
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{
+        api::Api,
+        fork::{self, TrialScope},
+        workers::CancelToken,
+    },
     error::{INTERNAL, RpcError, RpcResult},
 };
+use blockraft_fork::Trial;
 use futures::{
     FutureExt,
     future::{BoxFuture, ready},
@@ -185,6 +190,15 @@ impl Method {
         responder: Responder<'static>,
     ) -> MethodResponse {
         let Self { api, run, handler } = &*self;
+        if let Some(base) = api.fork() {
+            let id = responder.id.clone();
+            let run = |trial| {
+                let responder = Responder::new(id.clone(), responder.bytes_max);
+                self.clone().call_on_worker(params.clone(), responder, Some(trial))
+            };
+            let response = Box::pin(fork::repeat(&base, run)).await;
+            return response.unwrap_or_else(|error| MethodResponse::error(id, error));
+        }
         let is_short = match run {
             Run::Inline | Run::ShortRead => true,
             Run::ShortReadIf(is_short) => is_short(api, &params),
@@ -204,7 +218,7 @@ impl Method {
             }
         }
         let id = responder.id.clone();
-        let response = Box::pin(self.call_on_worker(params, responder)).await;
+        let response = Box::pin(self.call_on_worker(params, responder, None)).await;
         response.unwrap_or_else(|error| MethodResponse::error(id, error))
     }
 
@@ -212,9 +226,11 @@ impl Method {
         self: Arc<Self>,
         params: Params<'static>,
         responder: Responder<'static>,
+        trial: Option<Arc<Trial>>,
     ) -> RpcResult<MethodResponse> {
         let method = self.clone();
         let work = move |cancel: &CancelToken| {
+            let _scope = trial.map(TrialScope::enter);
             let call = || (method.handler)(&method.api, &params, cancel, &responder);
             Ok(if matches!(method.run, Run::Scan) {
                 call()

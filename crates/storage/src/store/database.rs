@@ -8,7 +8,7 @@ use crate::{
         overlay::Overlay,
         shard::{Change, Shard, hash_address, shard_of},
     },
-    store::{genesis, trie::TrieTable, unwind::Unwinds},
+    store::{fork::ForkBase, genesis, trie::TrieTable, unwind::Unwinds},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256};
@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use std::{
     collections::VecDeque,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -47,6 +47,8 @@ pub(crate) struct Database {
     pub(crate) unwinds: Unwinds,
     /// The number of transfers and backups that read this generation. No history is pruned while there is one.
     pub(crate) history_holds: AtomicU64,
+    /// The state of the chain that a fork continues.
+    pub(crate) base: OnceLock<ForkBase>,
     /// Keeps other processes away as long as an environment is open.
     _lock: Arc<DirLock>,
 }
@@ -153,6 +155,7 @@ impl Database {
             writer: Mutex::default(),
             unwinds: Unwinds::default(),
             history_holds: AtomicU64::new(0),
+            base: OnceLock::new(),
             _lock: lock,
         })
     }

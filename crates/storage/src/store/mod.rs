@@ -5,6 +5,7 @@ pub(crate) mod changes;
 pub(crate) mod compact;
 pub(crate) mod database;
 pub(crate) mod evidence;
+pub(crate) mod fork;
 pub(crate) mod genesis;
 pub(crate) mod head_changes;
 pub(crate) mod maintenance;
@@ -86,7 +87,7 @@ pub fn read_rules(datadir: &Path, state_root: B256) -> Result<ClusterGenesis, St
     DataDir::new(datadir).read_rules(state_root)
 }
 
-/// The genesis without its accounts, where the chain still has block 0 and so their root. This is the first use of a
+/// The genesis without its accounts, where the chain still has the genesis block and so their root. This is the first use of a
 /// database in the directory, so it checks for disk space.
 fn stored_rules(
     dir: &DataDir,
@@ -96,8 +97,8 @@ fn stored_rules(
     for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
         disk::require(place, limits::START_DISK_BYTES_MIN)?;
     }
-    let first = Chain::open(&current.chain(), options)?.header(0)?;
-    match first {
+    let chain = Chain::open(&current.chain(), options)?;
+    match chain.header(chain.blocks.genesis()?)? {
         Some(header) => dir.read_rules(header.state_root),
         None => dir.read_genesis()?.ok_or_else(|| dir.not_initialised()),
     }
@@ -128,7 +129,8 @@ pub struct Store {
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) dir: DataDir,
-    pub(crate) genesis: Arc<ClusterGenesis>,
+    /// Replaced by [`Store::restart`].
+    genesis: RwLock<Arc<ClusterGenesis>>,
     identity: Identity,
     options: StoreOptions,
     log: RaftLog,
@@ -172,7 +174,7 @@ impl Store {
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
             dir,
-            genesis,
+            genesis: RwLock::new(genesis),
             identity,
             options,
             log,
@@ -187,8 +189,8 @@ impl Store {
 
     /// The chain's genesis, without its accounts. Its rules know the first block after proof of work, if it was there at
     /// the start.
-    pub fn genesis(&self) -> &ClusterGenesis {
-        &self.inner.genesis
+    pub fn genesis(&self) -> Arc<ClusterGenesis> {
+        self.inner.genesis.read().clone()
     }
 
     /// The settings that the members of the cluster agree on, as of [`Self::applied`].
@@ -249,7 +251,7 @@ impl Store {
         self.database().apply(step);
         self.set_development(development);
         if let Some(record) = settings {
-            let settings = Settings::new(self.genesis(), SettingsRecord::clone(&record));
+            let settings = Settings::new(&self.genesis(), SettingsRecord::clone(&record));
             let settings = settings.expect("settings are checked before they are applied");
             *self.inner.settings.write() = Arc::new(settings);
         }

@@ -2,7 +2,7 @@
 
 use crate::store::database::Database;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{Account, DiffIndex, StateError, StateReader};
+use blockraft_primitives::{Account, DiffIndex, ForkedState, StateError, StateReader};
 use std::{fmt, sync::Arc};
 
 /// The state at one block, also while other blocks are applied, persisted or installed. It holds no MDBX transaction
@@ -16,6 +16,8 @@ pub struct StateView {
     unwinds: usize,
     /// Changes on top of the block, which a client of a development chain has made.
     edits: Option<Arc<DiffIndex>>,
+    /// The state of the chain that a fork continues.
+    base: Option<Arc<dyn StateReader>>,
 }
 
 impl StateView {
@@ -26,7 +28,27 @@ impl StateView {
     ) -> Result<Self, StateError> {
         let unwinds = database.unwinds.count();
         database.check_height(number)?;
-        Ok(Self { database, number, unwinds, edits })
+        let base = database.base.get().map(|base| base.0.clone());
+        Ok(Self { database, number, unwinds, edits, base })
+    }
+
+    /// Returns the same view of a fork with another reader of its base.
+    pub fn with_base(self, base: Arc<dyn StateReader>) -> Self {
+        Self { base: self.base.and(Some(base)), ..self }
+    }
+
+    /// Reads below the edits: what is stored, over the base if there is one.
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&dyn StateReader) -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
+        let local = StoredState { database: &self.database, number: self.number };
+        match &self.base {
+            None => read(&local),
+            Some(base) => {
+                read(&ForkedState { local, base, number: self.database.genesis.header.number })
+            }
+        }
     }
 
     /// What the edits say, if there are any.
@@ -57,32 +79,60 @@ impl StateReader for StateView {
         if let Some(account) = self.read_edits(|edits| edits.account(&address)) {
             return self.check_not_unwound(account);
         }
-        self.check_not_unwound(self.database.account(&address, self.number)?)
+        self.check_not_unwound(self.read(|state| state.account(address))?)
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
         if let Some(value) = self.read_edits(|edits| edits.storage(&address, &slot)) {
             return self.check_not_unwound(value);
         }
-        self.check_not_unwound(self.database.storage(&address, slot, self.number)?)
+        self.check_not_unwound(self.read(|state| state.storage(address, slot))?)
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateError> {
         if let Some(holds) = self.read_edits(|edits| edits.has_storage(&address)) {
             return self.check_not_unwound(holds);
         }
-        self.check_not_unwound(self.database.has_storage(&address, self.number)?)
+        self.check_not_unwound(self.read(|state| state.has_storage(address))?)
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
         let edited = self.read_edits(|edits| edits.code(&code_hash).cloned());
-        edited.map_or_else(|| self.database.code(&code_hash), Ok)
+        edited.map_or_else(|| self.read(|state| state.code(code_hash)), Ok)
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, StateError> {
         if number > self.number {
             return Ok(B256::ZERO);
         }
-        self.check_not_unwound(self.database.hash(number)?.unwrap_or_default())
+        self.check_not_unwound(self.read(|state| state.block_hash(number))?)
+    }
+}
+
+/// The state that a database has at one block.
+struct StoredState<'a> {
+    database: &'a Database,
+    number: u64,
+}
+
+impl StateReader for StoredState<'_> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.database.account(&address, self.number)
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        self.database.storage(&address, slot, self.number)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.database.has_storage(&address, self.number)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.database.code(&code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        Ok(self.database.hash(number)?.unwrap_or_default())
     }
 }

@@ -1,16 +1,17 @@
 //! Finding blocks and reading them: `block.json` and `pre_state.json` in one folder; codes and hashes of
-//! earlier blocks there or in the folders above.
+//! earlier blocks there or in the folders above; and, if there are such, `witness.json` and the `chain.json` above.
 
 use super::pre_state::{PreAccount, PreState};
 use crate::system::text_file;
-use alloy_consensus::Header;
-use alloy_hardforks::ethereum::mainnet::MAINNET_SPURIOUS_DRAGON_BLOCK;
-use alloy_primitives::{Address, B256, Bytes};
+use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header};
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{B256, Bytes};
 use alloy_rpc_types_eth::Block;
 use anyhow::{Context, bail, ensure};
-use blockraft_primitives::{Transaction, transactions_root};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use blockraft_fork::WitnessState;
+use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, value::RawValue};
 use std::{
     collections::BTreeMap,
     fs,
@@ -18,8 +19,10 @@ use std::{
     sync::Arc,
 };
 
-const BLOCK: &str = "block.json";
-const PRE_STATE: &str = "pre_state.json";
+pub(super) const BLOCK: &str = "block.json";
+pub(super) const PRE_STATE: &str = "pre_state.json";
+pub(super) const WITNESS: &str = "witness.json";
+pub(super) const CHAIN: &str = "chain.json";
 const CODES: &str = "bytecodes.json";
 /// Beginning of the names of files with hashes of earlier blocks.
 const HASHES: &str = "block_hashes";
@@ -31,6 +34,64 @@ pub(super) struct PreparedBlock {
     pub(super) transactions: Vec<Transaction>,
     pub(super) withdrawals: Vec<alloy_eips::eip4895::Withdrawal>,
     pub(super) state: PreState,
+    /// Gives the state root.
+    pub(super) witness: Option<WitnessState>,
+}
+
+/// A block by itself.
+#[derive(Debug)]
+pub(super) struct BlockBody {
+    pub(super) header: Header,
+    pub(super) transactions: Vec<Transaction>,
+    pub(super) withdrawals: Vec<alloy_eips::eip4895::Withdrawal>,
+}
+
+impl BlockBody {
+    /// Reads a result of `eth_getBlockByNumber` with whole transactions.
+    pub(super) fn new(json: Value) -> anyhow::Result<Self> {
+        let block: Block =
+            serde_json::from_value(json).with_context(|| format!("{BLOCK} does not parse"))?;
+        let header = block.header.inner;
+        let is_whole = block.transactions.is_full() || block.transactions.is_empty();
+        ensure!(is_whole, "{BLOCK} has hashes in place of transactions");
+        let transactions: Vec<Transaction> =
+            block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
+        let (root, expected) = (transactions_root(&transactions), header.transactions_root);
+        ensure!(
+            root == expected,
+            "transactionsRoot: the header has {expected}, the transactions give {root}"
+        );
+        Ok(Self {
+            header,
+            transactions,
+            withdrawals: block.withdrawals.unwrap_or_default().into_inner(),
+        })
+    }
+}
+
+/// A result of `debug_executionWitness`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(super) struct Witness {
+    state: Vec<Bytes>,
+    codes: Vec<Bytes>,
+    /// RLP from reth, objects from geth.
+    headers: Vec<Value>,
+}
+
+impl Witness {
+    pub(super) fn state(&self, parent_hash: B256) -> anyhow::Result<WitnessState> {
+        let rlp = |header: &Value| match header {
+            Value::String(_) => Bytes::deserialize(header),
+            _ => Header::deserialize(header).map(|header| alloy_rlp::encode(header).into()),
+        };
+        let headers: Vec<Bytes> = self.headers.iter().map(rlp).collect::<Result<_, _>>()?;
+        Ok(WitnessState::new(self.state.iter().chain(&self.codes), &headers, parent_hash)?)
+    }
+}
+
+/// Returns the nearest `chain.json` in the folder or above it.
+pub(super) fn chain_file(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
+    Ok(files_above(folder, |name| name == CHAIN)?.into_iter().next())
 }
 
 /// Every folder with a block among these and below them, in the order of their names, numbers by value.
@@ -45,7 +106,6 @@ pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 fn collect(dir: &Path, folders: &mut Vec<PathBuf>) -> anyhow::Result<()> {
-    ensure!(fs::metadata(dir)?.is_dir(), "not a folder");
     let entries: Vec<PathBuf> =
         fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<_>>()?;
     if entries.iter().any(|entry| entry.ends_with(BLOCK) || entry.ends_with(PRE_STATE)) {
@@ -67,29 +127,36 @@ pub(super) struct Library {
 
 impl Library {
     /// Reads the block of a folder.
-    pub(super) fn load(&mut self, folder: &Path) -> anyhow::Result<PreparedBlock> {
-        let block: Block = read(&folder.join(BLOCK))?;
-        let accounts: BTreeMap<Address, PreAccount> = read(&folder.join(PRE_STATE))?;
-        let header = block.header.inner;
-        let is_whole = block.transactions.is_full() || block.transactions.is_empty();
-        ensure!(is_whole, "{BLOCK} has hashes in place of transactions");
-        let transactions: Vec<Transaction> =
-            block.transactions.into_transactions().map(|tx| Arc::new(tx.inner)).collect();
-        let root = transactions_root(&transactions);
-        let expected = header.transactions_root;
-        ensure!(
-            root == expected,
-            "transactionsRoot: the header has {expected}, the transactions give {root}"
-        );
+    pub(super) fn load(
+        &mut self,
+        folder: &Path,
+        spec: &ChainSpec,
+    ) -> anyhow::Result<PreparedBlock> {
+        let BlockBody { header, transactions, withdrawals } =
+            BlockBody::new(read(&folder.join(BLOCK))?)?;
+        let accounts = match read(&folder.join(PRE_STATE))? {
+            Value::Array(traces) => PreAccount::of_traces(traces),
+            accounts => serde_json::from_value(accounts),
+        };
         let codes = self.codes_above(folder)?;
         let state = PreState::new(
-            accounts,
+            accounts.with_context(|| format!("{PRE_STATE} does not parse"))?,
             hashes_above(folder, header.number)?,
-            header.number < MAINNET_SPURIOUS_DRAGON_BLOCK,
+            !spec.is_spurious_dragon_active_at_block(header.number),
             |hash| codes.iter().find_map(|codes| codes.get(hash)).cloned(),
         )?;
-        let withdrawals = block.withdrawals.unwrap_or_default().into_inner();
-        Ok(PreparedBlock { header, transactions, withdrawals, state })
+        // Ommers are not in the pack, and their rewards would be in the root.
+        let has_witness =
+            folder.join(WITNESS).exists() && header.ommers_hash == EMPTY_OMMER_ROOT_HASH;
+        let witness =
+            has_witness.then(|| read::<Witness>(&folder.join(WITNESS))?.state(header.parent_hash));
+        Ok(PreparedBlock {
+            header,
+            transactions,
+            withdrawals,
+            state,
+            witness: witness.transpose()?,
+        })
     }
 
     /// Code files from the folder up.
@@ -193,12 +260,33 @@ fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec
     Ok(files)
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
+/// Reads a JSON file. One that was saved from a node with its JSON-RPC envelope counts as its result.
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text = match text_file::read(path) {
         Ok(text) => text,
         Err(error) => bail!("{}: {error}", path.display()),
     };
-    serde_json::from_str(&text).with_context(|| format!("{} does not parse", path.display()))
+    let mut json = text.as_str();
+    if let Ok(Envelope { result, error, .. }) = serde_json::from_str(json) {
+        let error = || {
+            format!(
+                "{} holds a node's response without a result: {}",
+                path.display(),
+                error.unwrap_or_default()
+            )
+        };
+        json = result.with_context(error)?.get();
+    }
+    serde_json::from_str(json).with_context(|| format!("{} does not parse", path.display()))
+}
+
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    #[serde(rename = "jsonrpc")]
+    _version: String,
+    #[serde(borrow)]
+    result: Option<&'a RawValue>,
+    error: Option<Value>,
 }
 
 #[cfg(test)]

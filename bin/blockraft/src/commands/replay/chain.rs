@@ -1,91 +1,168 @@
-//! The rules of mainnet.
+//! The rules of the chain that blocks are of.
 
 use alloy_eips::eip7840::BlobParams;
 use alloy_genesis::{ChainConfig, Genesis};
-use alloy_hardforks::ethereum::mainnet::{
-    MAINNET_ARROW_GLACIER_BLOCK, MAINNET_BERLIN_BLOCK, MAINNET_BPO1_TIMESTAMP,
-    MAINNET_BPO2_TIMESTAMP, MAINNET_BYZANTIUM_BLOCK, MAINNET_CANCUN_TIMESTAMP,
-    MAINNET_CONSTANTINOPLE_BLOCK, MAINNET_DAO_BLOCK, MAINNET_GRAY_GLACIER_BLOCK,
-    MAINNET_HOMESTEAD_BLOCK, MAINNET_ISTANBUL_BLOCK, MAINNET_LONDON_BLOCK,
-    MAINNET_MUIR_GLACIER_BLOCK, MAINNET_OSAKA_TIMESTAMP, MAINNET_PARIS_BLOCK, MAINNET_PARIS_TTD,
-    MAINNET_PETERSBURG_BLOCK, MAINNET_PRAGUE_TIMESTAMP, MAINNET_SHANGHAI_TIMESTAMP,
-    MAINNET_SPURIOUS_DRAGON_BLOCK, MAINNET_TANGERINE_BLOCK,
-};
+use alloy_hardforks::{EthereumHardfork, ForkCondition};
 use alloy_primitives::{Address, address};
-use blockraft_primitives::{ChainSpec, GenesisError};
-use std::collections::BTreeMap;
+use anyhow::Context;
+use blockraft_primitives::{ChainSpec, ClusterGenesis, Settings, SettingsRecord};
+use serde_json::{Value, json};
 
-/// The deposit contract (EIP-6110).
+/// The chain of a pack that names none.
+pub(super) const MAINNET: u64 = 1;
+
+/// The deposit contract of mainnet and Hoodi (EIP-6110).
 const DEPOSIT_CONTRACT: Address = address!("00000000219ab540356cBB839Cbe05303d7705Fa");
 
-/// Every fork of mainnet, by number and by time.
-pub(super) fn mainnet() -> Result<ChainSpec, GenesisError> {
-    ChainSpec::new(&ChainConfig {
-        chain_id: 1,
-        homestead_block: Some(MAINNET_HOMESTEAD_BLOCK),
-        dao_fork_block: Some(MAINNET_DAO_BLOCK),
-        dao_fork_support: true,
-        eip150_block: Some(MAINNET_TANGERINE_BLOCK),
-        eip155_block: Some(MAINNET_SPURIOUS_DRAGON_BLOCK),
-        eip158_block: Some(MAINNET_SPURIOUS_DRAGON_BLOCK),
-        byzantium_block: Some(MAINNET_BYZANTIUM_BLOCK),
-        constantinople_block: Some(MAINNET_CONSTANTINOPLE_BLOCK),
-        petersburg_block: Some(MAINNET_PETERSBURG_BLOCK),
-        istanbul_block: Some(MAINNET_ISTANBUL_BLOCK),
-        muir_glacier_block: Some(MAINNET_MUIR_GLACIER_BLOCK),
-        berlin_block: Some(MAINNET_BERLIN_BLOCK),
-        london_block: Some(MAINNET_LONDON_BLOCK),
-        arrow_glacier_block: Some(MAINNET_ARROW_GLACIER_BLOCK),
-        gray_glacier_block: Some(MAINNET_GRAY_GLACIER_BLOCK),
-        terminal_total_difficulty: Some(MAINNET_PARIS_TTD),
-        merge_netsplit_block: Some(MAINNET_PARIS_BLOCK),
-        shanghai_time: Some(MAINNET_SHANGHAI_TIMESTAMP),
-        cancun_time: Some(MAINNET_CANCUN_TIMESTAMP),
-        prague_time: Some(MAINNET_PRAGUE_TIMESTAMP),
-        osaka_time: Some(MAINNET_OSAKA_TIMESTAMP),
-        bpo1_time: Some(MAINNET_BPO1_TIMESTAMP),
-        bpo2_time: Some(MAINNET_BPO2_TIMESTAMP),
-        blob_schedule: BTreeMap::from([
-            ("cancun".to_owned(), BlobParams::cancun()),
-            ("prague".to_owned(), BlobParams::prague()),
-            ("osaka".to_owned(), BlobParams::osaka()),
-            ("bpo1".to_owned(), BlobParams::bpo1()),
-            ("bpo2".to_owned(), BlobParams::bpo2()),
-        ]),
-        deposit_contract_address: Some(DEPOSIT_CONTRACT),
-        ..Genesis::default().config
+/// Returns the config of a public chain, with the schedule of `alloy-hardforks`.
+pub(super) fn known(chain_id: u64) -> Option<ChainConfig> {
+    let (schedule, deposit_contract) = match chain_id {
+        MAINNET => (EthereumHardfork::mainnet().to_vec(), DEPOSIT_CONTRACT),
+        11_155_111 => (
+            EthereumHardfork::sepolia().to_vec(),
+            address!("7f02C3E3c98b133055B8B348B2Ac625669Ed295D"),
+        ),
+        17_000 => (EthereumHardfork::holesky().to_vec(), Address::repeat_byte(0x42)),
+        560_048 => (EthereumHardfork::hoodi().to_vec(), DEPOSIT_CONTRACT),
+        _ => return None,
+    };
+    let mut config = json!({ "chainId": chain_id, "daoForkSupport": chain_id == MAINNET });
+    let mut terminal_total_difficulty = None;
+    for (fork, condition) in schedule {
+        match condition {
+            ForkCondition::Block(block) => {
+                keys_of(fork).iter().for_each(|key| config[key] = block.into())
+            }
+            ForkCondition::Timestamp(time) => {
+                config[format!("{}Time", fork.name().to_lowercase())] = time.into()
+            }
+            ForkCondition::TTD { activation_block_number, total_difficulty, .. } => {
+                config["mergeNetsplitBlock"] = activation_block_number.into();
+                terminal_total_difficulty = Some(total_difficulty);
+            }
+            ForkCondition::Never => {}
+        }
+    }
+    let blobs = [
+        ("cancun", BlobParams::cancun()),
+        ("prague", BlobParams::prague()),
+        ("osaka", BlobParams::osaka()),
+        ("bpo1", BlobParams::bpo1()),
+        ("bpo2", BlobParams::bpo2()),
+    ];
+    Some(ChainConfig {
+        terminal_total_difficulty,
+        blob_schedule: blobs.map(|(fork, params)| (fork.to_owned(), params)).into(),
+        deposit_contract_address: Some(deposit_contract),
+        ..serde_json::from_value(config).expect("these are a config's keys")
     })
+}
+
+/// Returns the keys of a genesis file for a fork that begins at a height.
+fn keys_of(fork: EthereumHardfork) -> Vec<String> {
+    let name = fork.name();
+    match fork {
+        EthereumHardfork::Frontier => Vec::new(),
+        EthereumHardfork::Dao => vec!["daoForkBlock".to_owned()],
+        EthereumHardfork::Tangerine => vec!["eip150Block".to_owned()],
+        EthereumHardfork::SpuriousDragon => {
+            vec!["eip155Block".to_owned(), "eip158Block".to_owned()]
+        }
+        _ => vec![format!("{}{}Block", name[..1].to_lowercase(), &name[1..])],
+    }
+}
+
+/// Reads the config of a genesis file, or a config by itself.
+pub(super) fn parse(mut json: Value) -> anyhow::Result<ChainConfig> {
+    let config = json.get_mut("config").map(Value::take).unwrap_or(json);
+    let genesis = json!({ "config": config, "gasLimit": 0 }).to_string();
+    Ok(ClusterGenesis::from_file(genesis.as_bytes())?.genesis.config)
+}
+
+/// Returns a config as JSON that [`parse`] reads: a terminal total difficulty beyond 64 bits is text.
+pub(super) fn to_json(config: &ChainConfig) -> Value {
+    let mut json = json!(ChainConfig { terminal_total_difficulty: None, ..config.clone() });
+    if let Some(difficulty) = config.terminal_total_difficulty {
+        json["terminalTotalDifficulty"] = json!(difficulty);
+    }
+    json
+}
+
+/// Returns a config with other beginnings of forks, by their keys of a genesis file.
+pub(super) fn with_forks(
+    config: &ChainConfig,
+    forks: &[(String, Option<u64>)],
+) -> anyhow::Result<ChainConfig> {
+    let mut json = to_json(config);
+    forks.iter().for_each(|(key, at)| json[key] = json!(at));
+    parse(json).context("--fork")
+}
+
+/// Returns the rules of a config, with the options of a chain of this program.
+pub(super) fn spec(config: ChainConfig) -> anyhow::Result<ChainSpec> {
+    let genesis = ClusterGenesis::new(Genesis { config, ..Genesis::default() })?;
+    Ok(Settings::new(&genesis, SettingsRecord::default())?.spec().as_ref().clone())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloy_hardforks::{EthereumChainHardforks, EthereumHardfork, EthereumHardforks};
+    use alloy_hardforks::{
+        EthereumChainHardforks as Schedule, EthereumHardforks, ethereum::mainnet,
+    };
+
+    fn rules(chain_id: u64) -> ChainSpec {
+        spec(with_forks(&known(chain_id).unwrap(), &[]).unwrap()).unwrap()
+    }
 
     #[test]
     fn forks_are_where_the_fields_own_list_has_them() {
-        let (ours, theirs) = (mainnet().unwrap(), EthereumChainHardforks::mainnet());
-        for fork in EthereumHardfork::VARIANTS {
-            let conditions =
-                [ours.ethereum_fork_activation(*fork), theirs.ethereum_fork_activation(*fork)];
-            let [got, expected] = conditions.map(|condition| {
-                (condition.block_number(), condition.as_timestamp(), condition.is_ttd())
-            });
-            assert_eq!(got, expected, "{fork}");
+        let chains = [
+            (1, Schedule::mainnet()),
+            (11_155_111, Schedule::sepolia()),
+            (17_000, Schedule::holesky()),
+            (560_048, Schedule::hoodi()),
+        ];
+        for (chain_id, theirs) in chains {
+            let ours = rules(chain_id);
+            for fork in EthereumHardfork::VARIANTS
+                .iter()
+                .filter(|fork| chain_id == 1 || **fork != EthereumHardfork::Dao)
+            {
+                let conditions =
+                    [ours.ethereum_fork_activation(*fork), theirs.ethereum_fork_activation(*fork)];
+                let [got, expected] = conditions.map(|condition| {
+                    (condition.block_number(), condition.as_timestamp(), condition.is_ttd())
+                });
+                assert_eq!(got, expected, "{fork} of chain {chain_id}");
+            }
         }
     }
 
     #[test]
+    fn a_newer_fork_can_be_scheduled() {
+        let config = with_forks(
+            &known(MAINNET).unwrap(),
+            &[("amsterdamTime".to_owned(), Some(1_900_000_000))],
+        );
+        let spec = spec(config.unwrap()).unwrap();
+        assert_eq!(
+            [1_899_999_999, 1_900_000_000].map(|time| spec.is_amsterdam_active_at_timestamp(time)),
+            [false, true]
+        );
+    }
+
+    #[test]
     fn blobs_follow_the_forks_by_parameters() {
-        let spec = mainnet().unwrap();
+        let spec = rules(MAINNET);
         let max = |time| spec.blob_params(time).map(|params| params.max_blob_count);
-        assert_eq!(max(MAINNET_CANCUN_TIMESTAMP - 1), None);
+        assert_eq!(max(mainnet::MAINNET_CANCUN_TIMESTAMP - 1), None);
         let times = [
-            MAINNET_CANCUN_TIMESTAMP,
-            MAINNET_PRAGUE_TIMESTAMP,
-            MAINNET_OSAKA_TIMESTAMP,
-            MAINNET_BPO1_TIMESTAMP,
-            MAINNET_BPO2_TIMESTAMP,
+            mainnet::MAINNET_CANCUN_TIMESTAMP,
+            mainnet::MAINNET_PRAGUE_TIMESTAMP,
+            mainnet::MAINNET_OSAKA_TIMESTAMP,
+            mainnet::MAINNET_BPO1_TIMESTAMP,
+            mainnet::MAINNET_BPO2_TIMESTAMP,
         ];
         assert_eq!(times.map(max), [6, 9, 9, 15, 21].map(Some));
     }

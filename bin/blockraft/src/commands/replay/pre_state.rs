@@ -1,24 +1,99 @@
 //! The state on which one block runs, as far as that block looks at it.
 
+use super::fetch::Reads;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::ensure;
 use blockraft_primitives::{Account, MemoryState, StateError, StateReader};
-use serde::Deserialize;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// An account as `pre_state.json` writes it.
-#[derive(Debug, Deserialize)]
+/// An account as `pre_state.json` and `prestateTracer` write it.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
 pub(super) struct PreAccount {
-    #[serde(default)]
     balance: U256,
-    #[serde(default)]
     nonce: U256,
-    #[serde(default, alias = "codeHash")]
+    #[serde(alias = "codeHash", skip_serializing_if = "Option::is_none")]
     code_hash: Option<B256>,
-    #[serde(default)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<Bytes>,
-    #[serde(default)]
-    storage: BTreeMap<U256, U256>,
+    pub(super) storage: BTreeMap<U256, U256>,
+}
+
+impl PreAccount {
+    /// Merges the results of `prestateTracer` over a block: the first value that is seen of each key counts.
+    pub(super) fn of_traces(traces: Vec<Value>) -> serde_json::Result<BTreeMap<Address, Self>> {
+        let mut accounts = BTreeMap::<Address, Self>::new();
+        for mut trace in traces {
+            let trace = trace.get_mut("result").map(Value::take).unwrap_or(trace);
+            for (address, mut seen) in serde_json::from_value::<BTreeMap<Address, Self>>(trace)? {
+                let slots = std::mem::take(&mut seen.storage);
+                let first = accounts.entry(address).or_insert(seen);
+                for (slot, value) in slots {
+                    first.storage.entry(slot).or_insert(value);
+                }
+            }
+        }
+        Ok(accounts)
+    }
+}
+
+/// Notes the values that are read of a state.
+pub(super) struct Recorder<S> {
+    state: S,
+    reads: Mutex<Reads>,
+}
+
+impl<S: StateReader> Recorder<S> {
+    pub(super) fn new(state: S) -> Self {
+        Self {
+            state,
+            reads: Mutex::new(Reads { accounts: BTreeMap::new(), block_hashes: BTreeMap::new() }),
+        }
+    }
+
+    pub(super) fn into_reads(self) -> Reads {
+        self.reads.into_inner()
+    }
+}
+
+impl<S: StateReader> StateReader for Recorder<S> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        let Some(account) = self.state.account(address)? else { return Ok(None) };
+        let mut reads = self.reads.lock();
+        let noted = reads.accounts.entry(address).or_default();
+        (noted.balance, noted.nonce) = (account.balance, U256::from(account.nonce));
+        if account.has_code() {
+            // A witness lacks the codes that the block does not run.
+            (noted.code_hash, noted.code) =
+                (Some(account.code_hash), self.state.code(account.code_hash).ok());
+        }
+        Ok(Some(account))
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        let value = self.state.storage(address, slot)?;
+        if !value.is_zero() {
+            self.reads.lock().accounts.entry(address).or_default().storage.insert(slot, value);
+        }
+        Ok(value)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.state.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.state.code(code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        let hash = self.state.block_hash(number)?;
+        self.reads.lock().block_hashes.insert(number, hash);
+        Ok(hash)
+    }
 }
 
 /// A state with holes that are known: what it lacks is an error to read, not nothing.

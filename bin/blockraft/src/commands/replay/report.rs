@@ -68,6 +68,8 @@ pub(super) struct BlockReport {
     error: Option<Difference>,
     transactions: usize,
     gas_used: u64,
+    /// A witness has confirmed the header's state root.
+    pub(super) state_root_checked: bool,
     #[serde(skip)]
     pub(super) times: Vec<Times>,
     #[serde(flatten)]
@@ -195,6 +197,7 @@ impl BlockReport {
             error: None,
             transactions: block.transactions.len(),
             gas_used: block.header.gas_used,
+            state_root_checked: false,
             times: Vec::new(),
             speed: None,
             conflicts: 0,
@@ -218,6 +221,7 @@ impl BlockReport {
             error: Some(error),
             transactions: 0,
             gas_used: 0,
+            state_root_checked: false,
             times: Vec::new(),
             speed: None,
             conflicts: 0,
@@ -332,6 +336,9 @@ impl fmt::Display for BlockReport {
         write!(f, "{transactions} transactions, {:.2} Mgas", self.gas_used as f64 / 1e6)?;
         if let Some(speed) = &self.speed {
             write!(f, ", {speed}")?;
+        }
+        if self.state_root_checked {
+            f.write_str(", state root checked")?;
         }
         let shares: Vec<usize> = self.shares.iter().map(|share| share.transactions).collect();
         write!(f, ", conflicts {conflicts}, re-executions {executed_again}, shares {shares:?}")

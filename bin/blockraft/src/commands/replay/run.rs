@@ -14,6 +14,7 @@ use blockraft_execution::{
     HeaderMismatch, PlainState, decode_outcomes, encode_outcomes, evm_env, execute, execute_block,
     execute_share,
 };
+use blockraft_fork::WitnessState;
 use blockraft_primitives::{ChainSpec, Receipt, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 use nix::time::{ClockId, clock_gettime};
@@ -52,6 +53,10 @@ impl Set {
     fn turns(&self, folder: &Path, block: &PreparedBlock) -> BlockReport {
         let mut report = BlockReport::new(folder, block);
         let result = self.first_turn(block).and_then(|(header, serial)| {
+            if let Some(witness) = &block.witness {
+                check_state_root(witness, &header, &serial)?;
+                report.state_root_checked = true;
+            }
             let plain_state = PlainState::new(block.state.known());
             for turn in 0..=self.repeats {
                 let input = input(&self.spec, block, &header);
@@ -170,6 +175,21 @@ impl Set {
         }
         Difference::of_engine(&error)
     }
+}
+
+fn check_state_root(
+    witness: &WitnessState,
+    header: &Header,
+    serial: &ExecutedBlock,
+) -> Result<(), Difference> {
+    let reason = match witness.root_after(&serial.diff) {
+        Ok(root) if root == header.state_root => return Ok(()),
+        Ok(root) => {
+            format!("the header has {}, execution on the witness gives {root}", header.state_root)
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(Difference::of_block("stateRoot", reason))
 }
 
 fn input<'a>(spec: &'a ChainSpec, block: &'a PreparedBlock, header: &'a Header) -> BlockInput<'a> {

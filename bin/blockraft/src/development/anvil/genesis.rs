@@ -4,6 +4,7 @@ use crate::{
     accounts::DevAccount,
     cli::{AnvilArgs, ChainArgs},
     commands::init,
+    development::fork::Fork,
 };
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_hardforks::EthereumHardfork;
@@ -27,14 +28,15 @@ type Object = BTreeMap<String, Box<RawValue>>;
 
 /// Returns the genesis. `saved_timestamp` is the time of block 0 in a saved state: with the same block 0,
 /// the saved blocks keep their hashes.
-pub(super) fn build(
+pub(super) async fn build_on(
     args: &AnvilArgs,
     accounts: &[DevAccount],
     saved_timestamp: Option<u64>,
+    fork: Option<&Fork>,
 ) -> anyhow::Result<ClusterGenesis> {
     let mut built_in = built_in(args)?;
     // Its funded accounts are those of `dev`.
-    built_in.alloc.retain(|_, account| account.code.is_some());
+    built_in.alloc.retain(|_, account| account.code.is_some() && fork.is_none());
     if args.disable_default_create2_deployer {
         built_in.alloc.remove(&CREATE2_DEPLOYER);
     }
@@ -48,20 +50,36 @@ pub(super) fn build(
     for (address, balance) in &args.fund_accounts {
         genesis.alloc.entry(*address).or_default().balance = *balance;
     }
-    genesis.timestamp = args.timestamp.or(saved_timestamp).unwrap_or(genesis.timestamp);
+    genesis.timestamp = saved_timestamp.unwrap_or(genesis.timestamp);
     genesis.number = args.number.or(genesis.number);
+    let newest = args.hardfork.0.or_else(|| fork.map(|fork| fork.hardfork));
+    if let Some((fork, newest)) = fork.zip(newest) {
+        fork.set_header(&mut genesis);
+        if !(1..=GAS_LIMIT_DISABLED).contains(&genesis.gas_limit) {
+            genesis.gas_limit = GAS_LIMIT_DISABLED;
+        }
+        fork.complete_accounts(&mut genesis.alloc, accounts, newest).await?;
+    }
+    genesis.timestamp = args.timestamp.unwrap_or(genesis.timestamp);
     genesis.config.chain_id = args.chain_id.unwrap_or(genesis.config.chain_id);
     genesis.base_fee_per_gas =
         args.block_base_fee_per_gas.map(u128::from).or(genesis.base_fee_per_gas);
     let gas_limit =
         args.gas_limit.or_else(|| args.disable_block_gas_limit.then_some(GAS_LIMIT_DISABLED));
     genesis.gas_limit = gas_limit.unwrap_or(genesis.gas_limit);
-    if let Some(newest) = args.hardfork.0 {
+    if let Some(newest) = newest {
         set_forks(&mut genesis.config, newest);
     }
     let extra = &mut genesis.config.extra_fields;
     let own: ClusterOptions = extra.get_deserialized("blockraft").transpose()?.unwrap_or_default();
-    let options = ClusterOptions { gas_limit: gas_limit.or(own.gas_limit), ..options(args, own) };
+    let mut options =
+        ClusterOptions { gas_limit: gas_limit.or(own.gas_limit), ..options(args, own) };
+    options.fork = fork.map(Fork::forked_block);
+    if let (Some(_), Dialect::Anvil(anvil)) = (fork, &mut options.dialect)
+        && anvil.slots_in_an_epoch == AnvilOptions::default().slots_in_an_epoch
+    {
+        anvil.slots_in_an_epoch = 0;
+    }
     extra.insert_value("blockraft".to_owned(), options)?;
     Ok(ClusterGenesis::new(genesis)?)
 }
@@ -154,7 +172,7 @@ fn insert_default(object: &mut Object, key: &str, value: u64) -> serde_json::Res
 }
 
 /// Activates the forks up to `newest` from block 0, and no later one. Those that change only the number of blobs count as Osaka.
-fn set_forks(config: &mut ChainConfig, newest: EthereumHardfork) {
+pub(crate) fn set_forks(config: &mut ChainConfig, newest: EthereumHardfork) {
     use EthereumHardfork as F;
     let start = |fork| (fork <= newest).then_some(0);
     let is_merged = F::Paris <= newest;
@@ -206,7 +224,7 @@ mod tests {
         let Command::Anvil(args) = Cli::parse_from([&command[..], flags].concat()).command else {
             panic!("another command");
         };
-        build(&args, &[], None).unwrap()
+        futures::executor::block_on(build_on(&args, &[], None, None)).unwrap()
     }
 
     #[test]

@@ -27,13 +27,15 @@ impl Chain {
                 Ok(payload) => payload,
                 Err(problem) => return Ok(Some(format!("block {number} {problem}"))),
             };
-            let changes = changes_of(&self.store.view(head.number)?, &block.edits)?;
+            let state = self.store.view(head.number)?;
+            let changes = changes_of(&state, &block.edits)?;
             payload.header.parent_hash = head.hash();
-            payload.header.state_root = self.simulated_root(head.number, &changes)?;
-            payload.diff = match self.store.development().edits_on(head.number) {
+            let diff = match self.store.development().edits_on(head.number) {
                 Some(edits) => edits.diff.followed_by(&changes),
                 None => changes,
             };
+            payload.diff = self.stored_changes(diff, &state)?;
+            payload.header.state_root = self.simulated_root(head.number, &payload.diff)?;
             self.append(self.store.applied(), index, payload.header.hash_slow(), payload)?;
         }
         Ok(None)

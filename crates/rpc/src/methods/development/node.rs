@@ -1,6 +1,5 @@
 //! The test methods that describe the node, and those that change nothing here.
 
-use super::fork_error;
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
@@ -11,7 +10,7 @@ use crate::{
     },
 };
 use alloy_primitives::{U256, keccak256};
-use alloy_rpc_types_anvil::{Metadata, NodeEnvironment, NodeForkConfig, NodeInfo};
+use alloy_rpc_types_anvil::{ForkedNetwork, Metadata, NodeEnvironment, NodeForkConfig, NodeInfo};
 use blockraft_api::Quantity;
 use blockraft_primitives::Dialect;
 
@@ -32,8 +31,6 @@ pub(super) fn register(module: &mut Module) {
         let text = "the chain id is part of the genesis: start the node with --chain-id";
         if id == api.spec().chain_id { Ok(()) } else { Err(RpcError::invalid_params(text)) }
     });
-    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
-    module.add(Run::Inline, names, |_, _: (Ignored,)| -> RpcResult<()> { Err(fork_error()) });
 }
 
 fn node_info(api: &Api) -> RpcResult<NodeInfo> {
@@ -56,7 +53,11 @@ fn node_info(api: &Api) -> RpcResult<NodeInfo> {
             gas_limit: api.block_gas_limit(),
             gas_price,
         },
-        fork_config: NodeForkConfig::default(),
+        fork_config: api.fork().map_or_else(NodeForkConfig::default, |base| NodeForkConfig {
+            fork_url: Some(base.upstream().host()),
+            fork_block_number: Some(base.origin().number),
+            fork_retry_backoff: Some(base.upstream().options().backoff.as_millis()),
+        }),
         network: None,
     })
 }
@@ -73,7 +74,11 @@ fn metadata(api: &Api) -> RpcResult<Metadata> {
         instance_id: keccak256(instance.map(u64::to_be_bytes).as_flattened()),
         latest_block_number: head.number,
         latest_block_hash: head.hash(),
-        forked_network: None,
+        forked_network: api.fork().map(|base| ForkedNetwork {
+            chain_id: base.origin().chain_id,
+            fork_block_number: base.origin().number,
+            fork_block_hash: base.origin().hash,
+        }),
         snapshots: development
             .moments()
             .map(|(id, moment)| (U256::from(id), moment.block))

@@ -1,7 +1,7 @@
 //! `eth_call`.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, fork, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         activity::ConsoleLogs,
@@ -32,7 +32,9 @@ fn call(
         true => simulation.run_with(tx.clone(), &mut watching).map(|ran| ran.result),
         false => simulation.run(tx.clone()),
     };
-    api.tell(watching.0.into_lines());
+    if !fork::has_guessed() {
+        api.tell(watching.0.into_lines());
+    }
     match ran {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),
         Ok(ExecutionResult::Revert { output, .. }) => Err(RpcError::revert(&output)),

@@ -65,6 +65,11 @@ impl Api {
             {
                 let (fees, pool) = (self.next_fees(), self.pool.read());
                 admitted.retain(|hash| pooled_status(&pool, hash, fees) == Some(TxStatus::Pending));
+                if let Some(held) = self.fork().map(|base| base.held()) {
+                    admitted.retain(|hash| {
+                        pool.by_hash(hash).is_some_and(|(_, tx)| !held.contains_key(&tx.signer()))
+                    });
+                }
             }
             if admitted.is_empty()
                 || !self.makes_instant_blocks()
@@ -99,6 +104,11 @@ impl Api {
         let all = |error: fn() -> SubmitError| (0..count).map(|_| Err(error())).collect();
         if raw.is_empty() {
             return Vec::new();
+        }
+        if let Some(base) = self.fork()
+            && let Err(error) = Box::pin(self.prefetch(&base, &raw)).await
+        {
+            return raw.iter().map(|_| Err(SubmitError::Upstream(error.to_string()))).collect();
         }
         let (reply, verdicts) = oneshot::channel();
         let Ok(_room) = self.submission_room.try_acquire_many(count as u32) else {

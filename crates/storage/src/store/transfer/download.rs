@@ -20,7 +20,7 @@ use crate::{
     types::PoolEffect,
 };
 use blockraft_primitives::{
-    AppliedPosition, Development, Finality, PoolRecord, SettingsRecord, StateDiff,
+    AppliedPosition, ClusterGenesis, Development, Finality, PoolRecord, SettingsRecord, StateDiff,
     limits::{ENGINE_REORG_BLOCK_COUNT_MAX, LEADER_DISK_BYTES_MIN},
 };
 use parking_lot::RwLock;
@@ -110,6 +110,7 @@ impl Store {
         let cursor = new.generation.root.join(DOWNLOAD);
         new.unwinds.continue_from(&old.unwinds);
         *inner.database.write() = new;
+        *inner.genesis.write() = staged.genesis();
         *inner.settings.write() = staged.settings();
         *inner.development.write() = staged.development();
         // A persist that waits for the lock above finds nothing to do.
@@ -126,13 +127,23 @@ impl Store {
     pub(crate) fn stage(&self, generation: Generation) -> Result<Staged, StorageError> {
         let (inner, genesis) = (&self.inner, self.database().genesis.clone());
         let database = Database::open(generation, genesis, inner.options, inner.lock.clone())?;
+        self.stage_database(database, self.genesis())
+    }
+
+    /// Makes a store of a database that is not the current one.
+    pub(crate) fn stage_database(
+        &self,
+        database: Database,
+        genesis: Arc<ClusterGenesis>,
+    ) -> Result<Staged, StorageError> {
+        let inner = &self.inner;
         let inner = Inner {
             dir: inner.dir.clone(),
-            genesis: inner.genesis.clone(),
             identity: inner.identity,
             options: inner.options,
             log: inner.log.clone(),
-            settings: RwLock::new(stored_settings(&inner.genesis, &database)?),
+            settings: RwLock::new(stored_settings(&genesis, &database)?),
+            genesis: RwLock::new(genesis),
             development: RwLock::new(Arc::new(database.chain.development()?)),
             database: RwLock::new(Arc::new(database)),
             lock: inner.lock.clone(),
@@ -141,7 +152,7 @@ impl Store {
         Ok(Staged(Self { inner: Arc::new(inner) }))
     }
 
-    fn next_generation(&self) -> Generation {
+    pub(crate) fn next_generation(&self) -> Generation {
         self.dir().generation(self.database().generation.number + 1)
     }
 

@@ -1,0 +1,278 @@
+//! Fetches blocks and what they read from another node, and keeps them as a pack.
+//!
+//! Each block is executed here on what the node gives, and the reads of that run become its `pre_state.json`. So a source may
+//! have holes: they are filled by single reads.
+
+use super::{
+    blocks::{self, BLOCK, BlockBody, CHAIN, PRE_STATE, WITNESS, Witness},
+    chain,
+    pre_state::{PreAccount, Recorder},
+};
+use crate::{cli::ReplaySource, system::output};
+use alloy_consensus::Transaction as _;
+use alloy_genesis::ChainConfig;
+use alloy_primitives::{Address, U64, U256};
+use anyhow::{Context, bail, ensure};
+use blockraft_execution::{ExecutionError, execute_block};
+use blockraft_fork::{Base, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream};
+use blockraft_primitives::{ChainSpec, StateReader, network};
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    fs,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+use tokio::task::spawn_blocking;
+
+/// Blocks that are fetched at the same time.
+const CONCURRENT_BLOCKS: usize = 4;
+
+/// The sources in the order of preference.
+const SOURCES: [ReplaySource; 4] =
+    [ReplaySource::Witness, ReplaySource::Prestate, ReplaySource::AccessList, ReplaySource::Reads];
+
+/// Fills a pack from one node.
+pub(super) struct Fetcher {
+    upstream: Arc<Upstream>,
+    pack: PathBuf,
+    spec: Arc<ChainSpec>,
+    sources: Vec<ReplaySource>,
+    /// Sources that the node lacks, from the first on.
+    skipped: AtomicUsize,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AccessedAccount {
+    address: Address,
+    #[serde(default)]
+    storage_reads: Vec<U256>,
+    #[serde(default)]
+    storage_changes: Vec<ChangedSlot>,
+}
+
+#[derive(Deserialize)]
+struct ChangedSlot {
+    #[serde(alias = "slot")]
+    key: U256,
+}
+
+/// Returns the rules of the node's chain, and writes them into the pack. `given` are those of the user.
+pub(super) async fn chain_config(
+    upstream: &Upstream,
+    pack: &Path,
+    given: Option<ChainConfig>,
+) -> anyhow::Result<ChainConfig> {
+    let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
+    let file = pack.join(CHAIN);
+    let kept = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
+    for (config, source) in [(&kept, "the pack: name another with --pack"), (&given, "--genesis")] {
+        let other = config.as_ref().map_or(chain_id, |config| config.chain_id);
+        ensure!(
+            other == chain_id,
+            "{} has chain {chain_id}, and chain {other} is that of {source}",
+            upstream.host()
+        );
+    }
+    let config = match given.or_else(|| chain::known(chain_id)).or(kept) {
+        Some(config) => config,
+        None => match upstream.request("debug_chainConfig", json!([])).await {
+            Ok(config) => chain::parse(config)?,
+            Err(error) if error.is_unsupported() => {
+                output::progress(&format!(
+                    "the rules of chain {chain_id} are not known, so Osaka's are used: --genesis names others"
+                ));
+                network("Osaka", chain_id)?
+            }
+            Err(error) => return Err(error.into()),
+        },
+    };
+    fs::create_dir_all(pack).with_context(|| format!("cannot create {}", pack.display()))?;
+    write(&file, &chain::to_json(&config))?;
+    Ok(config)
+}
+
+impl Fetcher {
+    /// Without a `source`, the best one that the node has is used.
+    pub(super) fn new(
+        upstream: Arc<Upstream>,
+        pack: PathBuf,
+        spec: ChainSpec,
+        source: Option<ReplaySource>,
+    ) -> Self {
+        let sources = source.map_or_else(|| SOURCES.to_vec(), |source| vec![source]);
+        Self { upstream, pack, spec: Arc::new(spec), sources, skipped: AtomicUsize::new(0) }
+    }
+
+    /// Fetches the blocks that the pack lacks, and returns the folders of all.
+    pub(super) async fn fetch(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<Vec<PathBuf>> {
+        let one = async |number: u64| {
+            let folder = self.pack.join(number.to_string());
+            if !folder.join(BLOCK).exists() {
+                let source = self
+                    .fetch_block(number, &folder)
+                    .await
+                    .with_context(|| format!("cannot fetch block {number}"))?;
+                output::progress(&format!("fetched block {number} by {source}"));
+            }
+            Ok(folder)
+        };
+        stream::iter(numbers).map(one).buffered(CONCURRENT_BLOCKS).try_collect().await
+    }
+
+    async fn fetch_block(&self, number: u64, folder: &Path) -> anyhow::Result<ReplaySource> {
+        let json: Value =
+            self.upstream.request("eth_getBlockByNumber", json!([U64::from(number), true])).await?;
+        ensure!(!json.is_null(), "{} does not have it", self.upstream.host());
+        let block =
+            Arc::new(BlockBody::new(json.clone()).context("it is not a block of Ethereum's kind")?);
+        let first = self.skipped.load(Ordering::Relaxed);
+        for (index, source) in self.sources.iter().enumerate().skip(first) {
+            let (reads, witness) = match self.read_by(*source, &block).await {
+                Ok(found) => found,
+                Err(error) if index + 1 == self.sources.len() => return Err(error),
+                Err(error) => {
+                    let remote = error.downcast_ref().and_then(ForkError::remote);
+                    if remote.is_some_and(|remote| {
+                        remote.code == jsonrpsee::types::error::METHOD_NOT_FOUND_CODE
+                    }) {
+                        let _ = self.skipped.compare_exchange(
+                            index,
+                            index + 1,
+                            Ordering::Relaxed,
+                            Ordering::Relaxed,
+                        );
+                    }
+                    output::progress(&format!(
+                        "block {number}: no {source}: {}",
+                        output::printable(&error.to_string())
+                    ));
+                    continue;
+                }
+            };
+            fs::create_dir_all(folder)?;
+            if let Some(witness) = witness {
+                write(&folder.join(WITNESS), &witness)?;
+            }
+            write(&folder.join(PRE_STATE), &reads.accounts)?;
+            write(&folder.join("block_hashes.json"), &reads.block_hashes)?;
+            // Last: a folder with a block is complete.
+            write(&folder.join(BLOCK), &json)?;
+            return Ok(*source);
+        }
+        unreachable!("the last source returns")
+    }
+
+    async fn read_by(
+        &self,
+        source: ReplaySource,
+        block: &Arc<BlockBody>,
+    ) -> anyhow::Result<(Reads, Option<Witness>)> {
+        let (spec, number) = (self.spec.clone(), U64::from(block.header.number));
+        let (mut keys, mut records) = (keys_of_transactions(block), Vec::new());
+        match source {
+            ReplaySource::Witness => {
+                let witness: Witness =
+                    self.upstream.request("debug_executionWitness", json!([number])).await?;
+                let (state, block) = (witness.state(block.header.parent_hash)?, block.clone());
+                return Ok((
+                    spawn_blocking(move || record(&spec, &block, state)).await??,
+                    Some(witness),
+                ));
+            }
+            ReplaySource::Prestate => {
+                let traces = self.upstream.request(
+                    "debug_traceBlockByNumber",
+                    json!([number, { "tracer": "prestateTracer" }]),
+                );
+                // The tracer leaves out an account that does not exist, so the first that is seen of an account may be its
+                // state after an earlier transaction. Only slots are taken: those of such an account are never read.
+                for (address, account) in PreAccount::of_traces(traces.await?)? {
+                    keys.push(Key::Account(address));
+                    records.extend(
+                        account
+                            .storage
+                            .into_iter()
+                            .map(|(slot, value)| Record::Slot(address, slot, value)),
+                    );
+                }
+            }
+            ReplaySource::AccessList => {
+                let list: Vec<AccessedAccount> =
+                    self.upstream.request("eth_getBlockAccessList", json!([number])).await?;
+                for AccessedAccount { address, storage_reads, storage_changes } in list {
+                    let slots =
+                        storage_changes.into_iter().map(|slot| slot.key).chain(storage_reads);
+                    keys.extend(
+                        slots.map(|slot| Key::Slot(address, slot)).chain([Key::Account(address)]),
+                    );
+                }
+            }
+            ReplaySource::Reads => {}
+        }
+        let parent = OriginBlock::Number(block.header.number - 1);
+        let origin = Origin::resolve(&self.upstream, parent, Some(spec.chain_id)).await?;
+        ensure!(
+            origin.hash == block.header.parent_hash,
+            "the chain was reorganised meanwhile: run the command again"
+        );
+        let (base, block) =
+            (Base::new(origin, self.upstream.clone(), records, None), block.clone());
+        base.fetch(keys).await?;
+        let reads =
+            spawn_blocking(move || Trial::repeat(&base, |trial| record(&spec, &block, trial)));
+        Ok((reads.await???, None))
+    }
+}
+
+/// The values that a block reads.
+pub(super) struct Reads {
+    pub(super) accounts: BTreeMap<Address, PreAccount>,
+    pub(super) block_hashes: BTreeMap<u64, alloy_primitives::B256>,
+}
+
+/// Executes a block and returns its reads. A result that differs from the header is for the replay to report.
+fn record(spec: &ChainSpec, block: &BlockBody, state: impl StateReader) -> anyhow::Result<Reads> {
+    let recorder = Recorder::new(state);
+    match execute_block(
+        spec,
+        &recorder,
+        &block.header,
+        &block.transactions,
+        &[],
+        &block.withdrawals,
+    ) {
+        Err(ExecutionError::State(error)) => bail!("{error}"),
+        _ => Ok(recorder.into_reads()),
+    }
+}
+
+/// Returns the keys that a block names by itself.
+fn keys_of_transactions(block: &BlockBody) -> Vec<Key> {
+    let mut keys = vec![Key::Account(block.header.beneficiary)];
+    keys.extend(block.withdrawals.iter().map(|withdrawal| Key::Account(withdrawal.address)));
+    for tx in &block.transactions {
+        keys.extend(tx.to().into_iter().chain([tx.signer()]).map(Key::Account));
+        for item in tx.access_list().into_iter().flat_map(|list| list.iter()) {
+            keys.extend(
+                item.storage_keys.iter().map(|slot| Key::Slot(item.address, (*slot).into())),
+            );
+        }
+    }
+    keys
+}
+
+/// Writes a file whole or not at all.
+fn write(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let written = fs::write(&temporary, serde_json::to_vec(value)?)
+        .and_then(|()| fs::rename(&temporary, path));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,73 @@
+//! The chains that a reset of `blockraft anvil` can change to: the same flags, on another fork or on none.
+
+use super::genesis;
+use crate::{
+    accounts::DevAccount,
+    cli::AnvilArgs,
+    development::fork::{Fork, check_not_own},
+};
+use anyhow::Context;
+use blockraft_api::{ForkOpener, ForkTarget, async_trait};
+use blockraft_fork::{Base, Upstream};
+use std::{net::SocketAddr, sync::Arc};
+
+#[derive(Debug)]
+pub(super) struct Opener {
+    pub(super) args: Arc<AnvilArgs>,
+    pub(super) accounts: Vec<DevAccount>,
+    /// This node's RPC address.
+    pub(super) address: SocketAddr,
+}
+
+impl Opener {
+    fn connect(&self, url: &str) -> anyhow::Result<Arc<Upstream>> {
+        let urls = vec![url.parse()?];
+        check_not_own(&urls, self.address)?;
+        let mut options = self.args.fork.upstream_options();
+        // Headers hold the key of the flags' provider, and a request could name any host.
+        options.headers.clear();
+        Ok(Arc::new(Upstream::new(urls, options)?))
+    }
+
+    async fn chain(
+        &self,
+        target: Option<ForkTarget>,
+        present: Option<Base>,
+    ) -> anyhow::Result<(String, Option<Base>)> {
+        let mut fork = None;
+        if let Some(ForkTarget { url, number }) = target {
+            let is_named = |upstream: &Arc<Upstream>| {
+                url.as_ref().is_none_or(|url| {
+                    url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url))
+                })
+            };
+            let upstream = match present.map(|base| base.upstream()).filter(is_named) {
+                Some(upstream) => upstream,
+                None => {
+                    self.connect(&url.context("this chain is no fork yet: give `jsonRpcUrl`")?)?
+                }
+            };
+            fork = Some(Fork::at(&self.args.fork, upstream, number).await?);
+        }
+        let mut json = Vec::new();
+        genesis::build_on(&self.args, &self.accounts, None, fork.as_ref())
+            .await?
+            .write_json(&mut json)?;
+        Ok((String::from_utf8(json)?, fork.map(|fork| fork.base)))
+    }
+}
+
+#[async_trait]
+impl ForkOpener for Opener {
+    async fn open(
+        &self,
+        target: Option<ForkTarget>,
+        present: Option<Base>,
+    ) -> Result<(String, Option<Base>), String> {
+        self.chain(target, present).await.map_err(|error| format!("{error:#}"))
+    }
+
+    fn upstream(&self, url: &str) -> Result<Arc<Upstream>, String> {
+        self.connect(url).map_err(|error| format!("{error:#}"))
+    }
+}

@@ -1,0 +1,142 @@
+//! The genesis of a fork: the forked block's header, over the local changes that the flags ask for.
+
+use super::{
+    Fork,
+    rules::{ARB_SYS, ARB_SYS_CODE, Family},
+};
+use crate::{
+    accounts::{self, DEV_MNEMONIC, DevAccount},
+    cli::ChainArgs,
+    commands::init::DEV_GENESIS,
+    development::anvil::set_forks,
+};
+use alloy_eips::{
+    eip2935, eip4788, eip7002, eip7251, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR, eip8282,
+};
+use alloy_genesis::{Genesis, GenesisAccount};
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{Address, B256};
+use anyhow::ensure;
+use blockraft_fork::Key;
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, FORK_MARKS, ForkedBlock, StateReader};
+use std::collections::BTreeMap;
+
+/// The contracts that blocks call, each with the fork that brings it.
+pub(super) const SYSTEM_CONTRACTS: [(EthereumHardfork, Address); 6] = [
+    (EthereumHardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
+    (EthereumHardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
+    (EthereumHardfork::Prague, eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS),
+    (EthereumHardfork::Prague, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS),
+    (EthereumHardfork::Amsterdam, eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS),
+    (EthereumHardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
+];
+
+impl Fork {
+    /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as they are.
+    pub(crate) fn set_header(&self, genesis: &mut Genesis) {
+        let origin = self.base.origin();
+        genesis.config.chain_id = origin.chain_id;
+        genesis.number = Some(origin.number);
+        genesis.parent_hash = Some(origin.parent_hash);
+        genesis.timestamp = origin.timestamp;
+        genesis.coinbase = origin.miner;
+        genesis.mix_hash = self.forked_block().prev_randao.unwrap_or(origin.mix_hash);
+        genesis.gas_limit = origin.gas_limit;
+        genesis.base_fee_per_gas = origin.base_fee.map(u128::from).or(genesis.base_fee_per_gas);
+        (genesis.excess_blob_gas, genesis.blob_gas_used) =
+            (Some(origin.excess_blob_gas), Some(origin.blob_gas_used));
+        if let Some(blobs) = self.blobs {
+            let name = self.hardfork.min(EthereumHardfork::Osaka).name().to_lowercase();
+            genesis.config.blob_schedule.insert(name, blobs);
+        }
+    }
+
+    /// Turns the genesis that the flags of `dev` give into this fork's.
+    pub(crate) async fn development_genesis(
+        &self,
+        plain: ClusterGenesis,
+        args: &ChainArgs,
+        accounts: &[DevAccount],
+    ) -> anyhow::Result<ClusterGenesis> {
+        ensure!(
+            self.prefix.is_none(),
+            "only `blockraft anvil` forks at a transaction: give --fork-block-number"
+        );
+        let mut genesis = plain.to_genesis();
+        genesis.alloc.retain(|_, account| account.code.is_none() || args.genesis.is_some());
+        self.set_header(&mut genesis);
+        genesis.config.chain_id = args.chain_id.unwrap_or(genesis.config.chain_id);
+        let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
+        genesis.gas_limit = args.gas_limit.or(forked_limit).unwrap_or(plain.header.gas_limit);
+        let mut newest = plain.spec.fork_of(&plain.header);
+        if args.hardfork.is_none() {
+            newest = self.hardfork;
+            set_forks(&mut genesis.config, newest);
+        }
+        self.complete_accounts(&mut genesis.alloc, accounts, newest).await?;
+        let options = ClusterOptions { fork: Some(self.forked_block()), ..plain.options };
+        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        Ok(ClusterGenesis::new(genesis)?)
+    }
+
+    /// Returns the option that marks a genesis as this fork's.
+    pub(crate) fn forked_block(&self) -> ForkedBlock {
+        let origin = self.base.origin();
+        let prev_randao = (self.family == Family::Bnb).then(|| origin.difficulty.into());
+        ForkedBlock {
+            chain_id: origin.chain_id,
+            hash: origin.hash,
+            gas_used: origin.gas_used,
+            prev_randao,
+        }
+    }
+
+    /// Completes the accounts of a genesis whose rules are those of `newest`.
+    ///
+    /// An account that names no nonce or code keeps the other chain's. This reads them all at once, with the accounts that every
+    /// block reads, and so proves that the upstream has the forked block's state.
+    pub(crate) async fn complete_accounts(
+        &self,
+        alloc: &mut BTreeMap<Address, GenesisAccount>,
+        signers: &[DevAccount],
+        newest: EthereumHardfork,
+    ) -> anyhow::Result<()> {
+        let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
+        let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
+        let addresses = alloc.keys().copied().chain(contracts.clone().map(|(_, address)| address));
+        self.base
+            .fetch(addresses.chain([Address::ZERO]).map(Key::Account).collect::<Vec<_>>())
+            .await?;
+        let has_public_keys = signers.first().map(|account| account.address)
+            == accounts::derive(DEV_MNEMONIC, accounts::DERIVATION_PATH, 1)?
+                .first()
+                .map(|account| account.address);
+        for (address, local) in alloc.iter_mut() {
+            let Some(account) = self.base.account(*address)? else { continue };
+            local.nonce.get_or_insert(account.nonce);
+            let code = self.base.code(account.code_hash)?;
+            // On public chains the well-known keys are delegated to contracts that take whatever is sent to them.
+            let is_trap = has_public_keys
+                && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
+                && signers.iter().any(|signer| signer.address == *address);
+            if !code.is_empty() && !is_trap {
+                local.code.get_or_insert(code);
+            }
+        }
+        for (_, address) in contracts.filter(|(fork, _)| *fork > self.upstream_fork) {
+            if !self.base.account(address)?.is_some_and(|account| account.has_code()) {
+                alloc.extend(built_in.accounts.get(address).map(|account| (address, account)));
+            }
+        }
+        if self.family == Family::Arbitrum {
+            alloc.entry(ARB_SYS).or_default().code.get_or_insert(ARB_SYS_CODE);
+        }
+        // So that the state root depends on the forked block's.
+        let storage = Some([(B256::ZERO, self.base.origin().state_root)].into());
+        alloc.insert(
+            FORK_MARKS,
+            GenesisAccount { nonce: Some(1), storage, ..GenesisAccount::default() },
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! The values of `--fork-url`: `URL@BLOCK`, and names of foundry.toml.
+
+use crate::system::text_file;
+use anyhow::{Context, ensure};
+use blockraft_fork::EndpointUrl;
+use std::env;
+
+/// Returns the URLs, and the block that the first one names.
+pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Option<u64>)> {
+    let (mut urls, mut block) = (Vec::new(), None);
+    for value in values {
+        let (name, number) = split_block(value.trim());
+        ensure!(number.is_none() || urls.is_empty(), "only the first --fork-url may end in @BLOCK");
+        block = block.or(number);
+        urls.push(if name.contains([':', '/']) {
+            name.parse()?
+        } else {
+            look_up(name)?.parse()?
+        });
+    }
+    Ok((urls, block))
+}
+
+/// An `@` that no number follows belongs to a login.
+fn split_block(value: &str) -> (&str, Option<u64>) {
+    match value.rsplit_once('@') {
+        Some((url, "latest")) => (url, None),
+        Some((url, number)) => number.parse().map_or((value, None), |number| (url, Some(number))),
+        None => (value, None),
+    }
+}
+
+/// Returns the URL of a name in the nearest foundry.toml.
+fn look_up(name: &str) -> anyhow::Result<String> {
+    let here = env::current_dir()?;
+    let file =
+        here.ancestors().map(|folder| folder.join("foundry.toml")).find(|file| file.exists());
+    let file = file.context(
+        "--fork-url is no URL, and there is no foundry.toml here or above that could name one",
+    )?;
+    // The parser's message would quote a line, which may hold a key.
+    let config = text_file::read(&file)?
+        .parse::<toml::Table>()
+        .ok()
+        .with_context(|| format!("{} is not TOML", file.display()))?;
+    let default_profile = || config.get("profile")?.get("default")?.get("rpc_endpoints")?.get(name);
+    let entry = config
+        .get("rpc_endpoints")
+        .and_then(|endpoints| endpoints.get(name))
+        .or_else(default_profile);
+    let url = entry.and_then(|entry| {
+        entry.get("endpoint").or_else(|| entry.get("url")).unwrap_or(entry).as_str()
+    });
+    let url = url.with_context(|| {
+        format!("--fork-url is no URL, and no name under [rpc_endpoints] of {}", file.display())
+    })?;
+    fill_in(url, |variable| env::var(variable).ok())
+}
+
+/// Replaces each `${NAME}`.
+fn fill_in(mut text: &str, value_of: impl Fn(&str) -> Option<String>) -> anyhow::Result<String> {
+    let mut filled = String::new();
+    while let Some((before, (name, after))) =
+        text.split_once("${").and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
+    {
+        filled += before;
+        filled += &value_of(name)
+            .with_context(|| format!("the variable {name} of foundry.toml is not set"))?;
+        text = after;
+    }
+    Ok(filled + text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_follows_the_last_at_sign() {
+        for (value, expected) in [
+            ("http://a:1@15", ("http://a:1", Some(15))),
+            ("http://me:pw@a/key@15", ("http://me:pw@a/key", Some(15))),
+            ("http://me:pw@a/key", ("http://me:pw@a/key", None)),
+            ("mainnet@latest", ("mainnet", None)),
+        ] {
+            assert_eq!(split_block(value), expected);
+        }
+    }
+
+    #[test]
+    fn variables_are_filled_in_or_named() {
+        let value_of = |name: &str| (name == "KEY").then(|| "abc".to_owned());
+        assert_eq!(fill_in("https://a/${KEY}/${KEY}", value_of).unwrap(), "https://a/abc/abc");
+        assert!(fill_in("${OTHER}", value_of).unwrap_err().to_string().contains("OTHER"));
+    }
+}

@@ -1,0 +1,252 @@
+//! The chain of a fork: its state, its blocks, and what comes from the upstream.
+
+use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex};
+use serde_json::{Value, json};
+
+/// With input it writes 7 into slot 1; without, it destroys itself.
+const DOOMED: &str = "3615600b57 6007600155 00 5b33ff";
+
+#[test]
+fn a_fork_and_its_upstream_execute_the_same_transactions_alike() {
+    let upstream = Upstream::start("anvil --hardfork shanghai");
+    let real = &upstream.node;
+    let (store, doomed) = (real.deploy(STORE), real.deploy(DOOMED));
+    real.send(json!({ "to": doomed, "data": "0x01", "value": "0x5" }));
+    (1..=3).for_each(|slot| drop(real.store(&store, slot, 10 * slot)));
+    let fork = upstream.fork("--hardfork shanghai");
+    let snapshot = fork.call("evm_snapshot", json!([]));
+
+    let run = |node: &Node| {
+        let receipts = [
+            node.store(&store, 1, 0),
+            node.store(&store, 2, 21),
+            node.store(&store, 4, 40),
+            node.send(json!({ "to": doomed })),
+            node.store(&store, 1, 0),
+        ];
+        let receipts = receipts.map(|receipt| {
+            ["status", "gasUsed", "logsBloom", "blockNumber"].map(|key| receipt[key].clone())
+        });
+        let gone = ["eth_getCode", "eth_getBalance"]
+            .map(|method| node.call(method, json!([doomed, "latest"])));
+        (receipts, [1, 2, 3, 4].map(|slot| node.slot(&store, slot)), gone, node.slot(&doomed, 1))
+    };
+    let (expected, got) = (run(real), run(&fork));
+    assert_eq!(got, expected);
+    assert_eq!((got.1, &got.2[0], got.3), ([0, 21, 30, 40], &json!("0x"), 0));
+
+    // Neither the upstream's later blocks nor a revert changes a base value.
+    fork.call("evm_revert", json!([snapshot]));
+    assert_eq!(
+        ([1, 2, 3, 4].map(|slot| fork.slot(&store, slot)), fork.slot(&doomed, 1)),
+        ([10, 20, 30, 0], 7)
+    );
+    fork.call("anvil_setBalance", json!([store, "0x9"]));
+    fork.call("anvil_setStorageAt", json!([store, "0x3", format!("0x{:064x}", 0)]));
+    fork.call("evm_mine", json!([]));
+    assert_eq!([2, 3].map(|slot| fork.slot(&store, slot)), [20, 0]);
+    assert_eq!(
+        fork.store(&store, 5, 50)["logs"].as_array().unwrap().len(),
+        1,
+        "the code has stayed"
+    );
+    assert!(fork.try_call("anvil_rollback", json!([3])).is_err(), "not below the forked block");
+}
+
+#[test]
+fn old_blocks_are_the_upstreams_and_its_later_ones_are_never_seen() {
+    let upstream = Upstream::start("anvil");
+    let real = &upstream.node;
+    let store = real.deploy(STORE);
+    let old = [1, 2, 3].map(|value| real.store(&store, 1, value));
+    let (fork, forked) = (upstream.fork(""), real.head());
+    let later = real.store(&store, 1, 99);
+    let local = fork.store(&store, 1, 4);
+    real.call("evm_mine", json!([]));
+
+    for number in [forked - 1, forked] {
+        let block = real.call("eth_getBlockByNumber", json!([hex(number), true]));
+        let (by_hash, tx) =
+            (json!({ "blockHash": block["hash"] }), &block["transactions"][0]["hash"]);
+        for (method, params) in [
+            ("eth_getBlockByNumber", json!([hex(number), true])),
+            ("eth_getBlockByHash", json!([block["hash"], false])),
+            ("eth_getBlockReceipts", json!([hex(number)])),
+            ("eth_getTransactionByHash", json!([tx])),
+            ("eth_getTransactionReceipt", json!([tx])),
+            ("debug_traceTransaction", json!([tx, { "tracer": "callTracer" }])),
+            ("eth_getStorageAt", json!([store, "0x1", hex(number)])),
+            ("eth_getStorageAt", json!([store, "0x1", by_hash])),
+            ("eth_getTransactionCount", json!([ALICE, hex(number)])),
+            ("eth_getProof", json!([store, ["0x1"], hex(number)])),
+            ("eth_getLogs", json!([by_hash])),
+        ] {
+            assert_eq!(
+                fork.call(method, params.clone()),
+                real.call(method, params),
+                "{method} at {number}"
+            );
+        }
+    }
+    let head = fork.call("eth_getBlockByNumber", json!(["latest", false]));
+    assert_eq!((&head["hash"], &head["parentHash"]), (&local["blockHash"], &old[2]["blockHash"]));
+    assert_eq!(
+        head["baseFeePerGas"],
+        real.call("eth_getBlockByHash", json!([later["blockHash"], false]))["baseFeePerGas"]
+    );
+    for (method, params) in [
+        ("eth_getBlockByNumber", json!([hex(forked + 2), false])),
+        ("eth_getBlockByHash", json!([later["blockHash"], false])),
+        ("eth_getTransactionByHash", json!([later["transactionHash"]])),
+        ("eth_getTransactionReceipt", json!([later["transactionHash"]])),
+    ] {
+        assert_eq!(fork.call(method, params), Value::Null, "{method}");
+    }
+    assert!(
+        fork.try_call("eth_getProof", json!([store, [], "latest"]))
+            .unwrap_err()
+            .contains("no proofs")
+    );
+    assert_eq!(
+        fork.call(
+            "debug_traceTransaction",
+            json!([local["transactionHash"], { "tracer": "callTracer" }])
+        )["to"],
+        store
+    );
+
+    let everything = json!([{ "fromBlock": "earliest", "address": store }]);
+    let logs: Vec<_> =
+        old.iter().chain([&local]).map(|receipt| receipt["logs"][0].clone()).collect();
+    assert_eq!(fork.call("eth_getLogs", everything.clone()), json!(logs));
+    assert_eq!(
+        fork.call("eth_getFilterLogs", json!([fork.call("eth_newFilter", everything)])),
+        json!(logs)
+    );
+    let fees = json!(["0x3", hex(forked + 1), [50]]);
+    let (joined, whole) =
+        (fork.call("eth_feeHistory", fees.clone()), real.call("eth_feeHistory", fees));
+    for key in ["oldestBlock", "baseFeePerGas", "gasUsedRatio"] {
+        assert_eq!(joined[key], whole[key], "{key}");
+    }
+    // BLOCKHASH of the block three before the one of the call.
+    let hash = fork.call("eth_call", json!([{ "data": "0x600343034060005260206000f3" }, "latest"]));
+    assert_eq!(hash, real.call("eth_getBlockByNumber", json!([hex(forked - 2), false]))["hash"]);
+}
+
+#[test]
+fn a_fork_at_a_transaction_has_its_block_up_to_that_one() {
+    let upstream = Upstream::start("anvil");
+    let real = &upstream.node;
+    let store = real.deploy(STORE);
+    real.call("evm_setAutomine", json!([false]));
+    let hashes = [1, 2, 3].map(|value: u64| {
+        let data = format!("0x{:064x}{value:064x}", 1);
+        real.call(
+            "eth_sendTransaction",
+            json!([{ "from": ALICE, "to": store, "data": data, "gas": "0x186a0" }]),
+        )
+    });
+    real.call("evm_mine", json!([]));
+    let fork = upstream.fork(&format!("--fork-transaction-hash {}", hashes[1].as_str().unwrap()));
+    let [ours, theirs] =
+        [&fork, real].map(|node| node.call("eth_getBlockByNumber", json!(["latest", false])));
+    assert_eq!((fork.slot(&store, 1), &ours["transactions"]), (2, &json!(hashes[..2])));
+    for key in ["number", "parentHash", "timestamp", "baseFeePerGas", "miner"] {
+        assert_eq!(ours[key], theirs[key], "{key}");
+    }
+}
+
+#[test]
+fn a_reset_changes_the_fork_or_leaves_it() {
+    let upstream = Upstream::start("anvil --chain-id 77");
+    let store = upstream.node.deploy(STORE);
+    [1, 2].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
+    let node = Node::start(&upstream.folder, "anvil");
+    let state = || (node.head(), node.call("eth_chainId", json!([])), node.slot(&store, 1));
+    node.call(
+        "anvil_reset",
+        json!([{ "forking": { "jsonRpcUrl": upstream.url, "blockNumber": 2 } }]),
+    );
+    assert_eq!(state(), (2, json!("0x4d"), 1));
+    node.store(&store, 1, 5);
+    upstream.take_requests();
+    node.call("hardhat_reset", json!([{ "forking": { "blockNumber": "0x2" } }]));
+    assert_eq!((state(), upstream.take_requests().len()), ((2, json!("0x4d"), 1), 0));
+    node.call("anvil_reset", json!([{ "forking": {} }]));
+    assert_eq!(state(), (3, json!("0x4d"), 2));
+    assert_eq!(node.call("anvil_metadata", json!([]))["forkedNetwork"]["forkBlockNumber"], 3);
+
+    let beyond = node.try_call("anvil_reset", json!([{ "forking": { "blockNumber": 9 } }]));
+    assert!(beyond.unwrap_err().contains("beyond the head") && node.head() == 3);
+    let other = Upstream::start("anvil --chain-id 78");
+    assert!(
+        node.try_call("anvil_setRpcUrl", json!([other.url])).unwrap_err().contains("chain id 78")
+    );
+    node.call("anvil_setRpcUrl", json!([format!("http://127.0.0.1:{}", upstream.node.port)]));
+    node.call("anvil_reset", json!([]));
+    assert_eq!(state(), (0, json!("0x7a69"), 0));
+    assert_eq!(node.send(json!({ "to": BOB }))["blockNumber"], "0x1");
+}
+
+#[test]
+fn a_fork_in_a_data_directory_goes_on_while_its_upstream_is_down() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    [1, 2].into_iter().for_each(|slot| drop(upstream.node.store(&store, slot, 7)));
+    let line = format!("dev --datadir data --retries 0 --fork-url {}", upstream.url);
+    let fork = Node::start(&upstream.folder, &line);
+    let receipt = fork.store(&store, 1, 0);
+    assert_eq!(fork.slot(&store, 2), 7);
+    drop(fork);
+
+    upstream.node.call("evm_mine", json!([]));
+    upstream.proxy.lock().refuse = Some(|_| Some(503));
+    let other = Node::try_start(&upstream.folder, &format!("{line} --fork-block-number 1"));
+    assert!(other.err().unwrap().contains("at block 3, not 1"));
+    let fork = Node::start(&upstream.folder, &line);
+    assert_eq!(
+        fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
+        receipt
+    );
+    assert_eq!([1, 2].map(|slot| fork.slot(&store, slot)), [0, 7]);
+    assert_eq!(fork.store(&store, 2, 8)["status"], "0x1");
+}
+
+#[test]
+fn chains_with_other_headers_are_forked_and_their_blocks_handed_on() {
+    for (chain_id, note) in [(8453, "no L1 fee"), (42_161, "arbBlockNumber"), (56, "Listening")] {
+        let upstream = Upstream::start(&format!("anvil --chain-id {chain_id}"));
+        upstream.node.send(json!({ "to": BOB }));
+        upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+            if let Some(block) = response["result"]
+                .as_object_mut()
+                .filter(|_| call["method"] == "eth_getBlockByNumber")
+            {
+                block.retain(|key, _| {
+                    !["mixHash", "baseFeePerGas", "excessBlobGas", "blobGasUsed"]
+                        .contains(&key.as_str())
+                });
+                block.extend([
+                    ("l1BlockNumber".into(), json!("0x5")),
+                    ("difficulty".into(), json!("0x2")),
+                    ("transactions".into(), json!([{ "type": "0x7e" }])),
+                ]);
+            }
+        }));
+        let fork = upstream.fork("");
+        assert!(fork.output().contains(note), "{}", fork.output());
+        let block = fork.call("eth_getBlockByNumber", json!(["latest", true]));
+        assert_eq!(
+            (&block["l1BlockNumber"], &block["transactions"][0]["type"]),
+            (&json!("0x5"), &json!("0x7e"))
+        );
+        assert_eq!(fork.send(json!({ "to": BOB }))["blockNumber"], "0x2");
+        let call = match chain_id {
+            42_161 => json!({ "to": format!("0x{:040x}", 0x64), "data": "0xa3b1b31d" }),
+            56 => json!({ "data": "0x4460005260206000f3" }),
+            _ => continue,
+        };
+        assert_eq!(fork.call("eth_call", json!([call, "latest"])), format!("0x{:064x}", 2));
+    }
+}

@@ -1,0 +1,109 @@
+//! An upstream that throttles, fails or is gone.
+
+use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
+use serde_json::{Value, json};
+use std::{fs, path::Path};
+
+#[test]
+fn failed_requests_are_repeated_and_nothing_is_written_or_disclosed() {
+    let upstream = Upstream::start("anvil");
+    let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
+    upstream.proxy.lock().refuse = Some(|index| {
+        [Some(429), None, None, Some(502), None, None, Some(429), None, None, None][index % 10]
+    });
+    let fork = upstream.fork("--config-out config.json");
+    assert_eq!(fork.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
+    assert_eq!(fork.store(&store, 1, 1)["status"], "0x1");
+    fork.call("anvil_setBalance", json!([sum, "0x1"]));
+    for method in upstream.take_requests().concat() {
+        assert!(
+            method.starts_with("eth_get")
+                || ["eth_chainId", "eth_blockNumber", "eth_config"].contains(&&*method),
+            "{method}"
+        );
+    }
+
+    upstream.proxy.lock().rewrite =
+        Some(Box::new(|_, response| super::harness::unknown_method(response)));
+    let error = fork.try_call("eth_getBalance", json!([BOB, "0x1"])).unwrap_err();
+    let info = fork.call("anvil_nodeInfo", json!([])).to_string();
+    assert!(
+        error.contains("-32601") && !error.contains(KEY) && !info.contains(KEY),
+        "{error} {info}"
+    );
+    assert_no_key_in(upstream.folder.path());
+}
+
+fn assert_no_key_in(folder: &Path) {
+    for path in fs::read_dir(folder).unwrap().flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            assert_no_key_in(&path);
+        } else if let Ok(bytes) = fs::read(&path) {
+            assert!(!String::from_utf8_lossy(&bytes).contains(KEY), "{}", path.display());
+        }
+    }
+}
+
+#[test]
+fn without_the_upstream_a_transaction_waits_and_others_get_their_blocks() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    upstream.node.store(&store, 1, 7);
+    let fork = upstream.fork("--retries 1");
+    fork.call("eth_getCode", json!([store, "latest"]));
+    upstream.proxy.lock().refuse = Some(|_| Some(503));
+
+    let error = fork.try_call("eth_getStorageAt", json!([store, "0x1", "latest"])).unwrap_err();
+    assert!(["slot 0x1", "127.0.0.1", "503"].iter().all(|word| error.contains(word)), "{error}");
+    assert!(
+        fork.try_call("anvil_setBalance", json!([BOB.replace('7', "8"), "0x1"]))
+            .unwrap_err()
+            .contains("503")
+    );
+    let data = format!("0x{:064x}{:064x}", 1, 8);
+    let hash = fork.call(
+        "eth_sendTransaction",
+        json!([{ "from": BOB, "to": store, "data": data, "gas": "0x186a0" }]),
+    );
+    assert_eq!(fork.send(json!({ "to": ALICE }))["status"], "0x1");
+    assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash])), Value::Null);
+    assert!(fork.output().contains("waits for the forked chain"), "{}", fork.output());
+
+    upstream.proxy.lock().refuse = None;
+    until("the transaction that waited", || {
+        fork.call("eth_getTransactionReceipt", json!([hash])).is_object().then_some(())
+    });
+    assert_eq!(fork.slot(&store, 1), 8);
+    assert!(fork.head() <= 5, "waiting makes no run of empty blocks: {}", fork.head());
+}
+
+#[test]
+fn a_start_that_fails_says_why() {
+    let upstream = Upstream::start("anvil");
+    let other = Upstream::start("anvil --chain-id 324");
+    let refusal = |flags: &str| {
+        Node::try_start(&upstream.folder, &format!("anvil --retries 0 {flags}")).err().unwrap()
+    };
+    let url = &upstream.url;
+    let closed = crate::cluster::harness::free_ports(1);
+    for (flags, reason) in [
+        (format!("-f http://127.0.0.1:{closed}/{KEY}"), "no connection to http://127.0.0.1"),
+        (format!("-f {url}@5"), "block 5 lies beyond the head"),
+        (format!("-f {url} -f {}", other.url), "has chain id 324, not 31337"),
+        (format!("-f {}", other.url), "zkSync"),
+        (format!("-f {url} --fork-transaction-hash 0x{:064x}", 1), "does not have transaction"),
+        ("-f mainnet".to_owned(), "foundry.toml"),
+        ("--fork-block-number 1".to_owned(), "--fork-url"),
+    ] {
+        let output = refusal(&flags);
+        assert!(output.contains(reason) && !output.contains(KEY), "{flags}: {output}");
+    }
+    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+        if call["method"] == "eth_getAccountInfo" {
+            response["error"] = json!({ "code": -32000, "message": "missing trie node 00ff" });
+        }
+    }));
+    assert!(refusal(&format!("-f {url}")).contains("use an archive node"));
+    upstream.proxy.lock().refuse = Some(|_| Some(401));
+    assert!(refusal(&format!("-f {url}")).contains("HTTP 401"));
+}

@@ -1,0 +1,255 @@
+//! Development nodes, and a proxy in front of one that counts, refuses and rewrites.
+
+use crate::cluster::harness::{blockraft, free_ports};
+use alloy_primitives::{B256, U256};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::{
+    fs::{self, File},
+    io::{BufRead, BufReader, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::PathBuf,
+    process::Child,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+
+pub(super) const ALICE: &str = "0xf39fd6e51aad88f6f4ce6ab8827279cfffb92266";
+pub(super) const BOB: &str = "0x70997970c51812dc3a010c7d01b50e0d17dc79c8";
+/// The part of the proxy's URL that stands for a provider's key.
+pub(super) const KEY: &str = "s3cr3t-0f-the-provider";
+
+/// Stores its second word in the slot of its first, and logs.
+pub(super) const STORE: &str = "60203560003555 60006000a0";
+/// Its constructor writes 1 into slots 1 to 200; a call returns their sum.
+const SUM_INIT: &str = "60c85b6001815560019003806002575060198060196000396000f3";
+const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
+
+/// A node that is killed when the test ends.
+pub(super) struct Node {
+    pub(super) port: u16,
+    process: Child,
+    log: PathBuf,
+}
+
+impl Node {
+    /// Starts `blockraft` with these words in a folder, which is also its home. The error is all that it printed.
+    pub(super) fn try_start(folder: &TempDir, line: &str) -> Result<Self, String> {
+        let port = free_ports(1);
+        let log = folder.path().join(format!("{port}.out"));
+        let out = File::create(&log).unwrap();
+        let mut command = blockraft(&line.split_whitespace().collect::<Vec<_>>());
+        command
+            .args(["--port", &port.to_string()])
+            .current_dir(folder)
+            .env("HOME", folder.path())
+            .env("TMPDIR", folder.path());
+        let process = command.stdout(out.try_clone().unwrap()).stderr(out).spawn().unwrap();
+        let mut node = Self { port, process, log };
+        let ended = until("the node to start or end", || match node.process.try_wait().unwrap() {
+            Some(_) => Some(true),
+            None => ["Listening on", "Watch it"]
+                .iter()
+                .any(|word| node.output().contains(word))
+                .then_some(false),
+        });
+        if ended { Err(node.output()) } else { Ok(node) }
+    }
+
+    pub(super) fn start(folder: &TempDir, line: &str) -> Self {
+        Self::try_start(folder, line).unwrap_or_else(|output| panic!("{line}: {output}"))
+    }
+
+    pub(super) fn output(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    pub(super) fn try_call(&self, method: &str, params: Value) -> Result<Value, String> {
+        let mut response = post(
+            self.port,
+            &json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }),
+        );
+        response.get_mut("result").map(Value::take).ok_or_else(|| response["error"].to_string())
+    }
+
+    #[track_caller]
+    pub(super) fn call(&self, method: &str, params: Value) -> Value {
+        match self.try_call(method, params) {
+            Ok(result) => result,
+            Err(error) => panic!("{method}: {error}\n{}", self.output()),
+        }
+    }
+
+    pub(super) fn head(&self) -> u64 {
+        crate::cluster::harness::quantity(&self.call("eth_blockNumber", json!([])))
+    }
+
+    /// Sends a transaction of Alice's, and returns its receipt.
+    pub(super) fn send(&self, mut tx: Value) -> Value {
+        (tx["from"], tx["gas"]) = (json!(ALICE), json!("0x989680"));
+        let hash = self.call("eth_sendTransaction", json!([tx]));
+        until("a receipt", || {
+            Some(self.call("eth_getTransactionReceipt", json!([hash]))).filter(Value::is_object)
+        })
+    }
+
+    /// Deploys code, and returns its address.
+    pub(super) fn deploy(&self, code: &str) -> Value {
+        let code = code.replace(' ', "");
+        let data = format!("0x60{:02x}80600b6000396000f3{code}", code.len() / 2);
+        self.send(json!({ "data": data }))["contractAddress"].take()
+    }
+
+    /// Deploys a contract whose calls read 200 slots and return 200.
+    pub(super) fn deploy_sum(&self) -> Value {
+        let init = SUM_INIT.replace(
+            "60198060196000",
+            &format!("60{:02x}8060{:02x}6000", SUM.len() / 2, SUM_INIT.len() / 2),
+        );
+        let mut receipt = self.send(json!({ "data": format!("0x{init}{SUM}") }));
+        assert_eq!(receipt["status"], "0x1");
+        receipt["contractAddress"].take()
+    }
+
+    /// Has a [`STORE`] contract write a slot.
+    pub(super) fn store(&self, contract: &Value, slot: u64, value: u64) -> Value {
+        self.send(json!({ "to": contract, "data": format!("0x{slot:064x}{value:064x}") }))
+    }
+
+    pub(super) fn slot(&self, contract: &Value, slot: u64) -> u64 {
+        let word = self.call("eth_getStorageAt", json!([contract, hex(slot), "latest"]));
+        U256::from_be_bytes(word.as_str().unwrap().parse::<B256>().unwrap().0).to()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        self.process.wait().unwrap();
+    }
+}
+
+pub(super) fn hex(number: u64) -> String {
+    format!("{number:#x}")
+}
+
+pub(super) fn until<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        if let Some(value) = ready() {
+            return value;
+        }
+        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn post(port: u16, body: &Value) -> Value {
+    let (mut stream, body) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), body.to_string());
+    let head = "POST / HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json";
+    stream
+        .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        .unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+/// What the proxy does with a call and the upstream's response to it.
+type Rewrite = Box<dyn Fn(&Value, &mut Value) + Send>;
+
+#[derive(Default)]
+pub(super) struct Behaviour {
+    /// The methods of each HTTP request so far.
+    pub(super) requests: Vec<Vec<String>>,
+    /// Returns the HTTP status with which the request of this index is refused.
+    pub(super) refuse: Option<fn(usize) -> Option<u16>>,
+    pub(super) rewrite: Option<Rewrite>,
+    pub(super) refuses_batches: bool,
+}
+
+/// A node behind a proxy.
+pub(super) struct Upstream {
+    pub(super) node: Node,
+    pub(super) proxy: Arc<Mutex<Behaviour>>,
+    pub(super) url: String,
+    pub(super) folder: TempDir,
+}
+
+impl Upstream {
+    pub(super) fn start(line: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let node = Node::start(&folder, line);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/{KEY}", listener.local_addr().unwrap());
+        let proxy = Arc::<Mutex<Behaviour>>::default();
+        let (behaviour, port) = (Arc::downgrade(&proxy), node.port);
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let Some(behaviour) = behaviour.upgrade() else { return };
+                thread::spawn(move || serve(&stream, port, &behaviour));
+            }
+        });
+        Self { node, proxy, url, folder }
+    }
+
+    /// Starts `blockraft anvil` on a fork.
+    pub(super) fn fork(&self, flags: &str) -> Node {
+        Node::start(
+            &self.folder,
+            &format!(
+                "anvil --fork-url {} --fork-retry-backoff 1 --no-rate-limit {flags}",
+                self.url
+            ),
+        )
+    }
+
+    /// Returns the requests since the last call.
+    pub(super) fn take_requests(&self) -> Vec<Vec<String>> {
+        std::mem::take(&mut self.proxy.lock().requests)
+    }
+}
+
+/// Serves one request of a connection.
+fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    let head: Vec<String> =
+        reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let len = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok())?;
+    let request: Value = serde_json::from_reader(reader.take(len)).ok()?;
+    let calls = request.as_array().cloned().unwrap_or_else(|| vec![request.clone()]);
+    let refusal = {
+        let mut behaviour = behaviour.lock();
+        behaviour
+            .requests
+            .push(calls.iter().map(|call| call["method"].as_str().unwrap().to_owned()).collect());
+        let refusal = behaviour.refuse.and_then(|refuse| refuse(behaviour.requests.len()));
+        refusal.or_else(|| (behaviour.refuses_batches && request.is_array()).then_some(405))
+    };
+    let mut responses = Value::Null;
+    if refusal.is_none() {
+        responses = post(port, &json!(calls));
+        if let Some(rewrite) = &behaviour.lock().rewrite {
+            calls
+                .iter()
+                .zip(responses.as_array_mut()?)
+                .for_each(|(call, response)| rewrite(call, response));
+        }
+    }
+    let (status, body) = (
+        refusal.unwrap_or(200),
+        if request.is_array() { &responses } else { &responses[0] }.to_string(),
+    );
+    let response = format!(
+        "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(response.as_bytes()).ok()
+}
+
+/// Makes a response the error of a method that the node lacks.
+pub(super) fn unknown_method(response: &mut Value) {
+    *response = json!({ "jsonrpc": "2.0", "id": response["id"], "error": { "code": -32601, "message": format!("no such method for {KEY}") } });
+}

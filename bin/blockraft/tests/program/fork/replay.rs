@@ -1,0 +1,73 @@
+//! `blockraft replay --rpc-url`.
+
+use super::harness::{BOB, STORE, Upstream, hex, unknown_method};
+use crate::cluster::harness::blockraft;
+use serde_json::{Value, json};
+use std::{fs, process::Command};
+
+/// Returns the result of a replay that must succeed, and its progress.
+fn replay(upstream: &Upstream, flags: &str) -> (Value, String) {
+    let line = format!("replay -o json --repeats 1 --executors 2 {flags}");
+    let output = blockraft(&line.split(' ').collect::<Vec<_>>())
+        .current_dir(&upstream.folder)
+        .output()
+        .unwrap();
+    let [result, progress] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success(), "{flags}: {progress}{result}");
+    (serde_json::from_str(&result).unwrap(), progress)
+}
+
+#[test]
+fn blocks_are_fetched_by_each_source_and_replay_alike() {
+    let upstream = Upstream::start("dev --hardfork amsterdam --silent");
+    let node = &upstream.node;
+    let store = node.deploy(STORE);
+    node.store(&store, 1, 7);
+    node.store(&store, 1, 0);
+    node.send(json!({ "to": BOB.replace('7', "8"), "value": "0x1" }));
+    // It stores the hash of the block three before its own.
+    node.send(json!({ "data": "0x6003430340600155" }));
+    let range = format!("--rpc-url {} --from 1 --to {}", upstream.url, node.head());
+    let pre_state = |pack: &str| {
+        fs::read_to_string(upstream.folder.path().join(pack).join("3/pre_state.json")).unwrap()
+    };
+    for source in ["reads", "witness", "prestate", "access-list"] {
+        let (result, _) = replay(&upstream, &format!("{range} --source {source} --pack {source}"));
+        assert_eq!(
+            (&result["passed"], &result["blocks"][2]["stateRootChecked"]),
+            (&json!(5), &json!(source == "witness"))
+        );
+        assert_eq!(pre_state(source), pre_state("reads"));
+    }
+
+    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+        if call["method"] == "debug_executionWitness" {
+            unknown_method(response);
+        }
+    }));
+    assert!(replay(&upstream, &range).1.contains("fetched block 5 by prestate"));
+    upstream.take_requests();
+    replay(&upstream, &range);
+    assert_eq!(upstream.take_requests(), [["eth_chainId"]], "a pack is fetched once");
+
+    // As people save the responses of a node, and pack them.
+    let save = |file: &str, method, params| {
+        let response = json!({ "jsonrpc": "2.0", "id": 1, "result": node.call(method, params) });
+        fs::write(
+            upstream.folder.path().join("reads/3").join(file),
+            format!("\u{feff}{response:#}"),
+        )
+        .unwrap();
+    };
+    save("block.json", "eth_getBlockByNumber", json!([hex(3), true]));
+    assert!(
+        Command::new("tar")
+            .args(["czf", "pack", "reads"])
+            .current_dir(&upstream.folder)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert_eq!(replay(&upstream, "pack").0["passed"], 5);
+}

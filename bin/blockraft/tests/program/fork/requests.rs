@@ -1,0 +1,81 @@
+//! How few requests a fork makes.
+
+use super::harness::{BOB, Node, STORE, Upstream, unknown_method};
+use serde_json::json;
+use std::{fs, thread};
+
+#[test]
+fn cold_slots_are_fetched_in_bulk_and_once() {
+    let upstream = Upstream::start("anvil");
+    let (sum, store) = (upstream.node.deploy_sum(), upstream.node.deploy(STORE));
+    let fork = upstream.fork("");
+    upstream.take_requests();
+    assert_eq!(fork.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
+    let requests = upstream.take_requests();
+    assert!(requests.len() <= 5, "{requests:?}");
+
+    fork.call("eth_getBalance", json!([store, "latest"]));
+    upstream.take_requests();
+    thread::scope(|scope| (0..100).for_each(|_| drop(scope.spawn(|| fork.slot(&store, 1)))));
+    assert_eq!(upstream.take_requests(), [["eth_getStorageAt"]]);
+}
+
+#[test]
+fn a_second_run_and_an_idle_fork_make_no_request() {
+    let upstream = Upstream::start("anvil");
+    let sum = upstream.node.deploy_sum();
+    let run = |fork: Node| {
+        fork.call("anvil_mine", json!([3]));
+        let block = fork.call("eth_getBlockByNumber", json!(["0x0", true]));
+        (fork.send(json!({ "to": sum }))["gasUsed"].take(), block, fork)
+    };
+    let (gas, block, first) = run(upstream.fork("--fork-block-number 1"));
+    upstream.take_requests();
+    first.call("anvil_mine", json!([200, 12]));
+    drop(first);
+    let second = run(upstream.fork("--fork-block-number 1"));
+    let offline =
+        run(Node::start(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
+    assert_eq!(
+        [(second.0, second.1), (offline.0, offline.1)],
+        [(gas.clone(), block.clone()), (gas.clone(), block)]
+    );
+    assert_eq!(upstream.take_requests(), [[""; 0]; 0]);
+    let miss = offline.2.try_call("eth_getBalance", json!([BOB.replace('7', "8"), "latest"]));
+    assert!(miss.unwrap_err().contains("--fork-offline"));
+
+    // A flipped bit costs a request, and gives no wrong value.
+    let files = fs::read_dir(upstream.folder.path().join(".cache/blockraft/forks")).unwrap();
+    let file = files.flatten().map(|entry| entry.path()).find(|path| path.is_file()).unwrap();
+    fs::write(
+        &file,
+        fs::read_to_string(&file).unwrap().replacen(r#""0x7","0x1"]"#, r#""0x7","0x3"]"#, 1),
+    )
+    .unwrap();
+    let third = upstream.fork("--fork-block-number 1");
+    assert_eq!(third.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
+    assert_eq!(upstream.take_requests(), [["eth_getStorageAt"]]);
+    assert!(third.output().contains("damaged"));
+}
+
+#[test]
+fn a_plain_endpoint_and_a_websocket_serve_as_well() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    upstream.node.store(&store, 1, 7);
+    upstream.proxy.lock().refuses_batches = true;
+    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+        let names_hash = call["params"].to_string().contains("blockHash");
+        if names_hash || call["method"] == "eth_getAccountInfo" || call["method"] == "eth_config" {
+            unknown_method(response);
+        }
+    }));
+    let plain = upstream.fork("");
+    upstream.take_requests();
+    let socket = Node::start(
+        &upstream.folder,
+        &format!("anvil --no-storage-caching -f ws://127.0.0.1:{}", upstream.node.port),
+    );
+    assert_eq!([plain.slot(&store, 1), socket.slot(&store, 1)], [7, 7]);
+    assert_eq!(upstream.take_requests().len(), 4, "what the endpoint lacks is learnt once");
+}

@@ -1,0 +1,75 @@
+//! Spares a fork the fetches of slots that every block overwrites.
+
+use crate::BuildInput;
+use alloy_eips::{eip2935, eip4788};
+use alloy_hardforks::EthereumHardforks;
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_primitives::{Account, StateError, StateReader};
+
+/// Slots of each ring buffer (EIP-2935, EIP-4788).
+const RING_LEN: u64 = 8191;
+
+/// A state in which the slots that a block's system calls overwrite (EIP-2935, EIP-4788) are not read. They hold a value that no
+/// call writes, so every write is a change; the calls come first and their gas does not count, so no result depends on it.
+#[derive(Debug)]
+pub struct RingBuffers<S> {
+    state: S,
+    overwritten: Vec<(Address, U256)>,
+}
+
+impl<S: StateReader> RingBuffers<S> {
+    /// Wraps the state that a fork's block is built on. Without a block it changes nothing.
+    pub fn new(state: S, block: Option<&BuildInput<'_>>) -> Self {
+        let Some(input) = block else { return Self { state, overwritten: Vec::new() } };
+        let (spec, time) = (input.spec, input.attributes.timestamp);
+        let has = |address, code: &Bytes| {
+            state.account(address).is_ok_and(|account| {
+                account
+                    .is_some_and(|account| account.code_hash == alloy_primitives::keccak256(code))
+            })
+        };
+        let mut overwritten = Vec::new();
+        if spec.is_cancun_active_at_timestamp(time)
+            && has(eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE)
+        {
+            overwritten.extend([0, RING_LEN].map(|offset| {
+                (eip4788::BEACON_ROOTS_ADDRESS, U256::from(time % RING_LEN + offset))
+            }));
+        }
+        if spec.is_prague_active_at_timestamp(time)
+            && has(eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE)
+        {
+            overwritten.push((
+                eip2935::HISTORY_STORAGE_ADDRESS,
+                U256::from(input.parent.number % RING_LEN),
+            ));
+        }
+        Self { state, overwritten }
+    }
+}
+
+impl<S: StateReader> StateReader for RingBuffers<S> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.state.account(address)
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        if self.overwritten.contains(&(address, slot)) {
+            Ok(U256::MAX)
+        } else {
+            self.state.storage(address, slot)
+        }
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.state.has_storage(address)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.state.code(code_hash)
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.state.block_hash(number)
+    }
+}

@@ -1,0 +1,246 @@
+//! The state after the origin: known values, and one fetch for each missing key however many readers wait for it.
+
+use crate::{
+    Call, ForkError, Key, Origin, Record, Upstream, endpoint::Outcome, fetch::Fetcher,
+    holds::Holds, values::Values,
+};
+use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
+use arc_swap::ArcSwap;
+use blockraft_primitives::{
+    Account, StateError, StateReader, limits::FORK_RESPONSE_CACHE_BYTES_MAX,
+};
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Shared, try_join_all},
+};
+use parking_lot::{Mutex, RwLock};
+use serde_json::value::RawValue;
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use tokio::{runtime::Handle, task::block_in_place, time::timeout};
+
+/// Keeps records beyond the process. It is called before a reader sees them.
+pub type Journal = Box<dyn Fn(&[Record]) + Send + Sync>;
+
+type Fetch = Shared<BoxFuture<'static, Result<(), ForkError>>>;
+
+/// The state of another chain after one block. Clones share everything.
+///
+/// As a [`StateReader`] it blocks until a missing value has come. A [`Trial`](crate::Trial) does not.
+#[derive(Clone)]
+pub struct Base(Arc<Inner>);
+
+struct Inner {
+    origin: Origin,
+    fetcher: ArcSwap<Fetcher>,
+    values: RwLock<Values>,
+    in_flight: Mutex<HashMap<Key, Fetch>>,
+    journal: Option<Journal>,
+    holds: Holds,
+    runtime: Handle,
+}
+
+impl fmt::Debug for Base {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Base").field("origin", &self.0.origin).finish_non_exhaustive()
+    }
+}
+
+impl Base {
+    /// Creates a base that knows `records`. Fetches run on the current runtime, which must have several threads.
+    pub fn new(
+        origin: Origin,
+        upstream: Arc<Upstream>,
+        records: Vec<Record>,
+        journal: Option<Journal>,
+    ) -> Self {
+        let mut values = Values::default();
+        values.insert(Record::BlockHash(origin.number, origin.hash));
+        if let Some(parent) = origin.number.checked_sub(1) {
+            values.insert(Record::BlockHash(parent, origin.parent_hash));
+        }
+        records.into_iter().for_each(|record| values.insert(record));
+        Self(Arc::new(Inner {
+            origin,
+            fetcher: ArcSwap::from_pointee(Fetcher::new(upstream)),
+            values: RwLock::new(values),
+            in_flight: Mutex::default(),
+            journal,
+            holds: Holds::default(),
+            runtime: Handle::current(),
+        }))
+    }
+
+    /// Returns the block that this is the state of.
+    pub fn origin(&self) -> &Origin {
+        &self.0.origin
+    }
+
+    /// Returns the upstream in use.
+    pub fn upstream(&self) -> Arc<Upstream> {
+        self.0.fetcher.load().upstream.clone()
+    }
+
+    /// Reads from another upstream from now on. Fails unless that has the same chain and origin.
+    pub async fn set_upstream(&self, upstream: Arc<Upstream>) -> Result<(), ForkError> {
+        self.origin().check(&upstream).await?;
+        self.0.fetcher.store(Arc::new(Fetcher::new(upstream)));
+        Ok(())
+    }
+
+    /// Makes keys known, in one round trip. A slot brings its account. The error names a key that is still missing.
+    pub async fn fetch(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), StateError> {
+        let with_account = |key| match key {
+            Key::Slot(address, _) => [Key::Account(address), key],
+            key => [key; 2],
+        };
+        let keys: BTreeSet<Key> = keys.into_iter().flat_map(with_account).collect();
+        let Err(error) = try_join_all(self.start_fetches(&keys)).await else { return Ok(()) };
+        let values = self.values();
+        // A slot says more than its account.
+        let Some(key) = keys.iter().rev().find(|key| !values.has(key)) else { return Ok(()) };
+        Err(StateError::Remote(format!(
+            "cannot read {key} at block {} of the forked chain: {error}",
+            self.origin().number
+        )))
+    }
+
+    /// Blocks the thread until [`Self::fetch`] has ended, or for `patience`. The fetch goes on in any case.
+    pub fn fetch_within(
+        &self,
+        keys: impl IntoIterator<Item = Key>,
+        patience: Duration,
+    ) -> Result<(), StateError> {
+        let _runtime = self.runtime().enter();
+        let late = |_| {
+            StateError::Remote(format!(
+                "{} has not responded within {patience:?}",
+                self.upstream().host()
+            ))
+        };
+        block_in_place(|| futures::executor::block_on(timeout(patience, self.fetch(keys))))
+            .map_err(late)?
+    }
+
+    /// Blocks the thread until [`Self::fetch`] has ended.
+    pub fn fetch_blocking(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), StateError> {
+        block_in_place(|| futures::executor::block_on(self.fetch(keys)))
+    }
+
+    /// Makes a call whose result cannot change, and remembers a result other than `null`. `is_final` says whether it may.
+    pub async fn call_cached(&self, call: Call, is_final: impl FnOnce(&str) -> bool) -> Outcome {
+        let name = call.name();
+        if let Some(result) = self.values().responses.get(&name) {
+            return Ok(result.clone());
+        }
+        let result = self.upstream().call(call).await?;
+        let has_room =
+            self.values().response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX;
+        if has_room && result.get() != "null" && is_final(result.get()) {
+            self.add(vec![Record::Response(name, result.clone())]);
+        }
+        Ok(result)
+    }
+
+    /// Keeps records, and makes them known.
+    fn add(&self, records: Vec<Record>) {
+        if let Some(journal) = &self.0.journal {
+            journal(&records);
+        }
+        let mut values = self.0.values.write();
+        records.into_iter().for_each(|record| values.insert(record));
+        metrics::gauge!("blockraft_fork_base_values").set(values.count() as f64);
+    }
+
+    /// Makes [`Self::call_cached`] return this JSON for a call.
+    pub fn remember(&self, call: &Call, result: &str) {
+        let result = RawValue::from_string(result.to_owned()).expect("the result is JSON");
+        self.add(vec![Record::Response(call.name(), result)]);
+    }
+
+    pub(crate) fn holds(&self) -> &Holds {
+        &self.0.holds
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.0.runtime
+    }
+
+    pub(crate) fn values(&self) -> parking_lot::RwLockReadGuard<'_, Values> {
+        self.0.values.read()
+    }
+
+    /// Returns the fetches that bring the missing keys; those that are not under way yet start as one.
+    fn start_fetches(&self, keys: &BTreeSet<Key>) -> Vec<Fetch> {
+        let mut in_flight = self.0.in_flight.lock();
+        let (mut fetches, mut new) = (Vec::new(), Vec::new());
+        let values = self.values();
+        for key in keys.iter().filter(|key| !values.has(key)) {
+            match in_flight.get(key) {
+                Some(fetch) => fetches.push(fetch.clone()),
+                None => new.push(*key),
+            }
+        }
+        drop(values);
+        if new.is_empty() {
+            return fetches;
+        }
+        metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
+        let (base, own) = (self.clone(), new.clone());
+        let fetch = async move {
+            let fetched = base.0.fetcher.load_full().fetch(base.origin(), &own).await;
+            let fetched = fetched.map(|records| base.add(records));
+            let mut in_flight = base.0.in_flight.lock();
+            own.iter().for_each(|key| drop(in_flight.remove(key)));
+            fetched
+        };
+        // A task, because others may wait when this reader has gone. It needs the lock before it ends, so its keys are listed by then.
+        let task = self.0.runtime.spawn(fetch);
+        let stopped = ForkError::Unreachable {
+            host: self.upstream().host(),
+            reason: "the node is stopping".to_owned(),
+        };
+        let fetch = task.map(|ended| ended.unwrap_or(Err(stopped))).boxed().shared();
+        in_flight.extend(new.into_iter().map(|key| (key, fetch.clone())));
+        fetches.push(fetch);
+        fetches
+    }
+
+    fn read<T>(&self, key: Key, known: impl Fn(&Values) -> Option<T>) -> Result<T, StateError> {
+        if let Some(value) = known(&self.values()) {
+            return Ok(value);
+        }
+        self.fetch_blocking([key])?;
+        Ok(known(&self.values()).expect("the fetch has succeeded"))
+    }
+}
+
+impl StateReader for Base {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        self.read(Key::Account(address), |values| values.accounts.get(&address).copied())
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        self.read(Key::Slot(address, slot), |values| values.slot(address, slot))
+    }
+
+    /// JSON-RPC cannot tell, so an account without nonce and code is taken to have none.
+    fn has_storage(&self, _: Address) -> Result<bool, StateError> {
+        Ok(false)
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        let code = self.values().codes.get(&code_hash).cloned();
+        code.ok_or_else(|| {
+            StateError::Remote(format!(
+                "no account of the forked chain that was read has the code {code_hash}"
+            ))
+        })
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        if number > self.origin().number {
+            return Ok(B256::ZERO);
+        }
+        self.read(Key::BlockHash(number), |values| values.hashes.get(&number).copied())
+    }
+}

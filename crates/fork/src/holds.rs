@@ -1,0 +1,55 @@
+//! Senders whose next transaction waits for base values. Other senders get their blocks meanwhile.
+
+use crate::{Base, Key};
+use alloy_primitives::Address;
+use blockraft_primitives::StateError;
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::sleep;
+
+/// Pause between two fetches of the values that a transaction waits for.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Fetches after which the builder looks at the transaction again: it may have left the pool.
+const ATTEMPTS: usize = 30;
+
+#[derive(Debug, Default)]
+pub(crate) struct Holds {
+    /// Why each sender waits.
+    reasons: Mutex<BTreeMap<Address, String>>,
+}
+
+impl Holds {
+    fn set(&self, sender: Address, reason: Option<String>) {
+        let mut reasons = self.reasons.lock();
+        match reason {
+            Some(reason) => reasons.insert(sender, reason),
+            None => reasons.remove(&sender),
+        };
+        metrics::gauge!("blockraft_fork_waiting_senders").set(reasons.len() as f64);
+    }
+}
+
+impl Base {
+    /// Keeps a sender's transactions out of blocks until `keys` are fetched.
+    pub fn hold(&self, sender: Address, keys: BTreeSet<Key>, reason: &StateError) {
+        tracing::warn!(%sender, %reason, "a transaction waits for the forked chain");
+        self.holds().set(sender, Some(reason.to_string()));
+        let base = self.clone();
+        self.runtime().spawn(async move {
+            for _ in 0..ATTEMPTS {
+                let Err(error) = base.fetch(keys.iter().copied()).await else { break };
+                base.holds().set(sender, Some(error.to_string()));
+                sleep(RETRY_PAUSE).await;
+            }
+            base.holds().set(sender, None);
+        });
+    }
+
+    /// Returns the senders that are held, each with the reason.
+    pub fn held(&self) -> BTreeMap<Address, String> {
+        self.holds().reasons.lock().clone()
+    }
+}

@@ -1,0 +1,155 @@
+//! The upstream's block that a fork continues.
+
+use crate::{ForkError, Upstream};
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{Address, B256, U64, U256};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+/// Blocks below the head that are tried where a balancer's nodes do not all serve the head yet.
+const HEAD_LAG_MAX: u64 = 2;
+
+/// The block that a user names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OriginBlock {
+    /// So many blocks below the upstream's head.
+    BelowHead(u64),
+    /// By number.
+    Number(u64),
+}
+
+/// A pinned block, with the fields of its header that a fork needs. Other chains' headers have more fields, or fewer, so the
+/// hash is the upstream's and is never computed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[expect(missing_docs, reason = "the fields are the header's")]
+pub struct Origin {
+    pub chain_id: u64,
+    pub number: u64,
+    pub hash: B256,
+    pub parent_hash: B256,
+    pub state_root: B256,
+    pub miner: Address,
+    pub timestamp: u64,
+    pub gas_limit: u64,
+    pub gas_used: u64,
+    pub difficulty: U256,
+    pub mix_hash: B256,
+    pub base_fee: Option<u64>,
+    pub excess_blob_gas: u64,
+    pub blob_gas_used: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct LooseHeader {
+    hash: Option<B256>,
+    parent_hash: Option<B256>,
+    state_root: Option<String>,
+    miner: Option<Address>,
+    timestamp: U256,
+    gas_limit: U256,
+    gas_used: U256,
+    difficulty: Option<U256>,
+    mix_hash: Option<B256>,
+    base_fee_per_gas: Option<U256>,
+    excess_blob_gas: Option<U256>,
+    blob_gas_used: Option<U256>,
+}
+
+impl Origin {
+    /// Pins a block. The chain id is asked for unless it is given. Every further URL must have the same chain and block.
+    pub async fn resolve(
+        upstream: &Upstream,
+        block: OriginBlock,
+        chain_id: Option<u64>,
+    ) -> Result<Self, ForkError> {
+        let mut urls = upstream.urls().cloned();
+        let alone = |url| Upstream::new(vec![url], upstream.options().clone());
+        let first = alone(urls.next().expect("an upstream has a URL"))?;
+        let chain_id = match chain_id {
+            Some(chain_id) => chain_id,
+            None => request_chain_id(&first).await?,
+        };
+        let origin = Self::find(&first, block, chain_id).await?;
+        for url in urls {
+            origin.check(&alone(url)?).await?;
+        }
+        Ok(origin)
+    }
+
+    /// Fails unless the upstream has this chain id and this block.
+    pub async fn check(&self, upstream: &Upstream) -> Result<(), ForkError> {
+        match request_chain_id(upstream).await? {
+            got if got == self.chain_id => self.check_block(upstream).await,
+            got => {
+                Err(ForkError::OtherChain { host: upstream.host(), got, expected: self.chain_id })
+            }
+        }
+    }
+
+    pub(crate) async fn check_block(&self, upstream: &Upstream) -> Result<(), ForkError> {
+        let (number, expected) = (self.number, self.hash);
+        match Self::find(upstream, OriginBlock::Number(number), self.chain_id).await?.hash {
+            got if got == expected => Ok(()),
+            got => Err(ForkError::OtherBlock { host: upstream.host(), number, got, expected }),
+        }
+    }
+
+    async fn find(
+        upstream: &Upstream,
+        block: OriginBlock,
+        chain_id: u64,
+    ) -> Result<Self, ForkError> {
+        let head = async || {
+            Ok::<u64, ForkError>(upstream.request::<U64>("eth_blockNumber", json!([])).await?.to())
+        };
+        let (number, lag) = match block {
+            OriginBlock::Number(number) => (number, 0),
+            OriginBlock::BelowHead(0) => (head().await?, HEAD_LAG_MAX),
+            OriginBlock::BelowHead(depth) => (head().await?.saturating_sub(depth), 0),
+        };
+        for number in (number.saturating_sub(lag)..=number).rev() {
+            let header: Option<LooseHeader> =
+                upstream.request("eth_getBlockByNumber", json!([U64::from(number), false])).await?;
+            if let Some(origin) = header.and_then(|header| header.into_origin(chain_id, number)) {
+                return Ok(origin);
+            }
+        }
+        let host = upstream.host();
+        Err(match head().await? {
+            head if head < number => ForkError::BeyondHead { host, number, head },
+            _ => ForkError::Missing { host, what: format!("block {number}") },
+        })
+    }
+}
+
+impl LooseHeader {
+    fn into_origin(self, chain_id: u64, number: u64) -> Option<Origin> {
+        Some(Origin {
+            chain_id,
+            number,
+            hash: self.hash?,
+            parent_hash: self.parent_hash.unwrap_or_default(),
+            state_root: self.state_root.and_then(|root| root.parse().ok()).unwrap_or_default(),
+            miner: self.miner.unwrap_or_default(),
+            timestamp: self.timestamp.saturating_to(),
+            gas_limit: self.gas_limit.saturating_to(),
+            gas_used: self.gas_used.saturating_to(),
+            difficulty: self.difficulty.unwrap_or_default(),
+            mix_hash: self.mix_hash.unwrap_or_default(),
+            base_fee: self.base_fee_per_gas.map(|fee| fee.saturating_to()),
+            excess_blob_gas: self.excess_blob_gas.unwrap_or_default().saturating_to(),
+            blob_gas_used: self.blob_gas_used.unwrap_or_default().saturating_to(),
+        })
+    }
+}
+
+async fn request_chain_id(upstream: &Upstream) -> Result<u64, ForkError> {
+    Ok(upstream.request::<U64>("eth_chainId", json!([])).await?.to())
+}
+
+/// Returns the fork that is in force on a known chain at a time.
+pub fn known_fork(chain_id: u64, timestamp: u64) -> Option<EthereumHardfork> {
+    EthereumHardfork::from_chain_and_timestamp(alloy_chains::Chain::from_id(chain_id), timestamp)
+}

@@ -1,0 +1,215 @@
+//! The state that an execution witness reveals, and the state root after a block on it. It uses alloy's trie, so it is also a
+//! judge of this project's own.
+
+use alloy_consensus::Header;
+use alloy_primitives::{Address, B256, Bytes, U256, keccak256, map::B256Map};
+use alloy_rlp::{Decodable, decode_exact};
+use alloy_trie::{
+    EMPTY_ROOT_HASH, HashBuilder, Nibbles, TrieAccount,
+    nodes::{RlpNode, TrieNode},
+};
+use blockraft_primitives::{Account, AccountChange, StateDiff, StateError, StateReader};
+use std::collections::BTreeMap;
+
+/// Nibbles of a hashed key.
+const KEY_NIBBLES: usize = 64;
+
+/// The part of a block's parent state that a witness holds. A read of anything else is an error.
+#[derive(Debug)]
+pub struct WitnessState {
+    /// Trie nodes and codes by their hashes.
+    preimages: B256Map<Bytes>,
+    root: B256,
+    block_hashes: BTreeMap<u64, B256>,
+}
+
+/// The leaves and the hashes of unopened nodes of a trie, by position.
+type Items = BTreeMap<Nibbles, Item>;
+
+enum Item {
+    Value(Vec<u8>),
+    Node(RlpNode),
+}
+
+fn incomplete(what: impl std::fmt::Display) -> StateError {
+    StateError::Remote(format!("the witness lacks {what}"))
+}
+
+fn decode<T: Decodable>(rlp: &[u8]) -> Result<T, StateError> {
+    decode_exact(rlp)
+        .map_err(|error| StateError::Remote(format!("the witness is malformed: {error}")))
+}
+
+impl WitnessState {
+    /// Reads a witness of the block after `parent_hash`: its trie nodes and codes, and its headers in any order.
+    pub fn new<'a>(
+        preimages: impl Iterator<Item = &'a Bytes>,
+        headers: &[Bytes],
+        parent_hash: B256,
+    ) -> Result<Self, StateError> {
+        let headers: B256Map<&Bytes> = headers.iter().map(|rlp| (keccak256(rlp), rlp)).collect();
+        let (mut root, mut block_hashes, mut hash) = (None, BTreeMap::new(), parent_hash);
+        while let Some(rlp) = headers.get(&hash) {
+            let header: Header = decode(rlp)?;
+            root.get_or_insert(header.state_root);
+            block_hashes.insert(header.number, hash);
+            hash = header.parent_hash;
+        }
+        let preimages = preimages.map(|bytes| (keccak256(bytes), bytes.clone())).collect();
+        Ok(Self {
+            preimages,
+            root: root.ok_or_else(|| incomplete("the parent's header"))?,
+            block_hashes,
+        })
+    }
+
+    /// Returns the state root after a block's changes.
+    pub fn root_after(&self, diff: &StateDiff) -> Result<B256, StateError> {
+        let mut leaves = Vec::new();
+        for account in &diff.accounts {
+            let mut leaf = self.leaf(account.address)?.unwrap_or_default();
+            if let AccountChange::Set(Account { nonce, balance, code_hash }) = account.change {
+                leaf = TrieAccount { nonce, balance, code_hash, ..leaf };
+            }
+            let slots = account.storage.iter().map(|write| {
+                let value = (!write.value.is_zero()).then(|| alloy_rlp::encode(write.value));
+                (keccak256(B256::from(write.slot)), value)
+            });
+            let before = if account.storage_wiped { EMPTY_ROOT_HASH } else { leaf.storage_root };
+            leaf.storage_root = self.update(before, slots.collect())?;
+            let value = (account.change != AccountChange::Deleted).then(|| alloy_rlp::encode(leaf));
+            leaves.push((keccak256(account.address), value));
+        }
+        self.update(self.root, leaves)
+    }
+
+    fn leaf(&self, address: Address) -> Result<Option<TrieAccount>, StateError> {
+        self.get(self.root, keccak256(address))?.as_deref().map(decode).transpose()
+    }
+
+    fn get(&self, root: B256, key: B256) -> Result<Option<Vec<u8>>, StateError> {
+        let (mut items, path) = (closed(root), Nibbles::unpack(key));
+        self.open_path(&mut items, path)?;
+        Ok(match items.remove(&path) {
+            Some(Item::Value(value)) => Some(value),
+            _ => None,
+        })
+    }
+
+    /// Returns the root after keys are set or removed.
+    fn update(&self, root: B256, writes: Vec<(B256, Option<Vec<u8>>)>) -> Result<B256, StateError> {
+        if writes.is_empty() {
+            return Ok(root);
+        }
+        let mut items = closed(root);
+        for (key, value) in writes {
+            let path = Nibbles::unpack(key);
+            self.open_path(&mut items, path)?;
+            match value {
+                Some(value) => items.insert(path, Item::Value(value)),
+                None => items.remove(&path),
+            };
+        }
+        // The builder takes an unopened node for a branch. A leaf or an extension that has lost its siblings moves up, so the
+        // witness holds it, and it is opened here. Where the witness lacks it, the root comes out wrong.
+        let mut builder = HashBuilder::default();
+        while let Some((position, item)) = items.pop_first() {
+            match item {
+                Item::Value(value) => builder.add_leaf(position, &value),
+                Item::Node(node) => match (node.as_hash(), self.node(&node)) {
+                    (Some(hash), Err(_) | Ok(TrieNode::Branch(_))) => {
+                        builder.add_branch(position, hash, false)
+                    }
+                    (_, node) => open(&mut items, position, node?)?,
+                },
+            }
+        }
+        Ok(builder.root())
+    }
+
+    /// Opens the nodes on the way to a key.
+    fn open_path(&self, items: &mut Items, path: Nibbles) -> Result<(), StateError> {
+        while let Some((&position, Item::Node(node))) =
+            items.range(..=path).next_back().filter(|(position, _)| path.starts_with(position))
+        {
+            let node = self.node(node)?;
+            items.remove(&position);
+            open(items, position, node)?;
+        }
+        Ok(())
+    }
+
+    fn node(&self, reference: &RlpNode) -> Result<TrieNode, StateError> {
+        match reference.as_hash() {
+            None => decode(reference),
+            Some(hash) => decode(
+                self.preimages
+                    .get(&hash)
+                    .ok_or_else(|| incomplete(format_args!("trie node {hash}")))?,
+            ),
+        }
+    }
+}
+
+fn closed(root: B256) -> Items {
+    let root =
+        (root != EMPTY_ROOT_HASH).then(|| (Nibbles::new(), Item::Node(RlpNode::word_rlp(&root))));
+    root.into_iter().collect()
+}
+
+/// Adds the children of a node.
+fn open(items: &mut Items, position: Nibbles, node: TrieNode) -> Result<(), StateError> {
+    let mut add = |below: Nibbles, item: Item| {
+        let len = position.len() + below.len();
+        let fits = match item {
+            Item::Value(_) => len == KEY_NIBBLES,
+            Item::Node(_) => !below.is_empty() && len <= KEY_NIBBLES,
+        };
+        let added = fits.then(|| drop(items.insert(position.join(&below), item)));
+        added.ok_or_else(|| {
+            StateError::Remote("the witness has a key of another length than a hash".to_owned())
+        })
+    };
+    match node {
+        TrieNode::EmptyRoot => Ok(()),
+        TrieNode::Leaf(leaf) => add(leaf.key, Item::Value(leaf.value)),
+        TrieNode::Extension(node) => add(node.key, Item::Node(node.child)),
+        TrieNode::Branch(branch) => {
+            let digits = (0..16).filter(|digit| branch.state_mask.is_bit_set(*digit));
+            digits.zip(&branch.stack).try_for_each(|(digit, child)| {
+                add(Nibbles::from_nibbles([digit]), Item::Node(child.clone()))
+            })
+        }
+    }
+}
+
+impl StateReader for WitnessState {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        let account =
+            |TrieAccount { nonce, balance, code_hash, .. }| Account { nonce, balance, code_hash };
+        Ok(self.leaf(address)?.map(account))
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        let root = self.leaf(address)?.unwrap_or_default().storage_root;
+        self.get(root, keccak256(B256::from(slot)))?.as_deref().map_or(Ok(U256::ZERO), decode)
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        Ok(self.leaf(address)?.is_some_and(|leaf| leaf.storage_root != EMPTY_ROOT_HASH))
+    }
+
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.preimages
+            .get(&code_hash)
+            .cloned()
+            .ok_or_else(|| incomplete(format_args!("code {code_hash}")))
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        self.block_hashes
+            .get(&number)
+            .copied()
+            .ok_or_else(|| incomplete(format_args!("header {number}")))
+    }
+}

@@ -1,0 +1,146 @@
+//! Blocks of a fork: their base values are fetched in bulk before they are built, and their changes are stored with marks.
+
+use super::{
+    BlockBuilder, Chain, restore_pool,
+    unapplied::{UnappliedBlock, state_after},
+};
+use crate::error::NodeError;
+use alloy_primitives::Address;
+use blockraft_execution::{BuildInput, ExecutionError, RingBuffers, build};
+use blockraft_fork::{Base, Key, Trial};
+use blockraft_primitives::{
+    AdmissionId, AppliedPosition, ClusterGenesis, SettingsRecord, StateDiff, StateError,
+    StateReader, Transaction, limits::FORK_BUILD_WAIT_MS, localize,
+};
+use blockraft_storage::{AppliedStep, StateView};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+impl Chain {
+    /// Returns the other chain's state, if this chain is a fork.
+    pub(crate) fn fork(&self) -> Option<Base> {
+        self.base.read().clone()
+    }
+
+    /// Notes the base that the store has been given.
+    pub(crate) fn set_fork(&self, base: Option<Base>) {
+        *self.base.write() = base;
+    }
+
+    /// Returns a block's changes as this chain stores them. `before` is the state that the block ran on.
+    pub(super) fn stored_changes(
+        &self,
+        diff: StateDiff,
+        before: &impl StateReader,
+    ) -> Result<StateDiff, StateError> {
+        if self.fork().is_some() { localize(diff, before) } else { Ok(diff) }
+    }
+
+    /// Replaces a temporary chain by a new one. The base of a fork has been put into `next_base`: URLs stay out of the log.
+    /// Returns the reason if it cannot be done.
+    pub(super) fn restart(
+        &self,
+        applied: AppliedPosition,
+        (index, now_ms): (u64, u64),
+        genesis: &str,
+    ) -> Result<Option<String>, NodeError> {
+        let genesis = match ClusterGenesis::from_stored_json(genesis.as_bytes()) {
+            Ok(genesis) => genesis,
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let base = self.next_base.lock().take();
+        if base.as_ref().map(|base| base.origin().hash)
+            != genesis.options.fork.as_ref().map(|forked| forked.hash)
+        {
+            return Ok(Some("another reset came in between".to_owned()));
+        }
+        let settings = SettingsRecord {
+            version: self.store.settings().record().version,
+            index,
+            genesis: Some(genesis.agreed_options()),
+            changes: Vec::new(),
+        };
+        let development = self.store.development().after_restart(index, now_ms, &genesis.header);
+        let step = AppliedStep {
+            settings: Some(Arc::new(settings)),
+            development: Some(Arc::new(development)),
+            ..AppliedStep::blank(applied)
+        };
+        let _change = self.store.begin_head_change();
+        let mut trie = self.trie.lock();
+        let mut pool = self.pool.write();
+        self.store.restart(genesis, step, base.clone().map(|base| Arc::new(base) as _))?;
+        self.set_fork(base);
+        self.trie.reopen(&mut trie)?;
+        *pool = restore_pool(&self.store)?;
+        Ok(None)
+    }
+}
+
+impl BlockBuilder {
+    /// Fetches what the candidates of a block read. Senders whose values do not come in time are held, and their transactions
+    /// are removed from `offered`, as are those of senders that were held before.
+    pub(super) fn fetch_base_values(
+        &self,
+        base: &Base,
+        input: BuildInput<'_>,
+        (view, unapplied): (&StateView, &[Arc<UnappliedBlock>]),
+        offered: &mut Vec<(AdmissionId, Transaction)>,
+    ) -> Result<(), NodeError> {
+        let missing_for =
+            |is_wanted: &dyn Fn(Address) -> bool| -> Result<BTreeSet<Key>, NodeError> {
+                let wanted = offered.iter().map(|(_, tx)| tx).filter(|tx| is_wanted(tx.signer()));
+                let (candidates, trial): (Vec<_>, _) =
+                    (wanted.cloned().collect(), Trial::new(base));
+                let state = state_after(view.clone().with_base(trial.clone()), unapplied);
+                let input = BuildInput { candidates: &candidates, ..input };
+                let options = blockraft_execution::ExecutionOptions {
+                    watchdog: Some(self.watchdog.clone()),
+                    ..self.code_options()
+                };
+                match (
+                    build(&input, &RingBuffers::new(state, Some(&input)), options),
+                    trial.take_missing(),
+                ) {
+                    (Err(error @ ExecutionError::State(_)), missing) if missing.is_empty() => {
+                        Err(error.into())
+                    }
+                    (_, missing) => Ok(missing),
+                }
+            };
+        let mut held: BTreeSet<Address> = base.held().into_keys().collect();
+        loop {
+            let missing = missing_for(&|sender| !held.contains(&sender))?;
+            let Err(error) = base
+                .fetch_within(missing.iter().copied(), Duration::from_millis(FORK_BUILD_WAIT_MS))
+            else {
+                if missing.is_empty() {
+                    break;
+                }
+                continue;
+            };
+            if !missing_for(&|_| false)?.is_empty() {
+                return Err(error.into());
+            }
+            let senders: BTreeSet<Address> = offered
+                .iter()
+                .map(|(_, tx)| tx.signer())
+                .filter(|sender| !held.contains(sender))
+                .collect();
+            let mut lacking = Vec::new();
+            for sender in &senders {
+                lacking.push((*sender, missing_for(&|other| other == *sender)?));
+            }
+            lacking.retain(|(_, keys)| !keys.is_empty());
+            if lacking.is_empty() {
+                // Only together do they read these keys.
+                lacking.extend(senders.last().map(|sender| (*sender, missing)));
+            }
+            for (sender, keys) in lacking {
+                base.hold(sender, keys, &error);
+                held.insert(sender);
+            }
+        }
+        offered.retain(|(_, tx)| !held.contains(&tx.signer()));
+        Ok(())
+    }
+}

@@ -1,0 +1,212 @@
+//! The state of a fork: local changes over the state of another chain, the *base*.
+//!
+//! The store holds the local changes as an ordinary state, in which zero and absent are the same. So a slot that was set to
+//! zero and an account that was removed each get a *mark*: a slot of one reserved account, which hides the base value. Trie,
+//! history and scrub need to know nothing of forks, and the state root does not depend on what has been fetched.
+
+use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The account whose storage holds the marks. Slot 0 holds the state root of the forked block.
+pub const FORK_MARKS: Address = address!("0xffffffffffffffffffffffffffffff666f726b73");
+
+/// The block of another chain that a genesis stands for. Number, time and fees are the genesis' own fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ForkedBlock {
+    /// The other chain's id; the fork may have another.
+    pub chain_id: u64,
+    /// The block's hash on that chain, which the first local block names as its parent.
+    pub hash: B256,
+    /// The next base fee follows from it.
+    pub gas_used: u64,
+    /// PREVRANDAO of every local block, for chains on which that opcode still gives the difficulty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prev_randao: Option<B256>,
+}
+
+/// Reads the local value where there is one, zero where there is a mark, and otherwise the base value.
+#[derive(Debug)]
+pub struct ForkedState<L, B> {
+    /// The local changes, with their marks.
+    pub local: L,
+    /// The other chain's state after the forked block.
+    pub base: B,
+    /// The number of the forked block.
+    pub number: u64,
+}
+
+impl<L: StateReader, B: StateReader> ForkedState<L, B> {
+    fn is_marked(&self, mark: U256) -> Result<bool, StateError> {
+        Ok(!self.local.storage(FORK_MARKS, mark)?.is_zero())
+    }
+}
+
+impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
+    fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
+        match self.local.account(address)? {
+            None if !self.is_marked(account_mark(address))? => self.base.account(address),
+            local => Ok(local),
+        }
+    }
+
+    fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
+        let local = self.local.storage(address, slot)?;
+        let is_local = !local.is_zero()
+            || self.is_marked(account_mark(address))?
+            || self.is_marked(slot_mark(address, slot))?;
+        if is_local { Ok(local) } else { self.base.storage(address, slot) }
+    }
+
+    fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        self.local.has_storage(address)
+    }
+
+    /// The base is asked first: a local state takes an unknown code for damage.
+    fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
+        self.base.code(code_hash).or_else(|_| self.local.code(code_hash))
+    }
+
+    fn block_hash(&self, number: u64) -> Result<B256, StateError> {
+        if number < self.number {
+            self.base.block_hash(number)
+        } else {
+            self.local.block_hash(number)
+        }
+    }
+}
+
+/// Returns a block's changes as the store of a fork keeps them: with marks, and with the whole account and code wherever the
+/// storage or the account changes. `before` is the fork's state before the block.
+pub fn localize(mut diff: StateDiff, before: &impl StateReader) -> Result<StateDiff, StateError> {
+    let mut marks = BTreeSet::new();
+    let mut codes: BTreeSet<B256> = diff.codes.iter().map(keccak256).collect();
+    for change in &mut diff.accounts {
+        let address = change.address;
+        if change.storage_wiped || change.change == AccountChange::Deleted {
+            marks.insert(account_mark(address));
+        }
+        let cleared = change.storage.iter().filter(|slot| slot.value.is_zero());
+        marks.extend(cleared.map(|slot| slot_mark(address, slot.slot)));
+        if change.change == AccountChange::Unchanged {
+            change.change = AccountChange::Set(before.account(address)?.unwrap_or_default());
+        }
+        if let AccountChange::Set(account) = change.change
+            && account.has_code()
+            && codes.insert(account.code_hash)
+        {
+            diff.codes.push(before.code(account.code_hash)?);
+        }
+    }
+    diff.codes.sort_by_cached_key(|code| keccak256(code));
+    if marks.is_empty() {
+        return Ok(diff);
+    }
+    let holder = Account { nonce: 1, balance: U256::ZERO, code_hash: KECCAK256_EMPTY };
+    let marks = AccountDiff {
+        address: FORK_MARKS,
+        change: AccountChange::Set(holder),
+        storage_wiped: false,
+        storage: marks.into_iter().map(|slot| SlotChange { slot, value: U256::ONE }).collect(),
+    };
+    Ok(diff.followed_by(&StateDiff { accounts: vec![marks], codes: Vec::new() }))
+}
+
+/// Hides an account of the base with all its storage.
+fn account_mark(address: Address) -> U256 {
+    keccak256(address).into()
+}
+
+fn slot_mark(address: Address, slot: U256) -> U256 {
+    keccak256([address.as_slice(), &slot.to_be_bytes::<32>()].concat()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryState;
+
+    /// A random change of four accounts with four slots each. Zeros, removals and wipes are frequent.
+    fn random_diff(whole: &MemoryState, next: &mut impl FnMut(u64) -> u64) -> StateDiff {
+        let mut diff = StateDiff::default();
+        for address in (1..=4).map(Address::repeat_byte) {
+            let code = Bytes::from(vec![next(250) as u8]);
+            let account = Account {
+                nonce: 1 + next(3),
+                balance: U256::from(next(3)),
+                code_hash: keccak256(&code),
+            };
+            let old = whole.accounts.get(&address);
+            let (change, storage_wiped) = match (next(8), old) {
+                (0, _) => (AccountChange::Deleted, true),
+                (1, _) => (AccountChange::Set(account), true),
+                (2, Some(_)) => (AccountChange::Unchanged, false),
+                (3, Some(old)) => {
+                    (AccountChange::Set(Account { nonce: old.nonce + 1, ..*old }), false)
+                }
+                _ => continue,
+            };
+            if change == AccountChange::Set(account) {
+                diff.codes.push(code);
+            }
+            let slots = (0..4).filter_map(|slot| {
+                let is_written = change != AccountChange::Deleted && next(2) == 0;
+                is_written
+                    .then(|| SlotChange { slot: U256::from(slot), value: U256::from(next(3)) })
+            });
+            diff.accounts.push(AccountDiff {
+                address,
+                change,
+                storage_wiped,
+                storage: slots.collect(),
+            });
+        }
+        diff
+    }
+
+    #[test]
+    fn a_fork_reads_as_a_state_that_holds_everything() {
+        for seed in 1..=200_u64 {
+            let mut random = B256::from(U256::from(seed));
+            let mut next = |bound: u64| {
+                random = keccak256(random);
+                u64::from(random[0]) % bound
+            };
+            let mut whole = MemoryState::default();
+            for _ in 0..8 {
+                whole.apply(&random_diff(&whole, &mut next));
+            }
+            let mut fork =
+                ForkedState { local: MemoryState::default(), base: whole.clone(), number: 0 };
+            for _ in 0..12 {
+                let diff = random_diff(&whole, &mut next);
+                whole.apply(&diff);
+                let local = localize(diff, &fork).unwrap();
+                local.assert_sorted();
+                fork.local.apply(&local);
+                for address in (1..=4).map(Address::repeat_byte) {
+                    assert_eq!(
+                        fork.account(address).unwrap(),
+                        whole.account(address).unwrap(),
+                        "seed {seed}"
+                    );
+                    for slot in (0..4).map(U256::from) {
+                        assert_eq!(
+                            fork.storage(address, slot).unwrap(),
+                            whole.storage(address, slot).unwrap(),
+                            "seed {seed}"
+                        );
+                    }
+                }
+                let mut accounts =
+                    fork.local.accounts.values().filter(|account| account.has_code());
+                assert!(
+                    accounts.all(|account| fork.local.codes.contains_key(&account.code_hash)),
+                    "seed {seed}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads on a fork. A method runs as a trial, which never waits for the upstream: waiting holds no worker, and does not count as
+//! the call's time.
+
+use crate::{context::api::Api, error::RpcResult};
+use blockraft_fork::{Base, Trial};
+use blockraft_storage::StateView;
+use std::{cell::RefCell, sync::Arc};
+
+thread_local! {
+    /// The trial of the method that this thread runs.
+    static TRIAL: RefCell<Option<Arc<Trial>>> = const { RefCell::new(None) };
+}
+
+/// Makes the states that this thread opens part of a trial, until it is dropped.
+pub(crate) struct TrialScope(());
+
+impl TrialScope {
+    pub(crate) fn enter(trial: Arc<Trial>) -> Self {
+        TRIAL.set(Some(trial));
+        Self(())
+    }
+}
+
+impl Drop for TrialScope {
+    fn drop(&mut self) {
+        TRIAL.set(None);
+    }
+}
+
+/// Returns the view as this thread's method reads it. Outside a trial, a view waits for each missing value.
+pub(crate) fn in_trial(view: StateView) -> StateView {
+    match TRIAL.with_borrow(Clone::clone) {
+        Some(trial) => view.with_base(trial),
+        None => view,
+    }
+}
+
+/// Returns whether this thread's method has guessed a value, so that its result is void.
+pub(crate) fn has_guessed() -> bool {
+    TRIAL.with_borrow(|trial| trial.as_ref().is_some_and(|trial| trial.has_guessed()))
+}
+
+/// Repeats `run`, which enters the trial on the thread that reads, until it has made no guess.
+pub(crate) async fn repeat<T, F: Future<Output = RpcResult<T>>>(
+    base: &Base,
+    run: impl Fn(Arc<Trial>) -> F,
+) -> RpcResult<T> {
+    loop {
+        let trial = Trial::new(base);
+        let result = run(trial.clone()).await;
+        match trial.take_missing() {
+            missing if missing.is_empty() => return result,
+            missing => base.fetch(missing).await?,
+        }
+    }
+}
+
+impl Api {
+    /// Returns the other chain's state, if this chain is a fork.
+    pub(crate) fn fork(&self) -> Option<Base> {
+        self.development.as_ref()?.fork()
+    }
+}

@@ -1,0 +1,152 @@
+//! Methods over a range of blocks. The range is cut at the forked block, and the upstream's part comes first. If either part
+//! fails, the call fails.
+
+use super::{Fork, Routed, Service};
+use crate::{
+    error::{INTERNAL, RpcError, RpcResult},
+    methods::module::raw_json,
+};
+use alloy_eips::{BlockId, BlockNumberOrTag};
+use alloy_primitives::{B256, U64};
+use blockraft_fork::{Base, Call};
+use blockraft_primitives::limits::FORK_FILTER_COUNT_MAX;
+use jsonrpsee::types::{Id, Request, Response, ResponsePayload};
+use parking_lot::Mutex;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json, value::RawValue};
+use std::collections::VecDeque;
+
+/// Ids and criteria of the filters that begin at or below the forked block, oldest first.
+pub(super) type OldFilters = Mutex<VecDeque<(Value, Value)>>;
+
+impl<S: Service> Fork<S> {
+    pub(super) async fn route_range(&self, base: &Base, call: Call) -> Routed {
+        let first = call.params[0].clone();
+        match call.method.as_str() {
+            "eth_feeHistory" => self.fee_history(base, call).await,
+            "eth_newFilter" => self.new_filter(base, first).await,
+            "eth_getFilterLogs" => {
+                let criteria = self.old_filters.lock().iter().find(|(id, _)| *id == first).cloned();
+                let Some((_, criteria)) = criteria else { return Ok(None) };
+                // Fails if the filter has expired.
+                self.local::<Box<RawValue>>(call).await?;
+                self.join_lists(base, "eth_getLogs", criteria).await
+            }
+            method => self.join_lists(base, method, first).await,
+        }
+    }
+
+    /// Serves `eth_getLogs` and `trace_filter`.
+    async fn join_lists(&self, base: &Base, method: &str, filter: Value) -> Routed {
+        let forked = base.origin().number;
+        if let Ok(hash) = B256::deserialize(&filter["blockHash"]) {
+            return match self.number_of(base, BlockId::hash(hash)).await? {
+                Some(number) if number <= forked => {
+                    Ok(Some(base.call_cached(Call::new(method, json!([filter])), |_| true).await?))
+                }
+                _ => Ok(None),
+            };
+        }
+        let Some((from, to)) = self.old_range(base, &filter) else { return Ok(None) };
+        let part = |from: u64, to: Value| {
+            let mut filter = filter.clone();
+            (filter["fromBlock"], filter["toBlock"]) = (json!(U64::from(from)), to);
+            Call::new(method, json!([filter]))
+        };
+        if to > forked && !(filter["after"].is_null() && filter["count"].is_null()) {
+            return Err(RpcError::invalid_params(format!(
+                "a page cannot span block {forked}, at which this fork begins"
+            )));
+        }
+        let old = base.call_cached(part(from, json!(U64::from(to.min(forked)))), |_| true).await?;
+        let mut items: Vec<Box<RawValue>> = decode(old.get())?;
+        if to.min(self.api.store.head_number()) > forked {
+            items.extend(self.local::<Vec<_>>(part(forked + 1, filter["toBlock"].clone())).await?);
+        }
+        raw_json(&items).map(Some)
+    }
+
+    /// Returns the range of a well-formed filter that begins at or below the forked block.
+    fn old_range(&self, base: &Base, filter: &Value) -> Option<(u64, u64)> {
+        let bound = |key| {
+            Some(self.number_of_tag(Option::deserialize(&filter[key]).ok()?.unwrap_or_default()))
+        };
+        let (from, to) = (bound("fromBlock")?, bound("toBlock")?);
+        (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
+    }
+
+    /// Polls report local blocks alone, so the local filter begins at the forked block.
+    async fn new_filter(&self, base: &Base, criteria: Value) -> Routed {
+        let is_tag =
+            BlockNumberOrTag::deserialize(&criteria["fromBlock"]).is_ok_and(|tag| tag.is_latest());
+        let Some((_, to)) =
+            self.old_range(base, &criteria).filter(|_| !is_tag && !criteria["fromBlock"].is_null())
+        else {
+            return Ok(None);
+        };
+        let (mut local, forked) = (criteria.clone(), base.origin().number);
+        local["fromBlock"] = json!(U64::from(forked));
+        if to < forked {
+            local["toBlock"] = local["fromBlock"].clone();
+        }
+        let id: Value = self.local(Call::new("eth_newFilter", json!([local]))).await?;
+        let mut filters = self.old_filters.lock();
+        if filters.len() == FORK_FILTER_COUNT_MAX {
+            filters.pop_front();
+        }
+        filters.push_back((id.clone(), criteria));
+        raw_json(&id).map(Some)
+    }
+
+    async fn fee_history(&self, base: &Base, call: Call) -> Routed {
+        let parsed =
+            (U64::deserialize(&call.params[0]), BlockNumberOrTag::deserialize(&call.params[1]));
+        let (Ok(count), Ok(newest)) = parsed else { return Ok(None) };
+        let (count, newest, forked) =
+            (count.to::<u64>(), self.number_of_tag(newest), base.origin().number);
+        let local_count = newest.saturating_sub(forked);
+        if count <= local_count || newest > self.api.store.head_number() {
+            return Ok(None);
+        }
+        let part = |count: u64, newest: u64| {
+            let percentiles = Some(&call.params[2]).filter(|list| !list.is_null());
+            Call::new(
+                &call.method,
+                json!([U64::from(count), U64::from(newest), percentiles.unwrap_or(&json!([]))]),
+            )
+        };
+        let old = base.call_cached(part(count - local_count, newest.min(forked)), |_| true).await?;
+        if newest < forked {
+            return Ok(Some(old));
+        }
+        // The local part is asked for even without a block, since the fee after the forked block is this chain's.
+        let new: Value = self.local(part(local_count.max(1), newest)).await?;
+        let mut history: Value = decode(old.get())?;
+        let repeated = usize::from(local_count == 0);
+        for (key, list) in history.as_object_mut().into_iter().flatten() {
+            let (Some(list), Some(later)) = (list.as_array_mut(), new[key].as_array()) else {
+                continue;
+            };
+            if key.starts_with("baseFee") {
+                list.pop();
+            }
+            list.extend(later.iter().skip(repeated).cloned());
+        }
+        raw_json(&history).map(Some)
+    }
+
+    async fn local<T: DeserializeOwned>(&self, call: Call) -> RpcResult<T> {
+        let request = Request::owned(call.method, Some(raw_json(&call.params)?), Id::Number(0));
+        let response = self.inner.call(request).await.into_json();
+        match decode::<Response<'_, &RawValue>>(response.get())?.payload {
+            ResponsePayload::Success(result) => decode(result.get()),
+            ResponsePayload::Error(error) => Err(error.into_owned().into()),
+        }
+    }
+}
+
+fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> RpcResult<T> {
+    serde_json::from_str(json).map_err(|error| {
+        RpcError::new(INTERNAL, format!("a part of the range cannot be read: {error}"))
+    })
+}

@@ -1,0 +1,111 @@
+//! Test methods that change what a chain is a fork of.
+
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+    methods::module::Module,
+};
+use alloy_primitives::U64;
+use blockraft_api::{ForkOpener, ForkTarget};
+use blockraft_primitives::DevelopmentCommand as Command;
+use serde::Deserialize;
+use serde_json::Value;
+use std::sync::Arc;
+
+pub(super) fn register(module: &mut Module) {
+    module.add_async("anvil_reset", |api, (options,): (Value,)| {
+        reset(api, options, Command::ResetChain)
+    });
+    module.add_async("hardhat_reset", |api, (options,): (Value,)| {
+        reset(api, options, Command::Reset)
+    });
+    module.add_async(["anvil_setRpcUrl", "hardhat_setRpcUrl"], set_rpc_url);
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Forking {
+    json_rpc_url: Option<String>,
+    block_number: Option<U64>,
+}
+
+/// Goes back to the start by `command`, or replaces the chain where the argument names another origin than it has.
+pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
+    let (target, base) = (target_of(&options)?, api.fork());
+    let stays = match (&target, &base) {
+        (None, None) | (Some(ForkTarget { url: None, number: None }), None) => true,
+        (Some(ForkTarget { url, number }), Some(base)) => {
+            let is_present = |url: &String| {
+                url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
+            };
+            *number == Some(base.origin().number) && url.as_ref().is_none_or(is_present)
+        }
+        (None, Some(_)) => api.development()?.fork_opener().is_none(),
+        (Some(_), None) => false,
+    };
+    if stays {
+        return api.develop(command).await.map(drop);
+    }
+    let (genesis, base) = opener(&api)?.open(target, base).await.map_err(RpcError::server)?;
+    api.development()?.stage_base(base);
+    api.develop(Command::Restart(genesis)).await.map(drop)
+}
+
+async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
+    let base = api.fork().ok_or_else(|| {
+        RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
+    })?;
+    let upstream = opener(&api)?.upstream(&url).map_err(RpcError::invalid_params)?;
+    base.set_upstream(upstream).await.map_err(|error| RpcError::server(error.to_string()))
+}
+
+fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {
+    let text = "this node keeps its chain: only `blockraft anvil` can fork another block or URL while it runs";
+    api.development()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
+}
+
+/// Returns the fork that the argument of a reset names; `None` if it names none.
+fn target_of(options: &Value) -> RpcResult<Option<ForkTarget>> {
+    let fields = match options.get("forking") {
+        Some(Value::Null) => return Ok(None),
+        Some(forking) => forking,
+        None if options.is_null() || options.as_object().is_some_and(serde_json::Map::is_empty) => {
+            return Ok(None);
+        }
+        None => options,
+    };
+    // The parser's own text could repeat the URL.
+    let forking = Forking::deserialize(fields).map_err(|_| {
+        RpcError::invalid_argument(0, "expected `forking` with `jsonRpcUrl` and `blockNumber`")
+    })?;
+    Ok(Some(ForkTarget {
+        url: forking.json_rpc_url,
+        number: forking.block_number.map(|number| number.to()),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_reset_names_a_fork_in_each_clients_form() {
+        let fork =
+            |url: Option<&str>, number| Some(ForkTarget { url: url.map(str::to_owned), number });
+        for (options, expected) in [
+            (json!(null), None),
+            (json!({}), None),
+            (json!({ "forking": null }), None),
+            (json!({ "forking": { "blockNumber": null } }), fork(None, None)),
+            (
+                json!({ "forking": { "jsonRpcUrl": "u", "blockNumber": 7 } }),
+                fork(Some("u"), Some(7)),
+            ),
+            (json!({ "blockNumber": "0x7" }), fork(None, Some(7))),
+        ] {
+            assert_eq!(target_of(&options).unwrap(), expected, "{options}");
+        }
+        assert!(target_of(&json!({ "forking": 7 })).is_err());
+    }
+}

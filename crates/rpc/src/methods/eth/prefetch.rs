@@ -1,0 +1,78 @@
+//! Fetches what transactions read of a fork's base before they are admitted, so that the builder of blocks need not wait.
+
+use crate::{
+    context::{api::Api, fork::TrialScope},
+    methods::eth::evm::Simulation,
+};
+use alloy_consensus::{Transaction as _, TxEnvelope, transaction::SignerRecoverable};
+use alloy_eips::{BlockId, Decodable2718};
+use alloy_primitives::{Address, Bytes};
+use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_fork::{Base, Key, Trial};
+use blockraft_primitives::{StateError, impersonated_sender};
+use futures::future::join_all;
+use std::sync::Arc;
+
+impl Api {
+    /// Errors if a sender cannot be read: admission needs it. A transaction that lacks another value is admitted, and waits.
+    pub(crate) async fn prefetch(
+        self: &Arc<Self>,
+        base: &Base,
+        raw: &[Bytes],
+    ) -> Result<(), StateError> {
+        let raw = raw.to_vec();
+        let decoded =
+            self.workers.read(move || Ok(raw.iter().filter_map(decode).collect::<Vec<_>>()));
+        let transactions = decoded.await.unwrap_or_default();
+        let named = |(sender, tx): &(Address, TxEnvelope)| {
+            let authorities = tx
+                .authorization_list()
+                .into_iter()
+                .flatten()
+                .filter_map(|auth| auth.recover_authority().ok());
+            authorities.chain([*sender]).map(Key::Account).collect::<Vec<_>>()
+        };
+        let senders = base.fetch(transactions.iter().flat_map(named).collect::<Vec<_>>());
+        let (senders, _) =
+            tokio::join!(senders, join_all(transactions.iter().map(|tx| self.try_out(base, tx))));
+        senders
+    }
+
+    /// Runs a transaction on the head's state for the sake of its reads.
+    async fn try_out(self: &Arc<Self>, base: &Base, (sender, tx): &(Address, TxEnvelope)) {
+        let request = TransactionRequest {
+            from: Some(*sender),
+            to: Some(tx.kind()),
+            gas: Some(tx.gas_limit()),
+            value: Some(tx.value()),
+            input: tx.input().clone().into(),
+            authorization_list: tx.authorization_list().map(<[_]>::to_vec),
+            ..TransactionRequest::default()
+        };
+        let run = |trial| {
+            let (api, request) = (self.clone(), request.clone());
+            self.workers.call(move |cancel| {
+                let _scope = TrialScope::enter(trial);
+                let mut simulation = Simulation::at(&api, BlockId::latest(), (None, None), cancel)?;
+                simulation.transaction(request).map(|tx| drop(simulation.run(tx)))
+            })
+        };
+        loop {
+            let trial = Trial::new(base);
+            // Whether the transaction succeeds does not matter here.
+            let _ = run(trial.clone()).await;
+            let missing = trial.take_missing();
+            match base.fetch(missing.iter().copied()).await {
+                Ok(()) if missing.is_empty() => return,
+                Ok(()) => {}
+                Err(error) => return base.hold(*sender, missing, &error),
+            }
+        }
+    }
+}
+
+/// The gateway says what is wrong with bytes that are no transaction.
+fn decode(raw: &Bytes) -> Option<(Address, TxEnvelope)> {
+    let tx = TxEnvelope::decode_2718_exact(raw).ok()?;
+    Some((impersonated_sender(tx.signature()).or_else(|| tx.recover_signer().ok())?, tx))
+}
