@@ -8,6 +8,7 @@ mod conformance;
 mod db;
 mod fork;
 mod import;
+mod operator;
 #[path = "../../../../tests/packs.rs"]
 mod packs;
 mod replay;

@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 15] = [
+const ORDER: [&str; 16] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
@@ -16,6 +16,7 @@ const ORDER: [&str; 15] = [
     "blockraft-validation",
     "blockraft-execution",
     "blockraft-protocol",
+    "blockraft-fork",
     "blockraft-storage",
     "blockraft-raft",
     "blockraft-api",
@@ -37,6 +38,7 @@ const HOMES: [(&str, &[&str]); 6] = [
     (
         "tokio",
         &[
+            "blockraft-fork",
             "blockraft-raft",
             "blockraft-api",
             "blockraft-rpc",
@@ -54,9 +56,8 @@ const PURE: [&str; 8] =
 /// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];
 
-/// What streams a finished snapshot: a file that storage named, and checks before it installs it.
-const SNAPSHOT_STREAMS: [&str; 2] =
-    ["crates/node/src/chain/application.rs", "crates/raft/src/network/snapshot.rs"];
+/// Files outside the storage crate that read a file: certificates are renewed while a member runs.
+const FILE_READERS: [&str; 1] = ["crates/raft/src/transport/credentials.rs"];
 
 /// A Rust file longer than this has more than one subject, or is listed below.
 const LINES_MAX: usize = 700;
@@ -139,35 +140,78 @@ fn crates_depend_on_lower_ones_only() {
     none("dependencies run one way (ARCHITECTURE.md, code map)", complaints);
 }
 
-/// Folders of `crates/execution/src`, low to high: a file may import its own folder and those before it. `reference.rs`, the
-/// oracle, and `lib.rs` may import all.
-const EXECUTION_FOLDERS: [&str; 7] =
-    ["rules", "rwset", "evm", "state", "parallel", "block", "listed"];
+/// Folders of the large crates, low to high: a file may import its own folder and those before it. Files beside the folders may
+/// import all, and all may import them.
+const FOLDERS: [(&str, &[&str]); 5] = [
+    ("crates/execution", &["rules", "rwset", "evm", "state", "parallel", "block"]),
+    ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "store"]),
+    ("crates/rpc", &["context", "methods", "dispatch", "pages", "transport"]),
+    (
+        "crates/node",
+        &[
+            "observe",
+            "peers",
+            "sharing",
+            "chain",
+            "cluster",
+            "blocks",
+            "import",
+            "engine",
+            "development",
+            "maintenance",
+            "admin",
+            "launch",
+        ],
+    ),
+    ("bin/blockraft", &["system", "cli", "commands", "development", "conformance"]),
+];
+
+/// Files that such a crate may have beside its folders.
+const LOOSE_FILE_COUNT_MAX: usize = 6;
 
 #[test]
-fn execution_folders_import_lower_ones_only() {
-    let rank = |name: &str| EXECUTION_FOLDERS.iter().position(|known| *known == name);
+fn folders_import_lower_ones_only() {
     let mut complaints = Vec::new();
-    for file in files_ending(".rs") {
-        let Some(path) = file.strip_prefix("crates/execution/src/") else { continue };
-        let is_test = path.ends_with("tests.rs") || path.contains("/tests/");
-        if is_test || ["lib.rs", "reference.rs"].contains(&path) {
-            continue;
-        }
-        let own = path.split(['/', '.']).next().expect("a path has a beginning");
-        let Some(own) = rank(own) else {
-            complaints.push(format!("{file} has no place in EXECUTION_FOLDERS"));
-            continue;
-        };
-        let lines = shipped_lines(&read(&file)).into_iter().map(|(_, line)| line);
-        let source = lines.collect::<String>().replace(' ', "");
-        for folder in source.split("crate::").skip(1).flat_map(imported_folders) {
-            if rank(&folder).is_none_or(|rank| rank > own) {
-                complaints.push(format!("{file} imports crate::{folder}"));
+    for (home, folders) in FOLDERS {
+        let rank = |name: &str| folders.iter().position(|known| *known == name);
+        let exported = exported_names(home);
+        let mut loose = Vec::new();
+        for file in files_ending(".rs").iter().filter(|file| !is_test(file)) {
+            let Some(path) = file.strip_prefix(&format!("{home}/src/")) else { continue };
+            let Some(own) = rank(&first_name(path)) else {
+                loose.push(path.to_owned());
+                continue;
+            };
+            let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
+            let source = lines.collect::<String>().replace(' ', "");
+            for name in source.split("crate::").skip(1).flat_map(imported_folders) {
+                let folder = exported.get(&name).unwrap_or(&name);
+                if rank(folder).is_some_and(|rank| rank > own) {
+                    complaints.push(format!("{file} imports crate::{name}, of {folder}"));
+                }
             }
+        }
+        if loose.len() > LOOSE_FILE_COUNT_MAX || loose.iter().any(|path| path.contains('/')) {
+            complaints.push(format!("{home}/src has too much outside its FOLDERS: {loose:?}"));
         }
     }
     none("each folder imports only those below it (ARCHITECTURE.md, code map)", complaints);
+}
+
+/// The names that a crate's root exports again, each with the module that it comes from.
+fn exported_names(home: &str) -> BTreeMap<String, String> {
+    let source = fs::read_to_string(root().join(home).join("src/lib.rs")).unwrap_or_default();
+    let mut names = BTreeMap::new();
+    for tree in source.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        let words = tree.split(|c: char| !c.is_alphanumeric() && c != '_');
+        let items = words.filter(|word| word.starts_with(char::is_uppercase));
+        names.extend(items.map(|item| (item.to_owned(), first_name(tree))));
+    }
+    names
+}
+
+fn is_test(file: &str) -> bool {
+    file.ends_with("tests.rs") || file.contains("/tests/")
 }
 
 /// The first parts of the paths in `a::b` or `{a::b, c::{d, e}}`, without spaces.
@@ -252,7 +296,9 @@ fn pure_crates_do_not_act() {
     ];
     let mut complaints = Vec::new();
     for file in files_ending(".rs") {
-        if !PURE.iter().any(|name| file.starts_with(&format!("crates/{name}/src/"))) {
+        if is_test(&file)
+            || !PURE.iter().any(|name| file.starts_with(&format!("crates/{name}/src/")))
+        {
             continue;
         }
         for (number, line) in shipped_lines(&read(&file)) {
@@ -288,7 +334,7 @@ fn only_storage_opens_files() {
             && !file.starts_with("crates/storage/")
             && !file.contains("/tests/")
             && !file.ends_with("/tests.rs")
-            && !SNAPSHOT_STREAMS.contains(&file.as_str());
+            && !FILE_READERS.contains(&file.as_str());
         if !bound {
             continue;
         }
@@ -303,14 +349,30 @@ fn only_storage_opens_files() {
     none("files are opened in crates/storage, or by the binaries", complaints);
 }
 
-/// Numbered lines without comments, up to the file's test module.
+/// Numbered lines without comments and without the items under `#[cfg(test)]`. It relies on the layout of `cargo fmt`: an item
+/// ends with the first line at its own indentation that ends a statement, a block or a field.
 fn shipped_lines(source: &str) -> Vec<(usize, String)> {
-    let is_tests_file = |line: &&str| line.trim() == "#[cfg(test)]";
-    let shipped = source.lines().take_while(|line| !is_tests_file(line));
+    let mut shipped = Vec::new();
+    let mut test_indent = None;
+    for (index, line) in source.lines().enumerate() {
+        let code = line.split("//").next().unwrap_or("").trim_end();
+        let indent = code.len() - code.trim_start().len();
+        if code.trim_start() == "#[cfg(test)]" {
+            test_indent = test_indent.or(Some(indent));
+        } else if test_indent.is_none() {
+            shipped.push((index + 1, code.to_owned()));
+        } else if test_indent == Some(indent) && code.ends_with([';', '}', ',']) {
+            test_indent = None;
+        }
+    }
     shipped
-        .enumerate()
-        .map(|(index, line)| (index + 1, line.split("//").next().unwrap_or("").to_owned()))
-        .collect()
+}
+
+#[test]
+fn code_behind_a_test_item_is_checked() {
+    let source =
+        "a\n#[cfg(test)]\nmod tests;\nb\n    #[cfg(test)]\n    fn f() {\n        x;\n    }\nc // d";
+    assert_eq!(shipped_lines(source), [(1, "a".into()), (4, "b".into()), (9, "c".into())]);
 }
 
 #[test]

@@ -1,0 +1,174 @@
+//! The commands with which an operator begins a chain and looks after it, with the mistakes that operators make.
+
+use crate::cluster::harness::{blockraft, free_ports, signal, wait};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt, chown},
+    path::Path,
+    process::{Child, Stdio},
+    time::{Duration, Instant},
+};
+
+const RICH: &str = "0x00000000000000000000000000000000000000aa";
+
+/// Runs a command in a folder. Returns whether it succeeded, and all that it printed.
+fn run(folder: &Path, line: &str) -> (bool, String) {
+    let output =
+        blockraft(&line.split(' ').collect::<Vec<_>>()).current_dir(folder).output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+/// Writes `genesis.json` with the `genesis` command, and changes it.
+fn write_genesis(folder: &Path, change: impl FnOnce(&mut Value)) {
+    let (ok, text) = run(folder, &format!("genesis --chain-id 4711 --fund {RICH}=1.5"));
+    assert!(ok, "{text}");
+    let mut genesis = serde_json::from_str(&text).unwrap();
+    change(&mut genesis);
+    fs::write(folder.join("genesis.json"), genesis.to_string()).unwrap();
+}
+
+/// A node that is stopped when the test ends.
+struct Node(Child);
+
+impl Node {
+    /// Starts a cluster of one, and waits until `status --ready` at its plain address succeeds.
+    #[expect(clippy::disallowed_methods, reason = "waiting has an end")]
+    fn start(folder: &Path, flags: &str) -> (Self, u16) {
+        let port = free_ports(2);
+        let (rpc, raft) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+        let line = format!(
+            "node --genesis genesis.json --node-id 1 --drain 0 --rpc-addr {rpc} --raft-addr {raft} --members 1={raft}/{rpc} {flags}"
+        );
+        let mut command = blockraft(&line.split(' ').collect::<Vec<_>>());
+        let mut node = Self(
+            command
+                .current_dir(folder)
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        );
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while let (false, text) = run(folder, &format!("status --ready --rpc http://{rpc}")) {
+            assert!(Instant::now() < deadline && node.0.try_wait().unwrap().is_none(), "{text}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        (node, port)
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if self.0.try_wait().unwrap().is_none() {
+            signal(self.0.id(), "TERM");
+            wait(&mut self.0, Duration::from_secs(30));
+        }
+    }
+}
+
+#[test]
+fn a_written_genesis_funds_the_given_accounts_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    write_genesis(dir.path(), |genesis| {
+        let accounts = genesis["alloc"].as_object().unwrap().iter();
+        let funded = accounts.filter(|(_, account)| account["balance"] != "0x0");
+        assert_eq!(
+            Value::from_iter(funded.map(|(a, b)| (a, b.clone()))),
+            json!({ RICH: { "balance": "0x14d1120d7b160000" } })
+        );
+    });
+    let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+    assert!(ok && text.contains("chain id     4711") && !text.contains("warning"), "{text}");
+    for (line, reason) in [
+        ("genesis --chain-id 5", "no account could pay"),
+        ("genesis --chain-id 5 --free-gas --out genesis.json", "must not exist"),
+        ("genesis --chain-id 5 --fund 0xaa=1", "not an address"),
+    ] {
+        let (ok, text) = run(dir.path(), line);
+        assert!(!ok && text.contains(reason), "{line}: {text}");
+    }
+}
+
+#[test]
+fn a_genesis_that_would_be_misread_is_refused_by_the_name_of_its_key() {
+    for (object, key, value) in
+        [("", "timestamp", 1_800_000_000_000u64), ("/config", "bogotaTime", 0)]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let set = |genesis: &mut Value| genesis.pointer_mut(object).unwrap()[key] = value.into();
+        write_genesis(dir.path(), set);
+        let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+        assert!(!ok && text.contains(&format!("refused: `{key}`")), "{text}");
+        assert!(!dir.path().join("data").exists());
+        write_genesis(dir.path(), |genesis| {
+            set(genesis);
+            genesis["config"]["blockraft"]["ignoredKeys"] = json!([key]);
+        });
+        let (ok, text) = run(dir.path(), "init --genesis genesis.json --datadir data");
+        assert!(ok && text.contains(&format!("warning: genesis.json: `{key}`")), "{text}");
+    }
+}
+
+#[test]
+fn files_that_root_makes_belong_to_the_directorys_owner() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    fs::create_dir(&data).unwrap();
+    if chown(&data, Some(4711), Some(4712)).is_err() {
+        return eprintln!("SKIPPED: only root can give a directory away");
+    }
+    write_genesis(dir.path(), |_| {});
+    assert!(run(dir.path(), "init --genesis genesis.json --datadir data").0);
+    std::os::unix::fs::symlink("../genesis.json", data.join("link")).unwrap();
+    assert!(run(dir.path(), "db check --datadir data").0);
+    let owner = |path: &str| {
+        fs::metadata(dir.path().join(path)).map(|file| (file.uid(), file.gid())).unwrap()
+    };
+    assert_eq!(
+        ["data/genesis.json", "data/chain", "data/chain/mdbx.dat"].map(owner),
+        [(4711, 4712); 3]
+    );
+    assert_eq!(owner("genesis.json").0, 0, "a link is not followed");
+}
+
+#[test]
+fn status_and_top_reach_a_node_with_a_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    write_genesis(dir.path(), |_| {});
+    assert!(run(dir.path(), "cluster cert --dir . --node-id 1 --missing").0);
+    let pem = fs::read_to_string(dir.path().join("node-1.pem")).unwrap();
+    fs::write(dir.path().join("node-1.pem"), format!("\u{feff}{pem}")).unwrap();
+    let flags = "--datadir data --http.tls-cert node-1.pem --http.tls-key node-1.key --client-name \u{1b}[2Jx";
+    let (_node, port) = Node::start(dir.path(), flags);
+    for command in ["status", "top"] {
+        let (ok, text) = run(dir.path(), &format!("{command} --rpc https://localhost:{port}"));
+        assert!(ok && !text.contains('\u{1b}'), "{text}");
+    }
+    let (ok, text) =
+        run(dir.path(), &format!("status --rpc https://localhost:{port} --cacert ca.pem"));
+    assert!(!ok && text.contains("not valid for name"), "{text}");
+}
+
+#[test]
+fn members_are_changed_through_a_directory_of_any_depth() {
+    let dir = tempfile::tempdir().unwrap();
+    write_genesis(dir.path(), |_| {});
+    let datadir = dir.path().join("deep-".repeat(30)).display().to_string();
+    assert!(
+        run(
+            dir.path(),
+            &format!("init --genesis genesis.json --datadir {datadir} --cluster-name it's")
+        )
+        .0
+    );
+    let _node = Node::start(dir.path(), &format!("--datadir {datadir}"));
+    for (member, expected) in [
+        ("2=0.0.0.0:1/127.0.0.1:2", "an address to listen on"),
+        ("2=::1:1/::1:2", "needs brackets: [::1]:1"),
+        ("2=127.0.0.1:1/127.0.0.1:2", r"--cluster-name 'it'\''s'"),
+    ] {
+        let (_, text) = run(dir.path(), &format!("member add {member} --datadir {datadir}"));
+        assert!(text.contains(expected), "{text}");
+    }
+}
