@@ -51,19 +51,30 @@ pub trait Backend: Send + Sync {
     /// Returns the wall clock, seconds since 1970.
     fn unix_seconds(&self) -> u64;
 
-    /// Returns the Merkle proof of an account and its slots at a block. Blocking.
+    /// Returns the Merkle proof of an account and its slots at a block. Blocking; like the next two it fails soon after
+    /// `is_cancelled` returns `true`.
     fn prove(
         &self,
         block: u64,
         address: Address,
         slots: &[U256],
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ProofError>;
 
     /// Returns the state root that `changes` would give on top of a block's state. Blocking.
-    fn state_root(&self, block: u64, changes: &StateDiff) -> Result<B256, ProofError>;
+    fn state_root(
+        &self,
+        block: u64,
+        changes: &StateDiff,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<B256, ProofError>;
 
     /// Returns the execution witness of a block other than the genesis. Blocking.
-    fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, ProofError>;
+    fn witness(
+        &self,
+        block: &SealedBlock,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, ProofError>;
 
     /// Returns the stage times that this node recorded for a transaction. Blocking.
     fn timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError>;

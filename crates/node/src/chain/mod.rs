@@ -392,9 +392,10 @@ impl Chain {
         number: u64,
         address: Address,
         slots: &[U256],
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, NodeError> {
         let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
-        let proof = self.trie.prove(number, edits.as_deref(), address, slots, &|| false);
+        let proof = self.trie.prove(number, edits.as_deref(), address, slots, is_cancelled);
         proof.inspect_err(|error| self.divergence.check(error, None))
     }
 
@@ -403,10 +404,12 @@ impl Chain {
         &self,
         number: u64,
         changes: &StateDiff,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<B256, NodeError> {
         let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
         let edited = edits.map(|edits| edits.followed_by(changes));
-        let root = self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes), &|| false);
+        let root =
+            self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes), is_cancelled);
         root.inspect_err(|error| self.divergence.check(error, None))
     }
 

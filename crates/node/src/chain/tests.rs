@@ -407,7 +407,7 @@ fn a_proof_that_is_asked_for_while_blocks_are_applied_is_of_the_block_asked_for(
         scope.spawn(move || {
             loop {
                 let head = chain.store.head();
-                let proof = chain.prove(head.number, address, &[]).unwrap();
+                let proof = chain.prove(head.number, address, &[], &|| false).unwrap();
                 verify(&proof, address, head.state_root);
                 if head.number == last {
                     return;
@@ -451,7 +451,7 @@ fn proofs_verify_at_the_head_and_behind_it_and_leave_the_trie_as_it_was() {
         let root = world.chain.store.header(number).unwrap().unwrap().state_root;
         for address in [world.keys[0].address(), DEPLOYER, Address::repeat_byte(0x99)] {
             let slots = [U256::from(3)];
-            let proof = world.chain.prove(number, address, &slots).unwrap();
+            let proof = world.chain.prove(number, address, &slots, &|| false).unwrap();
             // Built beside the head's trie, as for blocks far behind.
             let private = world
                 .chain
@@ -489,8 +489,8 @@ fn roots_after_changes_are_those_of_the_blocks_that_make_them_and_leave_the_trie
     let root = |number: u64| chain.store.header(number).unwrap().unwrap().state_root;
     for number in [19, 18, 10, 1] {
         let next = &diffs[number as usize];
-        assert_eq!(chain.simulated_root(number, next).unwrap(), root(number + 1));
-        let wiped = chain.simulated_root(number, &wipe).unwrap();
+        assert_eq!(chain.simulated_root(number, next, &|| false).unwrap(), root(number + 1));
+        let wiped = chain.simulated_root(number, &wipe, &|| false).unwrap();
         // Built beside the head's trie, as for blocks far behind.
         for (changes, expected) in [(&**next, root(number + 1)), (&wipe, wiped)] {
             let private = chain
@@ -499,7 +499,7 @@ fn roots_after_changes_are_those_of_the_blocks_that_make_them_and_leave_the_trie
             assert_eq!(private.unwrap(), expected);
         }
     }
-    assert_ne!(chain.simulated_root(20, &wipe).unwrap(), root(20));
+    assert_ne!(chain.simulated_root(20, &wipe, &|| false).unwrap(), root(20));
     world.admit_some();
     let entry = world.build().entry;
     world.apply_block(&entry);
@@ -526,7 +526,7 @@ fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
             }
             1 => {
                 let (head, address) = (world.chain.store.head(), world.keys[0].address());
-                let proof = world.chain.prove(head.number, address, &[]).unwrap();
+                let proof = world.chain.prove(head.number, address, &[], &|| false).unwrap();
                 verify(&proof, address, head.state_root);
             }
             2 => {
@@ -580,7 +580,7 @@ fn a_block_is_built_while_its_parent_is_applied_and_proofs_are_made() {
             let built = scope.spawn(|| builder.build(&order).unwrap());
             let proved = scope.spawn(|| {
                 let head = chain.store.head();
-                let proof = chain.prove(head.number, address, &[]).unwrap();
+                let proof = chain.prove(head.number, address, &[], &|| false).unwrap();
                 verify(&proof, address, head.state_root);
             });
             chain.apply(applied, &proposal.entry).unwrap();

@@ -13,7 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Chain {
     /// The witness of a block of the chain other than the genesis.
-    pub(crate) fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, NodeError> {
+    pub(crate) fn witness(
+        &self,
+        block: &SealedBlock,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, NodeError> {
         let SealedBlock { header, transactions, ommers, withdrawals, .. } = block;
         let withdrawals = withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
         let (parent, settings) = (header.number - 1, self.store.settings());
@@ -23,9 +27,11 @@ impl Chain {
         let Reads { accounts, codes, blocks } = state.reads.into_inner();
         drop(state.view);
 
-        let nodes =
-            self.trie
-                .witness_nodes(parent, &WitnessKeys::new(&accounts, &executed.diff), &|| false);
+        let nodes = self.trie.witness_nodes(
+            parent,
+            &WitnessKeys::new(&accounts, &executed.diff),
+            is_cancelled,
+        );
         let state = nodes.inspect_err(|error| self.divergence.check(error, None))?;
         let mut keys = Vec::new();
         for (address, slots) in accounts {

@@ -75,16 +75,26 @@ impl Backend for NodeBackend {
         block: u64,
         address: Address,
         slots: &[U256],
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ProofError> {
-        self.chain.prove(block, address, slots).map_err(proof_error)
+        self.chain.prove(block, address, slots, is_cancelled).map_err(proof_error)
     }
 
-    fn state_root(&self, block: u64, changes: &StateDiff) -> Result<B256, ProofError> {
-        self.chain.simulated_root(block, changes).map_err(proof_error)
+    fn state_root(
+        &self,
+        block: u64,
+        changes: &StateDiff,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<B256, ProofError> {
+        self.chain.simulated_root(block, changes, is_cancelled).map_err(proof_error)
     }
 
-    fn witness(&self, block: &SealedBlock) -> Result<ExecutionWitness, ProofError> {
-        self.chain.witness(block).map_err(proof_error)
+    fn witness(
+        &self,
+        block: &SealedBlock,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, ProofError> {
+        self.chain.witness(block, is_cancelled).map_err(proof_error)
     }
 
     fn timeline(&self, transaction: B256) -> Result<Option<TxTimeline>, StorageError> {

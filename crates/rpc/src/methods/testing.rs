@@ -1,7 +1,7 @@
 //! `testing_buildBlockV1`: a block as its caller wants it, for makers of test cases. It goes into no chain.
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, workers::CancelToken},
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
         engine::newest_answer,
@@ -19,7 +19,7 @@ use serde_json::value::RawValue;
 
 /// Only on development nodes: every client that may call it can have blocks built.
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Call, "testing_buildBlockV1", build);
+    module.add_cancellable(Run::Call, "testing_buildBlockV1", build);
 }
 
 fn build(
@@ -30,6 +30,7 @@ fn build(
         Option<Vec<Bytes>>,
         Option<Bytes>,
     ),
+    cancel: &CancelToken,
 ) -> RpcResult<Box<RawValue>> {
     let parent = api.state(parent.into())?;
     let attributes = BlockAttributes {
@@ -60,7 +61,8 @@ fn build(
             .map_err(|error| failed(&error))?;
         return Err(RpcError::server("not all transactions fit into one block"));
     }
-    built.header.state_root = api.backend.state_root(parent.header.number, &built.diff)?;
+    built.header.state_root =
+        api.backend.state_root(parent.header.number, &built.diff, &|| cancel.is_set())?;
     let transactions = built.transactions.iter().map(|tx| tx.inner().clone()).collect();
     let body =
         BlockBody { transactions, ommers: Vec::new(), withdrawals: built.withdrawals.clone() };

@@ -1,7 +1,7 @@
 //! `debug_executionWitness`: the input with which a client without state executes a block and computes its state root.
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::module::{Module, Run},
 };
@@ -9,14 +9,18 @@ use alloy_eips::BlockId;
 use blockraft_api::ExecutionWitness;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(
+    module.add_cancellable(
         Run::Call,
         ["debug_executionWitness", "debug_executionWitnessByBlockHash"],
         execution_witness,
     );
 }
 
-fn execution_witness(api: &Api, (id,): (BlockId,)) -> RpcResult<ExecutionWitness> {
+fn execution_witness(
+    api: &Api,
+    (id,): (BlockId,),
+    cancel: &CancelToken,
+) -> RpcResult<ExecutionWitness> {
     let block = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis has no witness"))?;
@@ -24,5 +28,5 @@ fn execution_witness(api: &Api, (id,): (BlockId,)) -> RpcResult<ExecutionWitness
         let text = "the block has no witness: test methods changed accounts after its parent";
         return Err(RpcError::server(text));
     }
-    Ok(api.backend.witness(&block)?)
+    Ok(api.backend.witness(&block, &|| cancel.is_set())?)
 }

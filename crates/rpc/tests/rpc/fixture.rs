@@ -179,6 +179,7 @@ impl Backend for Stub {
         block: u64,
         address: Address,
         slots: &[U256],
+        _: &dyn Fn() -> bool,
     ) -> Result<AccountProof, ProofError> {
         Ok(AccountProof {
             account: Some(Account { nonce: block, balance: U256::from(7), ..Account::default() }),
@@ -191,11 +192,20 @@ impl Backend for Stub {
         })
     }
 
-    fn state_root(&self, block: u64, _: &StateDiff) -> Result<B256, ProofError> {
+    fn state_root(
+        &self,
+        block: u64,
+        _: &StateDiff,
+        _: &dyn Fn() -> bool,
+    ) -> Result<B256, ProofError> {
         Ok(B256::with_last_byte(block as u8))
     }
 
-    fn witness(&self, _: &SealedBlock) -> Result<ExecutionWitness, ProofError> {
+    fn witness(
+        &self,
+        _: &SealedBlock,
+        _: &dyn Fn() -> bool,
+    ) -> Result<ExecutionWitness, ProofError> {
         Ok(ExecutionWitness::default())
     }
 

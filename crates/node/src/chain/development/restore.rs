@@ -35,7 +35,8 @@ impl Chain {
                 None => changes,
             };
             payload.diff = self.stored_changes(diff, &state)?;
-            payload.header.state_root = self.simulated_root(head.number, &payload.diff)?;
+            payload.header.state_root =
+                self.simulated_root(head.number, &payload.diff, &|| false)?;
             self.append(self.store.applied(), index, payload.header.hash_slow(), payload)?;
         }
         Ok(None)

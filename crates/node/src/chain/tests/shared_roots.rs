@@ -146,7 +146,11 @@ fn run(forks: &[(&str, u64)], seed: u64, others: usize, blocks: u64) {
         let head = chain.store.head();
         let address = cluster.world.keys[0].address();
         match what {
-            0 => verify(&chain.prove(head.number, address, &[]).unwrap(), address, head.state_root),
+            0 => verify(
+                &chain.prove(head.number, address, &[], &|| false).unwrap(),
+                address,
+                head.state_root,
+            ),
             1 => {
                 let (number, hash, roots) = chain.trie.subtrie_roots().unwrap();
                 assert_eq!((number, hash), (head.number, head.hash()));
@@ -255,14 +259,14 @@ fn a_member_whose_other_subtries_differ_stops_when_it_catches_up() {
     let kept = victim.trie.lock().current_subtries();
     corrupt(victim, |partition| !kept.contains(partition));
     let address = cluster.world.keys[0].address();
-    let error = victim.prove(victim.store.head().number, address, &[]).unwrap_err();
+    let error = victim.prove(victim.store.head().number, address, &[], &|| false).unwrap_err();
     assert!(
         matches!(error, NodeError::WrongSubtrie { partition, .. }
         if !kept.contains(partition)),
         "{error}"
     );
     // Nothing is answered from it any more.
-    let again = victim.prove(victim.store.head().number, address, &[]).unwrap_err();
+    let again = victim.prove(victim.store.head().number, address, &[], &|| false).unwrap_err();
     assert!(matches!(again, NodeError::TrieLost), "{again}");
 }
 

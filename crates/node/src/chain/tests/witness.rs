@@ -19,7 +19,7 @@ fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
             let proposal = world.build();
             world.apply_block(&proposal.entry);
             let block = chain.store.block(number).unwrap().unwrap();
-            let witness = chain.witness(&block).unwrap();
+            let witness = chain.witness(&block, &|| false).unwrap();
             let root = stateless::state_root(chain.store.settings().spec(), &block, &witness);
             assert_eq!(root, block.header.state_root, "seed {seed}, block {number}");
 

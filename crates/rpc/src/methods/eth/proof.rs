@@ -1,7 +1,7 @@
 //! `eth_getProof` (EIP-1186).
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         eth::state::parse_slot,
@@ -16,12 +16,13 @@ use alloy_serde::JsonStorageKey;
 use blockraft_primitives::limits::RPC_PROOF_KEY_COUNT_MAX;
 
 pub(crate) fn register(module: &mut Module) {
-    module.add(Run::Call, "eth_getProof", get_proof);
+    module.add_cancellable(Run::Call, "eth_getProof", get_proof);
 }
 
 fn get_proof(
     api: &Api,
     (address, FreeText(texts), block): (Address, FreeText<Vec<String>>, Option<BlockId>),
+    cancel: &CancelToken,
 ) -> RpcResult<EIP1186AccountProofResponse> {
     if texts.len() > RPC_PROOF_KEY_COUNT_MAX {
         let text = format!("too many slots (max {RPC_PROOF_KEY_COUNT_MAX})");
@@ -30,7 +31,7 @@ fn get_proof(
     let slots: Vec<U256> = texts.iter().map(|text| parse_slot(text)).collect::<RpcResult<_>>()?;
     let block =
         api.header(block.unwrap_or_default())?.ok_or_else(RpcError::header_not_found)?.number;
-    let proof = api.backend.prove(block, address, &slots)?;
+    let proof = api.backend.prove(block, address, &slots, &|| cancel.is_set())?;
     let account = proof.account.unwrap_or_default();
     let storage_proof = proof
         .slots

@@ -1,7 +1,7 @@
 //! Balances, nonces, code and storage at a block.
 
 use crate::{
-    context::api::Api,
+    context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         module::{Module, Run},
@@ -26,7 +26,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::ShortReadIf(is_short), "eth_getCode", get_code);
     module.add(Run::ShortReadIf(is_short), "eth_getStorageAt", get_storage_at);
     module.add(Run::Read, "eth_getStorageValues", get_storage_values);
-    module.add(Run::Read, "eth_getAccount", get_account);
+    module.add_cancellable(Run::Read, "eth_getAccount", get_account);
     module.add(Run::Read, "eth_getAccountInfo", get_account_info);
 }
 
@@ -85,13 +85,14 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
 fn get_account(
     api: &Api,
     (address, block): (Address, Option<BlockId>),
+    cancel: &CancelToken,
 ) -> RpcResult<Option<TrieAccount>> {
     let state = api.state(block.unwrap_or_default())?;
     if state.view.account(address)?.is_none() {
         return Ok(None);
     }
     let AccountProof { account, storage_root, .. } =
-        api.backend.prove(state.header.number, address, &[])?;
+        api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;
     let Account { nonce, balance, code_hash } = account.unwrap_or_default();
     Ok(Some(TrieAccount { nonce: U64::from(nonce), balance, code_hash, storage_root }))
 }

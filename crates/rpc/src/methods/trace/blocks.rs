@@ -86,9 +86,11 @@ fn intermediate_roots(
         if cancel.is_set() {
             return Err(timeout_error());
         }
-        roots.push(
-            api.backend.state_root(block.number() - 1, &changes(&simulation.state, keeps_empty))?,
-        );
+        roots.push(api.backend.state_root(
+            block.number() - 1,
+            &changes(&simulation.state, keeps_empty),
+            &|| cancel.is_set(),
+        )?);
     }
     Ok(roots)
 }

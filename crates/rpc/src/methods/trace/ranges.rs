@@ -120,7 +120,7 @@ fn account_range(
             return Err(timeout_error());
         }
         let (address, account) = (found.address, found.account);
-        let root = api.backend.prove(number, address, &[])?.storage_root;
+        let root = api.backend.prove(number, address, &[], &|| cancel.is_set())?.storage_root;
         let mut shown = json!({
             "balance": account.balance.to_string(),
             "nonce": account.nonce,

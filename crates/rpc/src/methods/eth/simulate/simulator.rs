@@ -184,7 +184,10 @@ impl<'a> Simulator<'a> {
     fn state_root(&self, number: u64) -> RpcResult<B256> {
         let keeps_empty = !self.api.spec().is_spurious_dragon_active_at_block(number);
         let changes = changes(&self.simulation.state, keeps_empty);
-        Ok(self.api.backend.state_root(self.base, &changes)?)
+        Ok(self
+            .api
+            .backend
+            .state_root(self.base, &changes, &|| self.simulation.check_time().is_err())?)
     }
 
     fn call(
