@@ -140,7 +140,12 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
     let start = Instant::now();
     let mut count = 0;
     for partition in 0..=255 {
-        store.for_each_account(partition, &mut |_, _, _| count += 1)?;
+        let mut range = (B256::ZERO, B256::repeat_byte(0xff));
+        (range.0[0], range.1[0]) = (partition, partition);
+        store.trie().accounts(u64::MAX, range, &mut |_, _, _| {
+            count += 1;
+            true
+        })?;
     }
     println!("a walk over {count} accounts: {:.2} us each", micros(start.elapsed(), count));
     let start = Instant::now();

@@ -50,6 +50,6 @@ pub use store::trie::{TrieStore, TrieTableLock};
 pub use store::view::StateView;
 pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules, transfer};
 pub use types::{
-    AccountVisitor, AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount,
-    NamedSlot, PersistReport, StoreOptions, TransactionLocation,
+    AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount, NamedSlot,
+    PersistReport, StoreOptions, TransactionLocation,
 };

@@ -108,10 +108,6 @@ pub struct LogQuery {
     pub topics: [Vec<B256>; 4],
 }
 
-/// The callback of [`crate::Store::for_each_account`]: hashed address, account, and its slots as hashed slot and
-/// value, in order.
-pub type AccountVisitor<'f> = dyn FnMut(B256, Account, &mut dyn Iterator<Item = (B256, U256)>) + 'f;
-
 /// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRecord {

@@ -20,7 +20,7 @@ pub use self::{
     trie::{StaleKeys, TrieWrite, TrieWriteKind},
 };
 use crate::{
-    AccountVisitor, StorageError, StoreOptions,
+    StorageError, StoreOptions,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
         env::{Env, ReadTx, WriteTx},
@@ -282,28 +282,6 @@ impl Shard {
     pub(crate) fn reverse_diff(&self, number: u64) -> Result<StateDiff, StorageError> {
         let tx = self.env.read()?;
         block_before(&tx, number)
-    }
-
-    /// Walks the accounts of one partition and their slots, in order of hashed keys.
-    pub(crate) fn for_each_account(
-        &self,
-        partition: u8,
-        visit: &mut AccountVisitor<'_>,
-    ) -> Result<(), StorageError> {
-        let tx = self.env.read()?;
-        self.walk_partition(&tx, partition, None, visit)
-    }
-
-    /// As [`Self::for_each_account`], as the state was after block `number`.
-    pub(crate) fn for_each_account_at(
-        &self,
-        partition: u8,
-        number: u64,
-        visit: &mut AccountVisitor<'_>,
-    ) -> Result<(), StateError> {
-        let tx = self.env.read()?;
-        let past = self.needs_history(&tx, number)?;
-        Ok(self.walk_partition(&tx, partition, past.then_some(number), visit)?)
     }
 
     fn needs_history(&self, tx: &ReadTx<'_>, number: u64) -> Result<bool, StateError> {

@@ -18,8 +18,8 @@ pub(crate) mod unwind;
 pub(crate) mod view;
 
 use crate::{
-    AccountVisitor, AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport,
-    RaftLog, StateView, StorageError, StoreOptions, TransactionLocation,
+    AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport, RaftLog,
+    StateView, StorageError, StoreOptions, TransactionLocation,
     chain::Chain,
     datadir::{
         DataDir, DirLock, Generation,
@@ -410,37 +410,6 @@ impl Store {
     /// [`StateError::Pruned`] below the history, and above what is on disk.
     pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
         self.database().reverse_diff(number)
-    }
-
-    /// Walks the persisted state of one partition (first byte of the hashed address) in order of
-    /// hashed keys, to build a trie of it. For the start, while nothing is queued; partitions may be
-    /// walked by many threads at once.
-    pub fn for_each_account(
-        &self,
-        partition: u8,
-        visit: &mut AccountVisitor<'_>,
-    ) -> Result<(), StorageError> {
-        let database = self.database();
-        let mut hashed = B256::ZERO;
-        hashed[0] = partition;
-        database.shard(&hashed).for_each_account(partition, visit)
-    }
-
-    /// As [`Self::for_each_account`], of the state after an earlier block, which must be on disk. May run
-    /// beside everything else.
-    ///
-    /// # Errors
-    /// [`StateError::Pruned`] below the history.
-    pub fn for_each_account_at(
-        &self,
-        partition: u8,
-        number: u64,
-        visit: &mut AccountVisitor<'_>,
-    ) -> Result<(), StateError> {
-        let database = self.database();
-        let mut hashed = B256::ZERO;
-        hashed[0] = partition;
-        database.shard(&hashed).for_each_account_at(partition, number, visit)
     }
 
     /// The whole state of the head, with what clients of a development chain have changed on top of it. All of it is in memory then:

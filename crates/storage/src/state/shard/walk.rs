@@ -2,7 +2,7 @@
 
 use super::{Shard, hash_of, history::History};
 use crate::{
-    AccountVisitor, NamedAccount, NamedSlot, StorageError,
+    NamedAccount, NamedSlot, StorageError,
     mdbx::{
         codec::{decode_account, decode_slot, slot_key},
         env::{ReadTx, Record, TableCursor},
@@ -198,46 +198,6 @@ impl Shard {
         while let Some((key, code)) = next {
             state.codes.insert(hash_of(&key, "codes")?, Bytes::copy_from_slice(&code));
             next = table.next()?;
-        }
-        Ok(())
-    }
-
-    /// The accounts of a partition and their slots; with `past` as they were after that block.
-    pub(super) fn walk_partition(
-        &self,
-        tx: &ReadTx<'_>,
-        partition: u8,
-        past: Option<u64>,
-        visit: &mut AccountVisitor<'_>,
-    ) -> Result<(), StorageError> {
-        let mut accounts = tx.cursor(ACCOUNTS)?;
-        let mut history = past.map(|number| History::new(tx, number)).transpose()?;
-        let mut slots = SlotWalk::new(tx, &[partition], past)?;
-        let mut next = accounts.seek(&[partition])?;
-        while let Some((key, value)) = next.filter(|(key, _)| key[0] == partition) {
-            let hashed = hash_of(&key, "accounts")?;
-            let flat = decode_account(&value)?;
-            let account = match &mut history {
-                Some(history) => history.account(&hashed, flat.value, flat.history_index)?,
-                None => flat.value,
-            };
-            if let Some(account) = account {
-                slots.skip_to(&hashed)?;
-                // The first error of the iterator, which itself can only end.
-                let mut failed = None;
-                let pop = || match slots.pop(&hashed) {
-                    Ok(slot) => slot,
-                    Err(error) => {
-                        failed = Some(error);
-                        None
-                    }
-                };
-                visit(hashed, account, &mut std::iter::from_fn(pop));
-                if let Some(error) = failed {
-                    return Err(error);
-                }
-            }
-            next = accounts.next()?;
         }
         Ok(())
     }

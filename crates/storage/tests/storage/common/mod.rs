@@ -15,7 +15,7 @@ use blockraft_primitives::{
     CommittedBlock, LogPosition, MemoryState, PoolChange, PoolRecord, Receipt, SealedBlock,
     SlotChange, StateDiff, StateError, StateReader, Transaction,
 };
-use blockraft_storage::{AccountVisitor, AppliedStep, Identity, Store, StoreOptions, init};
+use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -362,9 +362,7 @@ impl Chain {
 
     /// The flat state that a trie is built from must be the state at `number`.
     pub fn check_flat_state(&self, store: &Store, number: u64) {
-        self.check_walk(number, |partition, visit| {
-            store.for_each_account(partition, visit).unwrap();
-        });
+        self.check_walk(store, u64::MAX, number);
         for number in store.oldest_state()..=number {
             let (view, expected) = (store.view(number).unwrap(), &self.states[number as usize]);
             for address in addresses() {
@@ -376,22 +374,30 @@ impl Chain {
 
     /// The flat state of a block behind the one on disk.
     pub fn check_past_state(&self, store: &Store, number: u64) {
-        self.check_walk(number, |partition, visit| {
-            store.for_each_account_at(partition, number, visit).unwrap();
-        });
+        self.check_walk(store, number, number);
     }
 
-    fn check_walk(&self, number: u64, walk: impl Fn(u8, &mut AccountVisitor<'_>)) {
-        let expected = &self.states[number as usize];
-        let mut accounts = BTreeMap::new();
-        let mut last = B256::ZERO;
+    /// The flat state that is read at block `read_at` must be the state at `number`.
+    fn check_walk(&self, store: &Store, read_at: u64, number: u64) {
+        let (expected, disk) = (&self.states[number as usize], store.trie());
+        let (mut found, all) = (Vec::new(), (B256::ZERO, B256::repeat_byte(0xff)));
         for partition in 0..=255 {
-            walk(partition, &mut |hashed, account, slots| {
-                assert_eq!(hashed[0], partition);
-                assert!(hashed > last, "in order");
-                last = hashed;
-                accounts.insert(hashed, (account, slots.collect::<BTreeMap<_, _>>()));
-            });
+            let mut range = all;
+            (range.0[0], range.1[0]) = (partition, partition);
+            let mut visit = |hashed, account, has_storage| {
+                found.push((hashed, account, has_storage));
+                true
+            };
+            disk.accounts(read_at, range, &mut visit).unwrap();
+        }
+        assert!(found.is_sorted_by(|a, b| a.0 < b.0));
+        let mut accounts = BTreeMap::new();
+        for (hashed, account, has_storage) in found {
+            let mut slots = BTreeMap::new();
+            let mut visit = |slot, value| slots.insert(slot, value).is_none();
+            disk.slots(read_at, hashed, all, &mut visit).unwrap();
+            assert_eq!(has_storage, !slots.is_empty());
+            accounts.insert(hashed, (account, slots));
         }
         let expected: BTreeMap<_, _> = expected
             .accounts
