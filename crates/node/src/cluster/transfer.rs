@@ -39,8 +39,6 @@ pub(crate) struct TransferTask {
     pub(crate) transfer: StateTransfer,
     pub(crate) transport: Transport,
     pub(crate) spawner: Spawner,
-    /// The limit of the trie that checks the root.
-    pub(crate) trie_memory_bytes: usize,
 }
 
 /// The state that the attempts of one transfer share.
@@ -188,8 +186,8 @@ impl TransferTask {
                     "the state has arrived: checking its root"
                 );
                 self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
-                match trie::open(staged.store(), Some(self.trie_memory_bytes)) {
-                    Ok(_) => {
+                match trie::build_table(staged.store()) {
+                    Ok(()) => {
                         run.failures.lock().remove(&donor);
                         return Ok(staged);
                     }

@@ -18,7 +18,7 @@ use crate::{
         producer::{Producer, ProducerHandle},
         trusted_setup,
     },
-    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only, trie},
+    chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
     cluster::{
         bootstrap::FoundingTask,
         comparison::ChainComparison,
@@ -172,11 +172,6 @@ impl Launcher<'_> {
             transfer: self.peers.raft.state_transfer(),
             transport: self.peers.transport.clone(),
             spawner: self.spawner.clone(),
-            trie_memory_bytes: self
-                .config
-                .storage
-                .trie_memory_bytes
-                .unwrap_or_else(trie::default_memory_bytes),
         };
         self.spawner.spawn_critical("transfer task", task.run(cluster.clone()));
     }

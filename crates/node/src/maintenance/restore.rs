@@ -33,7 +33,7 @@ pub fn restore(
         let mut store = Store::open(staging.path())?;
         give_new_id(&mut store)?;
         let staged = store.stage_backup(snapshot, progress)?;
-        trie::open(staged.store(), Some(trie::default_memory_bytes()))?;
+        trie::build_table(staged.store())?;
         let applied = staged.store().applied();
         store.install(staged)?;
         go_alone(&store.raft_log(), &applied, store.identity().node_id, member)?;

@@ -13,5 +13,5 @@ mod upkeep;
 
 pub(crate) use head::{HeadTrie, TrieLease, TrieUpdate, values_at};
 pub(crate) use lag::{BlockChanges, SubtrieRoots};
-pub(crate) use open::{default_memory_bytes, open};
+pub(crate) use open::{build_table, default_memory_bytes, open};
 pub(crate) use upkeep::TrieUpkeep;

@@ -62,6 +62,12 @@ pub(crate) fn open(
     }
 }
 
+/// Checks the state root of a store that has just been filled, and leaves the trie's table in it. Keeps next to nothing in memory: the
+/// node's own trie may be at its limit.
+pub(crate) fn build_table(store: &Store) -> Result<(), NodeError> {
+    open(store, Some(0)).map(drop)
+}
+
 fn load(
     disk: &TrieStore,
     table: &TrieTableLock<'_>,
