@@ -37,6 +37,11 @@ impl StateView {
         Self { base: self.base.and(Some(base)), ..self }
     }
 
+    /// Returns the same view without the base of a fork: the state that the trie is of.
+    pub fn without_base(self) -> Self {
+        Self { base: None, ..self }
+    }
+
     /// Reads below the edits: what is stored, over the base if there is one.
     fn read<T>(
         &self,

@@ -591,7 +591,7 @@ impl HeadTrie {
             block: (head + 1 + at as u64, ahead.hash),
         };
         let layers = slot.ahead.iter().enumerate().map(layer).collect();
-        let state = LayeredState { base: self.store.view_with(head, None)?, layers };
+        let state = LayeredState { base: self.store.view_with(head, None)?.without_base(), layers };
         for BlockChanges { diff, partitions, .. } in gone.iter().map(|ahead| &ahead.changes) {
             if removes_unnamed_storage(&state, diff)? {
                 return self.reopen(slot);

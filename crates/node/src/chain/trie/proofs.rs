@@ -90,7 +90,7 @@ impl HeadTrie {
             }
             back => back?,
         };
-        let now = self.store.view_with(head, None)?;
+        let now = self.store.view_with(head, None)?.without_base();
         let forth = [values_at(&now, &back)?, values_at(&now, changes)?];
         let unnamed = partitions_that_lose_storage(&now, changes)?;
         let trie = slot.trie()?;
