@@ -28,7 +28,7 @@ pub use block::{
     build::{BuiltBlock, build_block},
     execute::{BlockResult, build, execute},
     listed::{ListedBlock, execute_listed},
-    ring_buffers::RingBuffers,
+    ring_buffers::{RingBuffers, overwritten_slots},
     serial::ExecutedBlock,
     transaction::execute_transaction_shared,
 };

@@ -4,7 +4,7 @@ use crate::BuildInput;
 use alloy_eips::{eip2935, eip4788};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{Account, StateError, StateReader};
+use blockraft_primitives::{Account, ChainSpec, StateError, StateReader};
 
 /// Slots of each ring buffer (EIP-2935, EIP-4788).
 const RING_LEN: u64 = 8191;
@@ -20,32 +20,41 @@ pub struct RingBuffers<S> {
 impl<S: StateReader> RingBuffers<S> {
     /// Wraps the state that a fork's block is built on. Without a block it changes nothing.
     pub fn new(state: S, block: Option<&BuildInput<'_>>) -> Self {
-        let Some(input) = block else { return Self { state, overwritten: Vec::new() } };
-        let (spec, time) = (input.spec, input.attributes.timestamp);
-        let has = |address, code: &Bytes| {
-            state.account(address).is_ok_and(|account| {
-                account
-                    .is_some_and(|account| account.code_hash == alloy_primitives::keccak256(code))
-            })
-        };
-        let mut overwritten = Vec::new();
-        if spec.is_cancun_active_at_timestamp(time)
-            && has(eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE)
-        {
-            overwritten.extend([0, RING_LEN].map(|offset| {
-                (eip4788::BEACON_ROOTS_ADDRESS, U256::from(time % RING_LEN + offset))
-            }));
-        }
-        if spec.is_prague_active_at_timestamp(time)
-            && has(eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE)
-        {
-            overwritten.push((
-                eip2935::HISTORY_STORAGE_ADDRESS,
-                U256::from(input.parent.number % RING_LEN),
-            ));
-        }
+        let overwritten = block.map_or_else(Vec::new, |input| {
+            overwritten_slots(&state, input.spec, input.parent.number, input.attributes.timestamp)
+        });
         Self { state, overwritten }
     }
+}
+
+/// Returns the slots that the system calls overwrite in the block at `time` on the block number `parent`.
+pub fn overwritten_slots(
+    state: &impl StateReader,
+    spec: &ChainSpec,
+    parent: u64,
+    time: u64,
+) -> Vec<(Address, U256)> {
+    let has = |address, code: &Bytes| {
+        state.account(address).is_ok_and(|account| {
+            account.is_some_and(|account| account.code_hash == alloy_primitives::keccak256(code))
+        })
+    };
+    let mut overwritten = Vec::new();
+    if spec.is_cancun_active_at_timestamp(time)
+        && has(eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE)
+    {
+        overwritten.extend(
+            [0, RING_LEN].map(|offset| {
+                (eip4788::BEACON_ROOTS_ADDRESS, U256::from(time % RING_LEN + offset))
+            }),
+        );
+    }
+    if spec.is_prague_active_at_timestamp(time)
+        && has(eip2935::HISTORY_STORAGE_ADDRESS, &eip2935::HISTORY_STORAGE_CODE)
+    {
+        overwritten.push((eip2935::HISTORY_STORAGE_ADDRESS, U256::from(parent % RING_LEN)));
+    }
+    overwritten
 }
 
 impl<S: StateReader> StateReader for RingBuffers<S> {

@@ -24,8 +24,9 @@ use crate::{
 };
 use alloy_eips::BlockId;
 use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
+use alloy_primitives::U256;
 use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
-use blockraft_execution::{before_transactions, evm_env};
+use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
 use blockraft_primitives::{
     SealedBlock, Transaction,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
@@ -57,6 +58,15 @@ fn state_before_block<'a>(
     let parent = block.number().checked_sub(1);
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
     let mut simulation = Simulation::at(api, parent.into(), (None, None), cancel)?;
+    if api.fork().is_some() {
+        // As when the block was built: the old values of these slots are not fetched.
+        let view = api.state(parent.into())?.view;
+        for (address, slot) in overwritten_slots(&view, &api.spec(), parent, block.header.timestamp)
+        {
+            let set = simulation.state.insert_account_storage(address, slot, U256::MAX);
+            set.map_err(|error| RpcError::server(error.to_string()))?;
+        }
+    }
     simulation.env = evm_env(&api.spec(), &block.header);
     let env = simulation.env.clone();
     let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);

@@ -3,6 +3,7 @@
 use crate::{
     context::{
         api::Api,
+        fork::in_trial,
         workers::{CancelToken, timeout_error},
     },
     error::{INTERNAL, RpcError, RpcResult},
@@ -76,7 +77,7 @@ impl<'a> Simulation<'a> {
             let pending = api.pending_block()?;
             return Self::of_call(
                 api,
-                pending.view.clone(),
+                in_trial(pending.view.clone()),
                 &pending.block.header,
                 overrides,
                 cancel,

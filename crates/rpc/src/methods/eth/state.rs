@@ -1,7 +1,7 @@
 //! Balances, nonces, code and storage at a block.
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::{api::Api, fork::in_trial, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
         module::{Module, Run},
@@ -56,9 +56,14 @@ impl Api {
     /// Returns the nonce after those that the replicated pool will use.
     pub(crate) fn pending_nonce(&self, address: Address) -> RpcResult<u64> {
         let base_fee = self.next_base_fee().unwrap_or(0).into();
+        let read = || in_trial(self.store.view(self.store.head_number())?).account(address);
+        if self.fork().is_some() {
+            // A fetch must not wait under the lock.
+            read()?;
+        }
         // A block changes pool and state under this lock.
         let pool = self.pool.read();
-        let account = self.store.view(self.store.head_number())?.account(address)?;
+        let account = read()?;
         Ok(pool.pending_nonce(address, account.unwrap_or_default().nonce, base_fee))
     }
 
@@ -66,7 +71,7 @@ impl Api {
     fn view(&self, block: Option<BlockId>) -> RpcResult<StateView> {
         match block.unwrap_or_default() {
             id if id.is_pending() && self.pool.read().status().0 > 0 => {
-                Ok(self.pending_block()?.view.clone())
+                Ok(in_trial(self.pending_block()?.view.clone()))
             }
             id => Ok(self.state(id)?.view),
         }
