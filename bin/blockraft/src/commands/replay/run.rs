@@ -225,9 +225,11 @@ fn plain_run(
         Ok((block, roots))
     });
     let (block, _) = result.map_err(|error| Difference::of_plain(&error))?;
-    let gas_used = block.receipts.last().map_or(0, |receipt| receipt.cumulative_gas_used);
-    if gas_used != serial.gas_used {
-        let reason = format!("the plain loop uses {gas_used}, the serial loop {}", serial.gas_used);
+    // From Amsterdam on, a block's gas is not the sum of its receipts'.
+    let [got, expected] = [&block.receipts, &serial.receipts]
+        .map(|receipts| receipts.last().map_or(0, |last| last.cumulative_gas_used));
+    if got != expected {
+        let reason = format!("the plain loop uses {got}, the serial loop {expected}");
         return Err(Difference::of_block("gasUsed", reason));
     }
     Ok(seconds)
