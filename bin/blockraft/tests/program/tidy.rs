@@ -56,8 +56,10 @@ const PURE: [&str; 8] =
 /// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];
 
-/// Files outside the storage crate that read a file: certificates are renewed while a member runs.
-const FILE_READERS: [&str; 1] = ["crates/raft/src/transport/credentials.rs"];
+/// Files outside the storage crate that open one: certificates are renewed while a member runs, and the snapshot that a leader of
+/// an earlier release sends is streamed to a path that storage names.
+const FILE_OPENERS: [&str; 2] =
+    ["crates/raft/src/transport/credentials.rs", "crates/raft/src/network/snapshot.rs"];
 
 /// A Rust file longer than this has more than one subject, or is listed below.
 const LINES_MAX: usize = 700;
@@ -163,7 +165,7 @@ const FOLDERS: [(&str, &[&str]); 5] = [
             "launch",
         ],
     ),
-    ("bin/blockraft", &["system", "cli", "commands", "development", "conformance"]),
+    ("bin/blockraft", &["system", "cli", "commands", "development", "conformance", "reference"]),
 ];
 
 /// Files that such a crate may have beside its folders.
@@ -334,7 +336,7 @@ fn only_storage_opens_files() {
             && !file.starts_with("crates/storage/")
             && !file.contains("/tests/")
             && !file.ends_with("/tests.rs")
-            && !FILE_READERS.contains(&file.as_str());
+            && !FILE_OPENERS.contains(&file.as_str());
         if !bound {
             continue;
         }
