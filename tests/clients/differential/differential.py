@@ -33,7 +33,7 @@ def kept(row: str) -> bool:
 IGNORED = {
     **dict.fromkeys(["blockHash", "parentHash", "currentBlockHash", "stateRoot", "mixHash"], "block hashes"),
     **dict.fromkeys(["extraData", "size"], "block hashes"),
-    **dict.fromkeys(["transactionsRoot", "hash", "r", "s", "v", "yParity"], "unsigned transactions"),
+    **dict.fromkeys(["transactionsRoot", "transactionHash", "hash", "r", "s", "v", "yParity"], "unsigned transactions"),
     "hardFork": "`anvil_nodeInfo`",
 }
 TIMES = {"timestamp", "blockTimestamp", "currentBlockTimestamp", "evm_increaseTime", "evm_setTime"}
@@ -76,7 +76,6 @@ class Pair:
         for node in self.nodes:
             wait_for(node.is_up, "a node does not start")
         self.anvil, self.ours = self.nodes
-        self.ignored = dict(IGNORED)
         self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
 
     def head(self) -> Json:
@@ -121,6 +120,9 @@ class Pair:
             for node in self.nodes:
                 node.named["snapshot"].clear()
             self.ignored_in_block_0 += ["baseFeePerGas", "gasLimit", "miner"]
+        is_left = method.endswith("_dropTransaction") and self.anvil.result("txpool_status")["queued"] != "0x0"
+        if is_left and kept("`anvil_dropTransaction`"):
+            return None
         if kind == "transaction":
             self.wait_for_anvil()
             if all("error" in response for response in responses) and has_several_faults(*responses):
@@ -161,7 +163,7 @@ class Pair:
             if theirs.keys() == ours.keys() or "result" not in theirs | ours:
                 is_block_0 = theirs.get("number") == "0x0" and kept("block 0")
                 for field in sorted((theirs | ours).keys() - (self.ignored_in_block_0 if is_block_0 else [])):
-                    if not (field in theirs and field in ours and field in self.ignored and kept(self.ignored[field])):
+                    if not (field in theirs and field in ours and field in IGNORED and kept(IGNORED[field])):
                         inner = key if field == "result" else field
                         self.compare(f"{place}.{field}", inner, theirs.get(field, "absent"), ours.get(field, "absent"))
                 return
@@ -228,7 +230,6 @@ def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> st
                 target.result("anvil_loadState", source.result("anvil_dumpState"))
                 target.named = source.named
             assert kept("saved states")
-            crossed.ignored["transactionHash"] = "unsigned transactions"
             crossed.call(("eth_blockNumber", []))
             crossed.compare_accounts()
         except (DifferenceError, RuntimeError, TimeoutError) as error:

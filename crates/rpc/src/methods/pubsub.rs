@@ -30,6 +30,8 @@ use tokio::sync::{
 
 /// More than the JSON of a header, or of a log or transaction without its data.
 const PLAIN_BYTES: usize = 2048;
+/// A hash in a JSON array.
+const HASH_BYTES: usize = 69;
 
 pub(crate) fn register(module: &mut Module) {
     add_for_sockets(module, "eth_subscribe", |api, message, params| {
@@ -160,16 +162,18 @@ async fn notify_head(
     change: &HeadChange,
 ) -> Result<(), EndReason> {
     match (logs, change) {
-        (None, HeadChange::Added(block)) => {
-            let header = || {
-                let mut header = convert::header(&block.header);
-                if api.spec().dialect().is_anvil() {
-                    header.size = Some(U256::from(block.rlp_length()));
-                    header.total_difficulty = header.difficulty.is_zero().then_some(U256::ZERO);
-                }
-                text(&header)
+        // anvil sends the block, with the hashes of its transactions.
+        (None, HeadChange::Added(block)) if api.spec().dialect().is_anvil() => {
+            let whole = || {
+                let mut whole = convert::block(block, false);
+                let is_merged = whole.header.difficulty.is_zero();
+                whole.header.total_difficulty = is_merged.then_some(U256::ZERO);
+                text(&whole)
             };
-            subscriber.notify(PLAIN_BYTES, header).await
+            subscriber.notify(PLAIN_BYTES + HASH_BYTES * block.transactions.len(), whole).await
+        }
+        (None, HeadChange::Added(block)) => {
+            subscriber.notify(PLAIN_BYTES, || text(&convert::header(&block.header))).await
         }
         (Some(filter), HeadChange::Added(block)) => {
             for log in filter.matching_logs(block) {
