@@ -26,7 +26,8 @@ pub(super) const BUSY_CALL_GAS: u64 = 5_000_000;
 pub(super) const RARE_CONTRACT: Address = Address::repeat_byte(0x71);
 const RARE_CODE: &str = "0x5f5fa000";
 
-const SENDER_COUNT: u64 = 1_000;
+/// As many as `gen` takes by default.
+const SENDER_COUNT: u64 = 20;
 const TRANSFERS_PER_BLOCK: usize = 1_000;
 const CALLS_PER_BLOCK: usize = 50;
 /// Changed keys from which on blocks are written.
