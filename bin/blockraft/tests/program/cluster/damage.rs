@@ -145,10 +145,14 @@ async fn a_damaged_segment_is_healed_by_repair_and_while_the_node_runs() {
     let mut net = Devnet::start(dir.path(), &[]);
     let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
     let (client, datadir) = (net.node(id).client(), net.node(id).datadir.clone());
+    // Only a node that the test has started can be stopped gracefully.
+    net.node(id).kill();
+    net.node(id).restart();
+    let leader = net.node(net.leader).client();
     let mut receipts = Vec::new();
     for nonce in 0..2 {
         let (hash, raw) = transfer(&net.keys[0], nonce, Address::repeat_byte(7));
-        call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        call(&leader, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
         receipts.push(receipt(&client, hash).await);
     }
     let backup = dir.path().join("backup").to_str().unwrap().to_owned();

@@ -69,16 +69,14 @@ fn get_block_by_hash(
 }
 
 fn sealed_block(api: &Api, id: BlockId, full: bool) -> RpcResult<Option<BlockAnswer>> {
-    if !full
-        && let Some(header) = api.header(id)?
-        && let Some((hash, json)) = &*api.block_json.lock()
-        && *hash == header.hash()
-    {
-        return Ok(Some(BlockAnswer::WithHashes(json.clone())));
-    }
     let Some(block) = api.block(id)? else { return Ok(None) };
     if full {
         return Ok(Some(BlockAnswer::Full(convert::block(&block, true).into())));
+    }
+    if let Some((hash, json)) = &*api.block_json.lock()
+        && *hash == block.hash()
+    {
+        return Ok(Some(BlockAnswer::WithHashes(json.clone())));
     }
     let json = raw_json(&convert::block(&block, false))?;
     *api.block_json.lock() = Some((block.hash(), json.clone()));
