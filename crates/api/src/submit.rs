@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 /// Raw transactions on their way to the gateway: those of one request, in its order.
 #[derive(Debug)]
 pub struct Submission {
-    /// As the client sent them: EIP-2718 envelopes, for blobs with the sidecar.
+    /// EIP-2718 envelopes as the client sent them, for blobs with the sidecar.
     pub raw: Vec<Bytes>,
     /// One verdict each: the hash once the transaction is in a committed entry. The receiver may be gone.
     pub reply: oneshot::Sender<Vec<Verdict>>,
@@ -21,7 +21,7 @@ pub type Verdict = Result<B256, SubmitError>;
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
     /// Not a transaction of this chain, or the pool refuses it. A transaction that the pool has already
-    /// is no refusal: it is answered with its hash.
+    /// is no refusal: its verdict is its hash.
     #[error(transparent)]
     Pool(#[from] PoolError),
     /// No leader within the time that a write waits for one. Nothing was written.

@@ -14,13 +14,13 @@ pub(crate) type RpcResult<T> = Result<T, RpcError>;
 
 /// geth's code for an error without one of its own.
 pub(crate) const SERVER: i32 = -32000;
-/// EIP-1474: what was asked for is not there.
+/// EIP-1474: the requested resource does not exist.
 pub(crate) const RESOURCE_NOT_FOUND: i32 = -32001;
-/// What was asked for was there and is not kept any more.
+/// The requested data has been pruned.
 pub(crate) const PRUNED_HISTORY: i32 = 4444;
 /// No leader, or the outcome is not known: the request may be sent again.
 pub(crate) const UNAVAILABLE: i32 = -32002;
-/// The answer would be too long.
+/// The response would be too long.
 pub(crate) const RESPONSE_TOO_LARGE: i32 = -32003;
 /// More subscriptions than one connection may have.
 pub(crate) const TOO_MANY_SUBSCRIPTIONS: i32 = -32006;
@@ -116,7 +116,7 @@ impl RpcError {
         Self::new(METHOD_NOT_FOUND, "notifications not supported")
     }
 
-    /// geth's answer where a block's header or state is asked for and there is no such block.
+    /// geth's error for the header or state of an unknown block.
     pub(crate) fn header_not_found() -> Self {
         Self::server("header not found")
     }
@@ -128,7 +128,7 @@ impl RpcError {
         ))
     }
 
-    /// geth's answer where a block is known and its state was let go.
+    /// geth's error for a known block whose state is pruned.
     pub(crate) fn pruned_state(root: &B256) -> Self {
         Self::server(format!("historical state {} is not available", hex::encode(root)))
     }

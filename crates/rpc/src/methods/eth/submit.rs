@@ -1,4 +1,4 @@
-//! Sending transactions. An answer with a hash means: the transaction is in a committed log entry, and this member has it.
+//! Sending transactions. A response with a hash means: the transaction is in a committed log entry, and this member has it.
 
 use crate::{
     context::api::Api,
@@ -36,7 +36,7 @@ impl Api {
         verdicts.pop().unwrap_or(Err(SubmitError::ShuttingDown))
     }
 
-    /// Likewise for the transactions of one batch: one verdict each. They go to the gateway as one and
+    /// Submits the transactions of one batch, and returns one verdict each. They go to the gateway as one and
     /// come back as one, which costs a tenth of as many calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         self.wait_for_inclusion(self.admit_all(raw).await).await
@@ -52,7 +52,7 @@ impl Api {
         {
             let admitted = verdicts.iter().filter_map(|verdict| verdict.as_ref().ok().copied());
             let wait = self.wait_for_blocks(admitted.collect(), development.progress());
-            // What is not in a block by then is in the pool.
+            // After the timeout, the remaining transactions stay in the pool.
             let _ =
                 tokio::time::timeout(Duration::from_millis(RPC_SYNC_TIMEOUT_MAX_MS), wait).await;
         }
