@@ -195,52 +195,109 @@ fn metrics(source: &str) -> String {
     text
 }
 
-/// The sections of the limits that clients and operators meet.
-const SECTIONS: [(&str, &str); 5] = [
-    ("Pool.", "Pool"),
-    ("Gateway.", "Writes"),
-    ("RPC.", "Requests"),
-    ("Engine API.", "Engine API"),
-    ("Settings.", "Settings"),
+/// The sections of the limits that clients meet, with their titles, in the order of the page. All others follow as internal limits.
+const SECTIONS: [(&str, &str); 8] = [
+    ("Transactions", "Transactions"),
+    ("Pool", "Pool"),
+    ("Gateway", "Writes"),
+    ("RPC", "Requests"),
+    ("Engine API", "Engine API"),
+    ("Settings", "Settings"),
+    ("Development chains", "Development chains"),
+    ("Forks", "Forks"),
 ];
 
+/// The words that end the comment of a limit in those sections, with their meanings.
+const EFFECTS: [(&str, &str); 6] = [
+    ("Refuses", "the request fails with an error"),
+    ("Evicts", "something older or less valuable is removed"),
+    ("Waits", "further work waits until there is room"),
+    ("Clamps", "the request is served up to the limit"),
+    ("Closes", "the connection or subscription ends"),
+    ("Continues", "the work goes on in another way, without an error"),
+];
+
+/// One constant of `limits.rs`.
+struct Limit {
+    section: String,
+    name: String,
+    comment: String,
+    value: String,
+}
+
 fn numbers(source: &str) -> String {
-    let introduction = "What is beyond a limit is refused with an error that names it. In brackets stands geth's value where it has one.";
+    let introduction = "Limits are fixed in the program. Other clients' values stand in brackets.\n\n| at the limit | meaning |\n|---|---|";
     let mut text = page("Limits", "`crates/primitives/src/limits.rs`", introduction);
-    let (mut section, mut doc, mut is_begun) = ("Transactions", String::new(), false);
-    let mut known = BTreeMap::new();
-    for line in source.replace("=\n   ", "=").lines() {
-        if let Some(name) = line.strip_prefix("// ") {
-            (section, is_begun) = (
-                SECTIONS.iter().find(|(known, _)| *known == name).map_or("", |(_, title)| title),
-                false,
-            );
-        } else if let Some(more) = line.strip_prefix("/// ") {
-            doc = format!("{doc} {more}");
-        } else if let Some((name, value)) =
-            line.strip_prefix("pub const ").and_then(|line| line.split_once(" = "))
+    for (effect, meaning) in EFFECTS {
+        writeln!(text, "| {} | {meaning} |", effect.to_lowercase()).unwrap();
+    }
+    let limits = parse_limits(source);
+    for (section, title) in SECTIONS {
+        writeln!(
+            text,
+            "\n## {title}\n\n| limit | value | at the limit | name |\n|---|---|---|---|"
+        )
+        .unwrap();
+        for Limit { name, comment, value, .. } in
+            limits.iter().filter(|limit| limit.section == section)
         {
-            let name = name.split(':').next().unwrap();
-            let expression = value.trim_end_matches(';');
-            let value = value_of(expression, &known);
-            known.extend(value.map(|value| (name.to_owned(), value)));
-            if !section.is_empty() {
-                if !is_begun {
-                    writeln!(text, "\n## {section}\n\n| limit | value |\n|---|---|").unwrap();
-                    is_begun = true;
-                }
-                let is_size = ["bytes", "Bytes", "iB"].iter().any(|word| doc.contains(word));
-                let value = match value {
-                    Some(value) if is_size => format_bytes(value),
-                    Some(value) => group_digits(value),
-                    None => format!("`{expression}`"),
-                };
-                writeln!(text, "| {} | {value} |", cell(doc.trim_end_matches('.'))).unwrap();
-            }
-            doc.clear();
+            let is_effect =
+                |(_, last): &(&str, &str)| EFFECTS.iter().any(|(effect, _)| effect == last);
+            let parts = comment.rsplit_once(". ").filter(is_effect);
+            let (meaning, effect) = parts.unwrap_or_else(|| {
+                panic!("the comment of {name} must end with one of {EFFECTS:?}")
+            });
+            writeln!(text, "| {meaning} | {value} | {} | `{name}` |", effect.to_lowercase())
+                .unwrap();
+        }
+    }
+    text.push_str("\n## Internal limits\n");
+    let is_internal =
+        |limits: &&[Limit]| SECTIONS.iter().all(|(known, _)| *known != limits[0].section);
+    for section in limits.chunk_by(|a, b| a.section == b.section).filter(is_internal) {
+        writeln!(text, "\n### {}\n\n| limit | value | name |\n|---|---|---|", section[0].section)
+            .unwrap();
+        for Limit { name, comment, value, .. } in section {
+            writeln!(text, "| {comment} | {value} | `{name}` |").unwrap();
         }
     }
     text
+}
+
+fn parse_limits(source: &str) -> Vec<Limit> {
+    fn constant(line: &str) -> Option<(&str, &str)> {
+        let (name, expression) = line.strip_prefix("pub const ")?.split_once(" = ")?;
+        Some((name.split(':').next()?, expression.trim_end_matches(';')))
+    }
+    let source = source.replace("=\n   ", "=");
+    // A constant may be defined by a later one, so the values are worked out twice.
+    let mut known = BTreeMap::new();
+    for (name, expression) in source.lines().chain(source.lines()).filter_map(constant) {
+        known.extend(value_of(expression, &known).map(|value| (name.to_owned(), value)));
+    }
+    let (mut limits, mut section, mut comment) = (Vec::new(), "", String::new());
+    for line in source.lines() {
+        if let Some(name) = line.strip_prefix("// ") {
+            section = name.trim_end_matches('.');
+        } else if let Some(more) = line.strip_prefix("/// ") {
+            comment = format!("{comment} {more}");
+        } else if let Some((name, expression)) = constant(line) {
+            let is_size = name.contains("BYTES") || name.contains("SIZE");
+            let value = match known.get(name) {
+                Some(&value) if is_size => format_bytes(value),
+                Some(&value) => group_digits(value),
+                None => format!("`{expression}`"),
+            };
+            let comment = cell(std::mem::take(&mut comment).trim_end_matches('.'));
+            limits.push(Limit {
+                section: section.to_owned(),
+                name: name.to_owned(),
+                comment,
+                value,
+            });
+        }
+    }
+    limits
 }
 
 /// A number as people read it: products and quotients are worked out.
@@ -262,7 +319,7 @@ fn value_of(expression: &str, known: &BTreeMap<String, u64>) -> Option<u64> {
 
 /// Bytes in the greatest unit that gives a whole number.
 fn format_bytes(value: u64) -> String {
-    for (unit, size) in [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
+    for (unit, size) in [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
         if value >= size && value.is_multiple_of(size) {
             return format!("{} {unit}", value / size);
         }

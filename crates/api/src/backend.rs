@@ -98,13 +98,6 @@ pub trait Backend: Send + Sync {
     async fn forward(&self, member: u64, request: String) -> Option<String>;
 }
 
-/// The receiving side of [`Backend::forward`], which the RPC server implements.
-#[async_trait]
-pub trait ForwardedCalls: fmt::Debug + Send + Sync {
-    /// Returns the response to a JSON-RPC request; `None` if members do not forward its method.
-    async fn answer(&self, request: &str) -> Option<String>;
-}
-
 /// A change of the chain's head.
 #[derive(Clone, Debug)]
 pub enum HeadChange {

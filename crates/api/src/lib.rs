@@ -22,7 +22,7 @@ mod tx_status;
 pub use alloy_rpc_types_engine::{
     ForkchoiceState, ForkchoiceUpdated, PayloadId, PayloadStatus, PayloadStatusEnum,
 };
-pub use backend::{Backend, ExecutionWitness, ForwardedCalls, HeadChange, ProofError, RpcContext};
+pub use backend::{Backend, ExecutionWitness, HeadChange, ProofError, RpcContext};
 pub use bad_blocks::BadBlocks;
 pub use blockraft::{BlockraftApiClient, BlockraftApiServer};
 pub use development::{DevelopmentBackend, DevelopmentError, ForkOpener, ForkTarget};

@@ -1,33 +1,38 @@
-//! Every limit of the system, in one place. A full queue is a typed refusal, never a growing buffer.
+//! The limits of the system. `docs/reference/limits.md` is made from this file.
+//!
+//! In the sections that clients meet, the last word of a comment says what happens at the limit: `Refuses`, `Evicts`, `Waits`,
+//! `Clamps`, `Closes` or `Continues`.
 
-/// A raw transaction, bytes (geth: 128 KiB).
+// Transactions.
+
+/// A raw transaction, bytes (geth: 128 KiB). Refuses.
 pub const TX_SIZE_MAX: usize = 128 * 1024;
-/// Blobs of one transaction (EIP-7594).
+/// Blobs of one transaction (EIP-7594). Refuses.
 pub const BLOBS_PER_TX_MAX: usize = 6;
-/// A raw transaction with its blobs and their proofs, bytes (geth: 1 MiB). One fits into an `Admit` entry.
+/// A raw transaction with its blobs and their proofs, bytes (geth: 1 MiB). One fits into an `Admit` entry. Refuses.
 pub const BLOB_TX_SIZE_MAX: usize = 1000 * 1024;
 
 // Pool.
 
-/// Transactions in the replicated pool.
+/// Transactions in the replicated pool. A new one that cannot displace another is refused. Evicts.
 pub const POOL_TX_COUNT_MAX: usize = 200_000;
-/// Bytes of raw transactions in the replicated pool.
+/// Bytes of raw transactions in the replicated pool. Evicts.
 pub const POOL_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Transactions of one sender in the pool.
+/// Transactions of one sender in the pool. Refuses.
 pub const POOL_TX_PER_SENDER_MAX: usize = 16_384;
-/// Blob transactions of one sender in the pool (geth: 16). Blobs count among the pool's bytes.
+/// Blob transactions of one sender in the pool (geth: 16). Blobs count among the pool's bytes. Refuses.
 pub const POOL_BLOB_TX_PER_SENDER_MAX: usize = 16;
-/// Transactions behind nonce gaps in the pool. When there are more, the oldest give way.
+/// Transactions behind nonce gaps in the pool; the oldest go first. Evicts.
 pub const POOL_GAPPED_TX_COUNT_MAX: usize = POOL_TX_COUNT_MAX / 4;
-/// How long a transaction may wait behind a nonce gap, from its admission, milliseconds (geth: 3 hours).
+/// How long a transaction may wait behind a nonce gap, from its admission, milliseconds (geth: 3 hours). Evicts.
 pub const POOL_GAPPED_LIFETIME_MS: u64 = 3 * 60 * 60 * 1000;
-/// Transactions that left the pool without a receipt and whose reason a member remembers.
+/// Remembered reasons why transactions left the pool without a receipt. Evicts.
 pub const POOL_DEPARTURE_COUNT_MAX: usize = 65_536;
-/// Time after which the block of the tag `pending` takes no further transaction, milliseconds.
+/// Time after which the block of the tag `pending` takes no further transaction, milliseconds. Clamps.
 pub const PENDING_RUN_MS_MAX: u64 = 500;
-/// Least rise of the fee with which a transaction replaces another, percent (geth: PriceBump).
+/// Smallest fee increase that replaces a transaction, percent (geth: 10). Refuses.
 pub const POOL_PRICE_BUMP_PERCENT: u128 = 10;
-/// The same for transactions with blobs, percent (geth: blobpool's PriceBump).
+/// Smallest fee increase that replaces a blob transaction, percent (geth: 100). Refuses.
 pub const POOL_BLOB_PRICE_BUMP_PERCENT: u128 = 100;
 
 // Raft log.
@@ -49,7 +54,7 @@ pub const PAYLOAD_ENTRY_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
 pub const TX_RUN_SECONDS_MAX: u32 = 20;
 /// Time after which a leader adds no transaction to a block, milliseconds: the block time, but at least this.
 pub const BLOCK_RUN_MS_MIN: u64 = 500;
-/// The most that this time is, however long the block time, milliseconds.
+/// Upper bound of the time in which a leader adds transactions to a block, milliseconds.
 pub const BLOCK_RUN_MS_MAX: u64 = 2_000;
 /// Topics and data of the logs of one block, bytes. A compressed entry cannot decode to more.
 pub const BLOCK_LOG_BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -59,7 +64,7 @@ pub const PIPELINE_BLOCK_COUNT_MAX: usize = 2;
 pub const OWN_ENTRY_COUNT_MAX: usize = 8;
 /// Blocks whose stage times are kept (`blockraft_txTimeline`).
 pub const TIMELINE_BLOCK_COUNT_MAX: usize = 256;
-/// Transactions in those blocks; also those in no block yet whose times are kept.
+/// Included transactions whose stage times are kept; pending ones have the same limit.
 pub const TIMELINE_TX_COUNT_MAX: usize = 200_000;
 /// Changes of the leader that a node remembers.
 pub const ELECTION_COUNT_MAX: usize = 32;
@@ -93,16 +98,16 @@ pub const LOG_ENTRIES_KEPT: u64 = 10_000;
 pub const HEDGE_US_MAX: u64 = 250_000;
 /// Longest estimate of a share that a leader waits for, microseconds.
 pub const UNIT_RUN_US_MAX: u64 = 2_000_000;
-/// Shortest such wait, microseconds.
+/// Shortest wait for an executor beyond the estimate for its share, microseconds.
 pub const HEDGE_US_MIN: u64 = 5_000;
 /// Longest wait of an executor until it has applied the parent of a unit's block, and of a leader until the unit starts,
 /// milliseconds.
 pub const UNIT_PARENT_WAIT_MS: u64 = 2_000;
-/// Longest wait for the answer to a unit, milliseconds. Late answers are not used, but compared.
+/// Longest wait for the result of a unit, milliseconds. Late results are compared, but not used.
 pub const UNIT_ANSWER_WAIT_MS: u64 = 10_000;
 /// Units that wait at one executor, and units that a leader gives it at a time.
 pub const UNIT_QUEUE_LEN_MAX: usize = 64;
-/// Closed jobs whose late answers are still compared.
+/// Closed jobs whose late results are still compared.
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
 /// Changed keys that a member's subtries of other owners may lack before it updates them.
 pub const TRIE_LAG_KEY_COUNT_MAX: usize = 50_000;
@@ -115,22 +120,22 @@ pub const PREDICTED_KIND_COUNT_MAX: usize = 4_096;
 
 // Gateway.
 
-/// Batches whose senders one other member recovers at a time for a gateway.
+/// Batches that a gateway has at one other member for sender recovery. Continues.
 pub const RECOVERY_IN_FLIGHT_MAX: usize = 2;
-/// Longest wait of a gateway for recovered senders, milliseconds. Then it recovers them itself.
+/// Longest wait of a gateway for recovered senders, milliseconds. Then it recovers them itself. Continues.
 pub const RECOVERY_WAIT_MS: u64 = 500;
-/// First pause of a member that did not recover a batch in time, microseconds.
+/// First pause of a member that did not recover a batch in time, microseconds. Continues.
 pub const RECOVERY_PAUSE_US: u64 = 1_000_000;
 
-/// Transactions that wait at one node for a verdict.
+/// Transactions that wait at one node for a verdict. Refuses.
 pub const SUBMISSION_QUEUE_LEN_MAX: usize = 32_768;
-/// How long a write waits for a leader before it fails, milliseconds.
+/// How long a write waits for a leader before it fails, milliseconds. Refuses.
 pub const LEADER_WAIT_MS: u64 = 10_000;
-/// Longest wait for the status of another member, milliseconds.
+/// Longest wait for another member's response to a probe of its clock and chain, milliseconds. Continues.
 pub const PEER_ANSWER_WAIT_MS: u64 = 500;
-/// How long another member is waited for when a report on the cluster is made, milliseconds.
+/// Longest wait for another member's part of a cluster report, milliseconds. Continues.
 pub const PEER_REPORT_WAIT_MS: u64 = 250;
-/// Connections that a node accepts from other nodes.
+/// Connections that a node accepts from other nodes. Refuses.
 pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
 
 // Operators.
@@ -158,9 +163,9 @@ pub const ACCESS_LIST_BLOCK_COUNT: u64 = 14_299 * 32;
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// Blocks in one segment.
 pub const SEGMENT_BLOCK_COUNT_MAX: u64 = 8_192;
-/// Decoded blocks that a store keeps for further reads; likewise decompressed frames of segments.
+/// Entries in the cache of decoded blocks, and in that of decompressed frames of segments.
 pub const BLOCK_CACHE_COUNT_MAX: usize = 64;
-/// Memory of each of these two caches, bytes.
+/// Memory of the cache of decoded blocks, and of that of frames, bytes.
 pub const BLOCK_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Damaged blocks that a store remembers until they are healed; the scrub finds the others again.
 pub const DAMAGED_BLOCK_COUNT_MAX: usize = 65_536;
@@ -181,200 +186,204 @@ pub const LEADER_DISK_BYTES_MIN: u64 = 32 * 1024 * 1024;
 pub const IMPORT_BLOCK_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Blocks that are decoded and whose senders are recovered in one go, ahead of execution.
 pub const IMPORT_BATCH_BLOCK_COUNT_MAX: usize = 256;
-/// Bytes of blocks from which on such a batch takes no further one.
+/// Size at which a batch of decoded blocks is complete, bytes.
 pub const IMPORT_BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Such batches that wait for their execution.
+/// Batches of decoded blocks that wait for execution.
 pub const IMPORT_BATCH_QUEUE_LEN_MAX: usize = 2;
-/// Imported blocks from which on they are written in one go.
+/// Imported blocks that trigger a write.
 pub const IMPORT_WRITE_BLOCK_COUNT: usize = 1024;
-/// Changed keys in imported blocks from which on they are written in one go.
+/// Changed keys of imported blocks that trigger a write.
 pub const IMPORT_WRITE_KEY_COUNT: usize = 250_000;
-/// Such batches that may wait to be written before the import waits for the disk.
+/// Pending writes at which an import waits for the disk.
 pub const IMPORT_WRITE_QUEUE_LEN_MAX: usize = 3;
-/// Blocks that an import may take back for a better branch, within the history that is kept.
+/// Blocks that an import may unwind for a better branch, within the history that is kept.
 pub const IMPORT_REORG_BLOCK_COUNT_MAX: u64 = 4096;
 /// Valid blocks beside the best branch that an import remembers.
 pub const IMPORT_SIDE_BLOCK_COUNT_MAX: usize = 8192;
-/// Changed keys in those blocks.
+/// Changed keys in the side blocks that an import remembers.
 pub const IMPORT_SIDE_KEY_COUNT_MAX: usize = 4_000_000;
 
 // Settings.
 
-/// Changes of settings that are kept one by one; the oldest are kept as one.
+/// Changes of settings that are kept one by one; older ones are merged. Continues.
 pub const SETTINGS_CHANGE_COUNT_MAX: usize = 128;
-/// Changes of settings that may wait for their block: fewer than are kept.
+/// Changes of settings that may wait for their block. Refuses.
 pub const SETTINGS_WAITING_COUNT_MAX: usize = 64;
+/// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is taken for milliseconds. Refuses.
+pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;
 
 // Development chains.
 
-/// Moments that a development chain remembers; the oldest are forgotten.
+/// Snapshots of `evm_snapshot`; the oldest go first. Evicts.
 pub const DEVELOPMENT_SNAPSHOT_COUNT_MAX: usize = 4_096;
-/// Blocks on top of which clients have changed accounts; the oldest are read without those changes from then on.
+/// Blocks after which test methods changed accounts; the oldest are then read without those changes. Evicts.
 pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
-/// Blocks that a client may ask for at once.
+/// Blocks that a client may mine at once. Refuses.
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
-/// Empty blocks of those that a leader has proposed and not applied yet: they share flushes of the log.
+/// Requested empty blocks that are proposed and not yet applied; they share flushes of the log. Waits.
 pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
-/// JSON of the accounts that a client may load at once, bytes.
+/// JSON of the accounts that a client may load at once, bytes. Refuses.
 pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// A request or a response in anvil's dialect, bytes.
+/// A request or a response in anvil's dialect, bytes. Refuses.
 pub const DEVELOPMENT_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
-/// Gas of a call in anvil's dialect. It pays for less than 1 GiB of memory.
+/// Gas of a call in anvil's dialect. It pays for less than 1 GiB of memory. Clamps.
 pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
-/// Blobs that a node in anvil's dialect keeps, bytes; the oldest are evicted.
+/// Blobs that a node in anvil's dialect keeps, bytes; the oldest go first. Evicts.
 pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Blocks below the head of which a saved state has the empty ones, too.
+/// Blocks below the head whose empty blocks a saved state includes. Clamps.
 pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;
-/// Code and storage in one `Development` entry from which on the next account comes in another one, bytes.
+/// Code and storage in one `Development` entry, bytes; further accounts go into the next entry. Continues.
 pub const DEVELOPMENT_EDIT_BYTES: usize = 4 * 1024 * 1024;
-/// Blocks that a client may take back: as many as every member keeps the state of.
+/// Blocks that a test method may unwind. Refuses.
 pub const DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX: u64 = HISTORY_BLOCK_COUNT_DEFAULT;
 
 // Forks.
 
-/// Requests to a fork's upstream that are under way; more wait.
+/// Concurrent requests to a fork's upstream. Waits.
 pub const UPSTREAM_REQUEST_COUNT_MAX: usize = 32;
-/// Calls in one batch to the upstream; more make further batches.
+/// Calls in one batch to the upstream; more make further batches. Continues.
 pub const UPSTREAM_BATCH_LEN_MAX: usize = 100;
-/// Bytes of one response of the upstream; a longer one is an error.
+/// One response of the upstream, bytes. Refuses.
 pub const UPSTREAM_RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Keys that one trial run finds; it begins again when they are fetched.
+/// Keys that one trial run finds; it begins again when they are fetched. Continues.
 pub const FORK_TRIAL_KEY_COUNT_MAX: usize = 4096;
-/// Bytes of the upstream's blocks and receipts that a fork remembers; later ones are asked for each time.
+/// Bytes of the upstream's blocks and receipts that a fork remembers; later ones are asked for each time. Continues.
 pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Filters whose logs before the forked block can be asked for; the oldest is evicted.
+/// Filters whose logs before the forked block can be read; the oldest goes first. Evicts.
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
-/// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait.
+/// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait. Continues.
 pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
-/// Bytes of the cache of all forks on disk; the fork that was used longest ago is evicted.
+/// The cache of all forks on disk, bytes; the least recently used fork goes first. Evicts.
 pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 
 // RPC.
 
-/// Body of a request, bytes (geth: 5 MiB).
+/// Body of a request, bytes (geth: 5 MiB). Refuses.
 pub const RPC_REQUEST_BYTES_MAX: u32 = 5 * 1024 * 1024;
-/// Body of a response, bytes (geth: 25 MB a batch).
+/// Body of a response, bytes (geth: 25 MB a batch). Refuses.
 pub const RPC_RESPONSE_BYTES_MAX: u32 = 25 * 1024 * 1024;
-/// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB).
+/// Body of a response with the transactions, receipts or logs of one block, bytes (reth: 160 MB). Refuses.
 pub const RPC_BLOCK_RESPONSE_BYTES_MAX: usize = 224 * 1024 * 1024;
-/// Calls in a batch (geth: 1000).
+/// Calls in a batch (geth: 1000). Refuses.
 pub const RPC_BATCH_LEN_MAX: u32 = 1000;
-/// Time for a batch as a whole, milliseconds.
+/// Time for a batch as a whole, milliseconds. Refuses.
 pub const RPC_BATCH_TIMEOUT_MS: u64 = 30_000;
-/// Connections to the RPC port, idle ones included. When there are more, the one that has been idle for longest ends.
+/// Connections to the RPC port; the one that has been idle for longest goes first. Evicts.
 pub const RPC_CONNECTION_COUNT_MAX: usize = 2_000;
-/// How long a connection may be idle, milliseconds (geth: 120 s).
+/// How long a connection may be idle, milliseconds (geth: 120 s). Closes.
 pub const RPC_IDLE_MS: u64 = 120_000;
-/// Time for a request's body to arrive, milliseconds (geth: 30 s).
+/// Time for a request's body to arrive, milliseconds (geth: 30 s). Refuses.
 pub const RPC_REQUEST_READ_MS: u64 = 30_000;
-/// How long a client may leave its responses unread, milliseconds.
+/// How long a client may leave its responses unread, milliseconds. Closes.
 pub const RPC_STALL_MS: u64 = 30_000;
-/// Buffered requests and responses of all clients of a port, bytes. At the limit, clients that do not read are disconnected.
+/// Buffered requests and responses of all clients of a port, bytes; clients that do not read go first. Evicts.
 pub const RPC_WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Unread bytes at which a connection is paused.
+/// Unread responses at which a connection is paused, bytes. Waits.
 pub const RPC_CONNECTION_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Concurrent requests on one WebSocket; also its queued responses and notifications.
+/// Concurrent requests on one WebSocket; also its queued responses and notifications. Waits.
 pub const RPC_SOCKET_MESSAGE_COUNT_MAX: usize = 1024;
-/// Concurrent read calls on one WebSocket.
+/// Concurrent read calls on one WebSocket. Waits.
 pub const RPC_SOCKET_READ_COUNT_MAX: usize = 8;
-/// Subscriptions of one connection.
+/// Subscriptions of one connection. Refuses.
 pub const RPC_SUBSCRIPTION_COUNT_MAX: usize = 1024;
-/// Blocks of a snapshot that subscribers get one by one; with more, a subscription ends.
+/// Blocks of a state transfer that a subscription reports one by one. Closes.
 pub const RPC_MISSED_BLOCK_COUNT_MAX: u64 = 1024;
-/// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's limit.
+/// Gas of an `eth_call` (geth: 50 million). From Amsterdam on, state gas may take it to the block's limit. Clamps.
 pub const RPC_GAS_CAP: u64 = 50_000_000;
-/// Calls, and reads, that have begun and may wait for a thread between two turns.
+/// Calls that have started and take turns on the worker threads; reads have the same limit. Waits.
 pub const RPC_STARTED_COUNT_MAX: usize = 64;
-/// Time that a call or read may wait for a thread, all in all, milliseconds.
+/// Total time that a call or read may wait for a thread, milliseconds. Refuses.
 pub const RPC_TURN_WAIT_MS: u64 = 30_000;
-/// Time that an `eth_call` may run, milliseconds (geth: 5 s). Waiting for a thread does not count.
+/// Time that an `eth_call` may run, milliseconds (geth: 5 s). Waiting for a thread does not count. Refuses.
 pub const RPC_EVM_TIMEOUT_MS: u64 = 5_000;
-/// Time that any other read may run, milliseconds; none keeps one database snapshot for so long.
+/// Time that a read other than a call may run, milliseconds. Refuses.
 pub const RPC_READ_TIMEOUT_MS: u64 = 30_000;
-/// Blocks that one `eth_getLogs` may span.
+/// Blocks that one `eth_getLogs` may span. Refuses.
 pub const RPC_LOGS_BLOCK_RANGE_MAX: u64 = 100_000;
-/// Logs that one `eth_getLogs` may return.
+/// Logs that one `eth_getLogs` of several blocks may return. Refuses.
 pub const RPC_LOGS_COUNT_MAX: usize = 20_000;
-/// Blocks of one `eth_simulateV1`, with those left out between them (geth: 256).
+/// Blocks of one `eth_simulateV1`, including skipped numbers (geth: 256). Refuses.
 pub const RPC_SIMULATED_BLOCK_COUNT_MAX: u64 = 256;
-/// Calls in one simulated block (geth: 5000).
+/// Calls in one simulated block (geth: 5000). Refuses.
 pub const RPC_SIMULATED_BLOCK_CALL_COUNT_MAX: usize = 5_000;
-/// Calls of one `eth_simulateV1` (geth: 10,000).
+/// Calls of one `eth_simulateV1` (geth: 10,000). Refuses.
 pub const RPC_SIMULATED_CALL_COUNT_MAX: usize = 10_000;
-/// Steps that the traces of one answer may have together; about as many as fit into it.
+/// Steps of all traces in one response. Refuses.
 pub const RPC_TRACE_STEP_COUNT_MAX: u64 = 200_000;
-/// Bytes of memory and input that the traces of one answer may copy.
+/// Memory and input that the traces of one response may copy, bytes. Refuses.
 pub const RPC_TRACE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Processor time of all tracers in JavaScript of one answer, seconds.
+/// Processor time of all JavaScript tracers of one response, seconds. Refuses.
 pub const SCRIPT_SECONDS_MAX: u64 = RPC_EVM_TIMEOUT_MS / 1000;
-/// Memory of a tracer in JavaScript, bytes.
+/// Memory of a tracer in JavaScript, bytes. Refuses.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// Calls that one `trace_filter` may return; a single block is always answered whole.
+/// Calls that one `trace_filter` of several blocks may return. Refuses.
 pub const RPC_TRACE_FILTER_COUNT_MAX: usize = 20_000;
-/// Slots that one `debug_storageRangeAt` or `debug_accountRange` may return.
+/// Slots of one `debug_storageRangeAt`. A `debug_accountRange` with more is refused. Clamps.
 pub const RPC_STATE_RANGE_COUNT_MAX: usize = 10_000;
-/// Addresses, and topics a position, of one filter (geth: 1000).
+/// Addresses of one filter, and topics at each position (geth: 1000). Refuses.
 pub const RPC_FILTER_ITEM_COUNT_MAX: usize = 1000;
-/// Blocks of one `eth_feeHistory` (geth: 1024).
+/// Blocks of one `eth_feeHistory` (geth: 1024). Clamps.
 pub const RPC_FEE_HISTORY_BLOCK_COUNT_MAX: u64 = 1024;
-/// Invalid blocks that `debug_getBadBlocks` returns (geth: 10).
+/// Percentiles of one `eth_feeHistory` (geth: 100). Refuses.
+pub const RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX: usize = 100;
+/// Slots of one `eth_getStorageValues` (geth: 1024). Refuses.
+pub const RPC_STORAGE_VALUE_COUNT_MAX: usize = 1024;
+/// Accounts of one `debug_accountRange` (geth: 256). Clamps.
+pub const RPC_ACCOUNT_RANGE_COUNT_MAX: usize = 256;
+/// Invalid blocks that `debug_getBadBlocks` returns (geth: 10). Evicts.
 pub const RPC_BAD_BLOCK_COUNT_MAX: usize = 10;
-/// Keys of one `eth_getProof` (geth: 1024).
+/// Keys of one `eth_getProof` (geth: 1024). Refuses.
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
-/// Changed keys that a proof of an older block takes back in the head's trie, which is locked meanwhile. With more, the subtries of
-/// that block are built beside it.
+/// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds separate subtries. Continues.
 pub const RPC_PROOF_REWIND_KEY_COUNT_MAX: usize = 1_000;
-/// Older blocks whose subtrie roots are kept for further proofs, about 25 kB each.
+/// Older blocks whose subtrie roots are kept for further proofs, about 25 kB each. Evicts.
 pub const PROOF_BLOCK_CACHE_COUNT_MAX: usize = 64;
-/// Codes that are kept ready to run from block to block, bytes.
+/// Analysed contract code that is kept between blocks, bytes. Evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Default wait of `eth_sendRawTransactionSync` (EIP-7966), milliseconds.
+/// Default wait of `eth_sendRawTransactionSync` (EIP-7966), milliseconds. Refuses.
 pub const RPC_SYNC_TIMEOUT_DEFAULT_MS: u64 = 2_000;
-/// Longest wait of `eth_sendRawTransactionSync`, milliseconds.
+/// Longest wait of `eth_sendRawTransactionSync`, milliseconds. Clamps.
 pub const RPC_SYNC_TIMEOUT_MAX_MS: u64 = 30_000;
-/// Browsers and others that watch one node's events.
+/// Clients that follow the events of one node's live page. Refuses.
 pub const UI_WATCHER_COUNT_MAX: usize = 64;
-/// How long a request waits for the state that it asks for (`x-blockraft-min-block`), milliseconds.
+/// How long a request waits for the state that it asks for (`x-blockraft-min-block`), milliseconds. Refuses.
 pub const RPC_BLOCK_WAIT_MS: u64 = 5_000;
-/// Filters that one node keeps. When there are more, the one that nothing has polled for longest gives way.
+/// Filters on one node; the least recently polled goes first. Evicts.
 pub const RPC_FILTER_COUNT_MAX: usize = 1000;
-/// Idle time after which a filter is removed, milliseconds (geth: 5 min).
+/// Idle time after which a filter is removed, milliseconds (geth: 5 min). Evicts.
 pub const RPC_FILTER_IDLE_MS: u64 = 300_000;
-/// Memory of pending transactions that wait for a poll, for all filters together. When there are more, the oldest are left out.
+/// Pending transactions that wait for a poll of any filter, bytes; the oldest go first. Evicts.
 pub const RPC_FILTER_PENDING_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 // Engine API.
 
-/// Body of a request to the Engine API, bytes (geth: 128 MiB).
+/// Body of a request to the Engine API, bytes (geth: 128 MiB). Refuses.
 pub const ENGINE_REQUEST_BYTES_MAX: u32 = 128 * 1024 * 1024;
-/// Body of an answer of the Engine API, bytes.
+/// Body of a response of the Engine API, bytes. Refuses.
 pub const ENGINE_RESPONSE_BYTES_MAX: u32 = 256 * 1024 * 1024;
-/// Connections to the Engine API's port.
+/// Connections to the Engine API's port. Evicts.
 pub const ENGINE_CONNECTION_COUNT_MAX: usize = 64;
-/// Calls of the Engine API that wait for their turn.
+/// Calls of the Engine API that wait for their turn. Waits.
 pub const ENGINE_CALL_QUEUE_LEN_MAX: usize = 64;
-/// Block bodies that one `engine_getPayloadBodies` may ask for (geth: 1024).
+/// Block bodies that one `engine_getPayloadBodies` may ask for (geth: 1024). Refuses.
 pub const ENGINE_BODIES_COUNT_MAX: u64 = 1024;
-/// Blocks that a consensus client may take back at once.
+/// Blocks that a consensus client may unwind at once. Refuses.
 pub const ENGINE_REORG_BLOCK_COUNT_MAX: u64 = 256;
-/// Valid payloads kept in memory, whether they are on the head's branch or not.
+/// Valid payloads kept in memory, whether they are on the head's branch or not. Evicts.
 pub const ENGINE_PAYLOAD_COUNT_MAX: usize = 512;
-/// Changed keys in those payloads.
+/// Changed keys in the valid payloads that are kept in memory. Evicts.
 pub const ENGINE_PAYLOAD_KEY_COUNT_MAX: usize = 4_000_000;
-/// Bytes of named payloads that every member keeps, executed or not.
+/// Payloads from consensus clients that every member keeps, executed or not, bytes. Evicts.
 pub const ENGINE_NAMED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// How long a call of the Engine API may take before it is answered with an error, milliseconds: the specification gives 8 s.
+/// Time that a call of the Engine API may wait, milliseconds (specification: 8 s). Refuses.
 pub const ENGINE_ANSWER_WAIT_MS: u64 = 7_000;
-/// How long a member looks for a block that it was asked for and does not know, milliseconds: the specification gives 1 s.
+/// Time in which a member looks for an unknown payload id, milliseconds (specification: 1 s). Refuses.
 pub const ENGINE_BUILD_WAIT_MS: u64 = 700;
-/// Time after which no transaction is added to a payload that is built, milliseconds.
+/// Time after which no transaction is added to a payload that is built, milliseconds. Clamps.
 pub const ENGINE_BUILD_RUN_MS_MAX: u64 = 500;
-/// Hashes of invalid payloads that are remembered.
+/// Hashes of invalid payloads that are remembered. Evicts.
 pub const ENGINE_INVALID_COUNT_MAX: usize = 512;
-/// Blocks that are being built for a consensus client.
+/// Blocks that are being built for a consensus client. Evicts.
 pub const ENGINE_BUILD_COUNT_MAX: usize = 16;
-/// Blobs that one `engine_getBlobs` may ask for.
+/// Blobs that one `engine_getBlobs` may ask for. Refuses.
 pub const ENGINE_BLOBS_COUNT_MAX: usize = 128;
-
-/// Highest time of a genesis or a fork, in seconds since 1970 (the year 5138); a higher one is taken for milliseconds. Refuses.
-pub const TIMESTAMP_SECONDS_MAX: u64 = 100_000_000_000;

@@ -18,7 +18,6 @@ mod methods;
 mod pages;
 mod transport;
 
-pub use blockraft_api::*;
 pub use config::{EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
 pub use dispatch::MemberCalls;
 pub use methods::trace::host_scripts;

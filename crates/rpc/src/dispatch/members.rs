@@ -2,7 +2,6 @@
 
 use super::Dispatcher;
 use crate::methods::filters::FORWARDED_METHODS;
-use blockraft_api::{ForwardedCalls, async_trait};
 use jsonrpsee::{
     core::middleware::RpcServiceT,
     types::{Id, Request, Response, ResponsePayload},
@@ -48,12 +47,5 @@ impl MemberCalls {
             ResponsePayload::Success(result) => Ok(result.into_owned()),
             ResponsePayload::Error(error) => Err(error.message().to_owned()),
         }
-    }
-}
-
-#[async_trait]
-impl ForwardedCalls for MemberCalls {
-    async fn answer(&self, request: &str) -> Option<String> {
-        Self::answer(self, request).await
     }
 }

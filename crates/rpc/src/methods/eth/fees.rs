@@ -10,7 +10,10 @@ use alloy_eips::BlockNumberOrTag;
 use alloy_primitives::U256;
 use alloy_rpc_types_eth::FeeHistory;
 use blockraft_api::Quantity;
-use blockraft_primitives::{SealedBlock, limits::RPC_FEE_HISTORY_BLOCK_COUNT_MAX};
+use blockraft_primitives::{
+    SealedBlock,
+    limits::{RPC_FEE_HISTORY_BLOCK_COUNT_MAX, RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX},
+};
 
 /// Blocks that the tip oracle looks back (geth: 20).
 const ORACLE_BLOCK_COUNT: u64 = 20;
@@ -20,8 +23,6 @@ const ORACLE_TIPS_PER_BLOCK: usize = 3;
 const ORACLE_PERCENTILE: usize = 60;
 /// The suggested tip where a higher one buys nothing, wei.
 const TIP_DEFAULT: u128 = 1;
-/// Percentiles of one `eth_feeHistory` (geth: 100).
-const PERCENTILE_COUNT_MAX: usize = 100;
 
 pub(crate) fn register(module: &mut Module) {
     module.add(Run::Read, "eth_gasPrice", |api, ()| {
@@ -146,9 +147,10 @@ fn fee_history(
 }
 
 fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
-    if percentiles.len() > PERCENTILE_COUNT_MAX {
-        let text =
-            format!("invalid reward percentile: over the query limit {PERCENTILE_COUNT_MAX}");
+    if percentiles.len() > RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX {
+        let text = format!(
+            "invalid reward percentile: over the query limit {RPC_FEE_HISTORY_PERCENTILE_COUNT_MAX}"
+        );
         return Err(RpcError::server(text));
     }
     for (index, percentile) in percentiles.iter().enumerate() {

@@ -11,14 +11,13 @@ use crate::{
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
-use blockraft_primitives::{Account, AccountProof, StateReader};
+use blockraft_primitives::{
+    Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
+};
 use blockraft_storage::StateView;
 use jsonrpsee::types::Params;
 use serde::Serialize;
 use std::collections::BTreeMap;
-
-/// Slots of one `eth_getStorageValues` (geth: 1024).
-const STORAGE_VALUE_COUNT_MAX: usize = 1024;
 
 pub(crate) fn register(module: &mut Module) {
     module.add(Run::ShortReadIf(is_short), "eth_getBalance", get_balance);
@@ -138,8 +137,8 @@ fn get_storage_values(
     if slot_count == 0 {
         return Err(RpcError::invalid_params("empty request"));
     }
-    if slot_count > STORAGE_VALUE_COUNT_MAX {
-        let text = format!("too many slots (max {STORAGE_VALUE_COUNT_MAX})");
+    if slot_count > RPC_STORAGE_VALUE_COUNT_MAX {
+        let text = format!("too many slots (max {RPC_STORAGE_VALUE_COUNT_MAX})");
         return Err(RpcError::invalid_params(text));
     }
     let view = api.view(block)?;

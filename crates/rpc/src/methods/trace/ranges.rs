@@ -16,15 +16,15 @@ use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, keccak256};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use blockraft_api::Quantity;
-use blockraft_primitives::{StateReader, limits::RPC_STATE_RANGE_COUNT_MAX};
+use blockraft_primitives::{
+    StateReader,
+    limits::{RPC_ACCOUNT_RANGE_COUNT_MAX, RPC_STATE_RANGE_COUNT_MAX},
+};
 use blockraft_storage::NamedSlot;
 use revm::database::AccountState;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-
-/// Accounts of one `debug_accountRange` (geth: 256).
-const ACCOUNT_COUNT_MAX: usize = 256;
 
 pub(super) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "debug_storageRangeAt", storage_range_at);
@@ -106,8 +106,8 @@ fn account_range(
     let header = api.header(id)?.ok_or_else(|| RpcError::server("block not found"))?;
     let from = first_key(&start.unwrap_or_default());
     let most = match most.map(u64::from) {
-        None | Some(0) => ACCOUNT_COUNT_MAX,
-        Some(most) => (most as usize).min(ACCOUNT_COUNT_MAX),
+        None | Some(0) => RPC_ACCOUNT_RANGE_COUNT_MAX,
+        Some(most) => (most as usize).min(RPC_ACCOUNT_RANGE_COUNT_MAX),
     };
     let (no_code, no_storage) = (no_code.unwrap_or(false), no_storage.unwrap_or(false));
     let number = persist_through(api, header.number)?;
