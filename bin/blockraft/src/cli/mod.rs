@@ -6,6 +6,8 @@ mod cluster;
 pub(crate) mod config_file;
 mod db;
 mod development;
+#[cfg(test)]
+mod documented;
 mod fork;
 mod genesis;
 mod node;

@@ -13,3 +13,4 @@ mod operator;
 mod packs;
 mod replay;
 mod tidy;
+mod tutorial;
