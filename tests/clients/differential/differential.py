@@ -128,16 +128,19 @@ class Pair:
             if all("error" in response for response in responses) and has_several_faults(*responses):
                 return None
         self.compare(f"{method}{json.dumps(resolved[0])}", method.replace("anvil_", "evm_"), *responses)
-        if kind == "transaction" and "result" in responses[0]:
-            self.drop_if_it_fills_a_block(responses[0]["result"])
+        if kind == "transaction" and self.would_anvil_lose_one() and kept("a sender's later transactions"):
+            self.call(steps.DROP_ALL)
         return None
 
-    def drop_if_it_fills_a_block(self, sent: str) -> None:
-        """A transaction whose estimate fails gets the gas of a block, so it would not fit behind another."""
-        tx = self.anvil.result("eth_getTransactionByHash", sent)
-        is_waiting = tx is not None and tx["blockNumber"] is None and quantity(tx["gas"]) > 10**6
-        if is_waiting and kept("full blocks"):
-            self.call(steps.DROP_ALL)
+    def would_anvil_lose_one(self) -> bool:
+        """Returns whether a transaction in the pool fills a block, or offers more than its sender's one before."""
+        for senders in self.anvil.result("txpool_content").values():
+            for by_nonce in senders.values():
+                txs = [by_nonce[nonce] for nonce in sorted(by_nonce, key=int)]
+                caps = [quantity(tx.get("maxFeePerGas") or tx["gasPrice"]) for tx in txs]
+                if caps != sorted(caps, reverse=True) or any(quantity(tx["gas"]) > 10**6 for tx in txs):
+                    return True
+        return False
 
     def wait_for_anvil(self) -> None:
         """anvil makes its instant blocks after the response."""
