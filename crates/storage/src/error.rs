@@ -86,7 +86,8 @@ pub enum StorageError {
     },
     /// The directory belongs to a member of another cluster with the same block 0.
     #[error(
-        "data directory {} belongs to a cluster with another name, or with other rules in the genesis file's `config`",
+        "data directory {} belongs to a cluster with another name, or with other rules in the genesis file's `config`: \
+         give the --cluster-name and genesis that it was made with, or empty it to use it for another cluster",
         datadir.display()
     )]
     AnotherCluster {
@@ -213,6 +214,13 @@ impl StorageError {
 
     pub(crate) fn corrupt(place: impl Into<String>, problem: impl Into<String>) -> Self {
         Self::Corrupt { place: place.into(), problem: problem.into() }
+    }
+
+    /// Damage that no repair heals, with the operator's next step.
+    pub(crate) fn beyond_repair(place: impl Into<String>, problem: impl AsRef<str>) -> Self {
+        let advice = "This is not repaired: empty this member's data directory and start it again, and it gets the chain \
+                      from the others. A node without others is restored from a backup";
+        Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
     }
 }
 

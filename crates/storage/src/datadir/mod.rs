@@ -209,8 +209,9 @@ impl DataDir {
         let missing =
             || StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY };
         let text = read_if_there(&path)?.ok_or_else(missing)?;
-        serde_json::from_str(&text)
-            .map_err(|error| StorageError::corrupt(path.display().to_string(), error.to_string()))
+        serde_json::from_str(&text).map_err(|error| {
+            StorageError::beyond_repair(path.display().to_string(), error.to_string())
+        })
     }
 
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), StorageError> {

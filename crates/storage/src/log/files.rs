@@ -197,13 +197,6 @@ impl Appender {
     }
 }
 
-/// The error for damage in the log, with the operator's next step.
-pub(super) fn damaged(place: impl Into<String>, problem: impl AsRef<str>) -> StorageError {
-    let advice = "A log is not repaired: the other members have it, so empty this member's data directory and start it \
-                  again. A node without others is restored from a backup";
-    StorageError::corrupt(place, format!("{}. {advice}", problem.as_ref()))
-}
-
 /// The name of a log file in an error.
 pub(super) fn file_name(path: &Path) -> String {
     format!("log file {}", path.display())

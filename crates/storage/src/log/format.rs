@@ -7,7 +7,7 @@
 //! is untouched, and an interrupted migration begins again.
 
 use super::{
-    files::{Appender, FIRST_FILE, Folder, damaged},
+    files::{Appender, FIRST_FILE, Folder},
     frame::{Action, EntryInfo, Frame, Marks, Place},
 };
 use crate::{
@@ -108,8 +108,9 @@ fn copy_log(tx: &ReadTx<'_>, folder: &Folder) -> Result<(), StorageError> {
         {
             let index = first + copied;
             let stored = value.split_first_chunk().filter(|_| key[..] == index.to_be_bytes());
-            let (checksum, entry) =
-                stored.ok_or_else(|| damaged(format!("log entry {index}"), "it is missing"))?;
+            let (checksum, entry) = stored.ok_or_else(|| {
+                StorageError::beyond_repair(format!("log entry {index}"), "it is missing")
+            })?;
             let checksum = u32::from_be_bytes(*checksum);
             entries.push(EntryInfo { length: entry.len() as u32, checksum });
             bytes.extend_from_slice(entry);

@@ -9,7 +9,7 @@ mod recovery;
 
 use crate::{LogBounds, LogRecord, StorageError, StoreOptions, datadir::DirLock};
 use bytes::Bytes;
-use files::{Appender, FILE_BYTES, Folder, damaged};
+use files::{Appender, FILE_BYTES, Folder};
 use frame::{Action, EntryInfo, Frame, Marks, entry_checksum};
 use index::{Index, Location};
 use parking_lot::{Mutex, RwLock};
@@ -317,7 +317,7 @@ impl Reader<'_> {
             let file = self.log.folder.file(location.place.file);
             let problem =
                 format!("its checksum in {} is {got:08x}, expected {expected:08x}", file.display());
-            return Err(damaged(format!("log entry {index}"), problem));
+            return Err(StorageError::beyond_repair(format!("log entry {index}"), problem));
         }
         Ok(Some(LogRecord { index, bytes: bytes.into() }))
     }

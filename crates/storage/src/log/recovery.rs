@@ -5,7 +5,7 @@
 //! Entries are skipped here, and checked when they are read.
 
 use super::{
-    files::{Appender, FIRST_FILE, Folder, damaged, file_name},
+    files::{Appender, FIRST_FILE, Folder, file_name},
     frame::{Action, Frame, HEADER_BYTES, Header, MAGIC, Place, entry_checksum},
     index::Index,
 };
@@ -29,7 +29,8 @@ pub(super) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError
         let start = Place { file: FIRST_FILE, offset: 0 };
         return Ok((Index::default(), Appender::open(folder.clone(), start, false)?));
     };
-    let missing = |number| damaged(file_name(&folder.file(number)), "it is missing");
+    let missing =
+        |number| StorageError::beyond_repair(file_name(&folder.file(number)), "it is missing");
     let mut index = Index::default();
     let mut reader = FileReader::open(folder, first)?;
     while reader.replay(&mut index)? {
@@ -174,7 +175,7 @@ impl FileReader {
     fn damage(&self) -> StorageError {
         let problem =
             format!("it is damaged at byte {}, before the end of the log", self.end.offset);
-        damaged(file_name(&self.path), problem)
+        StorageError::beyond_repair(file_name(&self.path), problem)
     }
 
     fn io(&self, error: io::Error) -> StorageError {

@@ -99,8 +99,9 @@ impl Database {
     ) -> Result<Self, StorageError> {
         let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain().display().to_string();
-        let meta =
-            chain.meta()?.ok_or_else(|| StorageError::corrupt(place(), "the chain is empty"))?;
+        let meta = chain
+            .meta()?
+            .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
         if meta.genesis != genesis.hash() {
             return Err(StorageError::AnotherGenesis {
                 datadir: generation.root,
@@ -128,7 +129,7 @@ impl Database {
         let header = chain.header(meta.head.0)?;
         let head = header.filter(|header| header.hash() == meta.head.1);
         let head =
-            head.ok_or_else(|| StorageError::corrupt(place(), "the head block is missing"))?;
+            head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
         // Most requests are for the head. If its body cannot be read, they report that.
         let mut recent = RecentBlocks::default();
         if let Ok(Some(block)) = chain.blocks.block(head.number) {

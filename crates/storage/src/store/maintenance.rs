@@ -113,14 +113,15 @@ impl Maintenance {
         let log = RaftLog::open(&dir.log(), options, lock.clone())?;
         let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain().display().to_string();
-        let meta =
-            chain.meta()?.ok_or_else(|| StorageError::corrupt(place(), "the chain is empty"))?;
+        let meta = chain
+            .meta()?
+            .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
         if meta.genesis != genesis.hash() {
             return Err(dir.another_genesis(meta.genesis, genesis.hash()));
         }
         let head = chain.header(meta.head.0)?.filter(|header| header.hash() == meta.head.1);
         let head =
-            head.ok_or_else(|| StorageError::corrupt(place(), "the head block is missing"))?;
+            head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
         let shards = (0..usize::from(meta.shards))
             .map(|index| {
                 open_shard(&generation, index, &meta, options).map_err(|error| error.to_string())
