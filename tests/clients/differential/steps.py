@@ -149,9 +149,10 @@ def edit(rng: Random) -> Step:
 def mine(rng: Random) -> Step:
     """Makes blocks, or changes how they are made."""
     blocks, seconds = number(rng, rng.randrange(4)), TIME_STEP * rng.randrange(1, 4)
+    time = late("time", seconds)
     ways: list[Step] = [
         [MINE],
-        [("evm_mine", [rng.choice([late("time", seconds), {"timestamp": None, "blocks": 2}, {"timestamp": late("time", seconds)}])])],
+        [("evm_mine", [rng.choice([time, {"timestamp": None, "blocks": 2}, {"timestamp": time}])])],
         [(spelled(rng, "mine"), rng.choice([[], [blocks], [blocks, number(rng, seconds)]]))],
         [DROP_ALL, (spelled(rng, "setAutomine", "evm"), [rng.random() < 0.5])],
         [(spelled(rng, "setIntervalMining", "evm"), [rng.choice([0, 5000])])],
@@ -184,13 +185,14 @@ ALIGN: Call = ("align", [])
 def go_back(rng: Random) -> Step:
     """Takes a snapshot, or unwinds blocks."""
     pairs = [[{"from": SIGNERS[0], "to": CONTRACTS[0], "gas": "0x20000", "gasPrice": hex(5 * GWEI)}, 0]]
+    same_fee: Call = ("anvil_setNextBlockBaseFeePerGas", [late("base fee")])
     ways: list[Step] = [
         [DROP_ALL, (spelled(rng, "snapshot", "evm"), [])],
         [DROP_ALL, (spelled(rng, "snapshot", "evm"), [])],
         [DROP_ALL, (spelled(rng, "revert", "evm"), [late("snapshot")]), ALIGN],
         [DROP_ALL, (spelled(rng, "revert", "evm"), [late("snapshot")]), ALIGN],
         [DROP_ALL, MINE, MINE, ("anvil_rollback", rng.choice([[None], [1], [2]])), ALIGN],
-        [DROP_ALL, MINE, MINE, ("anvil_setNextBlockBaseFeePerGas", [late("base fee")]), ("anvil_reorg", [1, rng.choice([[], pairs])]), ALIGN],
+        [DROP_ALL, MINE, MINE, same_fee, ("anvil_reorg", [1, rng.choice([[], pairs])]), ALIGN],
     ]
     reset: Step = [(spelled(rng, "reset"), []), ALIGN, *SETUP]
     return reset if rng.random() < 0.1 else rng.choice(ways)
