@@ -70,6 +70,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} ({{ $labels.part }}) has less than 1 GB left."
           action: Make room. Below 32 MiB the member does not lead.
 
+      - alert: BlockraftMemberStalled
+        expr: blockraft_raft_stalled == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not write or apply its log."
+          action: Its disk hangs or is full, or its machine is overloaded. docs/operate/failures.md
+
       - alert: BlockraftClocksApart
         # Beyond a minute a member does not lead.
         expr: abs(blockraft_clock_difference_seconds) > 10
@@ -86,6 +94,15 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} ends within two weeks."
           action: Make another one and replace the files. docs/operate/certificates.md
+
+      - alert: BlockraftCertificateInvalid
+        # Open connections go on, so the harm shows only at the next election.
+        expr: blockraft_network_certificate_valid == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Other members refuse the certificate of {{ $labels.instance }}."
+          action: Its log says why. Replace the files. docs/operate/certificates.md
 
       - alert: BlockraftMemberUnfit
         expr: blockraft_leader_fit == 0 or blockraft_state_damaged == 1

@@ -145,3 +145,26 @@ tests:
             exp_annotations:
               summary: The leader changed more than five times in a quarter of an hour.
               action: The log names the reason of each change.
+
+  # A disk that hangs for ten seconds and later for good, and a certificate that ends after a minute.
+  - interval: 5s
+    input_series:
+      - { series: 'blockraft_raft_stalled{job="blockraft", instance="node1:8545"}', values: "0x10 1x2 0x10 1x40" }
+      - { series: 'blockraft_network_certificate_valid{job="blockraft", instance="node2:8545"}', values: "1x12 0x60" }
+    alert_rule_test:
+      - { eval_time: 65s, alertname: BlockraftMemberStalled }
+      - { eval_time: 1m, alertname: BlockraftCertificateInvalid }
+      - eval_time: 3m
+        alertname: BlockraftMemberStalled
+        exp_alerts:
+          - exp_labels: { job: blockraft, instance: "node1:8545", severity: critical }
+            exp_annotations:
+              summary: "node1:8545 does not write or apply its log."
+              action: Its disk hangs or is full, or its machine is overloaded. docs/operate/failures.md
+      - eval_time: 3m
+        alertname: BlockraftCertificateInvalid
+        exp_alerts:
+          - exp_labels: { job: blockraft, instance: "node2:8545", severity: critical }
+            exp_annotations:
+              summary: "Other members refuse the certificate of node2:8545."
+              action: Its log says why. Replace the files. docs/operate/certificates.md
