@@ -521,9 +521,14 @@ impl Producer {
         let guard = self.spawner.guard("building of a block");
         tracker.spawn_blocking(move || {
             let _guard = guard;
+            // A saved state's blocks move the head before their command counts as a turn.
+            let is_overtaken = || {
+                let tip = builder.chain.tip();
+                tip.turn != turn || (order.unapplied.is_empty() && tip.header.hash() != parent.hash)
+            };
             let proposal = match builder.build(&order) {
                 Ok(proposal) => Some(proposal),
-                Err(_) if builder.chain.tip().turn != turn => None,
+                Err(_) if is_overtaken() => None,
                 Err(error) => {
                     tracing::error!(%error, number = parent.number + 1, "block could not be built");
                     None
