@@ -136,7 +136,12 @@ impl StateTransfer {
         *self.0.ready.lock() = Some(PulledState { applied: state.applied, install });
         loop {
             match timeout(DELIVERY_PAUSE, &mut installed).await {
-                Ok(result) => return result.is_ok(),
+                Ok(Ok(())) => {
+                    // The response to the offer comes later, or never if its connection has ended.
+                    self.0.need.send_replace(None);
+                    return true;
+                }
+                Ok(Err(_)) => return false,
                 Err(_) if self.is_of_use(position) => {}
                 // An installation that has begun is waited for.
                 Err(_) => *self.0.ready.lock() = None,
