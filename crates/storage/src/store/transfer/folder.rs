@@ -159,7 +159,8 @@ impl Manifest {
                 return Err(StorageError::corrupt(path.display().to_string(), problem).into());
             }
         }
-        let head = self.blocks.last().map_or(0, |file| file.last.0);
+        let genesis = self.plan.first_block.saturating_sub(1);
+        let head = self.blocks.last().map_or(genesis, |file| file.last.0);
         let refused = || {
             TransferError::Unavailable(format!(
                 "the node's chain does not continue block {head} of this backup: it is behind, has dropped that block, or has \
