@@ -13,7 +13,7 @@ use crate::{
     tables::Table,
 };
 use blockraft_primitives::limits::MDBX_MAP_BYTES_MIN;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use signet_libmdbx::{
     Database, DatabaseFlags, Environment, EnvironmentFlags, Geometry, MdbxError, Mode, ReadError,
     Ro, Rw, SyncMode, TransactionKind, TxUnsync, WriteFlags,
@@ -53,6 +53,9 @@ pub(crate) struct Env {
     databases: Vec<Database>,
     sync: SyncMode,
     readers: Mutex<Readers>,
+    /// Held by the write transaction until it is dropped. MDBX has one object for all write transactions and unlocks it
+    /// when a commit fails; the binding aborts it after that, when the next writer could own it.
+    writer: Mutex<()>,
     /// After the pooled transactions above in drop order.
     environment: Environment,
 }
@@ -74,6 +77,8 @@ struct Reader {
 pub(crate) struct Tx<'e, K: TransactionKind<Access = PtrUnsync>> {
     env: &'e Env,
     tx: TxUnsync<K>,
+    /// After the transaction in drop order.
+    _writer: MutexGuard<'e, ()>,
 }
 
 /// A read transaction on loan from the pool.
@@ -118,7 +123,14 @@ impl Env {
             .collect::<Result<_, _>>()?;
         tx.commit().map_err(error)?;
         sync_dir(path)?;
-        Ok(Self { path: path.to_owned(), databases, sync, readers: Mutex::default(), environment })
+        Ok(Self {
+            path: path.to_owned(),
+            databases,
+            sync,
+            readers: Mutex::default(),
+            writer: Mutex::default(),
+            environment,
+        })
     }
 
     /// The environment's directory.
@@ -141,8 +153,9 @@ impl Env {
 
     /// Begins the write transaction; waits for another one to end.
     pub(crate) fn write(&self) -> Result<WriteTx<'_>, StorageError> {
+        let writer = self.writer.lock();
         let tx = self.environment.begin_rw_unsync().map_err(|e| self.error("begin write", e))?;
-        Ok(Tx { env: self, tx })
+        Ok(Tx { env: self, tx, _writer: writer })
     }
 
     /// Flushes everything MDBX committed to disk, unless the environment need not outlive its machine.
