@@ -95,8 +95,6 @@ fn register_test_methods(module: &mut Module) {
         }
         api.set(Control::GasPrice(price)).await
     });
-    // Without a fork the URL is not used, as on anvil.
-    module.add(Run::Inline, "anvil_setRpcUrl", |_, _: (String,)| Ok(()));
     module.add(
         Run::Inline,
         "anvil_impersonateSignature",

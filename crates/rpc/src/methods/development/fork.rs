@@ -52,6 +52,10 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
 }
 
 async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
+    if api.fork().is_none() && api.spec().dialect().is_anvil() {
+        // Without a fork the URL is not used, as on anvil.
+        return Ok(());
+    }
     let base = api.fork().ok_or_else(|| {
         RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
     })?;
