@@ -44,11 +44,12 @@ pub use mdbx::plain::PlainTables;
 pub use state::shard::{ScanCounts, StaleKeys, TrieWrite, TrieWriteKind};
 pub use store::compact::{Compaction, compact};
 pub use store::head_changes::HeadChangeGuard;
-pub use store::maintenance::{EnvironmentSize, Maintenance, TableSizes};
+pub use store::maintenance::{EnvironmentSize, Maintenance};
 pub use store::staging::Staging;
 pub use store::trie::{TrieStore, TrieTableLock};
 pub use store::view::StateView;
 pub use store::{Store, has_chain, init, read_genesis, read_identity, read_rules, transfer};
+pub use tables::TableSizes;
 pub use types::{
     AppliedStep, Backlog, Identity, LogBounds, LogQuery, LogRecord, NamedAccount, NamedSlot,
     PersistReport, StoreOptions, TransactionLocation,

@@ -9,8 +9,22 @@
 //! | chain | `chain/` | synced by `persist`, after the shards |
 //! | state shards | `state-00/` .. | written unsynced, synced before the chain is |
 
+use serde::Serialize;
+
 /// The version in the chain's `state` record and in each shard's marker, which snapshots carry too.
 pub(crate) const FORMAT_VERSION: u32 = 3;
+
+/// Sizes of one table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TableSizes {
+    /// As in this file.
+    pub name: &'static str,
+    /// Records.
+    pub entries: u64,
+    /// Bytes of its pages.
+    pub bytes: u64,
+}
 
 /// A table of one of the environments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use crate::{
         genesis, snapshot,
         transfer::{backup::Backup, download::write_diffs},
     },
-    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table},
+    tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table, TableSizes},
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, U256};
@@ -79,18 +79,6 @@ pub struct EnvironmentSize {
     /// Why there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-}
-
-/// Sizes of one table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TableSizes {
-    /// As in `tables.rs`.
-    pub name: &'static str,
-    /// Records.
-    pub entries: u64,
-    /// Bytes of its pages.
-    pub bytes: u64,
 }
 
 impl Maintenance {
