@@ -336,8 +336,6 @@ pub const RPC_BAD_BLOCK_COUNT_MAX: usize = 10;
 pub const RPC_PROOF_KEY_COUNT_MAX: usize = 1024;
 /// Changed keys that a proof of an older block unwinds in the head's trie. With more, it builds separate subtries. Continues.
 pub const RPC_PROOF_REWIND_KEY_COUNT_MAX: usize = 1_000;
-/// Older blocks whose subtrie roots are kept for further proofs, about 25 kB each. Evicts.
-pub const PROOF_BLOCK_CACHE_COUNT_MAX: usize = 64;
 /// Analysed contract code that is kept between blocks, bytes. Evicts.
 pub const CODE_CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Default wait of `eth_sendRawTransactionSync` (EIP-7966), milliseconds. Refuses.
