@@ -20,23 +20,27 @@ use alloy_primitives::{Address, B256, Bytes, Log};
 use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
 use std::sync::Arc;
 
-/// The version of the kinds of the first release. A change of their bytes gives them another one, and changes
-/// the golden files.
+/// The oldest version of an entry that is read.
 pub const FIRST_VERSION: u8 = 3;
-/// The version of the kinds that came after them, and the newest that is read: members of an earlier release
-/// refuse such entries by their first byte.
+/// The newest version of an entry that is read. Members of an earlier release refuse a newer entry by its first byte.
 pub const ENTRY_VERSION: u8 = 4;
 
-const KIND_ADMIT: u8 = 1;
-const KIND_BLOCK: u8 = 2;
-const KIND_PAYLOAD: u8 = 3;
-const KIND_FORKCHOICE: u8 = 4;
-const KIND_SETTINGS: u8 = 5;
-const KIND_MAKE_ROOM: u8 = 6;
-const KIND_DEVELOPMENT: u8 = 7;
-const KIND_EXPIRE: u8 = 8;
-const KIND_NAMED_PAYLOAD: u8 = 16;
-const KIND_NEW_HEAD: u8 = 17;
+/// The first two bytes of an entry: version and kind. Each kind has its own version. A change of its bytes adds a tag and a
+/// golden file, and the old tag stays readable.
+type Tag = [u8; 2];
+
+const ADMIT: Tag = [3, 1];
+const BLOCK: Tag = [3, 2];
+const BLOCK_WITH_ACCESS_LIST: Tag = [4, 2];
+const PAYLOAD: Tag = [3, 3];
+const PAYLOAD_WITH_ACCESS_LIST: Tag = [4, 3];
+const FORKCHOICE: Tag = [3, 4];
+const SETTINGS: Tag = [4, 5];
+const MAKE_ROOM: Tag = [4, 6];
+const DEVELOPMENT: Tag = [4, 7];
+const EXPIRE: Tag = [4, 8];
+const NAMED_PAYLOAD: Tag = [4, 16];
+const NEW_HEAD: Tag = [4, 17];
 
 /// Room made for a transaction in a batch, and for what a block says of one: it grows where that is too little.
 const TX_BYTES_EXPECTED: usize = 160;
@@ -165,21 +169,22 @@ impl LogEntry {
             Self::Admit(batch) => batch.encode_entry(),
             Self::Block(block) => block.encode_entry(),
             Self::Payload(payload) => {
-                let version = version_of(payload.access_list.as_ref());
-                frame(version, KIND_PAYLOAD, &WirePayload::from(&**payload))
+                let tag =
+                    if payload.access_list.is_some() { PAYLOAD_WITH_ACCESS_LIST } else { PAYLOAD };
+                frame(tag, &WirePayload::from(&**payload))
             }
-            Self::Forkchoice(forkchoice) => frame(FIRST_VERSION, KIND_FORKCHOICE, forkchoice),
+            Self::Forkchoice(forkchoice) => frame(FORKCHOICE, forkchoice),
             Self::Settings(settings) => {
                 let json = serde_json::to_vec(settings).expect("settings are plain data");
-                [&[ENTRY_VERSION, KIND_SETTINGS], &json[..]].concat().into()
+                [&SETTINGS[..], &json[..]].concat().into()
             }
-            Self::MakeRoom { pool_index } => frame(ENTRY_VERSION, KIND_MAKE_ROOM, pool_index),
-            Self::Expire { below } => frame(ENTRY_VERSION, KIND_EXPIRE, below),
-            Self::NamedPayload(payload) => frame(ENTRY_VERSION, KIND_NAMED_PAYLOAD, &**payload),
-            Self::NewHead(head) => frame(ENTRY_VERSION, KIND_NEW_HEAD, &WireNewHead::from(&**head)),
+            Self::MakeRoom { pool_index } => frame(MAKE_ROOM, pool_index),
+            Self::Expire { below } => frame(EXPIRE, below),
+            Self::NamedPayload(payload) => frame(NAMED_PAYLOAD, &**payload),
+            Self::NewHead(head) => frame(NEW_HEAD, &WireNewHead::from(&**head)),
             Self::Development(entry) => {
                 let json = serde_json::to_vec(entry).expect("commands are plain data");
-                [&[ENTRY_VERSION, KIND_DEVELOPMENT], &json[..]].concat().into()
+                [&DEVELOPMENT[..], &json[..]].concat().into()
             }
         }
     }
@@ -191,41 +196,31 @@ impl LogEntry {
             return Err(EntryError::Version { got: version });
         }
         let (&kind, mut payload) = rest.split_first().ok_or(EntryError::Empty)?;
-        let entry = match (version, kind) {
-            (FIRST_VERSION, KIND_ADMIT) => return AdmitBatch::decode(payload).map(Self::Admit),
-            (version, KIND_BLOCK) => {
-                return BlockEntry::decode(version, payload).map(|b| Self::Block(Box::new(b)));
+        let entry = match [version, kind] {
+            ADMIT => return AdmitBatch::decode(payload).map(Self::Admit),
+            tag @ (BLOCK | BLOCK_WITH_ACCESS_LIST) => {
+                return BlockEntry::decode(tag, payload).map(|b| Self::Block(Box::new(b)));
             }
             // The list of accesses is behind everything else.
-            (_, KIND_PAYLOAD) => {
+            PAYLOAD | PAYLOAD_WITH_ACCESS_LIST => {
                 Self::Payload(Box::new(WirePayload::decode(&mut payload)?.try_into()?))
             }
-            (FIRST_VERSION, KIND_FORKCHOICE) => {
-                Self::Forkchoice(ForkchoiceEntry::decode(&mut payload)?)
-            }
-            (ENTRY_VERSION, KIND_SETTINGS) => {
+            FORKCHOICE => Self::Forkchoice(ForkchoiceEntry::decode(&mut payload)?),
+            SETTINGS => {
                 let settings = serde_json::from_slice(payload);
                 let settings = settings.map_err(|error| EntryError::Settings(error.to_string()))?;
                 return Ok(Self::Settings(Box::new(settings)));
             }
-            (ENTRY_VERSION, KIND_MAKE_ROOM) => {
-                Self::MakeRoom { pool_index: u64::decode(&mut payload)? }
-            }
-            (ENTRY_VERSION, KIND_EXPIRE) => {
-                Self::Expire { below: AdmissionId::decode(&mut payload)? }
-            }
-            (ENTRY_VERSION, KIND_NAMED_PAYLOAD) => {
-                Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?))
-            }
-            (ENTRY_VERSION, KIND_NEW_HEAD) => {
-                Self::NewHead(Box::new(WireNewHead::decode(&mut payload)?.try_into()?))
-            }
-            (ENTRY_VERSION, KIND_DEVELOPMENT) => {
+            MAKE_ROOM => Self::MakeRoom { pool_index: u64::decode(&mut payload)? },
+            EXPIRE => Self::Expire { below: AdmissionId::decode(&mut payload)? },
+            NAMED_PAYLOAD => Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?)),
+            NEW_HEAD => Self::NewHead(Box::new(WireNewHead::decode(&mut payload)?.try_into()?)),
+            DEVELOPMENT => {
                 let entry = serde_json::from_slice(payload);
                 let entry = entry.map_err(|error| EntryError::Development(error.to_string()))?;
                 return Ok(Self::Development(Box::new(entry)));
             }
-            (_, got) => return Err(EntryError::Kind { got }),
+            [_, got] => return Err(EntryError::Kind { got }),
         };
         if payload.is_empty() { Ok(entry) } else { Err(alloy_rlp::Error::UnexpectedLength.into()) }
     }
@@ -233,24 +228,24 @@ impl LogEntry {
 
 /// Returns whether bytes of the log begin a [`LogEntry::Admit`].
 pub fn is_admit(bytes: &[u8]) -> bool {
-    bytes.starts_with(&[FIRST_VERSION, KIND_ADMIT])
+    bytes.starts_with(&ADMIT)
 }
 
 /// Whether bytes of the log begin a [`LogEntry::NamedPayload`].
 pub fn is_named_payload(bytes: &[u8]) -> bool {
-    bytes.starts_with(&[ENTRY_VERSION, KIND_NAMED_PAYLOAD])
+    bytes.starts_with(&NAMED_PAYLOAD)
 }
 
 /// Whether bytes of the log begin a [`LogEntry::NewHead`].
 pub fn is_new_head(bytes: &[u8]) -> bool {
-    bytes.starts_with(&[ENTRY_VERSION, KIND_NEW_HEAD])
+    bytes.starts_with(&NEW_HEAD)
 }
 
 impl AdmitBatch {
     /// The bytes of `LogEntry::Admit`.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = self.writer();
-        out.raw(&[FIRST_VERSION, KIND_ADMIT]);
+        out.raw(&ADMIT);
         bytes::put_batch(self, &mut out);
         out.finish().into()
     }
@@ -279,7 +274,7 @@ impl BlockEntry {
     /// The bytes of `LogEntry::Block`.
     pub fn encode_entry(&self) -> Bytes {
         let mut out = Writer::with_capacity(BLOCK_TX_BYTES_EXPECTED * self.transactions.len());
-        out.raw(&[version_of(self.access_list.as_ref()), KIND_BLOCK]);
+        out.raw(if self.access_list.is_some() { &BLOCK_WITH_ACCESS_LIST } else { &BLOCK });
         bytes::put_block(self, &mut out);
         if let Some(access_list) = &self.access_list {
             out.bytes(access_list);
@@ -287,10 +282,10 @@ impl BlockEntry {
         out.finish().into()
     }
 
-    fn decode(version: u8, bytes: &[u8]) -> Result<Self, EntryError> {
+    fn decode(tag: Tag, bytes: &[u8]) -> Result<Self, EntryError> {
         let mut input = Reader::new(bytes);
         let mut block = bytes::take_block(&mut input)?;
-        if version > FIRST_VERSION {
+        if tag == BLOCK_WITH_ACCESS_LIST {
             block.access_list = Some(Bytes::copy_from_slice(input.bytes()?));
         }
         input.finish()?;
@@ -335,14 +330,9 @@ pub fn decode_receipts(mut bytes: &[u8]) -> Result<Vec<Receipt>, EntryError> {
     Ok(wire.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?)
 }
 
-/// The version of a block's entry, with or without a block access list.
-fn version_of(access_list: Option<&Bytes>) -> u8 {
-    if access_list.is_some() { ENTRY_VERSION } else { FIRST_VERSION }
-}
-
-fn frame(version: u8, kind: u8, payload: &impl Encodable) -> Bytes {
+fn frame(tag: Tag, payload: &impl Encodable) -> Bytes {
     let mut out = Vec::with_capacity(2 + payload.length());
-    out.extend([version, kind]);
+    out.extend(tag);
     payload.encode(&mut out);
     out.into()
 }
@@ -435,20 +425,20 @@ mod tests {
     #[test]
     fn versions_and_kinds_that_do_not_belong_together_are_refused() {
         let admit = LogEntry::Admit(AdmitBatch::default());
-        assert_eq!(admit.encode(), [3, KIND_ADMIT, 0][..]);
-        assert_eq!(LogEntry::decode(&[3, KIND_ADMIT, 0]), Ok(admit));
+        assert_eq!(admit.encode(), [3, 1, 0][..]);
+        assert_eq!(LogEntry::decode(&[3, 1, 0]), Ok(admit));
         let room = LogEntry::MakeRoom { pool_index: 0x102 };
-        assert_eq!(room.encode(), [4, KIND_MAKE_ROOM, 0x82, 1, 2][..]);
+        assert_eq!(room.encode(), [4, 6, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&room.encode()), Ok(room));
         let expire = LogEntry::Expire { below: AdmissionId(0x102) };
-        assert_eq!(expire.encode(), [4, KIND_EXPIRE, 0x82, 1, 2][..]);
+        assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
         for (bytes, error) in [
             (&[][..], EntryError::Empty),
             (&[4], EntryError::Empty),
-            (&[2, KIND_ADMIT, 0], EntryError::Version { got: 2 }),
-            (&[5, KIND_ADMIT, 0], EntryError::Version { got: 5 }),
-            (&[4, KIND_ADMIT, 0], EntryError::Kind { got: KIND_ADMIT }),
+            (&[2, 1, 0], EntryError::Version { got: 2 }),
+            (&[5, 1, 0], EntryError::Version { got: 5 }),
+            (&[4, 1, 0], EntryError::Kind { got: 1 }),
             (&[4, 0xff, 0], EntryError::Kind { got: 0xff }),
         ] {
             assert_eq!(LogEntry::decode(bytes), Err(error), "{bytes:?}");
