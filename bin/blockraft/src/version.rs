@@ -3,10 +3,10 @@
 /// The first eight digits of the commit that it was built from; empty if the build did not know it.
 pub(crate) const COMMIT: &str = env!("BLOCKRAFT_COMMIT");
 
-/// The version, with the commit if it is known: `0.1.0 (1a2b3c4d)`.
+/// The version, with the commit if it is known: `0.2.0 (1a2b3c4d)`.
 pub(crate) const VERSION: &str = env!("BLOCKRAFT_VERSION");
 
-/// The answer of `web3_clientVersion`: `blockraft/v0.1.0-1a2b3c4d`, behind `name/` if there is a name.
+/// The answer of `web3_clientVersion`: `blockraft/v0.2.0-1a2b3c4d`, behind `name/` if there is a name.
 pub(crate) fn client_version(name: Option<&str>) -> String {
     let prefix = name.map_or_else(String::new, |name| format!("{name}/"));
     let version = format!("{prefix}blockraft/v{}", env!("CARGO_PKG_VERSION"));
