@@ -20,11 +20,12 @@ use std::{
 
 type Key = (B256, Option<B256>);
 type Table = BTreeMap<TriePath, Vec<u8>>;
+type Accounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
 
 /// The flat state and the trie's table.
 #[derive(Debug, Default)]
 struct Disk {
-    accounts: RwLock<BTreeMap<B256, (Account, BTreeMap<B256, U256>)>>,
+    accounts: RwLock<Accounts>,
     table: RwLock<Table>,
     stale: RwLock<BTreeSet<Key>>,
     flat_reads: AtomicUsize,

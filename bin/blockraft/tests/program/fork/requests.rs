@@ -38,7 +38,7 @@ fn a_second_run_and_an_idle_fork_make_no_request() {
         run(Node::start(&upstream.folder, "anvil -f http://127.0.0.1:1@1 --fork-offline"));
     assert_eq!(
         [(second.0, second.1), (offline.0, offline.1)],
-        [(gas.clone(), block.clone()), (gas.clone(), block)]
+        [(gas.clone(), block.clone()), (gas, block)]
     );
     assert_eq!(upstream.take_requests(), [[""; 0]; 0]);
     let miss = offline.2.try_call("eth_getBalance", json!([BOB.replace('7', "8"), "latest"]));
