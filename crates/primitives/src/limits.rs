@@ -76,8 +76,6 @@ pub const CLOCK_OFFSET_MS_MAX: u64 = 60_000;
 pub const APPEND_ENTRY_COUNT_MAX: u64 = 256;
 /// Bytes of one frame between nodes; a longer one closes the connection before any allocation.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of a snapshot chunk on the wire.
-pub const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
 /// Bytes of a range of the state or of blocks in a transfer or a backup, unless a single block is longer.
 pub const TRANSFER_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of a transfer that one response carries; a longer part takes several.
