@@ -30,6 +30,8 @@ pub(crate) struct Injector {
     pub(crate) dir: PathBuf,
     /// Variables that members get once none runs the older program.
     pub(crate) short_log: Environment,
+    /// Members that have lost their disk, and with it their Raft id; one entry for each time.
+    pub(crate) wiped: Vec<u64>,
 }
 
 impl Injector {
@@ -73,7 +75,10 @@ impl Injector {
     async fn begin(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.kill_member(*id)),
-            Fault::Wipe(id) => self.cluster.wipe_member(*id),
+            Fault::Wipe(id) => {
+                self.wiped.push(*id);
+                self.cluster.wipe_member(*id)
+            }
             Fault::Restart(id) => self.restart(*id).await,
             Fault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;

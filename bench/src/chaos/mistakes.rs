@@ -154,9 +154,14 @@ impl Mistakes<'_> {
         let process = self.injector.cluster.start_unsupervised(id)?;
         self.watch().await?;
         drop(process);
-        let Injector { cluster, binary, .. } = &mut *self.injector;
+        let Injector { cluster, binary, wiped, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;
+        if self.ids.iter().all(|other| *other == id || wiped.contains(other)) {
+            // The directory knows no present member, so it counts as another cluster's, and the leader's log asks for this.
+            cluster.wipe_member(id)?;
+            cluster.start_member(id)?;
+        }
         self.report.earlier_releases += 1;
         self.settle().await
     }
@@ -171,6 +176,7 @@ impl Mistakes<'_> {
         self.watch().await?;
         self.report.ended_by_flip += u64::from(process.ensure_running().is_err());
         drop(process);
+        self.injector.wiped.push(id);
         empty(&datadir)?;
         let genesis = self.injector.dir.join("genesis.json");
         cluster::init(&self.injector.binary, &genesis, &datadir, id as u16)?;

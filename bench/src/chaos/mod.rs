@@ -172,6 +172,7 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
         earlier_binary,
         dir,
         short_log,
+        wiped: Vec::new(),
     })
 }
 
