@@ -15,13 +15,13 @@ use alloy_eips::{
 };
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_hardforks::EthereumHardfork;
-use alloy_primitives::{Address, B256};
+use alloy_primitives::{Address, B256, U256};
 use anyhow::ensure;
 use blockraft_fork::Key;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, FORK_MARKS, ForkedBlock, StateReader};
 use std::collections::BTreeMap;
 
-/// The contracts that blocks call, each with the fork that brings it.
+/// The contracts that blocks call, each with the fork that brings it: ring buffers first, then queues of requests.
 pub(super) const SYSTEM_CONTRACTS: [(EthereumHardfork, Address); 6] = [
     (EthereumHardfork::Cancun, eip4788::BEACON_ROOTS_ADDRESS),
     (EthereumHardfork::Prague, eip2935::HISTORY_STORAGE_ADDRESS),
@@ -30,6 +30,9 @@ pub(super) const SYSTEM_CONTRACTS: [(EthereumHardfork, Address); 6] = [
     (EthereumHardfork::Amsterdam, eip8282::BUILDER_DEPOSIT_CONTRACT_ADDRESS),
     (EthereumHardfork::Amsterdam, eip8282::BUILDER_EXIT_CONTRACT_ADDRESS),
 ];
+const RING_BUFFER_COUNT: usize = 2;
+/// Every block reads the first slots of a queue: excess, count, head and tail (EIP-7002).
+const QUEUE_SLOT_COUNT: u64 = 4;
 
 impl Fork {
     /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as they are.
@@ -93,8 +96,8 @@ impl Fork {
 
     /// Completes the accounts of a genesis whose rules are those of `newest`.
     ///
-    /// An account that names no nonce or code keeps the other chain's. This reads them all at once, with the accounts that every
-    /// block reads, and so proves that the upstream has the forked block's state.
+    /// An account that names no nonce or code keeps the other chain's. This reads them all at once, with what every block
+    /// reads, and so proves that the upstream has the forked block's state.
     pub(crate) async fn complete_accounts(
         &self,
         alloc: &mut BTreeMap<Address, GenesisAccount>,
@@ -104,9 +107,11 @@ impl Fork {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
         let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
         let addresses = alloc.keys().copied().chain(contracts.clone().map(|(_, address)| address));
-        self.base
-            .fetch(addresses.chain([Address::ZERO]).map(Key::Account).collect::<Vec<_>>())
-            .await?;
+        let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|(_, address)| {
+            (0..QUEUE_SLOT_COUNT).map(move |slot| Key::Slot(address, U256::from(slot)))
+        });
+        let keys = addresses.chain([Address::ZERO]).map(Key::Account).chain(queues);
+        self.base.fetch(keys.collect::<Vec<_>>()).await?;
         let has_public_keys = signers.first().map(|account| account.address)
             == accounts::derive(DEV_MNEMONIC, accounts::DERIVATION_PATH, 1)?
                 .first()

@@ -21,6 +21,18 @@ fn cold_slots_are_fetched_in_bulk_and_once() {
 }
 
 #[test]
+fn the_start_brings_what_every_block_reads_with_the_accounts() {
+    for hardfork in ["cancun", "prague", "amsterdam"] {
+        let upstream = Upstream::start(&format!("anvil --hardfork {hardfork}"));
+        upstream.fork("").call("anvil_mine", json!([2]));
+        let of_state = |method: &String| ["eth_getAccountInfo", "eth_getStorageAt"].contains(&&**method);
+        let mut requests = upstream.take_requests();
+        requests.retain(|methods| methods.iter().any(of_state));
+        assert_eq!(requests.len(), 1, "{hardfork}: {requests:?}");
+    }
+}
+
+#[test]
 fn a_second_run_and_an_idle_fork_make_no_request() {
     let upstream = Upstream::start("anvil");
     let sum = upstream.node.deploy_sum();
@@ -77,5 +89,8 @@ fn a_plain_endpoint_and_a_websocket_serve_as_well() {
         &format!("anvil --no-storage-caching -f ws://127.0.0.1:{}", upstream.node.port),
     );
     assert_eq!([plain.slot(&store, 1), socket.slot(&store, 1)], [7, 7]);
-    assert_eq!(upstream.take_requests().len(), 4, "what the endpoint lacks is learnt once");
+    let mut methods = upstream.take_requests().concat();
+    methods.sort();
+    let plainest = ["eth_getBalance", "eth_getCode", "eth_getStorageAt", "eth_getTransactionCount"];
+    assert_eq!(methods, plainest, "what the endpoint lacks is learnt once");
 }
