@@ -4,7 +4,8 @@ use crate::{
     client::{forkchoice_state, syncing, valid},
     world::{BOB, World, attributes, blob_transfer, genesis, genesis_with, transfer},
 };
-use alloy_primitives::{Address, B256};
+use alloy_consensus::{Block, TxEnvelope};
+use alloy_primitives::{Address, B256, Bytes};
 use serde_json::json;
 
 const FEES: Address = Address::repeat_byte(0xfe);
@@ -265,4 +266,43 @@ async fn the_forks_that_are_in_force_and_that_are_to_come_are_told() {
     let after = client.result("eth_config", json!([])).await;
     assert_eq!(after, json!({"current": later, "next": null, "last": null}));
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_harness_sends_blocks_as_rlp() {
+    let genesis = genesis();
+    let (source, target) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
+    let (from, to) = (source.client(1), target.client(1));
+    from.result("eth_sendRawTransaction", json!([transfer(0, 100)])).await;
+    let built = from.build(genesis.hash(), attributes(12, FEES)).await;
+    from.new_payload(&built).await;
+    from.set_head(built.hash()).await;
+    let rlp = from.result("debug_getRawBlock", json!(["0x1"])).await;
+
+    let bytes: Bytes = serde_json::from_value(rlp.clone()).unwrap();
+    let mut emptied: Block<TxEnvelope> = alloy_rlp::decode_exact(bytes).unwrap();
+    emptied.body.transactions.clear();
+    for wrong in
+        [json!(Bytes::from(alloy_rlp::encode(emptied))), json!({ "block": rlp, "bal": "0xc0" })]
+    {
+        assert_eq!(to.result("reth_newPayload", json!([wrong])).await["status"], "INVALID");
+    }
+    assert_eq!(to.code("reth_newPayload", json!(["0x01"])).await, -32602);
+    for params in [json!([rlp, true, null]), json!([{ "block": rlp }])] {
+        let status = to.result("reth_newPayload", params).await;
+        assert_eq!(
+            (&status["status"], &status["latestValidHash"]),
+            (&json!("VALID"), &json!(built.hash()))
+        );
+        assert!(status["latency_us"].is_u64());
+    }
+    let state = forkchoice_state(built.hash(), B256::ZERO, B256::ZERO);
+    assert_eq!(
+        to.result("reth_forkchoiceUpdated", json!([state])).await["payloadStatus"]["status"],
+        "VALID"
+    );
+    assert_eq!(to.head().await, (1, built.hash()));
+    assert_eq!(target.public_client(1).code("reth_newPayload", json!([rlp])).await, -32601);
+    source.stop().await;
+    target.stop().await;
 }

@@ -233,6 +233,7 @@ impl World {
                 commit: "0x00000000".to_owned(),
             }),
             development: None,
+            fork: Default::default(),
         };
         self.nodes[id as usize - 1] = Some(Node::start(config).await.unwrap());
     }

@@ -11,6 +11,7 @@ mod bodies;
 mod errors;
 mod methods;
 mod payload;
+mod reth;
 mod rules;
 
 pub(crate) use methods::register;

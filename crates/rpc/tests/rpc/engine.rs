@@ -143,12 +143,18 @@ async fn what_is_registered_and_what_is_documented_are_the_same() {
     let methods = document["methods"].as_array().expect("methods").iter();
     let documented: Vec<&str> = methods.map(|m| m["name"].as_str().expect("a name")).collect();
     let names = served.node.running.engine_method_names().expect("it is served");
-    let registered: Vec<&str> =
-        names.iter().copied().filter(|name| name.starts_with("engine_")).collect();
+    let registered: Vec<&str> = names
+        .iter()
+        .copied()
+        .filter(|name| name.starts_with("engine_") || name.starts_with("reth_"))
+        .collect();
     assert_eq!(documented, registered);
     let capabilities = served.call("engine_exchangeCapabilities", json!([[]])).await;
-    let capable: Vec<&str> =
-        registered.iter().copied().filter(|name| *name != "engine_exchangeCapabilities").collect();
+    let capable: Vec<&str> = registered
+        .iter()
+        .copied()
+        .filter(|name| name.starts_with("engine_") && *name != "engine_exchangeCapabilities")
+        .collect();
     assert_eq!(capabilities["result"], json!(capable));
 }
 

@@ -2,7 +2,8 @@
 
 use super::{
     blobs, bodies,
-    payload::{PayloadParam, encode_payload},
+    payload::{PayloadParam, decode_access_list, encode_payload},
+    reth,
     rules::{Fork, PayloadExtras, check_attributes, check_get_payload, check_new_payload},
 };
 use crate::{
@@ -60,7 +61,7 @@ const CAPABILITIES: [&str; 24] = [
 
 /// The channel to the node's engine task.
 #[derive(Clone)]
-struct Engine(mpsc::Sender<EngineCall>);
+pub(super) struct Engine(mpsc::Sender<EngineCall>);
 
 /// The payload, its blobs' versioned hashes, the parent's beacon block root, and the execution requests.
 type NewPayloadParams = (PayloadParam, Option<Vec<B256>>, Option<B256>, Option<Vec<Bytes>>);
@@ -99,6 +100,7 @@ pub(crate) fn register(module: &mut Module, config: &EngineConfig) {
 
 /// Adds the methods that the node's engine task carries out.
 fn register_chain(module: &mut Module, engine: &Engine) {
+    reth::register(module, engine);
     for (version, name) in versions("engine_newPayloadV") {
         let engine = engine.clone();
         module
@@ -155,7 +157,7 @@ async fn new_payload(
         let beside = PayloadExtras { versioned_hashes, beacon_root, requests };
         let fork = Fork::at(&reader.spec(), payload.timestamp);
         check_new_payload(version, fork, &payload, &beside)?;
-        let access_list = payload.decode_access_list();
+        let access_list = decode_access_list(payload.block_access_list.as_ref());
         Ok(access_list.and_then(|list| Ok((payload.into_block(beside)?, list))))
     });
     let (hash, block, access_list) = match decoded.await? {
@@ -214,7 +216,10 @@ async fn get_payload(
 impl Engine {
     /// Hands a call to the node and waits for its result. A call that waits too long for its turn is cancelled: the node does not
     /// begin it any more. Once begun, a payload may take as long as its execution does.
-    async fn ask<T>(&self, call: impl FnOnce(EngineReply<T>) -> EngineCall) -> RpcResult<T> {
+    pub(super) async fn ask<T>(
+        &self,
+        call: impl FnOnce(EngineReply<T>) -> EngineCall,
+    ) -> RpcResult<T> {
         let stopping = || EngineError::Unavailable("the node is shutting down".to_owned());
         let deadline = Instant::now() + Duration::from_millis(ENGINE_ANSWER_WAIT_MS);
         let (reply, has_turn, answer) = EngineReply::new(deadline);

@@ -13,7 +13,6 @@ use alloy_eips::{
     eip7928::BlockAccessList,
 };
 use alloy_primitives::{Address, B256, Bloom, Bytes, U256, keccak256};
-use alloy_rlp::Decodable;
 use alloy_rpc_types_engine::{
     BlobsBundleV1, BlobsBundleV2, ExecutionPayloadEnvelopeV2, ExecutionPayloadEnvelopeV3,
     ExecutionPayloadEnvelopeV4, ExecutionPayloadEnvelopeV5, ExecutionPayloadEnvelopeV6,
@@ -72,6 +71,12 @@ pub(super) enum PayloadError {
     /// Not the bytes of a block access list.
     #[error("invalid block access list: {0}")]
     AccessList(alloy_rlp::Error),
+    /// A block's RLP comes with the access list of another.
+    #[error("the block access list does not have the hash in the header")]
+    OtherAccessList,
+    /// A block's RLP has the body of another.
+    #[error("transactions, withdrawals or ommers do not have the root in the header")]
+    OtherBody,
     /// More than a header can say.
     #[error("base fee {0} does not fit 64 bits")]
     BaseFee(U256),
@@ -89,17 +94,6 @@ pub(super) enum PayloadError {
 }
 
 impl PayloadParam {
-    /// The block access list, whatever it says.
-    pub(super) fn decode_access_list(&self) -> Result<Option<BlockAccessList>, PayloadError> {
-        let Some(list) = &self.block_access_list else { return Ok(None) };
-        let mut bytes: &[u8] = list;
-        let list = BlockAccessList::decode(&mut bytes).map_err(PayloadError::AccessList)?;
-        match bytes.is_empty() {
-            true => Ok(Some(list)),
-            false => Err(PayloadError::AccessList(alloy_rlp::Error::UnexpectedLength)),
-        }
-    }
-
     /// The block that the payload describes, if its header has the hash that the payload names and its
     /// blobs are those that are expected.
     pub(super) fn into_block(
@@ -149,6 +143,13 @@ impl PayloadParam {
         let body = BlockBody { transactions, ommers: Vec::new(), withdrawals };
         Ok((hash, Block { header, body }))
     }
+}
+
+/// Decodes a block access list, whatever it says.
+pub(super) fn decode_access_list(
+    rlp: Option<&Bytes>,
+) -> Result<Option<BlockAccessList>, PayloadError> {
+    rlp.map(alloy_rlp::decode_exact).transpose().map_err(PayloadError::AccessList)
 }
 
 fn decode_transactions(raw: &[Bytes]) -> Result<Vec<TxEnvelope>, PayloadError> {
