@@ -36,6 +36,11 @@ pub(crate) fn applied(elapsed: Duration, entries: usize) {
     metrics::counter!("blockraft_raft_proposals_applied_total").increment(entries as u64);
 }
 
+/// The log is cut up to this index.
+pub(crate) fn cut(index: u64) {
+    metrics::gauge!("blockraft_raft_cut_index").set(index as f64);
+}
+
 /// The view of the cluster changed.
 pub(crate) fn status(before: &RaftStatus, now: &RaftStatus) {
     metrics::gauge!("blockraft_raft_term").set(now.term as f64);

@@ -201,6 +201,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        crate::metric::cut(log_id.index);
         if !self.cache.lock().purge(log_id) {
             return Ok(());
         }
