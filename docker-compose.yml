@@ -6,6 +6,7 @@
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
 # --profile load         transfers at a steady rate
 # --profile chaos        kills a member every half minute and starts it again
+# --profile fork         three members on 127.0.0.1:9545 to 9547 that fork the chain at FORK_URL; TEST_KEY guards their test methods
 
 # --version names the commit if BLOCKRAFT_COMMIT is set.
 x-build: &build
@@ -116,6 +117,19 @@ services:
     networks: [cluster]
     command: ["load", "--tps", "${LOAD_TPS:-50}", "--rpc-url", "http://node1:8545", "--rpc-url", "http://node2:8545", "--rpc-url", "http://node3:8545"]
 
+  # A chain of its own, beside the three members: `docker compose --profile fork up --build fork` starts it alone.
+  fork:
+    <<: *node
+    profiles: [fork]
+    command: [devnet, --host, 0.0.0.0]
+    environment:
+      BLOCKRAFT_FORK_URL: ${FORK_URL:-set-FORK_URL}
+      BLOCKRAFT_FORK_BLOCK_NUMBER: ${FORK_BLOCK_NUMBER:-}
+      BLOCKRAFT_CHAIN_ID: ${FORK_CHAIN_ID:-}
+      BLOCKRAFT_TEST_KEY: ${TEST_KEY:-}
+    ports: ["127.0.0.1:9545-9547:8545-8547"]
+    volumes: ["fork:/data"]
+
   chaos:
     profiles: [chaos]
     image: docker:28-cli
@@ -131,6 +145,7 @@ networks:
 
 volumes:
   certificates:
+  fork:
   node1:
   node2:
   node3:

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # docker-compose.yml against a real engine: three containers become ready and healthy, a transfer sent to
-# one is read from another, a killed leader is replaced and comes back, a stopped cluster keeps its chain.
+# one is read from another, a killed leader is replaced and comes back, a stopped cluster keeps its chain,
+# and the profile `fork` continues that chain.
 #
 # Usage: compose-check.sh. Needs target/release/blockraft (CARGO_TARGET_DIR is honoured), root, and an
 # engine: DOCKER_HOST if set, or dockerd, which it installs from Debian where it may and runs in a network
@@ -30,7 +31,7 @@ compose() { "${inside[@]}" docker-compose -p "$project" -f docker-compose.yml "$
 engine() { "${inside[@]}" docker "$@"; }
 finish() {
     if [ -n "$daemon" ] || [ -n "${DOCKER_HOST:-}" ]; then
-        compose down --volumes --timeout 10 >/dev/null 2>&1 || true
+        compose --profile fork down --volumes --timeout 10 >/dev/null 2>&1 || true
     fi
     if [ -n "$daemon" ]; then
         kill "$daemon" 2>/dev/null || true
@@ -146,5 +147,13 @@ for node in 1 2 3; do
     until_true "node$node after the restart" 60 reaches $node "$before"
     until_true "the transfer on node$node after the restart" 10 arrived $node
 done
+
+echo "compose-check: a fork of that chain"
+FORK_URL=http://node1:8545 TEST_KEY=key-of-the-check compose --profile fork up -d --no-build --no-deps fork >"$work/fork.log" 2>&1 \
+    || { cat "$work/fork.log" >&2; fail "compose up of the fork"; }
+# Its second member is at port 9546.
+until_true "the transfer on the fork" 60 arrived 1002
+call 1002 evm_mine '[]' 2>"$work/guest.log" && fail "the fork serves a test method without the key"
+grep -q "test key" "$work/guest.log" || fail "the fork refuses a test method for another reason: $(cat "$work/guest.log")"
 
 echo "compose-check: passed in $SECONDS s"

@@ -661,6 +661,7 @@ schemas:
       poolPending: {type: integer}
       poolQueued: {type: integer}
       clientVersion: {type: string}
+      upstreamFailure: {type: string}
   BlockAccessList:
     title: Block access list
     type: array

@@ -44,7 +44,9 @@ fn main() -> ExitCode {
         Command::Anvil(args) => development::anvil::run(*args, cli.output),
         Command::Devnet(args) => development::devnet::run(args, cli.output),
         Command::Node(args) => commands::node::run(*args),
-        Command::Genesis(args) => commands::genesis::run(&args, cli.output),
+        Command::Genesis(args) => {
+            commands::genesis::run(&args, development::fork::for_genesis_file, cli.output)
+        }
         Command::Init(args) => commands::init::run(args, cli.output),
         Command::Import(args) => commands::import::run(args, cli.output),
         Command::Export(args) => commands::export::run(args, cli.output),

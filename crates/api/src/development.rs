@@ -1,6 +1,7 @@
 //! The services that only a development chain has.
 
-use crate::async_trait;
+use crate::{ReplayTurn, async_trait};
+use alloy_primitives::B256;
 use blockraft_fork::{Base, Upstream};
 use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome};
 use blockraft_protocol::Pace;
@@ -36,6 +37,12 @@ pub trait DevelopmentBackend: Send + Sync {
 
     /// Hands over the base for the next `Restart` command, which holds no URL.
     fn stage_base(&self, base: Option<Base>);
+
+    /// Takes a piece of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 begins a new block. Errors are texts for the client.
+    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), String>;
+
+    /// Has the members execute the uploaded block, whose RLP has this hash.
+    async fn replay(&self, hash: B256) -> Result<ReplayTurn, String>;
 }
 
 /// The fork that a reset asks for.

@@ -13,6 +13,7 @@ mod development;
 mod engine;
 mod evidence;
 mod quantity;
+mod replay;
 mod report;
 mod status;
 mod submit;
@@ -30,6 +31,7 @@ pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineRepl
 pub use evidence::{Disagreement, DisagreementAnswer};
 pub use jsonrpsee::core::async_trait;
 pub use quantity::Quantity;
+pub use replay::{ReplayBlock, ReplayPart, ReplayTurn};
 pub use report::{
     BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
     PartReport, QueueReport, StageReport,

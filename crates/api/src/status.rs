@@ -164,4 +164,7 @@ pub struct NodeStatus {
     pub pool_queued: u64,
     /// The result of `web3_clientVersion`.
     pub client_version: String,
+    /// On a fork: why the last fetch from the upstream has failed, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upstream_failure: Option<String>,
 }

@@ -55,6 +55,9 @@ pub enum SubmitError {
     /// A fork cannot read the sender's account. Nothing was written.
     #[error("{0}")]
     Upstream(String),
+    /// A client without the test key has sent a transaction in another account's name.
+    #[error("a transaction without a signature needs this node's test key")]
+    NeedsKey,
     /// The node's queue of submissions is full.
     #[error("too many transactions wait for admission")]
     Busy,

@@ -1,8 +1,8 @@
 //! The state after the origin: known values, and one fetch for each missing key however many readers wait for it.
 
 use crate::{
-    Call, ForkError, Key, Origin, Record, Upstream, endpoint::Outcome, fetch::Fetcher,
-    holds::Holds, values::Values,
+    Call, ForkError, Key, Origin, Record, Upstream, budget, endpoint::Outcome, fetch::Fetcher,
+    holds::Holds, lasting::LogProgress, values::Values,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
@@ -16,7 +16,7 @@ use futures::{
 use parking_lot::{Mutex, RwLock};
 use serde_json::value::RawValue;
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
-use tokio::{runtime::Handle, task::block_in_place, time::timeout};
+use tokio::{runtime::Handle, sync::watch, task::block_in_place, time::timeout};
 
 /// Keeps records beyond the process. It is called before a reader sees them.
 pub type Journal = Box<dyn Fn(&[Record]) + Send + Sync>;
@@ -34,8 +34,12 @@ struct Inner {
     fetcher: ArcSwap<Fetcher>,
     values: RwLock<Values>,
     in_flight: Mutex<HashMap<Key, Fetch>>,
+    /// The error of the last fetch.
+    failure: Mutex<Option<String>>,
     journal: Option<Journal>,
     holds: Holds,
+    /// `None` unless the values go into a log.
+    progress: Option<watch::Sender<LogProgress>>,
     runtime: Handle,
 }
 
@@ -53,19 +57,31 @@ impl Base {
         records: Vec<Record>,
         journal: Option<Journal>,
     ) -> Self {
-        let mut values = Values::default();
+        let mut values = Values::new(origin.number, None);
+        records.into_iter().for_each(|record| values.insert(record));
+        Self::with_values(origin, upstream, values, journal, None)
+    }
+
+    pub(crate) fn with_values(
+        origin: Origin,
+        upstream: Arc<Upstream>,
+        mut values: Values,
+        journal: Option<Journal>,
+        progress: Option<watch::Sender<LogProgress>>,
+    ) -> Self {
         values.insert(Record::BlockHash(origin.number, origin.hash));
         if let Some(parent) = origin.number.checked_sub(1) {
             values.insert(Record::BlockHash(parent, origin.parent_hash));
         }
-        records.into_iter().for_each(|record| values.insert(record));
         Self(Arc::new(Inner {
             origin,
             fetcher: ArcSwap::from_pointee(Fetcher::new(upstream)),
             values: RwLock::new(values),
             in_flight: Mutex::default(),
+            failure: Mutex::default(),
             journal,
             holds: Holds::default(),
+            progress,
             runtime: Handle::current(),
         }))
     }
@@ -78,6 +94,11 @@ impl Base {
     /// Returns the upstream in use.
     pub fn upstream(&self) -> Arc<Upstream> {
         self.0.fetcher.load().upstream.clone()
+    }
+
+    /// Returns why the last fetch has failed, if it has.
+    pub fn failure(&self) -> Option<String> {
+        self.0.failure.lock().clone()
     }
 
     /// Reads from another upstream from now on. Fails unless that has the same chain and origin.
@@ -94,7 +115,8 @@ impl Base {
             key => [key; 2],
         };
         let keys: BTreeSet<Key> = keys.into_iter().flat_map(with_account).collect();
-        let Err(error) = try_join_all(self.start_fetches(&keys)).await else { return Ok(()) };
+        let fetches = async { try_join_all(self.start_fetches(&keys)?).await };
+        let Err(error) = fetches.await else { return Ok(()) };
         let values = self.values();
         // A slot says more than its account.
         let Some(key) = keys.iter().rev().find(|key| !values.has(key)) else { return Ok(()) };
@@ -129,13 +151,20 @@ impl Base {
     /// Makes a call whose result cannot change, and remembers a result other than `null`. `is_final` says whether it may.
     pub async fn call_cached(&self, call: Call, is_final: impl FnOnce(&str) -> bool) -> Outcome {
         let name = call.name();
-        if let Some(result) = self.values().responses.get(&name) {
-            return Ok(result.clone());
+        if let Some(result) = self.values().response(&name) {
+            return Ok(result);
         }
         let result = self.upstream().call(call).await?;
-        let has_room =
-            self.values().response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX;
-        if has_room && result.get() != "null" && is_final(result.get()) {
+        let is_kept = {
+            let values = self.values();
+            match values.is_for_origin(&name) {
+                true => result.get().contains(&self.origin().hash.to_string()),
+                false => {
+                    values.response_bytes + result.get().len() <= FORK_RESPONSE_CACHE_BYTES_MAX
+                }
+            }
+        };
+        if is_kept && result.get() != "null" && is_final(result.get()) {
             self.add(vec![Record::Response(name, result.clone())]);
         }
         Ok(result)
@@ -149,6 +178,8 @@ impl Base {
         let mut values = self.0.values.write();
         records.into_iter().for_each(|record| values.insert(record));
         metrics::gauge!("blockraft_fork_base_values").set(values.count() as f64);
+        // Under the lock, so that a reader of these values waits for this count.
+        self.progress().inspect(|progress| progress.send_modify(|progress| progress.added += 1));
     }
 
     /// Makes [`Self::call_cached`] return this JSON for a call.
@@ -161,6 +192,14 @@ impl Base {
         &self.0.holds
     }
 
+    pub(crate) fn progress(&self) -> Option<&watch::Sender<LogProgress>> {
+        self.0.progress.as_ref()
+    }
+
+    pub(crate) fn values_mut(&self) -> parking_lot::RwLockWriteGuard<'_, Values> {
+        self.0.values.write()
+    }
+
     pub(crate) fn runtime(&self) -> &Handle {
         &self.0.runtime
     }
@@ -170,7 +209,7 @@ impl Base {
     }
 
     /// Returns the fetches that bring the missing keys; those that are not under way yet start as one.
-    fn start_fetches(&self, keys: &BTreeSet<Key>) -> Vec<Fetch> {
+    fn start_fetches(&self, keys: &BTreeSet<Key>) -> Result<Vec<Fetch>, ForkError> {
         let mut in_flight = self.0.in_flight.lock();
         let (mut fetches, mut new) = (Vec::new(), Vec::new());
         let values = self.values();
@@ -182,12 +221,14 @@ impl Base {
         }
         drop(values);
         if new.is_empty() {
-            return fetches;
+            return Ok(fetches);
         }
+        budget::spend(new.len())?;
         metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
         let (base, own) = (self.clone(), new.clone());
         let fetch = async move {
             let fetched = base.0.fetcher.load_full().fetch(base.origin(), &own).await;
+            *base.0.failure.lock() = fetched.as_ref().err().map(ToString::to_string);
             let fetched = fetched.map(|records| base.add(records));
             let mut in_flight = base.0.in_flight.lock();
             own.iter().for_each(|key| drop(in_flight.remove(key)));
@@ -202,21 +243,25 @@ impl Base {
         let fetch = task.map(|ended| ended.unwrap_or(Err(stopped))).boxed().shared();
         in_flight.extend(new.into_iter().map(|key| (key, fetch.clone())));
         fetches.push(fetch);
-        fetches
+        Ok(fetches)
     }
 
-    fn read<T>(&self, key: Key, known: impl Fn(&Values) -> Option<T>) -> Result<T, StateError> {
-        if let Some(value) = known(&self.values()) {
+    fn read<T>(
+        &self,
+        key: Key,
+        known: impl Fn(&Values) -> Result<Option<T>, StateError>,
+    ) -> Result<T, StateError> {
+        if let Some(value) = known(&self.values())? {
             return Ok(value);
         }
         self.fetch_blocking([key])?;
-        Ok(known(&self.values()).expect("the fetch has succeeded"))
+        Ok(known(&self.values())?.expect("the fetch has succeeded"))
     }
 }
 
 impl StateReader for Base {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        self.read(Key::Account(address), |values| values.accounts.get(&address).copied())
+        self.read(Key::Account(address), |values| values.account(address))
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
@@ -229,7 +274,7 @@ impl StateReader for Base {
     }
 
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
-        let code = self.values().codes.get(&code_hash).cloned();
+        let code = self.values().code(code_hash)?;
         code.ok_or_else(|| {
             StateError::Remote(format!(
                 "no account of the forked chain that was read has the code {code_hash}"
@@ -241,6 +286,6 @@ impl StateReader for Base {
         if number > self.origin().number {
             return Ok(B256::ZERO);
         }
-        self.read(Key::BlockHash(number), |values| values.hashes.get(&number).copied())
+        self.read(Key::BlockHash(number), |values| values.block_hash(number))
     }
 }

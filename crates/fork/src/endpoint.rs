@@ -41,7 +41,7 @@ use url::Url;
 const SECRET_LEN_MIN: usize = 8;
 
 /// The result of one call, as the upstream wrote it.
-pub(crate) type Outcome = Result<Box<RawValue>, ForkError>;
+pub type Outcome = Result<Box<RawValue>, ForkError>;
 
 /// The URL of an endpoint. It prints as scheme, host and port, because the rest may hold a key.
 #[derive(Clone, PartialEq, Eq)]

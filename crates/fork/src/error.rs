@@ -52,7 +52,7 @@ impl RemoteError {
 }
 
 /// A request to the upstream that failed, or a fork that cannot begin.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
 pub enum ForkError {
     /// The text is no URL. It is not repeated, because it may hold a key.
     #[error("the upstream's address is no URL with http, https, ws or wss")]
@@ -105,6 +105,14 @@ pub enum ForkError {
     /// Requests are turned off.
     #[error("it is not in the cache, and --fork-offline allows no request")]
     Offline,
+    /// The clients without the test key have caused too many requests.
+    #[error(
+        "clients without the test key have used up their requests to the forked chain: try again in a minute"
+    )]
+    Budget,
+    /// This member has no upstream, and no other member that has one responds.
+    #[error("this member has no --fork-url, and reaches no member that has one")]
+    NoRelay,
     /// The block does not exist yet.
     #[error("block {number} lies beyond the head of {host}, which is block {head}")]
     BeyondHead {

@@ -3,6 +3,7 @@
 use crate::{ForkError, Upstream};
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, B256, U64, U256};
+use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -58,6 +59,28 @@ struct LooseHeader {
 }
 
 impl Origin {
+    /// Returns the origin of a fork's genesis. Hash, number, parent, time and chain id are the other chain's; the other fields
+    /// are the fork's own.
+    pub fn of_genesis(genesis: &ClusterGenesis) -> Option<Self> {
+        let (forked, header) = (genesis.options.fork.as_ref()?, &genesis.header);
+        Some(Self {
+            chain_id: forked.chain_id,
+            number: header.number,
+            hash: forked.hash,
+            parent_hash: header.parent_hash,
+            state_root: header.state_root,
+            miner: header.beneficiary,
+            timestamp: header.timestamp,
+            gas_limit: header.gas_limit,
+            gas_used: header.gas_used,
+            difficulty: header.difficulty,
+            mix_hash: header.mix_hash,
+            base_fee: header.base_fee_per_gas,
+            excess_blob_gas: header.excess_blob_gas.unwrap_or(0),
+            blob_gas_used: header.blob_gas_used.unwrap_or(0),
+        })
+    }
+
     /// Pins a block. The chain id is asked for unless it is given. Every further URL must have the same chain and block.
     pub async fn resolve(
         upstream: &Upstream,

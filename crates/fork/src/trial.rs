@@ -60,12 +60,12 @@ impl Trial {
 
 impl StateReader for Trial {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError> {
-        let known = self.base.values().accounts.get(&address).copied();
+        let known = self.base.values().account(address)?;
         self.or_guess(Key::Account(address), known)
     }
 
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError> {
-        let known = self.base.values().slot(address, slot);
+        let known = self.base.values().slot(address, slot)?;
         self.or_guess(Key::Slot(address, slot), known)
     }
 
@@ -81,7 +81,7 @@ impl StateReader for Trial {
         if number > self.base.origin().number {
             return Ok(B256::ZERO);
         }
-        let known = self.base.values().hashes.get(&number).copied();
+        let known = self.base.values().block_hash(number)?;
         self.or_guess(Key::BlockHash(number), known)
     }
 }

@@ -1,14 +1,14 @@
 //! Requests to the other chain: batches, retries at the next URL, and a pace once the provider has complained.
 
 use crate::{
-    EndpointUrl, ForkError,
+    EndpointUrl, ForkError, budget,
     endpoint::{Endpoint, Outcome},
 };
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_REQUEST_COUNT_MAX};
 use futures::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     fmt,
@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, mpsc, oneshot},
     time::{Instant, sleep, sleep_until},
 };
 
@@ -28,7 +28,7 @@ const PACE_DURATION: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A JSON-RPC call.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Call {
     /// The method.
     pub method: String,
@@ -87,9 +87,14 @@ impl fmt::Debug for UpstreamOptions {
     }
 }
 
+/// Calls for another member's upstream, and the channel for an outcome of each.
+pub type RelayedCalls = (Vec<Call>, oneshot::Sender<Vec<Outcome>>);
+
 /// The endpoints of one chain.
 pub struct Upstream {
+    /// None with a relay.
     endpoints: Vec<Endpoint>,
+    relay: Option<mpsc::Sender<RelayedCalls>>,
     options: UpstreamOptions,
     /// The endpoint that the next request goes to.
     preferred: AtomicUsize,
@@ -118,13 +123,30 @@ impl Upstream {
             return Err(ForkError::Url);
         }
         let endpoint = |url| Endpoint::new(url, headers.clone(), options.timeout);
-        Ok(Self {
-            endpoints: urls.into_iter().map(endpoint).collect(),
+        Ok(Self::with_endpoints(urls.into_iter().map(endpoint).collect(), options))
+    }
+
+    /// Creates the upstream of a member without a URL, and the queue of its calls, which another member has to make.
+    pub fn relayed() -> (Self, mpsc::Receiver<RelayedCalls>) {
+        let (relay, queue) = mpsc::channel(UPSTREAM_REQUEST_COUNT_MAX);
+        (
+            Self {
+                relay: Some(relay),
+                ..Self::with_endpoints(Vec::new(), UpstreamOptions::default())
+            },
+            queue,
+        )
+    }
+
+    fn with_endpoints(endpoints: Vec<Endpoint>, options: UpstreamOptions) -> Self {
+        Self {
+            endpoints,
+            relay: None,
             options,
             preferred: AtomicUsize::new(0),
             requests: Semaphore::new(UPSTREAM_REQUEST_COUNT_MAX),
             pace: Mutex::default(),
-        })
+        }
     }
 
     /// Returns the URLs, in their order.
@@ -139,7 +161,11 @@ impl Upstream {
 
     /// Returns scheme, host and port of the endpoint in use.
     pub fn host(&self) -> String {
-        self.endpoints[self.preferred.load(Ordering::Relaxed)].url.to_string()
+        let endpoint = self.endpoints.get(self.preferred.load(Ordering::Relaxed));
+        endpoint.map_or_else(
+            || "another member's upstream".to_owned(),
+            |endpoint| endpoint.url.to_string(),
+        )
     }
 
     /// Makes a call and decodes its result.
@@ -153,6 +179,7 @@ impl Upstream {
 
     /// Makes a call, and returns its result as the upstream wrote it.
     pub async fn call(&self, call: Call) -> Outcome {
+        budget::spend(1)?;
         self.send(&[call]).await.pop().expect("one outcome for each call")
     }
 
@@ -173,6 +200,14 @@ impl Upstream {
 
     /// Makes one batch of calls, and repeats those that fail for a while.
     async fn send(&self, calls: &[Call]) -> Vec<Outcome> {
+        if let Some(relay) = &self.relay {
+            let _permit = self.requests.acquire().await.expect("the semaphore is never closed");
+            let (reply, outcomes) = oneshot::channel();
+            // Without a receiver, the reply is dropped.
+            let _ = relay.send((calls.to_vec(), reply)).await;
+            let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
+            return outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()]);
+        }
         let mut outcomes: Vec<Outcome> = calls.iter().map(|_| Err(ForkError::Offline)).collect();
         if self.options.is_offline {
             return outcomes;

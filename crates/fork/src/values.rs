@@ -1,10 +1,11 @@
-//! The base values that are known, in memory and as records of a cache.
+//! The base values that are known: as records of a cache, and encoded, in memory and in the log.
 
 use alloy_primitives::{
     Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256,
-    map::{AddressMap, B256Map, HashMap},
+    map::{B256Map, HashMap},
 };
-use blockraft_primitives::Account;
+use alloy_rlp::{Decodable, Encodable, RlpDecodable, RlpEncodable};
+use blockraft_primitives::{Account, BaseValue, StateError};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::fmt;
@@ -44,34 +45,86 @@ pub enum Record {
     Response(String, Box<RawValue>),
 }
 
-#[derive(Default)]
+/// Returns the encoded value of a key that the log has brought.
+pub type LoggedValues = Box<dyn Fn(&B256) -> Result<Option<Bytes>, StateError> + Send + Sync>;
+
+/// The first byte of an encoded key. Values are logged and copied in the order of their keys, so an account never lacks its code.
+#[derive(Clone, Copy)]
+enum Kind {
+    Code = 0,
+    Account = 1,
+    Slot = 2,
+    BlockHash = 3,
+    Response = 4,
+}
+
+impl Kind {
+    fn key(self, name: impl AsRef<[u8]>) -> B256 {
+        let mut key = keccak256(name);
+        key[0] = self as u8;
+        key
+    }
+}
+
+impl Key {
+    fn encode(&self) -> B256 {
+        match self {
+            Self::Account(address) => Kind::Account.key(address),
+            Self::Slot(address, slot) => {
+                Kind::Slot.key(address.concat_const::<32, 52>((*slot).into()))
+            }
+            Self::BlockHash(number) => Kind::BlockHash.key(number.to_be_bytes()),
+        }
+    }
+}
+
+#[derive(RlpEncodable, RlpDecodable)]
+struct EncodedAccount {
+    nonce: u64,
+    balance: U256,
+    code_hash: B256,
+}
+
+/// Encoded values are RLP.
 pub(crate) struct Values {
-    /// `None`: the account does not exist.
-    pub(crate) accounts: AddressMap<Option<Account>>,
-    pub(crate) codes: B256Map<Bytes>,
-    slots: HashMap<(Address, U256), U256>,
-    pub(crate) hashes: HashMap<u64, B256>,
-    pub(crate) responses: HashMap<String, Box<RawValue>>,
+    /// All values; with a log, those that it does not have yet.
+    memory: B256Map<Bytes>,
+    logged: Option<LoggedValues>,
+    /// How the names of calls for the origin begin. Clients begin with that block, so it is kept like the state.
+    origin_call: String,
+    /// The results of other calls.
+    responses: HashMap<String, Box<RawValue>>,
     pub(crate) response_bytes: usize,
 }
 
 impl Values {
+    pub(crate) fn new(origin_number: u64, logged: Option<LoggedValues>) -> Self {
+        Self {
+            memory: B256Map::default(),
+            logged,
+            origin_call: format!("eth_getBlockByNumber[\"{origin_number:#x}\""),
+            responses: HashMap::default(),
+            response_bytes: 0,
+        }
+    }
+
     /// Adds a record. A value that is known stays.
     pub(crate) fn insert(&mut self, record: Record) {
         match record {
             Record::Account(address, nonce, balance, code) => {
                 let code_hash = if code.is_empty() { KECCAK256_EMPTY } else { keccak256(&code) };
-                let account = Account { nonce, balance, code_hash };
-                self.accounts
-                    .entry(address)
-                    .or_insert_with(|| (!account.is_empty()).then_some(account));
-                self.codes.insert(code_hash, code);
+                self.put(Kind::Code.key(code_hash), &code);
+                self.put(
+                    Key::Account(address).encode(),
+                    &EncodedAccount { nonce, balance, code_hash },
+                );
             }
             Record::Slot(address, slot, value) => {
-                self.slots.entry((address, slot)).or_insert(value);
+                self.put(Key::Slot(address, slot).encode(), &value)
             }
-            Record::BlockHash(number, hash) => {
-                self.hashes.entry(number).or_insert(hash);
+            Record::BlockHash(number, hash) => self.put(Key::BlockHash(number).encode(), &hash),
+            Record::Response(call, result) if self.is_for_origin(&call) => {
+                self.put(Kind::Response.key(call), &result.get());
             }
             Record::Response(call, result) => {
                 self.response_bytes += call.len() + result.get().len();
@@ -80,25 +133,140 @@ impl Values {
         }
     }
 
+    /// Adds values of [`Self::in_memory`].
+    pub(crate) fn extend(&mut self, values: Vec<BaseValue>) {
+        self.memory.extend(values.into_iter().map(|value| (value.key, value.bytes)));
+    }
+
+    /// Returns the values in memory, in the order of their keys.
+    pub(crate) fn in_memory(&self) -> Vec<BaseValue> {
+        let value = |(key, bytes): (&B256, &Bytes)| BaseValue { key: *key, bytes: bytes.clone() };
+        let mut values: Vec<_> = self.memory.iter().map(value).collect();
+        values.sort_unstable_by_key(|value| value.key);
+        values
+    }
+
+    /// Removes the values that the log has from memory. Returns the number of those for which it has another value.
+    pub(crate) fn evict_logged(&mut self) -> usize {
+        let Some(logged) = &self.logged else { return 0 };
+        let mut conflicts = 0;
+        self.memory.retain(|key, own| {
+            let Ok(Some(first)) = logged(key) else { return true };
+            // Clients write one block in different ways.
+            conflicts += usize::from(first != *own && key[0] != Kind::Response as u8);
+            false
+        });
+        conflicts
+    }
+
+    /// The inner `None`: the account does not exist.
+    pub(crate) fn account(&self, address: Address) -> Result<Option<Option<Account>>, StateError> {
+        Ok(self.get(Key::Account(address).encode())?.map(
+            |EncodedAccount { nonce, balance, code_hash }| {
+                Some(Account { nonce, balance, code_hash }).filter(|account| !account.is_empty())
+            },
+        ))
+    }
+
     /// Returns a slot if it and its account are known. An account that does not exist has no storage.
-    pub(crate) fn slot(&self, address: Address, slot: U256) -> Option<U256> {
-        match self.accounts.get(&address)? {
-            None => Some(U256::ZERO),
-            Some(_) => self.slots.get(&(address, slot)).copied(),
+    pub(crate) fn slot(&self, address: Address, slot: U256) -> Result<Option<U256>, StateError> {
+        match self.account(address)? {
+            None => Ok(None),
+            Some(None) => Ok(Some(U256::ZERO)),
+            Some(Some(_)) => self.get(Key::Slot(address, slot).encode()),
         }
+    }
+
+    pub(crate) fn block_hash(&self, number: u64) -> Result<Option<B256>, StateError> {
+        self.get(Key::BlockHash(number).encode())
+    }
+
+    pub(crate) fn code(&self, hash: B256) -> Result<Option<Bytes>, StateError> {
+        self.get(Kind::Code.key(hash))
+    }
+
+    pub(crate) fn response(&self, call: &str) -> Option<Box<RawValue>> {
+        match self.is_for_origin(call) {
+            true => RawValue::from_string(self.get(Kind::Response.key(call)).ok()??).ok(),
+            false => self.responses.get(call).cloned(),
+        }
+    }
+
+    pub(crate) fn is_for_origin(&self, call: &str) -> bool {
+        call.starts_with(&self.origin_call)
     }
 
     pub(crate) fn has(&self, key: &Key) -> bool {
-        match key {
-            Key::Account(address) => self.accounts.contains_key(address),
-            Key::Slot(address, slot) => {
-                self.slots.contains_key(&(*address, *slot)) || self.slot(*address, *slot).is_some()
-            }
-            Key::BlockHash(number) => self.hashes.contains_key(number),
-        }
+        let is_of_no_account = || matches!(key, Key::Slot(address, _) if matches!(self.account(*address), Ok(Some(None))));
+        matches!(self.bytes(key.encode()), Ok(Some(_))) || is_of_no_account()
+    }
+
+    pub(crate) fn is_in_memory(&self, key: &B256) -> bool {
+        self.memory.contains_key(key)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.accounts.len() + self.slots.len() + self.hashes.len()
+        self.memory.len()
+    }
+
+    fn put(&mut self, key: B256, value: &impl Encodable) {
+        self.memory.entry(key).or_insert_with(|| alloy_rlp::encode(value).into());
+    }
+
+    /// The log's value comes first: it is the same on every member.
+    fn bytes(&self, key: B256) -> Result<Option<Bytes>, StateError> {
+        let logged = self.logged.as_ref().map_or(Ok(None), |logged| logged(&key))?;
+        Ok(logged.or_else(|| self.memory.get(&key).cloned()))
+    }
+
+    fn get<T: Decodable>(&self, key: B256) -> Result<Option<T>, StateError> {
+        let malformed = |error| StateError::Database(format!("base value {key}: {error}"));
+        self.bytes(key)?.map(|bytes| alloy_rlp::decode_exact(bytes).map_err(malformed)).transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::hex;
+
+    const ADDRESS: Address = Address::repeat_byte(1);
+
+    fn account(balance: u64) -> Record {
+        Record::Account(ADDRESS, 1, U256::from(balance), Bytes::from_static(&[0x60]))
+    }
+
+    #[test]
+    fn encoded_values_are_frozen() {
+        let mut values = Values::new(2, None);
+        let block = RawValue::from_string("{}".to_owned()).unwrap();
+        values.insert(Record::Response(r#"eth_getBlockByNumber["0x2",false]"#.to_owned(), block));
+        values.insert(Record::BlockHash(1, B256::ZERO));
+        values.insert(Record::Slot(ADDRESS, U256::ONE, U256::from(0x100)));
+        values.insert(account(2));
+        let short = |value: &BaseValue| {
+            format!("{:.8} {:.10}", hex::encode(value.key), hex::encode(&value.bytes))
+        };
+        let encoded: Vec<_> = values.in_memory().iter().map(short).collect();
+        let frozen = [
+            "009aa204 60",
+            "01654a4d e30102a015",
+            "024f521a 820100",
+            "0331fc15 a000000000",
+            "04768ad7 827b7d",
+        ];
+        assert_eq!(encoded, frozen);
+    }
+
+    #[test]
+    fn the_logs_value_stands_and_another_is_counted() {
+        let mut first = Values::new(0, None);
+        first.insert(account(5));
+        let mut values = Values::new(0, Some(Box::new(move |key| first.bytes(*key))));
+        values.insert(account(6));
+        values.insert(Record::Slot(ADDRESS, U256::ONE, U256::ONE));
+        assert_eq!(values.account(ADDRESS).unwrap().unwrap().unwrap().balance, U256::from(5));
+        assert_eq!((values.evict_logged(), values.count()), (1, 1));
+        assert_eq!(values.slot(ADDRESS, U256::ONE).unwrap(), Some(U256::ONE));
     }
 }

@@ -3,10 +3,11 @@
 use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_primitives::limits;
+use blockraft_fork::Upstream;
+use blockraft_primitives::{BaseValue, limits};
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
-use blockraft_rpc::{CertificateSource, Drain, JwtSecret};
+use blockraft_rpc::{CertificateSource, Drain, JwtSecret, TestKey};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::sync::mpsc;
 
@@ -34,6 +35,17 @@ pub struct NodeConfig {
     pub engine_api: Option<EngineApiConfig>,
     /// Makes this a development node.
     pub development: Option<DevelopmentOptions>,
+    /// Used if the genesis is that of a fork.
+    pub fork: ForkOptions,
+}
+
+/// Options of a fork whose base values are kept in the log.
+#[derive(Clone, Debug, Default)]
+pub struct ForkOptions {
+    /// Without one, this member asks the others.
+    pub upstream: Option<Arc<Upstream>>,
+    /// Values that were fetched for the genesis.
+    pub known: Vec<BaseValue>,
 }
 
 /// Options for the connections to other members, and for Raft.
@@ -93,6 +105,8 @@ pub struct RpcOptions {
     pub virtual_hosts: Vec<String>,
     /// Namespaces of the methods that clients may call; all when empty.
     pub namespaces: Vec<String>,
+    /// With a key, test methods and those that sign need it.
+    pub test_key: Option<TestKey>,
     /// The certificate of the port; without one it speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
     /// The program that hosts tracers in JavaScript; without it there are none.
@@ -112,6 +126,7 @@ impl RpcOptions {
             cors_domains: Vec::new(),
             virtual_hosts: Vec::new(),
             namespaces: Vec::new(),
+            test_key: None,
             certificate: None,
             script_host: None,
             drain: Drain::For(std::time::Duration::ZERO),
@@ -189,7 +204,7 @@ pub struct DevelopmentOptions {
     pub signers: Vec<PrivateKeySigner>,
     /// Receives a line for each transaction and block, for the terminal.
     pub activity: Option<mpsc::Sender<String>>,
-    /// The state of the chain that a fork continues.
+    /// The state of the chain that a temporary fork continues; its values stay out of the log.
     pub base: Option<blockraft_fork::Base>,
     /// Opens the chains that a reset can change to; only for a temporary chain.
     pub fork_opener: Option<Arc<dyn blockraft_api::ForkOpener>>,

@@ -8,11 +8,14 @@ use std::{net::SocketAddr, path::PathBuf};
 /// Why a node does not start, or stops.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The directory holds a fork, and the node has no upstream.
+    /// An upstream was given for a chain that is no fork.
     #[error(
-        "this directory holds a fork of another chain: start it with `blockraft dev --fork-url URL`"
+        "this chain is no fork: leave --fork-url out, or begin a chain with `blockraft genesis --fork-url`"
     )]
-    ForkWithoutUpstream,
+    NoFork,
+    /// A test key was given for a chain without test methods.
+    #[error("this chain is not for development, so it has no test methods: leave --test-key out")]
+    NoTestMethods,
     /// The database.
     #[error(transparent)]
     Storage(#[from] blockraft_storage::StorageError),

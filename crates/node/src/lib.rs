@@ -38,7 +38,7 @@ pub use chain::read_only::is_read_only;
 pub use cluster::membership;
 pub use cluster::settings;
 pub use config::{
-    BlocksOptions, DevelopmentOptions, EngineApiConfig, NodeConfig, RAFT_ELECTION_MS,
+    BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, NodeConfig, RAFT_ELECTION_MS,
     RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
 };
 pub use error::NodeError;

@@ -14,8 +14,9 @@ pub use controls::{Control, Controls, NextBlock, OwedBlocks};
 pub use dialect::{AnvilOptions, Dialect};
 
 use crate::{
-    Account, AccountChange, AccountDiff, DiffIndex, EntryError, SlotChange, StateDiff, StateError,
-    StateReader, Transaction, decode_diff, decode_transactions, encode_diff, encode_transactions,
+    Account, AccountChange, AccountDiff, ClusterGenesis, DiffIndex, EntryError, SlotChange,
+    StateDiff, StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
+    encode_transactions,
     limits::{DEVELOPMENT_EDITED_BLOCK_COUNT_MAX, DEVELOPMENT_SNAPSHOT_COUNT_MAX},
 };
 use alloy_consensus::Header;
@@ -235,6 +236,13 @@ pub struct Development {
 }
 
 impl Development {
+    /// Returns the state before the first command. The clock of a fork goes on from the forked block's time.
+    pub fn of_genesis(genesis: &ClusterGenesis) -> Self {
+        let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
+        forked_at_ms
+            .map_or_else(Self::default, |at| Self::default().after_restart(0, at, &genesis.header))
+    }
+
     /// Whether a block fits that was cut when the log had been applied up to `pool_index`.
     pub fn holds_for(&self, pool_index: u64) -> bool {
         pool_index >= self.index

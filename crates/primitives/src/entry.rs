@@ -8,7 +8,7 @@ mod at_rest;
 mod bytes;
 
 use crate::{
-    AdmissionId, DevelopmentEntry, Receipt, SettingsEntry, StateDiff, Transaction,
+    AdmissionId, BaseValue, DevelopmentEntry, Receipt, SettingsEntry, StateDiff, Transaction,
     compact::{Reader, Writer},
     payload_entry::{
         ForkchoiceEntry, NamedPayload, NewHeadEntry, PayloadEntry, WireNewHead, WirePayload,
@@ -39,6 +39,7 @@ const SETTINGS: Tag = [4, 5];
 const MAKE_ROOM: Tag = [4, 6];
 const DEVELOPMENT: Tag = [4, 7];
 const EXPIRE: Tag = [4, 8];
+const BASE_VALUES: Tag = [4, 9];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
@@ -75,6 +76,8 @@ pub enum LogEntry {
     NewHead(Box<NewHeadEntry>),
     /// A client of a development chain changes it, beside transactions.
     Development(Box<DevelopmentEntry>),
+    /// Values of the chain that a fork continues. Of two values for one key, the first in the log stands.
+    BaseValues(Vec<BaseValue>),
 }
 
 /// Transactions in the order in which they are offered to the pool. The pool's verdict on each is
@@ -180,6 +183,7 @@ impl LogEntry {
             }
             Self::MakeRoom { pool_index } => frame(MAKE_ROOM, pool_index),
             Self::Expire { below } => frame(EXPIRE, below),
+            Self::BaseValues(values) => frame(BASE_VALUES, values),
             Self::NamedPayload(payload) => frame(NAMED_PAYLOAD, &**payload),
             Self::NewHead(head) => frame(NEW_HEAD, &WireNewHead::from(&**head)),
             Self::Development(entry) => {
@@ -213,6 +217,7 @@ impl LogEntry {
             }
             MAKE_ROOM => Self::MakeRoom { pool_index: u64::decode(&mut payload)? },
             EXPIRE => Self::Expire { below: AdmissionId::decode(&mut payload)? },
+            BASE_VALUES => Self::BaseValues(Vec::decode(&mut payload)?),
             NAMED_PAYLOAD => Self::NamedPayload(Box::new(NamedPayload::decode(&mut payload)?)),
             NEW_HEAD => Self::NewHead(Box::new(WireNewHead::decode(&mut payload)?.try_into()?)),
             DEVELOPMENT => {
@@ -433,6 +438,10 @@ mod tests {
         let expire = LogEntry::Expire { below: AdmissionId(0x102) };
         assert_eq!(expire.encode(), [4, 8, 0x82, 1, 2][..]);
         assert_eq!(LogEntry::decode(&expire.encode()), Ok(expire));
+        let values =
+            LogEntry::BaseValues(vec![BaseValue { key: B256::ZERO, bytes: vec![7].into() }]);
+        assert_eq!(values.encode(), [&[4, 9, 0xe3, 0xe2, 0xa0][..], &[0; 32], &[7]].concat());
+        assert_eq!(LogEntry::decode(&values.encode()), Ok(values));
         for (bytes, error) in [
             (&[][..], EntryError::Empty),
             (&[4], EntryError::Empty),

@@ -6,6 +6,7 @@
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
+use alloy_rlp::{RlpDecodable, RlpEncodable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -25,6 +26,18 @@ pub struct ForkedBlock {
     /// PREVRANDAO of every local block, for chains on which that opcode still gives the difficulty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prev_randao: Option<B256>,
+    /// The time at which the fork's clock showed the block's timestamp, milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_at_ms: Option<u64>,
+}
+
+/// A value of the base as the log and the store hold it. The fork crate gives key and bytes their meaning.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
+pub struct BaseValue {
+    /// What it is the value of.
+    pub key: B256,
+    /// Its encoding.
+    pub bytes: Bytes,
 }
 
 /// Reads the local value where there is one, zero where there is a mark, and otherwise the base value.

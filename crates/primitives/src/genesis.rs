@@ -2,6 +2,7 @@
 
 mod allocation;
 mod difference;
+mod dump;
 mod file;
 mod foreign;
 
@@ -19,7 +20,7 @@ use alloy_eips::{
 };
 use alloy_genesis::Genesis;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
-use alloy_primitives::{Address, B256, U256};
+use alloy_primitives::{Address, B256, Bytes, U256};
 use file::Accounts;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -87,6 +88,9 @@ pub struct ClusterOptions {
     /// The block of another chain that the genesis stands for. Not replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fork: Option<ForkedBlock>,
+    /// The RLP of the first block's header, if the chain begins with the state after a block. Not replicated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_header: Option<Bytes>,
     /// Keys of the genesis that this release cannot obey, and that the operator accepts without effect. Not replicated.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored_keys: Vec<String>,
@@ -109,6 +113,7 @@ impl Default for ClusterOptions {
             code_size_limit: None,
             keep_genesis_base_fee: false,
             fork: None,
+            first_header: None,
             ignored_keys: Vec::new(),
         }
     }
@@ -184,7 +189,26 @@ pub enum GenesisError {
         /// The key found.
         got: String,
     },
-    /// Only a development chain can begin above block 0.
+    /// A state dump that does not parse.
+    #[error("invalid state dump: {0}")]
+    Dump(serde_json::Error),
+    /// `config.blockraft.firstHeader`.
+    #[error("invalid genesis file: `config.blockraft.firstHeader` is no header: {0}")]
+    Header(alloy_rlp::Error),
+    /// The accounts are not the state after the first block.
+    #[error(
+        "the accounts have the state root {got}, and block {number} has {expected}: they must be the whole state after that \
+         block, with every address and slot (geth knows them only with --cache.preimages)"
+    )]
+    StateRoot {
+        /// The first block.
+        number: u64,
+        /// Of the accounts.
+        got: B256,
+        /// Of the header.
+        expected: B256,
+    },
+    /// Only a development chain, and one with a first header, can begin above block 0.
     #[error("genesis number must be 0, got {got}")]
     Number {
         /// The value found.
@@ -253,11 +277,15 @@ impl ClusterGenesis {
         if !options.shards.is_power_of_two() || options.shards > 16 {
             return Err(GenesisError::Shards { got: options.shards });
         }
-        if let Some(got) = genesis.number.filter(|number| *number != 0 && !options.development) {
+        let may_begin_later = options.development || options.first_header.is_some();
+        if let Some(got) = genesis.number.filter(|number| *number != 0 && !may_begin_later) {
             return Err(GenesisError::Number { got });
         }
         let spec = spec.with_settings(&options, &[]);
-        let header = genesis_header(&genesis, state_root, &spec, &options);
+        let header = match &options.first_header {
+            Some(rlp) => dump::first_header(rlp, state_root)?,
+            None => genesis_header(&genesis, state_root, &spec, &options),
+        };
         let header = match &options.fork {
             Some(forked) => Sealed::new_unchecked(header, forked.hash),
             None => header.seal_slow(),
@@ -270,9 +298,9 @@ impl ClusterGenesis {
     /// Amsterdam brings. `None` where there is no difference.
     pub fn of_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
-        header
-            .block_access_list_hash
-            .filter(|_| header.number == 0 && self.options.fork.is_none())?;
+        header.block_access_list_hash.filter(|_| {
+            header.number == 0 && self.options.fork.is_none() && self.options.first_header.is_none()
+        })?;
         let header = Header { block_access_list_hash: None, slot_number: None, ..header.clone() };
         let genesis = Genesis { slot_number: None, ..self.genesis.clone() };
         Some(Self { genesis, header: header.seal_slow(), ..self.clone() })
@@ -294,6 +322,7 @@ impl ClusterGenesis {
             gas_limit: Some(self.block_gas_limit()),
             keep_genesis_base_fee: false,
             fork: None,
+            first_header: None,
             ignored_keys: Vec::new(),
             ..self.options.clone()
         }

@@ -47,7 +47,7 @@ pub use entry::{
     FIRST_VERSION, LogEntry, decode_diff, decode_receipts, decode_transactions, encode_diff,
     encode_receipts, encode_transactions, is_admit, is_named_payload, is_new_head,
 };
-pub use fork::{FORK_MARKS, ForkedBlock, ForkedState, localize};
+pub use fork::{BaseValue, FORK_MARKS, ForkedBlock, ForkedState, localize};
 pub use genesis::{
     Allocation, ClusterGenesis, ClusterOptions, Difference, GenesisError, KeyEffect, KeyFinding,
 };

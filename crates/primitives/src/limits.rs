@@ -251,6 +251,14 @@ pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
 /// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait. Continues.
 pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
+/// Base values of a fork in one log entry, bytes; more make further entries. Continues.
+pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
+/// Calls to a fork's upstream that all clients without the test key may cause in a second, on average. Refuses.
+pub const FORK_GUEST_CALLS_PER_SECOND: u32 = 10;
+/// Such calls in a burst. Refuses.
+pub const FORK_GUEST_CALL_COUNT_MAX: u32 = 5_000;
+/// A block with all that it reads, for a replay on a cluster, bytes. Refuses.
+pub const REPLAY_BLOCK_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
 /// The cache of all forks on disk, bytes; the least recently used fork goes first. Evicts.
 pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 

@@ -198,6 +198,7 @@ impl Request {
                 | LogEntry::Settings(_)
                 | LogEntry::MakeRoom { .. }
                 | LogEntry::Expire { .. }
+                | LogEntry::BaseValues(_)
                 | LogEntry::Development(_) => Err(WireError::Entry),
             },
             (KIND_EXECUTE, payload) => {

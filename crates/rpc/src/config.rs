@@ -52,6 +52,8 @@ pub struct RpcConfig {
     pub signers: Vec<PrivateKeySigner>,
     /// Whether to serve `testing_buildBlockV1`, which builds blocks for any client.
     pub testing: bool,
+    /// With a key, test methods and those that sign need it.
+    pub test_key: Option<crate::TestKey>,
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`: for tracers in
     /// JavaScript, which there are none without it.
     pub script_host: Option<PathBuf>,
@@ -98,6 +100,7 @@ impl RpcConfig {
             finality: None,
             signers: Vec::new(),
             testing: false,
+            test_key: None,
             script_host: None,
             activity: None,
             holds_clients: false,

@@ -211,9 +211,10 @@ impl From<SubmitError> for RpcError {
     fn from(error: SubmitError) -> Self {
         let message = error.to_string();
         match error {
-            SubmitError::Pool(_) | SubmitError::ReadOnly | SubmitError::Upstream(_) => {
-                Self::server(message)
-            }
+            SubmitError::Pool(_)
+            | SubmitError::ReadOnly
+            | SubmitError::Upstream(_)
+            | SubmitError::NeedsKey => Self::server(message),
             SubmitError::NoLeader { term, last_leader, retry_after_ms } => {
                 Self::new(UNAVAILABLE, message).with_data(&NoLeaderData {
                     term,

@@ -19,6 +19,7 @@ mod pages;
 mod transport;
 
 pub use config::{EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
+pub use context::guests::TestKey;
 pub use dispatch::MemberCalls;
 pub use methods::trace::host_scripts;
 pub use pages::drain::Drain;

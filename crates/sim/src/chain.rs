@@ -301,6 +301,7 @@ impl Chain {
                 DevelopmentCommand::Rollback { depth } => Ok(self.apply_rollback(depth)),
                 command => Err(format!("no client sends {command:?}")),
             },
+            LogEntry::BaseValues(_) => Err("this cluster is no fork".to_owned()),
             LogEntry::Payload(_)
             | LogEntry::Forkchoice(_)
             | LogEntry::NamedPayload(_)

@@ -83,6 +83,9 @@ pub(crate) const SEGMENTS: Table = Table { name: "segment_list", slot: 10 };
 /// checksum, see `catalog.rs`.
 pub(crate) const BLOCK_META: Table = Table { name: "block_meta", slot: 11 };
 
+/// `key (32)` -> `bytes, crc32c of key and bytes (4)`. The base values of a fork that the log has brought, see `base_values.rs`.
+pub(crate) const BASE_VALUES: Table = Table { name: "base_values", slot: 12 };
+
 /// Tables of the chain environment.
 pub(crate) const CHAIN_TABLES: &[Table] = &[
     HEADERS,
@@ -97,6 +100,7 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
     BLOCKS,
     SEGMENTS,
     BLOCK_META,
+    BASE_VALUES,
 ];
 
 /// Those that a snapshot begins with.

@@ -70,8 +70,12 @@ fn parse_executors(text: &str) -> Result<usize, String> {
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArgs {
     /// Packs: folders with `block.json` and `pre_state.json`, folders of such, and tar archives of them.
-    #[arg(required_unless_present = "rpc_url")]
+    #[arg(required_unless_present_any = ["rpc_url", "generate"])]
     pub(crate) dirs: Vec<PathBuf>,
+    /// Generate this many blocks with mainnet's mix: transfers, tokens, swaps, and contracts that many of them share.
+    #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) generate: Option<u32>,
     /// Fetch the blocks, and what they read, from this node.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
     pub(crate) rpc_url: Option<String>,
@@ -99,6 +103,15 @@ pub(crate) struct ReplayArgs {
     /// Executors that run each block's shares; with one, the leader runs blocks alone.
     #[arg(long, default_value_t = 1, value_parser = parse_executors)]
     pub(crate) executors: usize,
+    /// Run the blocks on the members of this development chain, beside its own. The URL ends in its test key, if it has one.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["executors", "threads"])]
+    pub(crate) cluster: Option<String>,
+    /// Run the blocks on a devnet of this many nodes, which ends with this command.
+    #[arg(long, conflicts_with_all = ["cluster", "executors", "threads"], value_parser = clap::value_parser!(u16).range(1..=16))]
+    pub(crate) nodes: Option<u16>,
+    /// Also write the report to this file, as a page with plots.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) page: Option<PathBuf>,
     /// Threads of the leader's engine, at most one for each core; that many when absent.
     #[arg(long, value_parser = parse_executors)]
     pub(crate) threads: Option<usize>,

@@ -63,7 +63,7 @@ fn flag(command: &Command, key: &str, value: &Value) -> anyhow::Result<Option<St
             .iter()
             .map(|value| text(key, value))
             .collect::<anyhow::Result<Vec<_>>>()?
-            .join(","),
+            .join(&arg.get_value_delimiter().unwrap_or(',').to_string()),
         value => text(key, value)?,
     };
     Ok(Some(format!("--{long}={text}")))

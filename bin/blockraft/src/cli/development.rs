@@ -1,7 +1,8 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, parse_history, parse_seconds, parse_wei,
+    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, TestKeyArg, parse_history,
+    parse_seconds, parse_wei,
 };
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
@@ -66,6 +67,8 @@ pub(crate) struct DevArgs {
     #[command(flatten)]
     pub(crate) chain: ChainArgs,
     #[command(flatten)]
+    pub(crate) key: TestKeyArg,
+    #[command(flatten)]
     pub(crate) fork: ForkArgs,
 }
 
@@ -92,4 +95,11 @@ pub(crate) struct DevnetArgs {
     pub(crate) authrpc: AuthRpcArgs,
     #[command(flatten)]
     pub(crate) chain: ChainArgs,
+    /// Stop when standard input ends, so that a parent process leaves no children behind.
+    #[arg(long, hide = true)]
+    pub(crate) exit_with_parent: bool,
+    #[command(flatten)]
+    pub(crate) key: TestKeyArg,
+    #[command(flatten)]
+    pub(crate) fork: ForkArgs,
 }

@@ -1,76 +1,225 @@
 //! Arguments that make a development chain a fork of another chain. Names and defaults are anvil's.
 
-use alloy_primitives::B256;
-use blockraft_fork::UpstreamOptions;
-use clap::Args;
-use std::{path::PathBuf, time::Duration};
+mod urls;
 
-/// The other chain, and how it is asked.
-#[derive(Clone, Args)]
+use alloy_primitives::B256;
+use blockraft_fork::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
+use blockraft_rpc::TestKey;
+use clap::{Args, builder::BoolishValueParser, value_parser};
+use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+
+/// Separates the values of one variable: URLs and headers may hold commas.
+const SEPARATOR: char = '\n';
+
+/// The other chain's endpoints, and how they are asked.
+#[derive(Clone, Default, Args)]
+pub(crate) struct UpstreamArgs {
+    /// The chain that a fork continues: its URL, or a name of `rpc_endpoints` in foundry.toml. May be repeated; the first may end
+    /// in `@BLOCK`.
+    #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = SEPARATOR)]
+    pub(crate) fork_url: Vec<String>,
+    /// A header for every request to the other chain; may be repeated.
+    #[arg(long, value_name = "NAME: VALUE", requires = "fork_url", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
+    fork_header: Vec<String>,
+    /// Milliseconds for one request to the other chain; 45,000 when absent.
+    #[arg(long, env = "BLOCKRAFT_FORK_TIMEOUT", value_name = "MS", value_parser = value_parser!(u64).range(1..), help_heading = "Fork")]
+    timeout: Option<u64>,
+    /// Further attempts of such a request that failed or was throttled; 5 when absent.
+    #[arg(long, env = "BLOCKRAFT_FORK_RETRIES", help_heading = "Fork")]
+    retries: Option<u32>,
+    /// Milliseconds before the second attempt, 1,000 when absent; later pauses grow.
+    #[arg(long, env = "BLOCKRAFT_FORK_RETRY_BACKOFF", value_name = "MS", help_heading = "Fork")]
+    fork_retry_backoff: Option<u64>,
+    /// The provider's budget, which sets the pace once it has throttled a request; 330 when absent.
+    #[arg(
+        long,
+        visible_alias = "cups",
+        env = "BLOCKRAFT_FORK_CUPS",
+        value_name = "UNITS",
+        help_heading = "Fork"
+    )]
+    compute_units_per_second: Option<u32>,
+    /// Keep no such pace.
+    #[arg(long, visible_alias = "no-rpc-rate-limit", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_NO_RATE_LIMIT", value_parser = BoolishValueParser::new())]
+    no_rate_limit: bool,
+    /// Name the forked block by number in reads of state, not by hash.
+    #[arg(long, requires = "fork_url", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_STATE_BY_NUMBER", value_parser = BoolishValueParser::new())]
+    fork_state_by_number: bool,
+    /// Make no request: a value that the fork does not have yet is an error.
+    #[arg(long, requires = "fork_url", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_OFFLINE", value_parser = BoolishValueParser::new())]
+    fork_offline: bool,
+}
+
+/// The other chain, and the block that a fork continues.
+#[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Fork")]
 pub(crate) struct ForkArgs {
-    /// Go on from a block of the chain at this URL, or at this name of `rpc_endpoints` in foundry.toml. May be repeated; the
-    /// first may end in `@BLOCK`.
-    #[arg(short, long, visible_alias = "rpc-url", value_name = "URL")]
-    pub(crate) fork_url: Vec<String>,
+    #[command(flatten)]
+    pub(crate) upstream: UpstreamArgs,
     /// The block to go on from; the head when absent. A negative number counts back from the head.
-    #[arg(long, value_name = "BLOCK", requires = "fork_url", allow_negative_numbers = true)]
+    #[arg(
+        long,
+        env = "BLOCKRAFT_FORK_BLOCK_NUMBER",
+        value_name = "BLOCK",
+        requires = "fork_url",
+        allow_negative_numbers = true
+    )]
     pub(crate) fork_block_number: Option<i64>,
-    /// Go on from the state just after this transaction.
+    /// Go on from the state just after this transaction. Only for `blockraft anvil`.
     #[arg(long, value_name = "HASH", requires = "fork_url", conflicts_with = "fork_block_number")]
     pub(crate) fork_transaction_hash: Option<B256>,
     /// The other chain's id, so that it is not asked for.
     #[arg(long, value_name = "ID", requires = "fork_block_number", value_parser = super::anvil::parse_chain)]
     pub(crate) fork_chain_id: Option<u64>,
-    /// A header for every request to the other chain; may be repeated.
-    #[arg(long, value_name = "NAME: VALUE", requires = "fork_url")]
-    fork_header: Vec<String>,
-    /// Milliseconds for one request.
-    #[arg(long, value_name = "MS", default_value_t = 45_000, value_parser = clap::value_parser!(u64).range(1..))]
-    timeout: u64,
-    /// Further attempts of a request that failed or was throttled.
-    #[arg(long, default_value_t = 5)]
-    retries: u32,
-    /// Milliseconds before the second attempt; later pauses grow.
-    #[arg(long, value_name = "MS", default_value_t = 1_000)]
-    fork_retry_backoff: u64,
-    /// The provider's budget, which sets the pace once it has throttled a request.
-    #[arg(long, visible_alias = "cups", value_name = "UNITS", default_value_t = 330)]
-    compute_units_per_second: u32,
-    /// Keep no such pace.
-    #[arg(long, visible_alias = "no-rpc-rate-limit")]
-    no_rate_limit: bool,
-    /// Neither read nor write the cache of the other chain's values.
-    #[arg(long)]
+    /// Neither read nor write the cache of the other chain's values, which only `blockraft anvil` uses.
+    #[arg(long, conflicts_with = "fork_offline")]
     pub(crate) no_storage_caching: bool,
     /// Folder of that cache; `blockraft/forks` in the user's cache folder when absent.
     #[arg(long, env = "BLOCKRAFT_FORK_CACHE", value_name = "FOLDER")]
     pub(crate) fork_cache: Option<PathBuf>,
-    /// Name the block by number in reads of state, not by hash.
-    #[arg(long, requires = "fork_url")]
-    fork_state_by_number: bool,
-    /// Make no request: a value that is not in the cache is an error.
-    #[arg(long, requires = "fork_url", conflicts_with = "no_storage_caching")]
-    pub(crate) fork_offline: bool,
+}
+
+/// The secret that test methods need.
+#[derive(Clone, Default, Args)]
+pub(crate) struct TestKeyArg {
+    /// Test methods and those that sign need this key: at the end of the URL, or as `Authorization: Bearer KEY`. Other clients
+    /// read and send signed transactions.
+    #[arg(long, env = "BLOCKRAFT_TEST_KEY", hide_env_values = true, value_name = "KEY")]
+    pub(crate) test_key: Option<String>,
+}
+
+impl TestKeyArg {
+    /// Parses the key. clap's own error would repeat it.
+    pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
+        self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
+    }
 }
 
 impl ForkArgs {
-    pub(crate) fn upstream_options(&self) -> UpstreamOptions {
+    /// Returns the upstream, and the block that the flags name. `own` is this node's RPC address.
+    pub(crate) fn connect(
+        &self,
+        own: Option<SocketAddr>,
+    ) -> anyhow::Result<(Arc<Upstream>, Option<OriginBlock>)> {
+        let (upstream, suffix) = self.upstream.connect(own)?;
+        let block = match self.fork_block_number {
+            Some(number @ ..0) => Some(OriginBlock::BelowHead(number.unsigned_abs())),
+            number => number.map(i64::unsigned_abs).or(suffix).map(OriginBlock::Number),
+        };
+        Ok((upstream, block))
+    }
+
+    /// Names the block that a saved state lies on, unless the flags name one.
+    pub(crate) fn continue_at(&mut self, number: u64) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.upstream.has_url(),
+            "the saved state is that of a fork at block {number}: give --fork-url"
+        );
+        if self.connect(None)?.1.is_none() && self.fork_transaction_hash.is_none() {
+            self.fork_block_number = Some(number.try_into()?);
+        }
+        Ok(())
+    }
+}
+
+impl UpstreamArgs {
+    /// Returns whether a URL is given.
+    pub(crate) fn has_url(&self) -> bool {
+        !self.fork_url.is_empty()
+    }
+
+    /// Returns the upstream, and the block at the end of its first URL.
+    pub(crate) fn connect(
+        &self,
+        own: Option<SocketAddr>,
+    ) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
+        let (urls, block) = urls::parse(&self.fork_url)?;
+        own.map_or(Ok(()), |own| check_not_own(&urls, own))?;
+        Ok((Arc::new(Upstream::new(urls, self.options())?), block))
+    }
+
+    pub(crate) fn options(&self) -> UpstreamOptions {
+        let default = UpstreamOptions::default();
         UpstreamOptions {
             headers: self.fork_header.clone(),
-            timeout: Duration::from_millis(self.timeout),
-            retries: self.retries,
-            backoff: Duration::from_millis(self.fork_retry_backoff),
-            units_per_second: Some(self.compute_units_per_second).filter(|_| !self.no_rate_limit),
+            timeout: self.timeout.map_or(default.timeout, Duration::from_millis),
+            retries: self.retries.unwrap_or(default.retries),
+            backoff: self.fork_retry_backoff.map_or(default.backoff, Duration::from_millis),
+            units_per_second: self
+                .compute_units_per_second
+                .or(default.units_per_second)
+                .filter(|_| !self.no_rate_limit),
             is_offline: self.fork_offline,
             state_by_number: self.fork_state_by_number,
         }
     }
+
+    /// Returns these arguments as variables for a child process. No file or command line may show URLs and headers.
+    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
+        let list =
+            |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
+        let number = |number: Option<u64>| number.map(|number| number.to_string());
+        let switch = |is_on: bool| is_on.then(|| "true".to_owned());
+        let variables = [
+            ("BLOCKRAFT_FORK_URL", list(&self.fork_url)),
+            ("BLOCKRAFT_FORK_HEADER", list(&self.fork_header)),
+            ("BLOCKRAFT_FORK_TIMEOUT", number(self.timeout)),
+            ("BLOCKRAFT_FORK_RETRIES", number(self.retries.map(u64::from))),
+            ("BLOCKRAFT_FORK_RETRY_BACKOFF", number(self.fork_retry_backoff)),
+            ("BLOCKRAFT_FORK_CUPS", number(self.compute_units_per_second.map(u64::from))),
+            ("BLOCKRAFT_FORK_NO_RATE_LIMIT", switch(self.no_rate_limit)),
+            ("BLOCKRAFT_FORK_STATE_BY_NUMBER", switch(self.fork_state_by_number)),
+            ("BLOCKRAFT_FORK_OFFLINE", switch(self.fork_offline)),
+        ];
+        variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
+
+    /// These arguments over those of a file. Headers go with their URLs, because they hold the key of that provider.
+    pub(crate) fn over(self, file: Self) -> Self {
+        let (fork_url, fork_header) = match self.has_url() {
+            true => (self.fork_url, self.fork_header),
+            false => (file.fork_url, file.fork_header),
+        };
+        Self {
+            fork_url,
+            fork_header,
+            timeout: self.timeout.or(file.timeout),
+            retries: self.retries.or(file.retries),
+            fork_retry_backoff: self.fork_retry_backoff.or(file.fork_retry_backoff),
+            compute_units_per_second: self
+                .compute_units_per_second
+                .or(file.compute_units_per_second),
+            no_rate_limit: self.no_rate_limit || file.no_rate_limit,
+            fork_state_by_number: self.fork_state_by_number || file.fork_state_by_number,
+            fork_offline: self.fork_offline || file.fork_offline,
+        }
+    }
+}
+
+/// Fails if a URL leads to this node itself.
+pub(crate) fn check_not_own(urls: &[EndpointUrl], own: SocketAddr) -> anyhow::Result<()> {
+    match urls.iter().find(|url| url.leads_to(own)) {
+        Some(url) => anyhow::bail!(
+            "{url} is this node's own address: name the other chain, or another --port"
+        ),
+        None => Ok(()),
+    }
 }
 
 /// URLs and headers may hold keys.
-impl std::fmt::Debug for ForkArgs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ForkArgs").finish_non_exhaustive()
+impl fmt::Debug for UpstreamArgs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UpstreamArgs").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for TestKeyArg {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestKeyArg").finish_non_exhaustive()
     }
 }

@@ -1,6 +1,6 @@
 //! Arguments of `blockraft genesis`.
 
-use super::{BlockTimeMs, Hardfork, parse_seconds, parse_wei};
+use super::{BlockTimeMs, ForkArgs, Hardfork, parse_seconds, parse_wei};
 use alloy_primitives::{Address, U256};
 use clap::{Args, value_parser};
 use std::path::PathBuf;
@@ -14,24 +14,26 @@ pub(crate) struct GenesisArgs {
     /// An account and its ether; may be repeated.
     #[arg(long = "fund", value_name = "ADDRESS=ETHER", value_delimiter = ',', value_parser = parse_funds)]
     pub(crate) funds: Vec<(Address, U256)>,
-    /// Newest fork, from block 0 on.
-    #[arg(long, value_enum, ignore_case = true, default_value = "osaka")]
-    pub(crate) hardfork: Hardfork,
+    /// Newest fork, from block 0 on; when absent, Osaka or that of the forked block.
+    #[arg(long, value_enum, ignore_case = true)]
+    pub(crate) hardfork: Option<Hardfork>,
     /// No base fee, for ever: transactions may have a gas price of 0.
     #[arg(long)]
     pub(crate) free_gas: bool,
     /// Seconds between blocks, fractions allowed; 0 cuts a block as soon as there is a transaction.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_seconds)]
     pub(crate) block_time: BlockTimeMs,
-    /// Gas of a block.
-    #[arg(long, default_value_t = 100_000_000, value_parser = value_parser!(u64).range(21_000..=i64::MAX as u64))]
-    pub(crate) gas_limit: u64,
+    /// Gas of a block; when absent, 100,000,000 or that of the forked block.
+    #[arg(long, value_parser = value_parser!(u64).range(21_000..=i64::MAX as u64))]
+    pub(crate) gas_limit: Option<u64>,
     /// Bytes of code that a contract may have; the fork's limit when absent.
     #[arg(long, value_name = "BYTES", value_parser = value_parser!(u32).range(1024..))]
     pub(crate) code_size_limit: Option<u32>,
     /// File to write, which must not exist; standard output when absent.
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) fork: ForkArgs,
 }
 
 fn parse_funds(text: &str) -> Result<(Address, U256), String> {

@@ -23,7 +23,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
-pub(crate) use fork::ForkArgs;
+pub(crate) use fork::{ForkArgs, TestKeyArg, UpstreamArgs, check_not_own};
 pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
 pub(crate) use settings::SettingsCommand;
@@ -200,6 +200,13 @@ pub(crate) struct InitArgs {
     /// Genesis file (geth's format; `config.blockraft` holds the cluster's options).
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
     pub(crate) genesis: PathBuf,
+    /// The state after a block, with which the chain begins in the place of the genesis file's accounts: geth's `dump`, or the
+    /// lines of reth's `init-state`. `-` is standard input.
+    #[arg(long, value_name = "FILE", requires = "header")]
+    pub(crate) state_dump: Option<PathBuf>,
+    /// That block's header: RLP, its hexadecimal, or a result of `eth_getBlockByNumber`.
+    #[arg(long, value_name = "FILE", requires = "state_dump")]
+    pub(crate) header: Option<PathBuf>,
     /// Data directory to prepare.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,

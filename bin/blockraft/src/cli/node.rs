@@ -1,8 +1,8 @@
 //! Arguments of `blockraft node`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, History, MemberArg, RaftTlsArgs, parse_history, parse_member,
-    parse_seconds,
+    AuthRpcArgs, BlockTimeMs, History, MemberArg, RaftTlsArgs, TestKeyArg, UpstreamArgs,
+    parse_history, parse_member, parse_seconds,
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
@@ -140,6 +140,10 @@ pub(crate) struct NodeArgs {
     /// Log lines as JSON.
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
+    #[command(flatten)]
+    pub(crate) key: TestKeyArg,
+    #[command(flatten)]
+    pub(crate) upstream: UpstreamArgs,
 }
 
 /// When work is shared with other members.
@@ -240,6 +244,8 @@ impl NodeArgs {
             recover_at: self.recover_at.or(file.recover_at),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             log_json: self.log_json.or(file.log_json),
+            key: TestKeyArg { test_key: self.key.test_key.or(file.key.test_key) },
+            upstream: self.upstream.over(file.upstream),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `blockraft genesis`: writes the genesis file of a new chain.
 
 use crate::{
-    cli::GenesisArgs,
+    cli::{GenesisArgs, Hardfork},
     commands::init::{DEV_GENESIS, set_hardfork},
     system::output::{self, OutputFormat},
 };
@@ -9,8 +9,16 @@ use anyhow::{Context, ensure};
 use blockraft_primitives::{ClusterGenesis, ClusterOptions};
 use std::{fs::File, io::Write as _, process::ExitCode};
 
-pub(crate) fn run(args: &GenesisArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let genesis = build(args)?;
+/// Gas of a block unless a flag or a forked block names it.
+const GAS_LIMIT_DEFAULT: u64 = 100_000_000;
+
+/// `with_fork` turns a genesis into that of the fork which the arguments ask for, if any.
+pub(crate) fn run(
+    args: &GenesisArgs,
+    with_fork: fn(&GenesisArgs, ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
+    format: OutputFormat,
+) -> anyhow::Result<ExitCode> {
+    let genesis = with_fork(args, build(args)?)?;
     let mut text = Vec::new();
     genesis.write_json(&mut text)?;
     let Some(file) = &args.out else {
@@ -28,11 +36,12 @@ pub(crate) fn run(args: &GenesisArgs, format: OutputFormat) -> anyhow::Result<Ex
             "genesisHash": genesis.hash(),
         })),
         OutputFormat::Text => output::print(&format!(
-            "{} begins chain {} with block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}",
+            "{} begins chain {} with block {}\n\nnext, try it on this machine:\n  blockraft devnet --genesis {}{}",
             file.display(),
             genesis.spec.chain_id,
             genesis.hash(),
             output::shell_word(file),
+            if args.fork.upstream.has_url() { " --fork-url URL" } else { "" },
         )),
     }
     Ok(ExitCode::SUCCESS)
@@ -41,8 +50,9 @@ pub(crate) fn run(args: &GenesisArgs, format: OutputFormat) -> anyhow::Result<Ex
 /// Returns the built-in chain's forks and contracts with the given accounts and options. The development accounts are left
 /// out: their private keys are published.
 fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
+    let is_fork = args.fork.upstream.has_url();
     ensure!(
-        args.free_gas || !args.funds.is_empty(),
+        is_fork || args.free_gas || !args.funds.is_empty(),
         "no account could pay for gas on this chain: give --fund ADDRESS=ETHER, or --free-gas"
     );
     let mut genesis = ClusterGenesis::from_json(DEV_GENESIS)?.to_genesis();
@@ -53,10 +63,11 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
         account.balance = *balance;
     }
     genesis.config.chain_id = args.chain_id;
-    genesis.gas_limit = args.gas_limit;
-    set_hardfork(&mut genesis.config, args.hardfork);
+    genesis.gas_limit = args.gas_limit.unwrap_or(GAS_LIMIT_DEFAULT);
+    set_hardfork(&mut genesis.config, args.hardfork.unwrap_or(Hardfork::Osaka));
     let options = ClusterOptions {
         block_time_ms: args.block_time.0,
+        development: is_fork,
         gasless: args.free_gas,
         code_size_limit: args.code_size_limit.map(u64::from),
         ..ClusterOptions::default()

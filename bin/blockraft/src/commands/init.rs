@@ -31,9 +31,17 @@ const CLUSTER_NAME_FILE: &str = "cluster-name";
 const LARGE_GENESIS_BYTES: u64 = 50 << 20;
 
 pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let InitArgs { genesis: file, datadir, node_id, cluster_name } = args;
+    let InitArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } = args;
     memory::use_small_pages();
-    let genesis = prepare_from(&datadir, &file, node_id, &cluster_name)?;
+    let genesis = match state_dump.zip(header) {
+        None => prepare_from(&datadir, &file, node_id, &cluster_name)?,
+        Some((dump, header)) => {
+            let genesis = super::state_dump::read(read_genesis(&file)?, &dump, &header)?;
+            output::progress("the state root is the header's: writing the state");
+            prepare(&datadir, &genesis, node_id, &cluster_name)?;
+            genesis
+        }
+    };
     if let Some(warning) = missing_contracts(&genesis) {
         output::progress(&warning);
     }

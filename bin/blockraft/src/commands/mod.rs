@@ -16,5 +16,6 @@ pub(crate) mod replay;
 pub(crate) mod script_host;
 pub(crate) mod settings;
 pub(crate) mod snapshot;
+mod state_dump;
 pub(crate) mod status;
 pub(crate) mod top;

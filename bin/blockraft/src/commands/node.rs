@@ -10,12 +10,12 @@ use crate::{
 };
 use anyhow::Context;
 use blockraft_node::{
-    BlocksOptions, Distribution, Drain, Member, Node, NodeConfig, NodeError, RaftOptions,
-    RpcOptions, StorageOptions, is_read_only, maintenance,
+    BlocksOptions, Distribution, Drain, ForkOptions, Member, Node, NodeConfig, NodeError,
+    RaftOptions, RpcOptions, StorageOptions, is_read_only, maintenance,
 };
-use blockraft_primitives::node_number;
+use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
-use std::{num::NonZeroU64, path::Path, process::ExitCode};
+use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode};
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 
@@ -55,6 +55,20 @@ fn warn_of_open_port(config: &NodeConfig) {
         tracing::warn!(
             "connections between members are not encrypted, and any machine can ask to join: `blockraft cluster` makes \
              certificates"
+        );
+    }
+}
+
+/// Warns where strangers can get transactions of a fork that are valid on the other chain.
+pub(crate) fn warn_of_replays(genesis: &ClusterGenesis, address: SocketAddr) {
+    let has_other_chains_id = genesis
+        .options
+        .fork
+        .as_ref()
+        .is_some_and(|forked| forked.chain_id == genesis.spec.chain_id);
+    if has_other_chains_id && !address.ip().is_loopback() {
+        output::progress(
+            "warning: a transaction that is signed for this fork is valid on the forked chain, too: give it another --chain-id",
         );
     }
 }
@@ -175,6 +189,18 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         let prepare = || init::prepare_from(&datadir, genesis, node_id, &cluster_name).map(drop);
         genesis_stamp::prepare_once(&datadir, genesis, (node_id, &cluster_name), prepare)?;
     }
+    let upstream =
+        args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
+    if let Some((_, named)) = &upstream
+        && let Some(genesis) = blockraft_storage::read_genesis(&datadir)?
+    {
+        warn_of_replays(&genesis, rpc_addr);
+        let number = genesis.header.number;
+        anyhow::ensure!(
+            named.is_none_or(|named| named == number),
+            "this chain begins at block {number}: leave the block out of --fork-url"
+        );
+    }
     let alone = match args.raft_addr.is_none() && args.members.is_none() {
         true => sole_member(&datadir)?,
         false => None,
@@ -224,6 +250,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             cors_domains: args.http_corsdomain.unwrap_or_default(),
             virtual_hosts: args.http_vhosts.unwrap_or_default(),
             namespaces: args.http_api.unwrap_or_default(),
+            test_key: args.key.parse()?,
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),
@@ -246,6 +273,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         },
         engine_api: engine_api::config(&args.authrpc, &datadir)?,
         development: None,
+        fork: ForkOptions { upstream: upstream.map(|(upstream, _)| upstream), known: Vec::new() },
         datadir,
     })
 }

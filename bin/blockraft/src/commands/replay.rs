@@ -1,13 +1,16 @@
 //! `blockraft replay`: real blocks on their pre-states, by the serial loop and by the block engine.
 //!
-//! Executors are simulated in this process: each sees the parent state and its own share of the block, and
+//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated in this process: each sees the parent state and its own share of the block, and
 //! its outcomes reach the leader as bytes. They run one after the other, so that each has the machine to
 //! itself; what a block takes is the slowest share and what the leader does after it.
 
 mod blocks;
 mod chain;
+mod cluster;
 mod fetch;
+mod mix;
 mod pack;
+mod page;
 mod pre_state;
 mod report;
 mod run;
@@ -24,9 +27,12 @@ use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
 use blockraft_execution::CodeCache;
 use blockraft_fork::{Upstream, UpstreamOptions};
+use cluster::Cluster;
+use mix::Mix;
 use report::{BlockReport, Status, Total};
 use run::Set;
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -46,6 +52,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
     let mut unpacked = Vec::new();
     let (folders, config) = match &args.rpc_url {
         Some(url) => runtime()?.block_on(fetch_pack(args, url, given))?,
+        None if args.generate.is_some() => (Vec::new(), mix::config()?),
         None => {
             let folders = blocks::find(&open_packs(&args.dirs, &mut unpacked)?)?;
             let config = match (given, blocks::chain_file(&folders[0])?) {
@@ -56,29 +63,58 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
             (folders, chain::with_forks(&config, &args.forks)?)
         }
     };
-    let threads = processors::threads(args.threads);
-    let set = Set {
-        spec: chain::spec(config)?,
-        pool: rayon::ThreadPoolBuilder::new()
-            .num_threads(threads)
-            .stack_size(STACK_BYTES)
-            .build()
-            .context("threads")?,
-        executors: args.executors,
-        threads,
-        repeats: args.repeats as usize,
-        codes: CodeCache::default(),
-    };
-    let mut library = blocks::Library::default();
+    let set = set_of(args, config)?;
     let mut reports = Vec::new();
-    for folder in &folders {
-        let report = replay(&set, folder, &mut library);
+    let mut add = |report: BlockReport| {
         if format == OutputFormat::Text {
             output::print(&report.to_string());
         }
         reports.push(report);
+    };
+    let mut library = blocks::Library::default();
+    for folder in &folders {
+        add(match library.load(folder, &set.spec) {
+            Ok(block) => set.replay(folder, &block)?,
+            Err(error) => BlockReport::unreadable(folder, &error),
+        });
     }
-    let total = Total::of(&reports, set.executors, set.repeats);
+    if let Some(count) = args.generate {
+        let mut mix = Mix::new(&set.spec)?;
+        for _ in 0..count {
+            add(set.replay(Path::new("generated"), &mix.next_block()?)?);
+        }
+    }
+    let failed = finish(&set, &reports, args.page.as_deref(), format)?;
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
+    let threads = processors::threads(args.threads);
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).stack_size(STACK_BYTES);
+    let cluster = match (&args.cluster, args.nodes) {
+        (Some(url), _) => Some(Cluster::at(url, &config)?),
+        (None, Some(nodes)) => Some(Cluster::start(nodes, &config)?),
+        (None, None) => None,
+    };
+    Ok(Set {
+        spec: chain::spec(config)?,
+        pool: pool.build().context("threads")?,
+        cluster,
+        executors: args.executors,
+        threads,
+        repeats: args.repeats as usize,
+        codes: CodeCache::default(),
+    })
+}
+
+/// Prints the sums and writes the page. Returns the number of blocks that have not passed.
+fn finish(
+    set: &Set,
+    reports: &[BlockReport],
+    page: Option<&Path>,
+    format: OutputFormat,
+) -> anyhow::Result<usize> {
+    let total = Total::of(reports, set.executors, set.repeats);
     let passed = reports.iter().filter(|report| report.status == Status::Passed).count();
     let failed = reports.len() - passed;
     match format {
@@ -87,8 +123,8 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
         }
         OutputFormat::Json => {
             let result = serde_json::json!({
-                "executors": set.executors,
-                "threads": set.threads,
+                "executors": total.share_per_executor.len(),
+                "threads": set.cluster.is_none().then_some(set.threads),
                 "state": "warm",
                 "blocks": reports,
                 "total": total,
@@ -98,7 +134,12 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
             output::print(&result.to_string());
         }
     }
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    if let Some(file) = page {
+        fs::write(file, page::html(reports, &total))
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        output::progress(&format!("the page is in {}", file.display()));
+    }
+    Ok(failed)
 }
 
 /// Fetches the blocks of the arguments, and returns their folders and their chain's rules.
@@ -138,11 +179,4 @@ fn open_packs(packs: &[PathBuf], unpacked: &mut Vec<TempDir>) -> anyhow::Result<
 
 fn read_config(file: &Path) -> anyhow::Result<ChainConfig> {
     chain::parse(blocks::read(file)?).with_context(|| file.display().to_string())
-}
-
-fn replay(set: &Set, folder: &Path, library: &mut blocks::Library) -> BlockReport {
-    match library.load(folder, &set.spec) {
-        Ok(block) => set.replay(folder, &block),
-        Err(error) => BlockReport::unreadable(folder, &error),
-    }
 }

@@ -121,6 +121,9 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         "Log        applied {}, committed {}, last {}",
         cluster.applied_index, cluster.committed_index, cluster.last_log_index
     )?;
+    if let Some(failure) = &status.upstream_failure {
+        writeln!(out, "Upstream   {}", styled(&printable(failure), alarm))?;
+    }
     writeln!(out, "Pool       {} pending, {} queued\n", status.pool_pending, status.pool_queued)?;
     write_members(out, cluster)?;
     if cluster.role != blockraft_api::Role::Leader

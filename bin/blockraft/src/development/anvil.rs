@@ -56,11 +56,14 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
     ports::check_free(address, "--port")?;
     args.mnemonic = phrase(&args)?;
     let state = StateFile::read(&args)?;
+    if let Some(number) = state.as_ref().and_then(StateFile::forked_block) {
+        args.fork.continue_at(number)?;
+    }
     let chain = TemporaryChain::new(&std::env::temp_dir())?;
     let mut accounts = accounts::derive(&args.mnemonic, &args.derivation_path, args.accounts)?;
     let saved_timestamp = state.as_ref().and_then(StateFile::genesis_timestamp);
     let runtime = runtime()?;
-    let fork = runtime.block_on(Fork::from_flags(&args.fork, address, None))?;
+    let fork = runtime.block_on(Fork::from_flags(&args.fork, address))?;
     let genesis =
         runtime.block_on(genesis::build_on(&args, &accounts, saved_timestamp, fork.as_ref()))?;
     let (base, prefix) = fork.map(|fork| (fork.base, fork.prefix)).unzip();
@@ -93,6 +96,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         // Hardhat's helpers look at how it begins.
         client_version: version::client_version(Some("anvil")),
         activity: lines,
+        test_key: None,
+        fork: Default::default(),
         base,
         fork_opener: Some(Arc::new(opener)),
     };
@@ -313,7 +318,8 @@ fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
         ("Genesis Timestamp", header.timestamp.to_string()),
     ];
     let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::VERSION);
-    let fork = node.base.as_ref().map(|base| ("Fork", fork::summary(base)));
+    let fork =
+        node.base.as_ref().map(|base| ("Fork", fork::summary(base.origin(), &base.upstream())));
     for (title, content) in sections.into_iter().chain(fork) {
         text += &format!("\n{title}\n==================\n\n{content}\n");
     }

@@ -5,13 +5,13 @@ use crate::{
     cli::{DEFAULT_CLUSTER_NAME, DevArgs, History},
     commands::{
         engine_api, init,
-        node::{runtime, serve_started, start_logging},
+        node::{runtime, serve_started, start_logging, warn_of_replays},
         script_host,
     },
     development::{
         activity,
         banner::{self, Banner, EngineEndpoint, RunningNode},
-        fork::{self, Fork},
+        fork::LastingFork,
     },
     system::{
         memory,
@@ -24,10 +24,11 @@ use anyhow::Context;
 use blockraft_api::ForkOpener;
 use blockraft_fork::Base;
 use blockraft_node::{
-    BlocksOptions, DevelopmentOptions, EngineApiConfig, Member, Node, NodeConfig, RaftOptions,
-    RpcOptions, StorageOptions, SubmissionRules,
+    BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, Member, Node, NodeConfig,
+    RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
 };
-use blockraft_primitives::{ClusterGenesis, Control, DevelopmentCommand};
+use blockraft_primitives::ClusterGenesis;
+use blockraft_rpc::TestKey;
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
@@ -50,21 +51,14 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let runtime = runtime()?;
     let genesis = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
     let genesis = init::existing_genesis(&datadir, &args.chain, genesis, &mut accounts)?;
-    let is_new = !blockraft_storage::has_chain(&datadir);
-    let (genesis, base) = runtime.block_on(async {
-        if !is_new {
-            let base = Fork::resume(&args.fork, rpc_addr, &datadir)?;
-            return anyhow::Ok(
-                base.map_or((genesis, None), |(genesis, base)| (genesis, Some(base))),
-            );
-        }
-        Ok(match Fork::from_flags(&args.fork, rpc_addr, Some(&datadir)).await? {
-            Some(fork) => {
-                (fork.development_genesis(genesis, &args.chain, &accounts).await?, Some(fork.base))
-            }
-            None => (genesis, None),
-        })
-    })?;
+    let chain = LastingFork::of_development(
+        (&args.fork, &args.chain),
+        genesis,
+        &accounts,
+        (&datadir, rpc_addr),
+    );
+    let chain = runtime.block_on(chain)?;
+    let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
     let node = DevNode {
@@ -81,17 +75,13 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         virtual_hosts: virtual_hosts(args.host),
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
-        base,
+        test_key: args.key.parse()?,
+        fork,
+        base: None,
         fork_opener: None,
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
-        if is_new && node.base.is_some() {
-            let time = Control::Time(node.genesis.header.timestamp);
-            for command in [DevelopmentCommand::Set(time), DevelopmentCommand::MarkStart] {
-                running.develop(command).await.map_err(anyhow::Error::msg)?;
-            }
-        }
         running.admit_clients();
         let banner = Banner {
             chain_id: node.genesis.spec.chain_id,
@@ -109,7 +99,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
             }],
             leader: Some(1),
             read_only: running.read_only(),
-            fork: node.base.as_ref().map(fork::summary),
+            fork: fork_summary,
         };
         match format {
             OutputFormat::Text => output::print(&banner::text(&banner)),
@@ -138,7 +128,10 @@ pub(crate) struct DevNode {
     pub(crate) engine_api: Option<EngineApiConfig>,
     pub(crate) client_version: String,
     pub(crate) activity: Option<mpsc::Sender<String>>,
-    /// The state of the chain that this one continues.
+    pub(crate) test_key: Option<TestKey>,
+    /// Used if the genesis is that of a fork, and there is no `base`.
+    pub(crate) fork: ForkOptions,
+    /// The state of the chain that a temporary one continues.
     pub(crate) base: Option<Base>,
     pub(crate) fork_opener: Option<Arc<dyn ForkOpener>>,
 }
@@ -148,9 +141,7 @@ impl DevNode {
     /// admits them: scripts begin as soon as the port answers.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
-        if let Some(base) = &self.base {
-            fork::warn_of_replays(base, &self.genesis, self.rpc_addr);
-        }
+        warn_of_replays(&self.genesis, self.rpc_addr);
         let raft_addr = ports::any_free()?;
         let node = Node::start(self.config(raft_addr)?).await?;
         node.ready().await.context("the node did not become ready")?;
@@ -171,6 +162,7 @@ impl DevNode {
             rpc: RpcOptions {
                 commit: version::COMMIT.to_owned(),
                 ui: true,
+                test_key: self.test_key,
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
                 script_host: script_host::program(),
@@ -193,6 +185,7 @@ impl DevNode {
                 ..BlocksOptions::default()
             },
             engine_api: self.engine_api.clone(),
+            fork: self.fork.clone(),
             development: Some(DevelopmentOptions {
                 signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 activity: self.activity.clone(),

@@ -6,12 +6,13 @@ use crate::{
     commands::{
         certificates::{self, MemberFiles},
         engine_api, init,
-        node::runtime,
+        node::{runtime, warn_of_replays},
         status,
     },
     development::{
         banner::{self, Banner, RunningNode},
         dev::{datadir_or_fresh, reachable, virtual_hosts},
+        fork::LastingFork,
     },
     system::{
         output::{self, OutputFormat},
@@ -39,7 +40,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const BLOCK_TIME_DEFAULT_MS: u64 = 250;
 
 pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let plan = Plan::new(&args)?;
+    let runtime = runtime()?;
+    let plan = runtime.block_on(Plan::new(&args))?;
     for node in &plan.nodes {
         ports::check_free(node.rpc_addr, "--port")?;
         ports::check_free(node.raft_addr, "--raft-port")?;
@@ -53,7 +55,7 @@ pub(crate) fn run(args: DevnetArgs, format: OutputFormat) -> anyhow::Result<Exit
     for (node, files) in plan.nodes.iter().zip(&certificates) {
         write_config(node, files, &plan)?;
     }
-    runtime()?.block_on(run_cluster(plan, format))
+    runtime.block_on(run_cluster(plan, format))
 }
 
 /// The genesis, accounts and nodes of a devnet.
@@ -66,6 +68,12 @@ struct Plan {
     history: History,
     blocks: Option<History>,
     client_name: Option<String>,
+    /// The banner's line about the forked chain.
+    fork: Option<String>,
+    /// Settings that hold keys, and so stay out of the nodes' files.
+    variables: Vec<(&'static str, String)>,
+    has_test_key: bool,
+    exit_with_parent: bool,
 }
 
 struct PlannedNode {
@@ -77,7 +85,7 @@ struct PlannedNode {
 }
 
 impl Plan {
-    fn new(args: &DevnetArgs) -> anyhow::Result<Self> {
+    async fn new(args: &DevnetArgs) -> anyhow::Result<Self> {
         let root = datadir_or_fresh(args.chain.datadir.clone(), "devnet")?;
         init::check_kind(&root, true)?;
         let (mnemonic, count) = (&args.chain.mnemonic, args.chain.accounts);
@@ -87,6 +95,19 @@ impl Plan {
         let genesis = init::development_genesis(&args.chain, &accounts, block_time_ms)?;
         let first = root.join("node-1");
         let genesis = init::existing_genesis(&first, &args.chain, genesis, &mut accounts)?;
+        let own = SocketAddr::new(args.host, args.port);
+        let chain = LastingFork::of_development(
+            (&args.fork, &args.chain),
+            genesis,
+            &accounts,
+            (&first, own),
+        )
+        .await?;
+        let (fork, genesis) = (chain.summary(), chain.genesis);
+        warn_of_replays(&genesis, own);
+        let has_test_key = args.key.parse()?.is_some();
+        let mut variables = args.fork.upstream.variables();
+        variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,
@@ -117,6 +138,10 @@ impl Plan {
             history: History::within(args.chain.history, args.chain.blocks, History::Full)?,
             blocks: args.chain.blocks,
             client_name: args.client_name.clone(),
+            fork,
+            variables,
+            has_test_key,
+            exit_with_parent: args.exit_with_parent,
         })
     }
 }
@@ -200,7 +225,7 @@ async fn run_cluster(plan: Plan, format: OutputFormat) -> anyhow::Result<ExitCod
     output::progress(&format!("starting {} nodes ...", plan.nodes.len()));
     let mut running = Vec::new();
     for node in &plan.nodes {
-        match spawn(node) {
+        match spawn(node, &plan) {
             Ok(child) => running.push(child),
             Err(error) => {
                 stop_all(running).await;
@@ -216,7 +241,7 @@ async fn run_cluster(plan: Plan, format: OutputFormat) -> anyhow::Result<ExitCod
 
 /// A node as a process of its own: its own process group, so that a terminal's Ctrl-C reaches only
 /// this parent; its standard input is a pipe that ends with this parent, however it ends.
-fn spawn(node: &PlannedNode) -> anyhow::Result<Child> {
+fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
     let log = fs::OpenOptions::new()
         .create(true)
         .append(true)
@@ -227,6 +252,7 @@ fn spawn(node: &PlannedNode) -> anyhow::Result<Child> {
         .arg(config_path(&node.datadir))
         // Meant for the whole devnet, whose nodes have a port each.
         .env_remove("BLOCKRAFT_AUTHRPC_PORT")
+        .envs(plan.variables.iter().cloned())
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -239,7 +265,7 @@ fn spawn(node: &PlannedNode) -> anyhow::Result<Child> {
 /// Waits until the cluster is ready, tells the user, and then for a signal or the first broken start.
 async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> anyhow::Result<()> {
     // One for all the time: a signal that comes while nothing listens would be lost.
-    let mut stop = pin!(signals::stop_requested(false));
+    let mut stop = pin!(signals::stop_requested(plan.exit_with_parent));
     let leader = tokio::select! {
         leader = ready(plan) => leader?,
         exited = first_exit(plan, running) => return Err(exited),
@@ -254,7 +280,7 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
         nodes: plan.nodes.iter().zip(&*running).map(|(n, child)| running_node(n, child)).collect(),
         leader: Some(leader),
         read_only: false,
-        fork: None,
+        fork: plan.fork.clone(),
     };
     match format {
         OutputFormat::Text => output::print(&banner::text(&banner)),
@@ -271,9 +297,10 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
             if let (false, Ok(Some(status))) = (*gone, child.try_wait()) {
                 *gone = true;
                 output::progress(&format!(
-                    "node {} stopped ({status}); start it again with: blockraft node --config {}",
+                    "node {} stopped ({status}); start it again with: blockraft node --config {}{}",
                     node.id,
-                    config_path(&node.datadir).display()
+                    config_path(&node.datadir).display(),
+                    if plan.has_test_key { " --test-key KEY" } else { "" },
                 ));
             }
         }

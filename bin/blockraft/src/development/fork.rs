@@ -2,22 +2,23 @@
 
 mod cache;
 mod genesis;
+mod lasting;
 mod prefix;
 mod rules;
-mod urls;
+
+pub(crate) use lasting::{LastingFork, for_genesis_file};
 
 use crate::{cli::ForkArgs, system::output};
 use alloy_eips::eip7840::BlobParams;
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::U64;
-use anyhow::{Context, ensure};
-use blockraft_fork::{Base, Call, EndpointUrl, Origin, OriginBlock, Upstream};
-use blockraft_primitives::ClusterGenesis;
+use anyhow::ensure;
+use blockraft_fork::{Base, Call, Origin, OriginBlock, Upstream};
 use cache::Cache;
 use prefix::Prefix;
 use rules::Family;
 use serde_json::{Value, json};
-use std::{net::SocketAddr, path::Path, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 /// Another chain at one block.
 #[derive(Debug)]
@@ -33,24 +34,22 @@ pub(crate) struct Fork {
 }
 
 impl Fork {
-    /// Opens the fork that the flags ask for, if any. `own` is this node's RPC address. A fork with a `datadir` keeps its base
-    /// values there, and not in the user's cache.
+    /// Opens the fork that the flags ask for, if any. `own` is this node's RPC address.
     pub(crate) async fn from_flags(
         args: &ForkArgs,
         own: SocketAddr,
-        datadir: Option<&Path>,
     ) -> anyhow::Result<Option<Self>> {
-        if args.fork_url.is_empty() {
+        if !args.upstream.has_url() {
             return Ok(None);
         }
-        let (upstream, mut block) = connect(args, own)?;
+        let (upstream, mut block) = args.connect(Some(own))?;
         let mut prefix = None;
         if let Some(hash) = args.fork_transaction_hash {
             let found = Prefix::fetch(&upstream, hash).await?;
             block = Some(OriginBlock::Number(found.header.number - 1));
             prefix = Some(found);
         }
-        let cache = datadir.map(Cache::of_datadir).or_else(|| shared_cache(args));
+        let cache = shared_cache(args);
         let fork = Self::open(
             upstream,
             block.unwrap_or(OriginBlock::BelowHead(0)),
@@ -69,43 +68,6 @@ impl Fork {
     ) -> anyhow::Result<Self> {
         let block = number.map_or(OriginBlock::BelowHead(0), OriginBlock::Number);
         Self::open(upstream, block, None, shared_cache(args)).await
-    }
-
-    /// Returns genesis and base of the fork that a data directory holds, if it holds one. It makes no request.
-    pub(crate) fn resume(
-        args: &ForkArgs,
-        own: SocketAddr,
-        datadir: &Path,
-    ) -> anyhow::Result<Option<(ClusterGenesis, Base)>> {
-        let genesis = blockraft_storage::read_genesis(datadir)?.context("no genesis")?;
-        let (number, place) = (genesis.header.number, datadir.display());
-        let Some(forked) = &genesis.options.fork else {
-            ensure!(
-                args.fork_url.is_empty(),
-                "{place} holds a chain that is no fork: give the fork a new --datadir"
-            );
-            return Ok(None);
-        };
-        ensure!(
-            !args.fork_url.is_empty(),
-            "{place} holds a fork of chain {} at block {number}: give --fork-url",
-            forked.chain_id
-        );
-        let (upstream, block) = connect(args, own)?;
-        if let Some(OriginBlock::Number(named)) = block {
-            ensure!(
-                named == number,
-                "{place} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
-            );
-        }
-        let cache = Cache::of_datadir(datadir);
-        let origin = cache
-            .only_origin(Some(forked.chain_id), number)
-            .filter(|origin| origin.hash == forked.hash);
-        let origin = origin.with_context(|| {
-            format!("{place} has lost the folder `fork`, with the values of the forked chain")
-        })?;
-        Ok(Some((genesis, open_base(origin, upstream, Some(&cache)))))
     }
 
     async fn open(
@@ -164,41 +126,9 @@ pub(crate) fn describe(base: &Base) -> [(&'static str, Value); 4] {
 }
 
 /// Returns a line for people.
-pub(crate) fn summary(base: &Base) -> String {
-    let Origin { chain_id, number, hash, .. } = base.origin();
-    format!("block {number} ({hash}) of chain {chain_id} at {}", base.upstream().host())
-}
-
-/// Warns where strangers can get transactions that are valid on the other chain.
-pub(crate) fn warn_of_replays(base: &Base, genesis: &ClusterGenesis, address: SocketAddr) {
-    if !address.ip().is_loopback() && genesis.spec.chain_id == base.origin().chain_id {
-        output::progress(
-            "warning: a transaction that is signed for this fork is valid on the forked chain, too: give it another --chain-id",
-        );
-    }
-}
-
-/// Fails if a URL leads to this node itself.
-pub(crate) fn check_not_own(urls: &[EndpointUrl], own: SocketAddr) -> anyhow::Result<()> {
-    match urls.iter().find(|url| url.leads_to(own)) {
-        Some(url) => anyhow::bail!(
-            "{url} is this node's own address: name the other chain, or another --port"
-        ),
-        None => Ok(()),
-    }
-}
-
-fn connect(
-    args: &ForkArgs,
-    own: SocketAddr,
-) -> anyhow::Result<(Arc<Upstream>, Option<OriginBlock>)> {
-    let (urls, suffix) = urls::parse(&args.fork_url)?;
-    check_not_own(&urls, own)?;
-    let block = match args.fork_block_number {
-        Some(number @ ..0) => Some(OriginBlock::BelowHead(number.unsigned_abs())),
-        number => number.map(i64::unsigned_abs).or(suffix).map(OriginBlock::Number),
-    };
-    Ok((Arc::new(Upstream::new(urls, args.upstream_options())?), block))
+pub(crate) fn summary(origin: &Origin, upstream: &Upstream) -> String {
+    let Origin { chain_id, number, hash, .. } = origin;
+    format!("block {number} ({hash}) of chain {chain_id} at {}", upstream.host())
 }
 
 fn shared_cache(args: &ForkArgs) -> Option<Cache> {

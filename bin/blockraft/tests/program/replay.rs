@@ -64,6 +64,50 @@ fn real_blocks_pass_with_any_executors_and_threads() {
     assert_eq!(output.status.code(), Some(1));
 }
 
+/// Returns the JSON of a replay on three real members, in which all three must have run transactions.
+fn on_three_members(arguments: &[&str], dirs: &[&Path]) -> Value {
+    let output =
+        replay(&[&["-o", "json", "--repeats", "1", "--nodes", "3"], arguments].concat(), dirs);
+    assert!(
+        output.status.success(),
+        "{}{}",
+        text(&output),
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let shares: Vec<u64> =
+        serde_json::from_value(result["total"]["sharePerExecutor"].clone()).unwrap();
+    assert!(shares.len() == 3 && !shares.contains(&0), "{shares:?}");
+    assert_eq!(result["total"]["transactions"], shares.iter().sum::<u64>());
+    result
+}
+
+#[test]
+fn real_blocks_give_their_headers_results_on_three_members() {
+    /// Receipts before this block hold state roots.
+    const BYZANTIUM: u64 = 4_370_000;
+    let Some(pack) = unpack(&["pevm"]) else { return };
+    let result = on_three_members(&[], &[&pack.path().join("pevm/complete")]);
+    for block in result["blocks"].as_array().unwrap() {
+        let fields = block["asInHeader"].as_array().unwrap();
+        assert!(
+            fields.len() == 3 || (block["block"].as_u64() < Some(BYZANTIUM) && fields.len() == 2),
+            "{block}"
+        );
+    }
+}
+
+#[test]
+fn a_generated_mix_runs_on_a_devnet_and_gives_a_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("replay.html");
+    let result = on_three_members(&["--generate", "4", "--page", page.to_str().unwrap()], &[]);
+    assert_eq!((&result["passed"], &result["state"]), (&json!(4), &json!("warm")));
+    let page = fs::read_to_string(page).unwrap();
+    assert_eq!(page.matches("class=bar").count(), 4 * 4, "four plots of four blocks");
+    assert!(page.contains("member 3") && page.contains("warm"));
+}
+
 /// A copy of a block to tamper with, codes and all.
 struct Copy {
     folder: PathBuf,

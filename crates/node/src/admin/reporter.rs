@@ -20,7 +20,6 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_raft::{HandlerError, RaftStatus};
-use blockraft_storage::ProcessUse;
 use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -113,7 +112,7 @@ pub(crate) struct Reporter {
     pub(crate) submissions: WeakSender<Submission>,
     pub(crate) client_version: String,
     pub(crate) last: Mutex<LastReport>,
-    pub(crate) process: parking_lot::Mutex<Option<(Instant, ProcessUse)>>,
+    pub(crate) process: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
 }
 
 /// The last report, and what the next one needs.
@@ -232,7 +231,7 @@ impl Reporter {
         let (pool_pending, pool_queued) = self.chain.pool.read().status();
         let silences = self.peers.raft.silences().into_iter();
         let gateway = self.submissions.upgrade();
-        let process = self.process_use();
+        let (cpu_ms, memory_bytes) = self.process_use();
         let report = NodeReport {
             status: NodeStatus {
                 cluster,
@@ -241,6 +240,7 @@ impl Reporter {
                 pool_pending: pool_pending as u64,
                 pool_queued: pool_queued as u64,
                 client_version: self.client_version.clone(),
+                upstream_failure: self.chain.fork().and_then(|base| base.failure()),
             },
             heard_ms: silences.map(|(id, at)| (node_number(id), at.as_millis() as u64)).collect(),
             queues: QueueReport {
@@ -253,18 +253,21 @@ impl Reporter {
             },
             stages: self.chain.timelines.stages(),
             helped: self.chain.shared_work.report(),
-            cpu_ms: (process.cpu_seconds * 1000.0) as u64,
-            memory_bytes: process.resident_bytes,
+            cpu_ms,
+            memory_bytes,
         };
         NodeAnswer { report, builds: self.chain.timelines.builds_from(blocks_from) }
     }
 
-    fn process_use(&self) -> ProcessUse {
+    /// Returns the milliseconds of CPU that the process has used, and its resident bytes.
+    fn process_use(&self) -> (u64, u64) {
         let mut last = self.process.lock();
         match *last {
             Some((at, known)) if at.elapsed() < PROCESS_AGE_MAX => known,
             _ => {
-                let read = ProcessUse::of_this_process().unwrap_or_default();
+                let used = metrics_process::collector::collect();
+                let cpu_ms = used.cpu_seconds_total.unwrap_or_default() * 1000.0;
+                let read = (cpu_ms as u64, used.resident_memory_bytes.unwrap_or_default());
                 *last = Some((Instant::now(), read));
                 read
             }

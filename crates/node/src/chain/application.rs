@@ -59,6 +59,7 @@ impl ChainApplication {
                         ApplyResponse::Admit(Response::Verdicts(verdicts).encode().into())
                     }
                     Outcome::Block { accepted } => ApplyResponse::Block { accepted },
+                    Outcome::Logged(index) => ApplyResponse::Answer(index.to_string().into()),
                     Outcome::Developed(reply) => {
                         let reply = serde_json::to_vec(&reply).expect("a reply is plain data");
                         ApplyResponse::Answer(reply.into())

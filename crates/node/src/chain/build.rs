@@ -2,18 +2,17 @@
 
 use super::{
     Chain,
+    attributes::base_fee,
     development::DevelopedBlock,
     gas_ratio::GasRatio,
+    replay::StagedBlock,
     shared_root::RootPosition,
     unapplied::{UnappliedBlock, above_head, state_after},
 };
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    observe::{
-        origin::extra_data,
-        timeline::{BlockParts, BuildStages},
-    },
+    observe::timeline::{BlockParts, BuildStages},
     sharing::{
         distributor::{CostSamples, Distributor},
         root_distributor::RootDistributor,
@@ -21,8 +20,7 @@ use crate::{
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip4895::Withdrawal};
-use alloy_hardforks::EthereumHardforks;
-use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
+use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_api::Disagreement;
 use blockraft_execution::{
     BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, Deadline,
@@ -45,6 +43,7 @@ use parking_lot::Mutex;
 use rayon::ThreadPool;
 use std::{
     collections::BTreeSet,
+    fmt,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -76,10 +75,18 @@ pub(crate) struct BlockBuilder {
     pub(super) receipts_bytes_max: usize,
     /// Ends transactions that run for too long while a block is built; the node ticks it every second.
     pub(crate) watchdog: Watchdog,
+    /// The block of another chain that is being replayed.
+    pub(super) staged: Mutex<Option<Arc<StagedBlock>>>,
     /// Set once the node can reach other members.
     distributor: OnceLock<Distributor>,
     /// Set together with `distributor`.
     pub(super) root_distributor: OnceLock<RootDistributor>,
+}
+
+impl fmt::Debug for BlockBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlockBuilder").field("chain", &self.chain).finish_non_exhaustive()
+    }
 }
 
 /// An order to a leader's builder.
@@ -195,6 +202,7 @@ impl BlockBuilder {
             entry_bytes_max: BLOCK_ENTRY_BYTES_MAX,
             receipts_bytes_max: RPC_BLOCK_RESPONSE_BYTES_MAX,
             watchdog: Watchdog::new(TX_RUN_SECONDS_MAX),
+            staged: Mutex::default(),
             distributor: OnceLock::new(),
             root_distributor: OnceLock::new(),
         }
@@ -299,10 +307,12 @@ impl BlockBuilder {
             })
         };
         let input = BuildInput { spec: settings.spec(), parent, attributes, candidates };
-        let source = developed.is_plain().then_some(&source as _);
-        let state = RingBuffers::new(state_after(view, unapplied), base.map(|_| &input));
+        // Other members may not have a fork's base values yet.
+        let source = (developed.is_plain() && base.is_none()).then_some(&source as _);
+        let state = RingBuffers::new(state_after(view, unapplied), base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
         built.diff = self.chain.stored_changes(developed.changes(built.diff), &state)?;
+        base.as_ref().map_or(Ok(()), |base| base.block_until_logged())?;
         if let Cut::Without(id) = cut
             && let Some(tx) = self.chain.pool.read().by_id(id)
         {
@@ -373,7 +383,7 @@ impl BlockBuilder {
         order: &BuildOrder,
         developed: &DevelopedBlock,
     ) -> u64 {
-        if !settings.is_for_development() {
+        if !settings.is_for_development() && self.chain.fork().is_none() {
             return order.timestamp;
         }
         let earliest = parent.timestamp + u64::from(self.chain.pace().block_time_ms >= 1000);
@@ -588,51 +598,6 @@ impl BlockBuilder {
         };
         (base_fee_falls && plan.waits_for_base_fee) || plan.candidates.iter().any(is_helped)
     }
-
-    /// The attributes of a cluster's own block: prevRandao is keccak256(parent hash, number), and the extra data holds term and
-    /// proposer.
-    pub(super) fn attributes(
-        &self,
-        settings: &Settings,
-        parent: &Sealed<Header>,
-        (timestamp, term, proposer): (u64, u64, NodeId),
-    ) -> BlockAttributes {
-        let controls = &self.chain.store.development().controls;
-        let options = self.chain.options_at(settings, controls, parent.number + 1);
-        let number = (parent.number + 1).to_be_bytes();
-        let fixed_randao =
-            self.chain.store.genesis().options.fork.as_ref().and_then(|forked| forked.prev_randao);
-        BlockAttributes {
-            timestamp,
-            fee_recipient: options.fee_recipient,
-            gas_limit: options.gas_limit.unwrap_or(parent.gas_limit),
-            prev_randao: fixed_randao
-                .unwrap_or_else(|| keccak256([parent.hash().as_slice(), &number].concat())),
-            extra_data: extra_data(term, proposer),
-            parent_beacon_block_root: settings
-                .spec()
-                .is_cancun_active_at_timestamp(timestamp)
-                .then_some(B256::ZERO),
-            withdrawals: Vec::new(),
-            slot_number: None,
-            gasless: options.gasless,
-            base_fee: None,
-            exact_gas_limit: false,
-        }
-    }
-
-    /// The base fee of a block on `parent`; it does not depend on the timestamp.
-    fn next_base_fee(&self, parent: &Sealed<Header>) -> u128 {
-        let settings = self.chain.store.settings();
-        let mut attributes = self.attributes(&settings, parent, (parent.timestamp, 0, 0));
-        attributes.base_fee = self.chain.store.development().controls.next.base_fee;
-        base_fee(&settings, parent, &attributes)
-    }
-}
-
-fn base_fee(settings: &Settings, parent: &Sealed<Header>, attributes: &BlockAttributes) -> u128 {
-    let header = next_header(settings.spec(), parent, attributes);
-    header.base_fee_per_gas.map_or(0, u128::from)
 }
 
 /// Counts outcomes that were used and transactions that ran again.
@@ -644,7 +609,7 @@ fn count_run(remote_outcomes_kept: usize, executed_again: usize) {
 }
 
 /// The gas that each transaction of a block used.
-fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
+pub(super) fn gas_used_of(receipts: &[Receipt]) -> impl Iterator<Item = u64> {
     let before = std::iter::once(0).chain(receipts.iter().map(|r| r.cumulative_gas_used));
     receipts.iter().zip(before).map(|(receipt, before)| receipt.cumulative_gas_used - before)
 }

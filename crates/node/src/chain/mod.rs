@@ -119,6 +119,8 @@ pub(crate) enum Outcome {
     },
     /// A command for a development chain.
     Developed(DevelopmentReply),
+    /// Base values of a fork, in the entry at this index.
+    Logged(u64),
 }
 
 impl Chain {
@@ -160,6 +162,11 @@ impl Chain {
                 let pool = self.pool.write().expire(index, below);
                 self.store.apply(AppliedStep { pool, ..AppliedStep::blank(applied) });
                 Ok(Outcome::Block { accepted: true })
+            }
+            LogEntry::BaseValues(values) => {
+                self.store.add_base_values(&values)?;
+                self.apply_blank(applied);
+                Ok(Outcome::Logged(index))
             }
             LogEntry::NamedPayload(payload) => Ok(self.apply_named(applied, *payload)),
             LogEntry::NewHead(entry) => self.apply_new_head(applied, index, *entry),
@@ -262,7 +269,17 @@ impl Chain {
         let hash = entry.header.hash_slow();
         let roots = roots_in_entry(&entry.subtrie_roots, entry.header.state_root);
         let (header, diff) = (&entry.header, &entry.diff);
-        let mut trie = self.trie.apply(TrieUpdate { hash, header, diff, roots })?;
+        let mut trie = match self.trie.apply(TrieUpdate { hash, header, diff, roots }) {
+            // The parent's state is right here, so every member with a right state refuses this block. Its builder has applied
+            // it, and is healed once the members have compared their chains.
+            Err(error @ NodeError::WrongRoot { number, .. }) if number == header.number => {
+                let builder = origin_of(header).map(|(_, builder)| builder);
+                tracing::error!(number, builder, "block refused: {error}");
+                self.apply_blank(applied);
+                return Ok(Outcome::Block { accepted: false });
+            }
+            applied => applied?,
+        };
         // Held until the block is visible: at every moment a transaction is in the pool or the chain.
         let mut pool = self.pool.write();
         let included = pool.include(index, &entry)?;
@@ -473,6 +490,7 @@ fn read_account(view: &StateView, sender: Address, failed: &mut Option<StateErro
     })
 }
 
+mod attributes;
 mod block_check;
 mod build;
 mod contracts;
@@ -484,6 +502,7 @@ mod listed;
 mod mode;
 mod next_block;
 mod payload;
+mod replay;
 mod settings;
 mod shared_root;
 #[cfg(test)]

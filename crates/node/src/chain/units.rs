@@ -1,13 +1,13 @@
 //! Work that this member does for others: it runs and hashes parts of their blocks on its own state and pool.
 
-use super::{BlockBuilder, Chain};
+use super::{BlockBuilder, Chain, replay::REPLAY_HEIGHT};
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::Bytes;
 use blockraft_execution::{
     BlockAttributes, BlockInput, encode_outcomes, execute_share, next_header,
 };
-use blockraft_primitives::{ChainSpec, Settings, Transaction, decode_diff};
+use blockraft_primitives::{ChainSpec, Settings, StateReader, Transaction, decode_diff};
 use blockraft_protocol::{
     ExecutorPosition, Fence, PoolWork, SubtrieWork, Unit, UnitRefusal, UnitWork,
 };
@@ -60,27 +60,38 @@ impl BlockBuilder {
             UnitRefusal::Failed
         };
         let (fence, store) = (&unit.id.fence, &self.chain.store);
+        let run = |state: &dyn StateReader,
+                   spec: &ChainSpec,
+                   header: &Header,
+                   transactions: &[Transaction]| {
+            let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
+            let all: Vec<usize> = (0..transactions.len()).collect();
+            let outcomes = execute_share(&input, state, &all, self.code_options());
+            let outcomes = outcomes.map_err(|e| failed(&e))?;
+            Ok(encode_outcomes(&outcomes))
+        };
+        if let (REPLAY_HEIGHT, UnitWork::Payload(work)) = (fence.height, &unit.work) {
+            let block = self
+                .staged(fence.parent)
+                .ok_or(UnitRefusal::Parent { got: store.head().hash() })?;
+            return run(&block.state, &block.spec, &work.header, &work.transactions);
+        }
         let parent = store.header(fence.height.saturating_sub(1)).map_err(|e| failed(&e))?;
         let Some(parent) = parent.filter(|parent| parent.hash() == fence.parent) else {
             return Err(UnitRefusal::Parent { got: store.head().hash() });
         };
         let view = store.view(parent.number).map_err(|e| failed(&e))?;
-        let run = |spec: &ChainSpec, header: &Header, transactions: &[Transaction]| {
-            let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals: &[] };
-            let all: Vec<usize> = (0..transactions.len()).collect();
-            let outcomes = execute_share(&input, &view, &all, self.code_options());
-            let outcomes = outcomes.map_err(|e| failed(&e))?;
-            Ok(encode_outcomes(&outcomes))
-        };
         match &unit.work {
             UnitWork::Pool(work) => {
                 let transactions = self.find_transactions(work)?;
                 let settings = self.chain.store.settings();
                 let spec = settings.spec();
                 let attributes = self.attributes_of(&settings, fence, work, &parent);
-                run(spec, &next_header(spec, &parent, &attributes), &transactions)
+                run(&view, spec, &next_header(spec, &parent, &attributes), &transactions)
             }
-            UnitWork::Payload(work) => run(&self.payload_spec(), &work.header, &work.transactions),
+            UnitWork::Payload(work) => {
+                run(&view, &self.payload_spec(), &work.header, &work.transactions)
+            }
             UnitWork::Subtries(_) => unreachable!("`hash_subtries` does these"),
         }
     }

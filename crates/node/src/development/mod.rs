@@ -1,6 +1,9 @@
 //! Commands of clients for a development chain: `evm_mine` and its kin. The leader puts them into the log; the member that was
 //! asked answers when it has applied them itself, so that its next read sees them.
 
+pub(crate) mod fork;
+pub(crate) mod replay;
+
 use crate::{
     chain::Chain,
     clock::BlockClock,
@@ -73,7 +76,11 @@ impl DevelopmentService {
         if let Some(base) = self.chain.fork() {
             // Applying the entry must not depend on the upstream.
             let accounts: Vec<_> = command.edits().map(|edit| Key::Account(edit.address)).collect();
-            if let Err(error) = base.fetch(accounts).await {
+            let logged = async {
+                base.fetch(accounts).await?;
+                base.wait_until_logged().await
+            };
+            if let Err(error) = logged.await {
                 return Ok(DevelopmentOutcome::Refused(error.to_string()));
             }
         }

@@ -66,7 +66,13 @@ impl StoredChain {
         trie_memory_bytes: Option<usize>,
     ) -> Result<Self, ImportError> {
         // Block 0 may be the same while a fork begins elsewhere.
-        if store.genesis().genesis.config != genesis.genesis.config {
+        let rules = |genesis: &ClusterGenesis| {
+            let mut config = genesis.genesis.config.clone();
+            // Two files may write the same options in different ways.
+            config.extra_fields.remove("blockraft");
+            (config, genesis.options.clone())
+        };
+        if rules(&store.genesis()) != rules(genesis) {
             return Err(ImportError::OtherRules);
         }
         let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");

@@ -34,7 +34,12 @@ pub(super) fn context(
 ) -> RpcContext {
     let chain = &builder.chain;
     let development = |service| -> Arc<dyn DevelopmentBackend> {
-        Arc::new(Development { chain: chain.clone(), service, fork_opener })
+        Arc::new(Development {
+            chain: chain.clone(),
+            service,
+            fork_opener,
+            replayer: tasks.replayer.clone(),
+        })
     };
     RpcContext {
         store: chain.store.clone(),
@@ -132,6 +137,7 @@ impl Backend for NodeBackend {
 struct Development {
     chain: Arc<Chain>,
     service: DevelopmentService,
+    replayer: Arc<crate::development::replay::Replayer>,
     fork_opener: Option<Arc<dyn ForkOpener>>,
 }
 
@@ -166,6 +172,14 @@ impl DevelopmentBackend for Development {
 
     fn stage_base(&self, base: Option<Base>) {
         *self.chain.next_base.lock() = base;
+    }
+
+    fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), String> {
+        self.replayer.upload(offset, piece)
+    }
+
+    async fn replay(&self, hash: B256) -> Result<blockraft_api::ReplayTurn, String> {
+        self.replayer.clone().replay(hash).await
     }
 
     fn pace(&self) -> Pace {

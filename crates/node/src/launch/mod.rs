@@ -71,11 +71,14 @@ impl Node {
     async fn start_parts(config: NodeConfig) -> Result<Self, NodeError> {
         let metrics = telemetry::install()?;
         let spawner = Spawner::default();
-        let (store, builder) = storage::open(&config, &spawner).await?;
+        let (store, builder, base_upkeep) = storage::open(&config, &spawner).await?;
         let chain = builder.chain.clone();
         let persister = Persister::start(&store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
+        if let Some(upkeep) = base_upkeep {
+            spawner.spawn_critical("logging of base values", upkeep.run(tasks.peers.clone()));
+        }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
             // It is its whole cluster: its first client finds a leader. If it takes longer, clients wait.
             let mut status = tasks.raft.status();

@@ -3,9 +3,9 @@
 use crate::{
     admin::reporter::Reporter,
     blocks::{executor::ExecutorHandle, producer::ProducerHandle},
-    chain::Chain,
+    chain::{BlockBuilder, Chain},
     cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
-    development::DevelopmentService,
+    development::{DevelopmentService, fork, replay},
     maintenance::blocks,
     observe::shared_work::SharedWorkTotals,
     peers::{Kind, Malformed, barrier_here, propose_here},
@@ -29,6 +29,7 @@ pub(super) struct PeerHandler(pub(super) Arc<PeerServices>);
 #[derive(Debug)]
 pub(super) struct PeerServices {
     pub(super) chain: Arc<Chain>,
+    pub(super) builder: Arc<BlockBuilder>,
     pub(super) cluster: watch::Receiver<ClusterStatus>,
     pub(super) raft: RaftNode,
     pub(super) producer: ProducerHandle,
@@ -88,6 +89,15 @@ impl PeerServices {
             }
             Kind::Call => async move { self.call(&payload).await }.boxed(),
             Kind::Development => async move { self.development.respond(&payload).await }.boxed(),
+            Kind::BaseValues => {
+                async move { fork::respond_to_values(&self.raft, &payload).await }.boxed()
+            }
+            Kind::Upstream => {
+                async move { fork::respond_to_calls(&self.chain, &payload).await }.boxed()
+            }
+            Kind::Replay => {
+                async move { replay::respond(self.builder.clone(), payload).await }.boxed()
+            }
         }
     }
 

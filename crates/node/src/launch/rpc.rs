@@ -12,7 +12,6 @@ use crate::{
 use blockraft_primitives::limits::{ENGINE_CALL_QUEUE_LEN_MAX, RPC_CONNECTION_COUNT_MAX};
 use blockraft_raft::Spawner;
 use blockraft_rpc::{EngineConfig, RpcConfig, RpcServer, RunningRpc};
-use blockraft_storage::ProcessUse;
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -54,6 +53,7 @@ pub(super) async fn start(
         commit: config.rpc.commit.clone(),
         ui: config.rpc.ui,
         signers: development.signers,
+        test_key: config.rpc.test_key,
         testing: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),
         activity: development.activity.clone(),
@@ -83,7 +83,9 @@ pub(super) async fn start(
 
 /// Clients get half of the files that this process may open; databases and other members need the rest.
 fn connection_count_max() -> usize {
-    let files = ProcessUse::of_this_process().map(|process| process.open_files_max as usize / 2);
+    let files = metrics_process::collector::collect().max_fds;
+    // 0 stands for no limit.
+    let files = files.filter(|count| *count > 0).map(|count| count as usize / 2);
     files.unwrap_or(RPC_CONNECTION_COUNT_MAX).clamp(1, RPC_CONNECTION_COUNT_MAX)
 }
 

@@ -5,6 +5,7 @@ use crate::{
     NodeConfig,
     chain::{self, BlockBuilder, BlockOptions, ChainMode, persister::Persistence, trie},
     cluster::bootstrap::{check_members, give_new_id},
+    development::fork::BaseUpkeep,
     error::NodeError,
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
@@ -26,7 +27,7 @@ const OPENING_ENDED: NodeError = NodeError::TaskEnded("opening of the database")
 pub(super) async fn open(
     config: &NodeConfig,
     spawner: &Spawner,
-) -> Result<(Store, Arc<BlockBuilder>), NodeError> {
+) -> Result<(Store, Arc<BlockBuilder>, Option<BaseUpkeep>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
@@ -57,13 +58,16 @@ pub(super) async fn open(
             fee_recipient: config.blocks.fee_recipient,
             threads: config.blocks.threads,
         };
-        let base = config.development.as_ref().and_then(|development| development.base.clone());
-        match &base {
-            Some(base) => store.set_base(Arc::new(base.clone())),
-            None if store.genesis().options.fork.is_some() => {
-                return Err(NodeError::ForkWithoutUpstream);
-            }
-            None => {}
+        if config.rpc.test_key.is_some() && chain_mode(&config, &store) != ChainMode::Development {
+            return Err(NodeError::NoTestMethods);
+        }
+        let (base, upkeep) =
+            match config.development.as_ref().and_then(|development| development.base.clone()) {
+                Some(temporary) => (Some(temporary), None),
+                None => BaseUpkeep::open(&store, config.fork.clone())?.unzip(),
+            };
+        if let Some(base) = &base {
+            store.set_base(Arc::new(base.clone()));
         }
         let (chain, builder) =
             chain::open(store.clone(), block_options, trie_memory_bytes(&config))?;
@@ -71,7 +75,7 @@ pub(super) async fn open(
         if is_driven {
             chain.restore_named()?;
         }
-        Ok((store, builder))
+        Ok((store, builder, upkeep))
     });
     opening.await.map_err(|_| OPENING_ENDED)?
 }

@@ -34,7 +34,7 @@ use crate::{
         status::StatusTask,
         transfer::TransferTask,
     },
-    development::DevelopmentService,
+    development::{DevelopmentService, replay::Replayer},
     error::NodeError,
     maintenance::blocks::BlockKeeper,
     peers::Peers,
@@ -76,6 +76,7 @@ pub(super) struct Tasks {
     pub(super) founded_apart: oneshot::Receiver<NodeError>,
     /// Takes the commands of test methods; `None` unless this is a development chain.
     pub(super) development: Option<DevelopmentService>,
+    pub(super) replayer: Arc<Replayer>,
 }
 
 /// The inputs that all steps of a start share.
@@ -135,6 +136,7 @@ impl Tasks {
             programs,
             Arc::new(PeerHandler(Arc::new(PeerServices {
                 chain: chain.clone(),
+                builder: builder.clone(),
                 cluster: cluster.clone(),
                 raft: peers.raft.clone(),
                 producer: producer.clone(),
@@ -149,6 +151,7 @@ impl Tasks {
         )?;
         Ok(Self {
             mode,
+            replayer: Arc::new(Replayer::new(builder.clone(), peers.clone(), spawner)),
             raft: peers.raft.clone(),
             peers,
             calls,

@@ -246,6 +246,7 @@ fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff
         | LogEntry::NamedPayload(_)
         | LogEntry::Development(_)
         | LogEntry::Expire { .. }
+        | LogEntry::BaseValues(_)
         | LogEntry::MakeRoom { .. } => Vec::new(),
     })
 }

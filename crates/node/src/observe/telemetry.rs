@@ -1,8 +1,9 @@
 //! The process's metrics: their registry, what each of them says, and the page that Prometheus reads.
 
 use crate::{clock, error::NodeError};
-use blockraft_storage::{ProcessUse, Store};
+use blockraft_storage::Store;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_process::collector::{Metrics, collect};
 use std::{fmt::Write as _, sync::OnceLock, time::Duration};
 
 /// Bounds of every `_seconds` histogram: 0.1 ms to 10 s.
@@ -38,8 +39,9 @@ blockraft_execution_units_not_run_total Units of work that this member refused t
 blockraft_execution_units_refused_total Answers of other members to units of work that did not count, by reason.
 blockraft_execution_units_run_total Units of work that this member ran for others.
 blockraft_execution_units_total Units of work given to other members, by what became of them.
-blockraft_fork_base_values Accounts, slots and block hashes of the forked chain that are in memory.
+blockraft_fork_base_values Values of the forked chain that are in memory; on a fork that lasts, those that wait for the log.
 blockraft_fork_calls_total Calls to the upstream of a fork, by method and outcome.
+blockraft_fork_conflicts_total Values for which the upstream of this member differed from the log.
 blockraft_fork_misses_total Values of the forked chain that had to be fetched.
 blockraft_fork_request_seconds Time of one HTTP request to the upstream of a fork.
 blockraft_fork_waiting_senders Senders whose transactions wait for the upstream of a fork.
@@ -55,6 +57,7 @@ blockraft_queue_length Entries of the queues on a transaction's way.
 blockraft_raft_applied_index Last log entry that is applied here.
 blockraft_raft_apply_duration_seconds Time to apply one batch of log entries.
 blockraft_raft_commit_index Last log entry that this member knows to be committed.
+blockraft_raft_cut_index Index up to which this process has cut the log; a member that is further behind pulls the state.
 blockraft_raft_has_leader 1 while this member leads a majority or reaches its leader.
 blockraft_raft_is_leader 1 while this member leads a majority.
 blockraft_raft_leader_changes_seen_total Changes of leader that this member saw.
@@ -153,25 +156,25 @@ pub(crate) fn page(registry: &PrometheusHandle, store: &Store) -> String {
         Err(error) => tracing::debug!(%error, "the free space of the disks is not known"),
     }
     let mut page = registry.render();
-    if let Some(used) = ProcessUse::of_this_process() {
-        write_process(&mut page, &used);
-    }
+    write_process(&mut page, &collect());
     page
 }
 
 /// The figures that every exporter has of its process. The registry's counters are whole numbers, and processor time
 /// is not.
-fn write_process(page: &mut String, used: &ProcessUse) {
+fn write_process(page: &mut String, used: &Metrics) {
+    let whole = |figure: Option<u64>| figure.map(|figure| figure as f64);
     let figures = [
-        ("process_cpu_seconds_total", "counter", used.cpu_seconds),
-        ("process_max_fds", "gauge", used.open_files_max as f64),
-        ("process_open_fds", "gauge", used.open_files as f64),
-        ("process_resident_memory_bytes", "gauge", used.resident_bytes as f64),
-        ("process_start_time_seconds", "gauge", used.started_unix_seconds),
-        ("process_threads", "gauge", used.threads as f64),
-        ("process_virtual_memory_bytes", "gauge", used.virtual_bytes as f64),
+        ("process_cpu_seconds_total", "counter", used.cpu_seconds_total),
+        ("process_max_fds", "gauge", whole(used.max_fds)),
+        ("process_open_fds", "gauge", whole(used.open_fds)),
+        ("process_resident_memory_bytes", "gauge", whole(used.resident_memory_bytes)),
+        ("process_start_time_seconds", "gauge", whole(used.start_time_seconds)),
+        ("process_threads", "gauge", whole(used.threads)),
+        ("process_virtual_memory_bytes", "gauge", whole(used.virtual_memory_bytes)),
     ];
     for (name, kind, figure) in figures {
+        let Some(figure) = figure else { continue };
         let help = HELP.lines().find(|line| line.split(' ').next() == Some(name)).unwrap_or(name);
         writeln!(page, "# HELP {help}\n# TYPE {name} {kind}\n{name} {figure}\n")
             .expect("writing to a string does not fail");
@@ -200,7 +203,8 @@ mod tests {
     #[test]
     fn figures_of_the_process_have_their_usual_names() {
         let mut page = String::new();
-        let used = ProcessUse { cpu_seconds: 1.25, open_files: 7, ..ProcessUse::default() };
+        let used =
+            Metrics { cpu_seconds_total: Some(1.25), open_fds: Some(7), ..Metrics::default() };
         write_process(&mut page, &used);
         let expected = "# HELP process_cpu_seconds_total Total user and system CPU time spent in seconds.\n\
                         # TYPE process_cpu_seconds_total counter\nprocess_cpu_seconds_total 1.25\n\n";

@@ -46,6 +46,12 @@ kinds! {
     Call = 53,
     /// A test method's command for a development chain.
     Development = 64,
+    /// Base values of a fork, for the log.
+    BaseValues = 65,
+    /// Calls to a fork's upstream, from a member that has none.
+    Upstream = 66,
+    /// A block of another chain whose parts the member will be asked to execute.
+    Replay = 67,
 }
 
 impl TryFrom<u8> for Kind {

@@ -11,7 +11,7 @@ use blockraft_api::{Disagreement, DisagreementAnswer};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Transaction};
 use blockraft_protocol::{
-    BlockFeedback, BlockWork, Distribution, Evidence, EvidenceSubject, Execution, JobId,
+    BlockFeedback, BlockWork, Distribution, Evidence, EvidenceSubject, Execution, JobEvent, JobId,
     JobTracker, WriteLocation, WriteSet,
 };
 use blockraft_raft::{Spawner, Transport};
@@ -101,6 +101,11 @@ impl Distributor {
         self.0.follow(watcher).await;
     }
 
+    /// Names the voters, in the place of [`Self::follow`]: payloads need no leader.
+    pub(crate) fn set_members(&self, others: Vec<NodeId>) {
+        self.0.event(JobEvent::Role { leading: None, others });
+    }
+
     /// Runs a block's transactions on this node and other members, if sharing them out pays; else returns no outcomes.
     /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members do not delay the return
     /// beyond a limit.
@@ -161,9 +166,21 @@ impl Distributor {
         done
     }
 
+    /// Calls [`Self::update_model`] with a block of the chain, and publishes the metrics.
+    pub(crate) fn learn(
+        &self,
+        transactions: &[Transaction],
+        gas_used: &[(usize, u64)],
+        samples: CostSamples,
+        alone_ns: u64,
+    ) {
+        self.update_model(transactions, gas_used, samples, alone_ns);
+        self.0.with_tracker(|tracker| METRICS.publish(tracker));
+    }
+
     /// Updates the cost model with a block that was built. `gas_used` is by index in the block; a block that this node ran alone
     /// took `alone_ns`.
-    pub(crate) fn learn(
+    pub(crate) fn update_model(
         &self,
         transactions: &[Transaction],
         gas_used: &[(usize, u64)],
@@ -182,10 +199,7 @@ impl Distributor {
             .filter(|(n, (index, _))| n.is_multiple_of(step) || writes.contains_key(index));
         let gas_used = sampled.map(|(_, used)| *used).collect();
         let feedback = BlockFeedback { gas_used, writes, own, shared };
-        self.0.with_tracker(|tracker| {
-            tracker.learn(transactions, &feedback);
-            METRICS.publish(tracker);
-        });
+        self.0.with_tracker(|tracker| tracker.learn(transactions, &feedback));
     }
 
     /// Contradictions between members, the latest last.

@@ -149,7 +149,8 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
         closed.map_or_else(Vec::new, |running| running.results.into_values().collect())
     }
 
-    fn event(self: &Arc<Self>, event: JobEvent) {
+    /// Tells the tracker of an event.
+    pub(super) fn event(self: &Arc<Self>, event: JobEvent) {
         let mut state = self.state.lock();
         self.step(&mut state, self.clock.micros(), event);
         drop(state);

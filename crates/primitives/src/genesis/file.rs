@@ -51,6 +51,8 @@ const BLOCKRAFT: &[&str] = &[
     "txGasCap",
     "dialect",
     "keepGenesisBaseFee",
+    "fork",
+    "firstHeader",
     "ignoredKeys",
 ];
 const BLOCKRAFT_NUMBERS: &[&str] =
@@ -97,7 +99,7 @@ pub(super) fn read_stored(
     Ok((serde_json::from_str(&others)?, allocation))
 }
 
-fn read_error(error: io::Error) -> GenesisError {
+pub(super) fn read_error(error: io::Error) -> GenesisError {
     error.downcast().map_or_else(GenesisError::Io, GenesisError::Text)
 }
 
@@ -290,7 +292,7 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
 }
 
 /// Up to 32 bytes in hexadecimal, with or without `0x`.
-fn word(text: &str) -> Option<B256> {
+pub(super) fn word(text: &str) -> Option<B256> {
     let digits = strip_0x(text);
     let word = U256::from_str_radix(digits, 16).ok()?;
     (digits.len() <= 64 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| word.into())
@@ -301,7 +303,7 @@ fn strip_0x(text: &str) -> &str {
 }
 
 /// A number: as such or as text, decimal or with `0x`.
-fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
+pub(super) fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
     let invalid = || GenesisError::Value { key: key(), got: shorten(raw.get()) };
     let text: String = match raw.get().as_bytes().first() {
         Some(b'"') => serde_json::from_str(raw.get())?,
@@ -318,7 +320,7 @@ fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError
     U256::from_str_radix(digits, u64::from(radix)).map_err(|_| invalid())
 }
 
-fn shorten(text: &str) -> String {
+pub(super) fn shorten(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}...", &text[..end]),

@@ -67,6 +67,8 @@ pub(crate) struct Connection {
     has_subscriptions: AtomicBool,
     /// Whether the last request got its response before its body had been read.
     pub(crate) has_unread_body: AtomicBool,
+    /// Whether the last request had the test key. That of a WebSocket is its handshake.
+    pub(crate) has_key: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
@@ -124,6 +126,7 @@ impl Connections {
             has_asked: AtomicBool::new(false),
             has_subscriptions: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
+            has_key: AtomicBool::new(false),
             upgrade: Mutex::default(),
         });
         open.by_id.insert(id, connection.clone());

@@ -5,6 +5,7 @@ pub(crate) mod block_id;
 pub(crate) mod connections;
 pub(crate) mod convert;
 pub(crate) mod fork;
+pub(crate) mod guests;
 pub(crate) mod pending;
 pub(crate) mod search;
 pub(crate) mod senders;

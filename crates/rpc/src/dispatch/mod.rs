@@ -57,10 +57,10 @@ pub(crate) struct Dispatcher(Batches<Metrics<Turns<Fork<MethodService>>>>);
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
-        let Module { api, methods, reads } = module;
+        let Module { api, methods, reads, guarded } = module;
         let service = Turns::new(
             Fork::new(
-                MethodService::new(api.clone(), methods.clone(), response_bytes_max),
+                MethodService::new(api.clone(), methods.clone(), guarded, response_bytes_max),
                 api,
                 response_bytes_max,
             ),

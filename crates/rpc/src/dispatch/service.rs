@@ -5,7 +5,7 @@ use super::{
     batches::{method, run_entry},
 };
 use crate::{
-    context::api::Api,
+    context::{api::Api, guests::is_guest},
     error::{RpcError, RpcResult},
     methods::{eth::submit::SEND_RAW, module::Responder, params},
 };
@@ -21,18 +21,24 @@ use jsonrpsee::{
     core::middleware::{Batch, BatchEntry, Notification, RpcServiceT},
     types::{Params, Request},
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 #[derive(Clone)]
 pub(super) struct MethodService {
     api: Arc<Api>,
     methods: Methods,
+    guarded: Arc<BTreeSet<&'static str>>,
     response_bytes_max: usize,
 }
 
 impl MethodService {
-    pub(super) fn new(api: Arc<Api>, methods: Methods, response_bytes_max: usize) -> Self {
-        Self { api, methods, response_bytes_max }
+    pub(super) fn new(
+        api: Arc<Api>,
+        methods: Methods,
+        guarded: BTreeSet<&'static str>,
+        response_bytes_max: usize,
+    ) -> Self {
+        Self { api, methods, guarded: Arc::new(guarded), response_bytes_max }
     }
 
     /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the response that it would get alone.
@@ -90,6 +96,12 @@ impl RpcServiceT for MethodService {
             false => self.response_bytes_max,
         };
         match self.methods.method(&method) {
+            Some(_) if is_guest() && self.guarded.contains(&*method) => {
+                let text = format!(
+                    "{method} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`"
+                );
+                Either::Left(ready(MethodResponse::error(id, RpcError::server(text))))
+            }
             Some(MethodCallback::Sync(call)) => {
                 Either::Left(ready(call(id, params, bytes_max, extensions)))
             }

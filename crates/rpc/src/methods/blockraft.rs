@@ -73,6 +73,7 @@ impl BlockraftApiServer for Blockraft {
             pool_pending: pool_pending as u64,
             pool_queued: pool_queued as u64,
             client_version: self.0.client_version.clone(),
+            upstream_failure: self.0.fork().and_then(|base| base.failure()),
         })
     }
 

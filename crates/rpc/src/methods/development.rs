@@ -41,6 +41,23 @@ pub(crate) fn register(module: &mut Module) {
     });
     module.add_async(["anvil_loadState", "hardhat_loadState"], load::load);
     tokens::register(module);
+    register_replay(module);
+}
+
+fn register_replay(module: &mut Module) {
+    module.add(
+        Run::Scan,
+        "blockraft_replayUpload",
+        |api, (Quantity(offset), piece): (Quantity, Bytes)| {
+            let backend =
+                api.development.as_ref().expect("only a development chain has test methods");
+            backend.upload_replay(offset as usize, &piece).map_err(RpcError::server)
+        },
+    );
+    module.add_async("blockraft_replayBlock", |api, (hash,): (B256,)| async move {
+        let backend = api.development.clone().expect("only a development chain has test methods");
+        backend.replay(hash).await.map_err(RpcError::server)
+    });
 }
 
 fn register_accounts(module: &mut Module) {

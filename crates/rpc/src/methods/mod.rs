@@ -25,6 +25,9 @@ use filters::Filters;
 use module::Module;
 use std::sync::Arc;
 
+/// The test methods that need no key: wallets and indexers ask them where a fork begins.
+const OPEN_TO_GUESTS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
+
 /// Returns every method but those of the Engine API. `testing` adds the `testing` namespace.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> Module {
     let is_for_development = api.development.is_some();
@@ -33,13 +36,15 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> 
     if has_keys {
         wallet::register(&mut module);
     }
-    wallet::register_filling(&mut module);
     if testing {
         testing::register(&mut module);
     }
     if is_for_development {
         development::register(&mut module);
     }
+    module.guarded =
+        module.methods.method_names().filter(|name| !OPEN_TO_GUESTS.contains(name)).collect();
+    wallet::register_filling(&mut module);
     admin::register(&mut module);
     bad_blocks::register(&mut module);
     blockraft::register(&mut module);

@@ -65,6 +65,8 @@ pub(crate) struct Module {
     pub(crate) methods: Methods,
     /// Methods whose responses may be long. Over a WebSocket they take turns.
     pub(crate) reads: BTreeSet<&'static str>,
+    /// Methods that need the test key, where there is one.
+    pub(crate) guarded: BTreeSet<&'static str>,
 }
 
 /// A synchronous method with its decoding and encoding.
@@ -77,7 +79,7 @@ type AsyncHandler = dyn Fn(Arc<Api>, &Params<'_>, Responder<'static>) -> RpcResu
 
 impl Module {
     pub(crate) fn new(api: Arc<Api>) -> Self {
-        Self { api, methods: Methods::new(), reads: BTreeSet::new() }
+        Self { api, methods: Methods::new(), reads: BTreeSet::new(), guarded: BTreeSet::new() }
     }
 
     /// Adds a synchronous method.
@@ -137,7 +139,11 @@ impl Module {
         for unknown in self.api.namespaces.iter().filter(|name| !known.contains(name.as_str())) {
             tracing::warn!(%unknown, ?known, "no methods in this namespace");
         }
-        let mut served = Self { reads: self.reads.clone(), ..Self::new(self.api.clone()) };
+        let mut served = Self {
+            reads: self.reads.clone(),
+            guarded: self.guarded.clone(),
+            ..Self::new(self.api.clone())
+        };
         for name in self.methods.method_names().filter(|name| self.api.serves(namespace(name))) {
             served
                 .insert(&[name], self.methods.method(name).expect("the name is from this module"));

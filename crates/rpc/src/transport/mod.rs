@@ -16,7 +16,7 @@ pub use tls::{Certificate, CertificateError, CertificateSource};
 
 use crate::{
     config::{RpcConfig, Timeouts},
-    context::{api::Api, connections::Connections},
+    context::{api::Api, connections::Connections, guests::Guests},
     dispatch::{Dispatcher, MemberCalls},
     methods::{
         self,
@@ -108,6 +108,7 @@ impl RpcServer {
             },
             cors: Some(cors),
             auth: None,
+            guests: config.test_key.map(Guests::new),
             tls,
             module: module.served(),
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX.max(bytes_min),
@@ -139,6 +140,7 @@ impl RpcServer {
             },
             cors: None,
             auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
+            guests: None,
             tls: None,
             module,
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
@@ -158,6 +160,7 @@ struct PortConfig {
     filter: HttpFilter,
     cors: Option<CorsLayer>,
     auth: Option<TokenCheck>,
+    guests: Option<Guests>,
     tls: Option<Arc<Tls>>,
     module: Module,
     request_bytes_max: u32,
@@ -201,6 +204,7 @@ impl PortServer {
         let port = Arc::new(Port {
             filter: config.filter,
             auth: config.auth,
+            guests: config.guests,
             tls: config.tls,
             dispatcher,
             request_bytes_max,

@@ -11,7 +11,11 @@ use super::{
 };
 use crate::{
     config::Timeouts,
-    context::connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
+    context::{
+        connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
+        guests::Guests,
+        session::Message,
+    },
     dispatch::{Dispatcher, error_response},
     error::{PARSE_ERROR, RpcError, UNAVAILABLE},
     pages::response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page, with_close},
@@ -51,6 +55,8 @@ const ALL_BUSY: &[u8] =
 pub(crate) struct Port {
     pub(super) filter: HttpFilter,
     pub(super) auth: Option<TokenCheck>,
+    /// `None` without a test key: every client may call every method.
+    pub(super) guests: Option<Guests>,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) request_bytes_max: usize,
@@ -108,6 +114,20 @@ impl Port {
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
+        }
+    }
+
+    /// Returns the response to the calls of a request or a WebSocket message.
+    pub(super) async fn respond(
+        &self,
+        text: &[u8],
+        connection: &Arc<Connection>,
+        message: Option<&Arc<Message>>,
+    ) -> Option<String> {
+        let response = || self.dispatcher.respond(text, Some(connection), message);
+        match self.guests.as_ref().filter(|_| !connection.has_key.load(Relaxed)) {
+            Some(guests) => Box::pin(guests.run(response())).await,
+            None => response().await,
         }
     }
 
@@ -222,7 +242,10 @@ async fn answer_calls(
     request: HttpRequest,
     connection: &Arc<Connection>,
 ) -> HttpResponse {
-    let Port { ref dispatcher, request_bytes_max, .. } = *port;
+    let request_bytes_max = port.request_bytes_max;
+    if let Some(guests) = &port.guests {
+        connection.has_key.store(guests.has_key(&request), Relaxed);
+    }
     let freshness = match Freshness::from_headers(request.headers()) {
         Ok(freshness) => freshness,
         Err(text) => return page(StatusCode::BAD_REQUEST, "text/plain", text + "\n"),
@@ -263,8 +286,7 @@ async fn answer_calls(
         return failure(StatusCode::BAD_REQUEST, RpcError::new(PARSE_ERROR, "parse error"));
     }
     let _busy = connection.begin_call();
-    let response =
-        dispatcher.respond(&text.bytes, Some(connection), None).await.unwrap_or_default();
+    let response = port.respond(&text.bytes, connection, None).await.unwrap_or_default();
     drop(text);
     if response.len() < GZIP_BYTES_MIN {
         return page(StatusCode::OK, JSON, response);

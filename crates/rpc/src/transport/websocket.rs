@@ -144,7 +144,7 @@ async fn answer(port: Arc<Port>, session: Arc<Session>, text: RequestText) {
     let message = Arc::new(Message::new(session.clone()));
     let answer = tokio::select! {
         () = session.queue.closed() => return,
-        answer = port.dispatcher.respond(&text.bytes, Some(&session.connection), Some(&message)) => answer,
+        answer = port.respond(&text.bytes, &session.connection, Some(&message)) => answer,
     };
     drop(text);
     if let Some(answer) = answer {

@@ -3,6 +3,7 @@
 //! New blocks go into a table, in the MDBX transaction that moves the position. Background work seals them into segments
 //! and runs (`upkeep.rs`); `blocks.rs` reads them from wherever they are.
 
+mod base_values;
 pub(crate) mod blocks;
 pub(crate) mod body;
 mod cache;

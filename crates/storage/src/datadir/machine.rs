@@ -1,77 +1,13 @@
-//! What the operating system says of this process and of the machine it runs on: memory, disk, threads and files.
+//! What the operating system says of the machine that this process runs on: memory and disk.
 //! Systems other than Linux have `None` for what Linux says in `/proc`.
 
 use crate::{StorageError, datadir::disk::disk_space};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
-
-/// Clock ticks of a second in `/proc`, on every architecture that Linux runs on here.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// What a process uses now.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct ProcessUse {
-    /// Processor time since it started, of all threads, seconds.
-    pub cpu_seconds: f64,
-    /// When it started, seconds since 1970.
-    pub started_unix_seconds: f64,
-    /// Memory that is in use, bytes.
-    pub resident_bytes: u64,
-    /// Memory in use that no file stands behind, bytes.
-    pub anonymous_bytes: u64,
-    /// Address space, bytes.
-    pub virtual_bytes: u64,
-    /// Threads.
-    pub threads: u64,
-    /// Open files and sockets.
-    pub open_files: u64,
-    /// Files and sockets that it may open.
-    pub open_files_max: u64,
-}
-
-impl ProcessUse {
-    /// What this process uses; `None` where there is no `/proc`.
-    pub fn of_this_process() -> Option<Self> {
-        let read = |name| kernel_file(format!("/proc/self/{name}"));
-        let machine = kernel_file("/proc/stat")?;
-        let open_files = fs::read_dir("/proc/self/fd").ok()?.count() as u64;
-        Self::parse(&read("stat")?, &read("status")?, &read("limits")?, &machine, open_files)
-    }
-
-    fn parse(
-        stat: &str,
-        status: &str,
-        limits: &str,
-        machine: &str,
-        open_files: u64,
-    ) -> Option<Self> {
-        // The program's name stands in brackets and may hold anything; the third field follows it.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        let ticks = |field: usize| fields.get(field - 3)?.parse::<f64>().ok();
-        let kilobytes = |name| Some(value(status, name)? * 1024);
-        let booted = machine.lines().find_map(|line| line.strip_prefix("btime "))?;
-        let booted: f64 = booted.trim().parse().ok()?;
-        let open_files_max = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-        Some(Self {
-            cpu_seconds: (ticks(14)? + ticks(15)?) / TICKS_PER_SECOND,
-            started_unix_seconds: booted + ticks(22)? / TICKS_PER_SECOND,
-            resident_bytes: kilobytes("VmRSS:")?,
-            anonymous_bytes: kilobytes("RssAnon:")?,
-            virtual_bytes: kilobytes("VmSize:")?,
-            threads: value(status, "Threads:")?,
-            open_files,
-            // "unlimited" is no number.
-            open_files_max: open_files_max?.split_whitespace().next()?.parse().unwrap_or(u64::MAX),
-        })
-    }
-}
+use std::path::{Path, PathBuf};
 
 /// The text of a file in which Linux says something of itself.
 #[cfg(all(target_os = "linux", not(portable)))]
 fn kernel_file(path: impl AsRef<Path>) -> Option<String> {
-    fs::read_to_string(path).ok()
+    std::fs::read_to_string(path).ok()
 }
 
 /// Other systems have no such files.
@@ -129,29 +65,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_process_uses_is_read_from_its_files() {
-        let mut stat = "42 (a name) with) S".to_owned();
-        (4..=52).for_each(|field| stat += &format!(" {field}00"));
-        let status =
-            "Name:\ta\nVmSize:\t    2048 kB\nVmRSS:\t 1024 kB\nRssAnon:\t 512 kB\nThreads:\t7\n";
-        let limits = "Limit  Soft Limit  Hard Limit  Units\nMax open files  1024  4096  files\n";
-        let machine = "cpu 1 2 3\nbtime 1700000000\n";
-        let expected = ProcessUse {
-            cpu_seconds: 29.0,
-            started_unix_seconds: 1_700_000_022.0,
-            resident_bytes: 1 << 20,
-            anonymous_bytes: 1 << 19,
-            virtual_bytes: 1 << 21,
-            threads: 7,
-            open_files: 5,
-            open_files_max: 1024,
-        };
-        let read = |stat: &str| ProcessUse::parse(stat, status, limits, machine, 5);
-        assert_eq!(read(&stat), Some(expected));
-        assert_eq!(read("42 (a name"), None);
-    }
-
-    #[test]
     fn a_groups_limit_is_looked_for_in_all_groups_around_it() {
         let files = |groups| -> Vec<String> {
             group_files(groups).iter().map(|file| file.display().to_string()).collect()
@@ -176,13 +89,8 @@ mod tests {
 
     #[test]
     fn this_machine_says_what_it_has() {
-        let used = ProcessUse::of_this_process();
         let has_files = cfg!(all(target_os = "linux", not(portable)));
-        assert_eq!((used.is_some(), memory_limit_bytes().is_some()), (has_files, has_files));
-        if let Some(used) = used {
-            assert!(used.resident_bytes >= used.anonymous_bytes && used.threads > 0, "{used:?}");
-            assert!(memory_limit_bytes() > Some(used.anonymous_bytes));
-        }
+        assert_eq!(memory_limit_bytes().is_some_and(|bytes| bytes > 0), has_files);
         assert!(free_disk_bytes(Path::new("/")).is_ok());
         assert!(free_disk_bytes(Path::new("/not/there")).is_err());
     }

@@ -1,11 +1,16 @@
 //! The store of a fork: its base, and the change to another chain.
 
-use super::{Store, database::Database};
+use super::{Inner, Store, database::Database};
 use crate::{AppliedStep, StorageError};
-use blockraft_primitives::{ClusterGenesis, StateReader};
-use std::{fmt, sync::Arc};
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::{BaseValue, ClusterGenesis, StateError, StateReader};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+};
 
 /// The state of the chain that a fork continues.
+#[derive(Clone)]
 pub(crate) struct ForkBase(pub(crate) Arc<dyn StateReader>);
 
 impl fmt::Debug for ForkBase {
@@ -14,7 +19,30 @@ impl fmt::Debug for ForkBase {
     }
 }
 
+/// Reads the base values that a store holds. The store holds its base, so this does not keep the store open.
+#[derive(Debug)]
+pub struct StoredBaseValues(Weak<Inner>);
+
+impl StoredBaseValues {
+    /// Returns the value of a key, if the log has brought one.
+    pub fn get(&self, key: &B256) -> Result<Option<Bytes>, StateError> {
+        let closed = || StateError::Remote("the node is stopping".to_owned());
+        let store = Store { inner: self.0.upgrade().ok_or_else(closed)? };
+        Ok(store.database().chain.base_value(key)?)
+    }
+}
+
 impl Store {
+    /// Returns the reader of what [`Self::add_base_values`] has written.
+    pub fn base_values(&self) -> StoredBaseValues {
+        StoredBaseValues(Arc::downgrade(&self.inner))
+    }
+
+    /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`] alone, before the entry's step.
+    pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
+        self.database().chain.add_base_values(values)
+    }
+
     /// Makes views read `base` wherever the store has neither a value nor a mark. Called once, before the first view.
     pub fn set_base(&self, base: Arc<dyn StateReader>) {
         self.database().base.set(ForkBase(base)).expect("a chain has one base");

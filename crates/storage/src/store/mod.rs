@@ -170,7 +170,7 @@ impl Store {
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
-        let development = RwLock::new(Arc::new(database.chain.development()?));
+        let development = RwLock::new(stored_development(&database)?);
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
             dir,
@@ -521,6 +521,12 @@ fn stored_settings(
     let settings = Settings::new(genesis, database.chain.settings()?);
     let settings = settings.map_err(|error| StorageError::corrupt("settings", error.to_string()));
     Ok(Arc::new(settings?))
+}
+
+fn stored_development(database: &Database) -> Result<Arc<Development>, StorageError> {
+    let stored =
+        Some(database.chain.development()?).filter(|stored| *stored != Development::default());
+    Ok(Arc::new(stored.unwrap_or_else(|| Development::of_genesis(&database.genesis))))
 }
 
 /// Where proof of work ends at a total difficulty, the chain knows at which height that was.

@@ -1,6 +1,7 @@
 //! The state at one block.
 
 use crate::store::database::Database;
+use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{Account, DiffIndex, ForkedState, StateError, StateReader};
 use std::{fmt, sync::Arc};
@@ -138,6 +139,15 @@ impl StateReader for StoredState<'_> {
     }
 
     fn block_hash(&self, number: u64) -> Result<B256, StateError> {
-        Ok(self.database.hash(number)?.unwrap_or_default())
+        let genesis = &self.database.genesis;
+        if number >= genesis.header.number || genesis.options.first_header.is_none() {
+            return Ok(self.database.hash(number)?.unwrap_or_default());
+        }
+        if number + 1 == genesis.header.number {
+            return Ok(genesis.header.parent_hash);
+        }
+        // A chain that begins with a dump has no earlier headers. From Prague on, its state has their hashes.
+        let slot = U256::from(number % eip2935::HISTORY_SERVE_WINDOW as u64);
+        Ok(self.storage(eip2935::HISTORY_STORAGE_ADDRESS, slot)?.into())
     }
 }

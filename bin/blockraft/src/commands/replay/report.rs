@@ -48,24 +48,43 @@ pub(super) struct Times {
 }
 
 /// An executor's part of a block.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Share {
     pub(super) executor: usize,
     pub(super) transactions: usize,
-    /// Of the last turn.
-    pub(super) seconds: f64,
+    /// Of the last turn of a simulated executor.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) seconds: Option<f64>,
+    /// The executor's number in its cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) member: Option<u64>,
+    /// The transactions that this member ran in the last turn.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) indices: Option<Vec<usize>>,
+}
+
+/// The times of a block on a cluster.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Stages {
+    /// Bringing block and state to the members, once. It is in no speed.
+    pub(super) load_seconds: f64,
+    /// Planning, running the parts on the members, and gathering their outcomes; the mean of the turns.
+    pub(super) dispatch_seconds: f64,
+    /// Committing the outcomes in block order; the mean of the turns.
+    pub(super) commit_seconds: f64,
 }
 
 /// One block.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BlockReport {
-    block: Option<u64>,
+    pub(super) block: Option<u64>,
     path: PathBuf,
     pub(super) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<Difference>,
+    pub(super) error: Option<Difference>,
     transactions: usize,
     gas_used: u64,
     /// A witness has confirmed the header's state root.
@@ -73,7 +92,12 @@ pub(super) struct BlockReport {
     #[serde(skip)]
     pub(super) times: Vec<Times>,
     #[serde(flatten)]
-    speed: Option<Speed>,
+    pub(super) speed: Option<Speed>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) stages: Option<Stages>,
+    /// The fields of the header that a cluster's result has, too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) as_in_header: Vec<&'static str>,
     /// Outcomes that had read what an earlier transaction then changed, in one turn.
     pub(super) conflicts: usize,
     /// Transactions that ran a second time, in one turn.
@@ -84,10 +108,10 @@ pub(super) struct BlockReport {
 /// Speeds by the medians of the turns.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Speed {
+pub(super) struct Speed {
     plain_mgas_per_second: f64,
-    serial_mgas_per_second: f64,
-    engine_mgas_per_second: f64,
+    pub(super) serial_mgas_per_second: f64,
+    pub(super) engine_mgas_per_second: f64,
     /// Of the engine over the serial executor.
     speed_up: f64,
     /// Of the engine over the plain loop.
@@ -111,7 +135,7 @@ pub(super) struct Total {
     conflicts: usize,
     executed_again: usize,
     /// Transactions that each executor ran.
-    share_per_executor: Vec<usize>,
+    pub(super) share_per_executor: Vec<usize>,
 }
 
 impl Difference {
@@ -150,6 +174,11 @@ impl Difference {
             field,
             reason: format!("the engine alone: {error}"),
         }
+    }
+
+    /// The difference if only the cluster fails.
+    pub(super) fn of_cluster(reason: &str) -> Self {
+        Self { field: None, ..Self::of_block("", format!("the cluster alone: {reason}")) }
     }
 
     pub(super) fn of_receipt(
@@ -200,6 +229,8 @@ impl BlockReport {
             state_root_checked: false,
             times: Vec::new(),
             speed: None,
+            stages: None,
+            as_in_header: Vec::new(),
             conflicts: 0,
             executed_again: 0,
             shares: Vec::new(),
@@ -224,6 +255,8 @@ impl BlockReport {
             state_root_checked: false,
             times: Vec::new(),
             speed: None,
+            stages: None,
+            as_in_header: Vec::new(),
             conflicts: 0,
             executed_again: 0,
             shares: Vec::new(),
@@ -273,6 +306,7 @@ impl Total {
             })
             .collect();
         let gas_used = passed.iter().map(|report| report.gas_used).sum();
+        let executors = passed.iter().map(|report| report.shares.len()).fold(executors, usize::max);
         let mut share_per_executor = vec![0; executors];
         for share in passed.iter().flat_map(|report| &report.shares) {
             share_per_executor[share.executor] += share.transactions;
@@ -339,6 +373,12 @@ impl fmt::Display for BlockReport {
         }
         if self.state_root_checked {
             f.write_str(", state root checked")?;
+        }
+        if let Some(Stages { load_seconds, dispatch_seconds, commit_seconds }) = self.stages {
+            let [load, dispatch, commit] =
+                [load_seconds, dispatch_seconds, commit_seconds].map(|seconds| seconds * 1e3);
+            write!(f, ", load {load:.1} ms, dispatch {dispatch:.1} ms, commit {commit:.1} ms")?;
+            write!(f, ", as in the header: {}", self.as_in_header.join(" "))?;
         }
         let shares: Vec<usize> = self.shares.iter().map(|share| share.transactions).collect();
         write!(f, ", conflicts {conflicts}, re-executions {executed_again}, shares {shares:?}")

@@ -2,13 +2,15 @@
 
 use super::{
     blocks::PreparedBlock,
-    report::{BlockReport, Difference, Share, Times},
+    cluster::Cluster,
+    report::{BlockReport, Difference, Share, Stages, Times},
 };
 use alloy_consensus::{Header, Transaction as _};
 use alloy_eips::{
     eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,
 };
 use alloy_primitives::keccak256;
+use blockraft_api::ReplayTurn;
 use blockraft_execution::{
     BlockInput, BlockResult, CodeCache, ExecutedBlock, ExecutionError, ExecutionOptions,
     HeaderMismatch, PlainState, decode_outcomes, encode_outcomes, evm_env, execute, execute_block,
@@ -28,6 +30,8 @@ const EXECUTED_FIELDS: usize = 5;
 pub(super) struct Set {
     pub(super) spec: ChainSpec,
     pub(super) pool: rayon::ThreadPool,
+    /// Without one, executors are simulated.
+    pub(super) cluster: Option<Cluster>,
     pub(super) executors: usize,
     pub(super) threads: usize,
     pub(super) repeats: usize,
@@ -43,46 +47,106 @@ struct Run {
     seconds: f64,
 }
 
-impl Set {
-    /// Runs a block: a first turn that checks and warms up, then those that count.
-    pub(super) fn replay(&self, folder: &Path, block: &PreparedBlock) -> BlockReport {
-        // Both ways on the same thread, whose pool the engine's helpers come from.
-        self.pool.install(|| self.turns(folder, block))
-    }
+/// Why the turns of a block have ended early.
+enum Stop {
+    Differs(Difference),
+    /// No further block can run either.
+    NoCluster(anyhow::Error),
+}
 
-    fn turns(&self, folder: &Path, block: &PreparedBlock) -> BlockReport {
+impl From<Difference> for Stop {
+    fn from(difference: Difference) -> Self {
+        Self::Differs(difference)
+    }
+}
+
+impl Set {
+    /// Runs a block: a first turn that checks and warms up, then those that count. Errors if the cluster cannot be used.
+    pub(super) fn replay(
+        &self,
+        folder: &Path,
+        block: &PreparedBlock,
+    ) -> anyhow::Result<BlockReport> {
         let mut report = BlockReport::new(folder, block);
-        let result = self.first_turn(block).and_then(|(header, serial)| {
-            if let Some(witness) = &block.witness {
-                check_state_root(witness, &header, &serial)?;
-                report.state_root_checked = true;
-            }
-            let plain_state = PlainState::new(block.state.known());
-            for turn in 0..=self.repeats {
-                let input = input(&self.spec, block, &header);
-                let plain_seconds = plain_run(&input, plain_state.clone(), &serial)?;
-                let (serial_seconds, _) = measure_seconds(|| serial_run(&input, block));
-                let run = self
-                    .engine(&input, block)
-                    .map_err(|error| self.engine_difference(&input, block, &serial, error))?;
-                if let Some(difference) = differs(&block.transactions, &serial, &run.result.block) {
-                    return Err(difference);
-                }
-                if turn > 0 {
-                    let (plain, serial, engine) = (plain_seconds, serial_seconds, run.seconds);
-                    report.times.push(Times { plain, serial, engine });
-                    report.conflicts += run.remote_outcomes - run.result.remote_outcomes_kept;
-                    report.executed_again += run.result.executed_again;
-                    report.shares = run.shares;
-                }
-            }
-            Ok(())
-        });
+        // Both ways on the same thread, whose pool the engine's helpers come from.
+        let result = self.pool.install(|| self.turns(block, &mut report));
         report.conflicts = report.conflicts.max(report.executed_again).div_ceil(self.repeats);
         report.executed_again = report.executed_again.div_ceil(self.repeats);
         match result {
-            Ok(()) => report.passed(),
-            Err(difference) => report.failed(difference),
+            Ok(()) => Ok(report.passed()),
+            Err(Stop::Differs(difference)) => Ok(report.failed(difference)),
+            Err(Stop::NoCluster(error)) => Err(error),
+        }
+    }
+
+    fn turns(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
+        let (header, serial) = self.first_turn(block)?;
+        if let Some(witness) = &block.witness {
+            check_state_root(witness, &header, &serial)?;
+            report.state_root_checked = true;
+        }
+        let (input, plain_state) =
+            (input(&self.spec, block, &header), PlainState::new(block.state.known()));
+        let (upload_seconds, upload) = measure_seconds(|| {
+            self.cluster
+                .as_ref()
+                .map(|cluster| cluster.upload(block, &header).map(|hash| (cluster, hash)))
+                .transpose()
+        });
+        let upload = upload.map_err(Stop::NoCluster)?;
+        for turn in 0..=self.repeats {
+            let plain = plain_run(&input, plain_state.clone(), &serial)?;
+            let (serial_seconds, _) = measure_seconds(|| serial_run(&input, block));
+            let (engine, conflicts, executed_again) = match upload {
+                Some((cluster, hash)) => {
+                    let (call_seconds, run) = measure_seconds(|| cluster.turn(hash));
+                    let run = run.map_err(|error| match error.remote() {
+                        Some(error) => Difference::of_cluster(&error.message).into(),
+                        None => Stop::NoCluster(error.into()),
+                    })?;
+                    report.as_in_header = check_turn(&run, &input, &serial)?;
+                    let (stages, seconds) = (
+                        report.stages.get_or_insert_default(),
+                        run.dispatch_seconds + run.commit_seconds,
+                    );
+                    self.add_stages(
+                        stages,
+                        &run,
+                        (turn == 0).then_some(upload_seconds + call_seconds - seconds),
+                    );
+                    report.shares = shares_of(&run);
+                    (seconds, run.conflicts, run.executed_again)
+                }
+                None => {
+                    let run = self
+                        .engine(&input, block)
+                        .map_err(|error| self.engine_difference(&input, block, &serial, error))?;
+                    differs(&block.transactions, &serial, &run.result.block).map_or(Ok(()), Err)?;
+                    report.shares = run.shares;
+                    (
+                        run.seconds,
+                        run.remote_outcomes - run.result.remote_outcomes_kept,
+                        run.result.executed_again,
+                    )
+                }
+            };
+            if turn > 0 {
+                report.times.push(Times { plain, serial: serial_seconds, engine });
+                report.conflicts += conflicts;
+                report.executed_again += executed_again;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes the times of a turn. Only the first has loaded the block, and it counts for nothing else.
+    fn add_stages(&self, stages: &mut Stages, run: &ReplayTurn, load_seconds: Option<f64>) {
+        match load_seconds {
+            Some(seconds) => stages.load_seconds = seconds,
+            None => {
+                stages.dispatch_seconds += run.dispatch_seconds / self.repeats as f64;
+                stages.commit_seconds += run.commit_seconds / self.repeats as f64;
+            }
         }
     }
 
@@ -117,7 +181,12 @@ impl Set {
                 });
                 answers.push(answer?);
                 slowest = slowest.max(seconds);
-                shares.push(Share { executor, transactions: share.len(), seconds });
+                shares.push(Share {
+                    executor,
+                    transactions: share.len(),
+                    seconds: Some(seconds),
+                    ..Share::default()
+                });
             }
         }
         let (seconds, result) = measure_seconds(|| {
@@ -132,7 +201,11 @@ impl Set {
         });
         let (remote_outcomes, result) = result?;
         if shares.is_empty() {
-            shares.push(Share { executor: 0, transactions: block.transactions.len(), seconds });
+            shares.push(Share {
+                transactions: block.transactions.len(),
+                seconds: Some(seconds),
+                ..Share::default()
+            });
         }
         Ok(Run { result, remote_outcomes, shares, seconds: slowest + seconds })
     }
@@ -175,6 +248,46 @@ impl Set {
         }
         Difference::of_engine(&error)
     }
+}
+
+/// Compares a cluster's result with the oracle's, and returns the fields in which it is the header's. Before Byzantium the
+/// receipts root is not among them: it covers state roots, which a pack cannot give.
+fn check_turn(
+    run: &ReplayTurn,
+    input: &BlockInput<'_>,
+    serial: &ExecutedBlock,
+) -> Result<Vec<&'static str>, Difference> {
+    let ((root, bloom), header) =
+        (receipts_root_and_bloom(input.transactions, &serial.receipts), input.header);
+    let checks = [
+        ("gasUsed", run.gas_used == serial.gas_used, run.gas_used == header.gas_used),
+        ("receiptsRoot", run.receipts_root == root, run.receipts_root == header.receipts_root),
+        ("logsBloom", run.logs_bloom == bloom, run.logs_bloom == header.logs_bloom),
+        ("stateDiff", run.diff_hash == keccak256(alloy_rlp::encode(&serial.diff)), false),
+    ];
+    match checks.iter().find(|(_, is_oracles, _)| !is_oracles) {
+        Some((field, ..)) => {
+            Err(Difference::of_block(field, "the cluster's is not the serial loop's".to_owned()))
+        }
+        None => Ok(checks
+            .iter()
+            .filter(|(.., is_headers)| *is_headers)
+            .map(|(field, ..)| *field)
+            .collect()),
+    }
+}
+
+fn shares_of(run: &ReplayTurn) -> Vec<Share> {
+    let parts = run.parts.iter().enumerate();
+    parts
+        .map(|(executor, part)| Share {
+            executor,
+            transactions: part.transactions.len(),
+            seconds: None,
+            member: Some(part.member),
+            indices: Some(part.transactions.clone()),
+        })
+        .collect()
 }
 
 fn check_state_root(

@@ -3,8 +3,8 @@
 use super::genesis;
 use crate::{
     accounts::DevAccount,
-    cli::AnvilArgs,
-    development::fork::{Fork, check_not_own},
+    cli::{AnvilArgs, check_not_own},
+    development::fork::Fork,
 };
 use anyhow::Context;
 use blockraft_api::{ForkOpener, ForkTarget, async_trait};
@@ -23,7 +23,7 @@ impl Opener {
     fn connect(&self, url: &str) -> anyhow::Result<Arc<Upstream>> {
         let urls = vec![url.parse()?];
         check_not_own(&urls, self.address)?;
-        let mut options = self.args.fork.upstream_options();
+        let mut options = self.args.fork.upstream.options();
         // Headers hold the key of the flags' provider, and a request could name any host.
         options.headers.clear();
         Ok(Arc::new(Upstream::new(urls, options)?))

@@ -34,6 +34,12 @@ struct Outline {
     #[serde(default)]
     transactions: Vec<IgnoredAny>,
     historical_states: Option<Vec<IgnoredAny>>,
+    blockraft_fork: Option<ForkOutline>,
+}
+
+#[derive(Deserialize)]
+struct ForkOutline {
+    number: u64,
 }
 
 #[derive(Deserialize)]
@@ -59,6 +65,11 @@ impl StateFile {
         };
         let (outline, json) = read().with_context(|| format!("cannot load {}", path.display()))?;
         Ok(Some(Self { path, json, outline }))
+    }
+
+    /// The block of another chain that its changes lie on, if it is of a fork.
+    pub(super) fn forked_block(&self) -> Option<u64> {
+        self.outline.blockraft_fork.as_ref().map(|fork| fork.number)
     }
 
     /// The time of its first block, if it has that block.

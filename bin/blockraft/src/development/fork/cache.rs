@@ -1,4 +1,4 @@
-//! Base values on disk.
+//! The cache of base values that `blockraft anvil` keeps between runs.
 //!
 //! A fork block has one file, `CHAIN-NUMBER-HASH.log`, that is only appended to: a line for the origin, then a line for each
 //! record, each behind its CRC-32C. Several processes may append at once. No URL is part of the name, so another key or provider
@@ -21,8 +21,6 @@ use std::{
 #[derive(Clone, Debug)]
 pub(super) struct Cache {
     folder: PathBuf,
-    /// Each write is flushed: a chain that outlives the process reads these values again when it applies its log.
-    is_durable: bool,
 }
 
 impl Cache {
@@ -37,12 +35,7 @@ impl Cache {
                     .join("blockraft/forks"),
             )
         };
-        Some(Self { folder: folder.map(Path::to_owned).or_else(users)?, is_durable: false })
-    }
-
-    /// Returns the base values of a data directory.
-    pub(super) fn of_datadir(datadir: &Path) -> Self {
-        Self { folder: datadir.join("fork"), is_durable: true }
+        Some(Self { folder: folder.map(Path::to_owned).or_else(users)? })
     }
 
     /// Returns the origin that this URL had at this number before.
@@ -75,19 +68,13 @@ impl Cache {
             file.write_all(&line(origin))?;
         }
         file.set_modified(SystemTime::now())?;
-        if self.is_durable {
-            File::open(&self.folder)?.sync_all()?;
-        } else {
-            fs::write(self.endpoint_file(url, origin.number), name)?;
-            self.evict();
-        }
-        let (is_durable, warned) = (self.is_durable, Once::new());
+        fs::write(self.endpoint_file(url, origin.number), name)?;
+        self.evict();
+        let warned = Once::new();
         let journal = move |records: &[Record]| {
             // One write, so that lines of processes do not mix.
             let written = (&file).write_all(&records.iter().flat_map(line).collect::<Vec<u8>>());
-            if let Err(error) =
-                written.and_then(|()| if is_durable { file.sync_data() } else { Ok(()) })
-            {
+            if let Err(error) = written {
                 warned.call_once(
                     || tracing::warn!(path = %path.display(), %error, "base values are not saved"),
                 );

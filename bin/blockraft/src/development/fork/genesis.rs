@@ -6,9 +6,7 @@ use super::{
 };
 use crate::{
     accounts::{self, DEV_MNEMONIC, DevAccount},
-    cli::ChainArgs,
     commands::init::DEV_GENESIS,
-    development::anvil::set_forks,
 };
 use alloy_eips::{
     eip2935, eip4788, eip7002, eip7251, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR, eip8282,
@@ -16,9 +14,8 @@ use alloy_eips::{
 use alloy_genesis::{Genesis, GenesisAccount};
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, B256, U256};
-use anyhow::ensure;
 use blockraft_fork::Key;
-use blockraft_primitives::{ClusterGenesis, ClusterOptions, FORK_MARKS, ForkedBlock, StateReader};
+use blockraft_primitives::{ClusterGenesis, FORK_MARKS, ForkedBlock, StateReader};
 use std::collections::BTreeMap;
 
 /// The contracts that blocks call, each with the fork that brings it: ring buffers first, then queues of requests.
@@ -54,34 +51,6 @@ impl Fork {
         }
     }
 
-    /// Turns the genesis that the flags of `dev` give into this fork's.
-    pub(crate) async fn development_genesis(
-        &self,
-        plain: ClusterGenesis,
-        args: &ChainArgs,
-        accounts: &[DevAccount],
-    ) -> anyhow::Result<ClusterGenesis> {
-        ensure!(
-            self.prefix.is_none(),
-            "only `blockraft anvil` forks at a transaction: give --fork-block-number"
-        );
-        let mut genesis = plain.to_genesis();
-        genesis.alloc.retain(|_, account| account.code.is_none() || args.genesis.is_some());
-        self.set_header(&mut genesis);
-        genesis.config.chain_id = args.chain_id.unwrap_or(genesis.config.chain_id);
-        let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
-        genesis.gas_limit = args.gas_limit.or(forked_limit).unwrap_or(plain.header.gas_limit);
-        let mut newest = plain.spec.fork_of(&plain.header);
-        if args.hardfork.is_none() {
-            newest = self.hardfork;
-            set_forks(&mut genesis.config, newest);
-        }
-        self.complete_accounts(&mut genesis.alloc, accounts, newest).await?;
-        let options = ClusterOptions { fork: Some(self.forked_block()), ..plain.options };
-        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-        Ok(ClusterGenesis::new(genesis)?)
-    }
-
     /// Returns the option that marks a genesis as this fork's.
     pub(crate) fn forked_block(&self) -> ForkedBlock {
         let origin = self.base.origin();
@@ -91,6 +60,7 @@ impl Fork {
             hash: origin.hash,
             gas_used: origin.gas_used,
             prev_randao,
+            forked_at_ms: None,
         }
     }
 

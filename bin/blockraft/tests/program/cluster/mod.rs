@@ -5,7 +5,7 @@ mod anvil;
 mod bad_input;
 mod damage;
 mod development;
-mod distributed;
+pub(crate) mod distributed;
 mod engine_api;
 mod failover;
 mod full_disk;

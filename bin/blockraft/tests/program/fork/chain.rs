@@ -250,3 +250,23 @@ fn chains_with_other_headers_are_forked_and_their_blocks_handed_on() {
         assert_eq!(fork.call("eth_call", json!([call, "latest"])), format!("0x{:064x}", 2));
     }
 }
+
+#[test]
+fn a_saved_state_brings_its_forked_block_along_and_is_refused_by_another() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    upstream.node.store(&store, 1, 7);
+    let fork = upstream.fork("");
+    fork.store(&store, 2, 8);
+    let state = fork.call("anvil_dumpState", json!([]));
+    let bytes = alloy_primitives::hex::decode(state.as_str().unwrap()).unwrap();
+    std::fs::write(upstream.folder.path().join("state"), bytes).unwrap();
+    upstream.node.store(&store, 1, 9);
+
+    let again = upstream.fork("--load-state state");
+    assert_eq!([1, 2].map(|slot| again.slot(&store, slot)), [7, 8]);
+    let refusal = upstream.fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
+    assert!(refusal.contains("at block 2 (") && refusal.contains("at block 3 ("), "{refusal}");
+    let without_url = Node::try_start(&upstream.folder, "anvil --load-state state");
+    assert!(without_url.err().unwrap().contains("give --fork-url"));
+}

@@ -8,6 +8,7 @@ use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Read, Write},
     net::{TcpListener, TcpStream},
+    ops::Deref,
     path::PathBuf,
     process::Child,
     sync::Arc,
@@ -29,7 +30,7 @@ const SUM: &str = "600060c85b80548201915060019003806004575060005260206000f3";
 
 /// A node that is killed when the test ends.
 pub(super) struct Node {
-    pub(super) port: u16,
+    client: Client,
     process: Child,
     log: PathBuf,
 }
@@ -47,7 +48,7 @@ impl Node {
             .env("HOME", folder.path())
             .env("TMPDIR", folder.path());
         let process = command.stdout(out.try_clone().unwrap()).stderr(out).spawn().unwrap();
-        let mut node = Self { port, process, log };
+        let mut node = Self { client: Client::new(port), process, log };
         let ended = until("the node to start or end", || match node.process.try_wait().unwrap() {
             Some(_) => Some(true),
             None => ["Listening on", "Watch it"]
@@ -65,12 +66,49 @@ impl Node {
     pub(super) fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
+}
+
+impl Deref for Node {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+/// A client of any node on this machine.
+#[derive(Clone)]
+pub(super) struct Client {
+    pub(super) port: u16,
+    /// Without its first `/`.
+    pub(super) path: &'static str,
+    /// Whole lines.
+    pub(super) headers: String,
+}
+
+impl Client {
+    pub(super) fn new(port: u16) -> Self {
+        Self { port, path: "", headers: String::new() }
+    }
+
+    pub(super) fn post(&self, body: &Value) -> std::io::Result<Value> {
+        let (mut stream, body) = (TcpStream::connect(("127.0.0.1", self.port))?, body.to_string());
+        let head = format!(
+            "POST /{} HTTP/1.0\r\n{}Host: localhost\r\nContent-Type: application/json",
+            self.path, self.headers
+        );
+        stream.write_all(
+            format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes(),
+        )?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(serde_json::from_str(response.split_once("\r\n\r\n").unwrap_or_default().1)?)
+    }
 
     pub(super) fn try_call(&self, method: &str, params: Value) -> Result<Value, String> {
-        let mut response = post(
-            self.port,
-            &json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }),
-        );
+        let response =
+            self.post(&json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }));
+        let mut response = response.map_err(|error| error.to_string())?;
         response.get_mut("result").map(Value::take).ok_or_else(|| response["error"].to_string())
     }
 
@@ -78,7 +116,7 @@ impl Node {
     pub(super) fn call(&self, method: &str, params: Value) -> Value {
         match self.try_call(method, params) {
             Ok(result) => result,
-            Err(error) => panic!("{method}: {error}\n{}", self.output()),
+            Err(error) => panic!("{method} at port {}: {error}", self.port),
         }
     }
 
@@ -126,6 +164,9 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        if thread::panicking() {
+            println!("{}", self.output());
+        }
         let _ = self.process.kill();
         self.process.wait().unwrap();
     }
@@ -144,17 +185,6 @@ pub(super) fn until<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "waited in vain for {what}");
         thread::sleep(Duration::from_millis(10));
     }
-}
-
-fn post(port: u16, body: &Value) -> Value {
-    let (mut stream, body) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), body.to_string());
-    let head = "POST / HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json";
-    stream
-        .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
-        .unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 /// What the proxy does with a call and the upstream's response to it.
@@ -230,7 +260,7 @@ fn serve(mut stream: &TcpStream, port: u16, behaviour: &Mutex<Behaviour>) -> Opt
     };
     let mut responses = Value::Null;
     if refusal.is_none() {
-        responses = post(port, &json!(calls));
+        responses = Client::new(port).post(&json!(calls)).ok()?;
         if let Some(rewrite) = &behaviour.lock().rewrite {
             calls
                 .iter()

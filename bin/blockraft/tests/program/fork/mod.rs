@@ -2,7 +2,9 @@
 #![expect(clippy::disallowed_methods, reason = "the proxy has threads, and waiting has an end")]
 
 mod chain;
+mod cluster;
 mod failures;
 mod harness;
+mod key;
 mod replay;
 mod requests;

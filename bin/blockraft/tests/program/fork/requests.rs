@@ -25,7 +25,8 @@ fn the_start_brings_what_every_block_reads_with_the_accounts() {
     for hardfork in ["cancun", "prague", "amsterdam"] {
         let upstream = Upstream::start(&format!("anvil --hardfork {hardfork}"));
         upstream.fork("").call("anvil_mine", json!([2]));
-        let of_state = |method: &String| ["eth_getAccountInfo", "eth_getStorageAt"].contains(&&**method);
+        let of_state =
+            |method: &String| ["eth_getAccountInfo", "eth_getStorageAt"].contains(&&**method);
         let mut requests = upstream.take_requests();
         requests.retain(|methods| methods.iter().any(of_state));
         assert_eq!(requests.len(), 1, "{hardfork}: {requests:?}");

@@ -124,3 +124,60 @@ fn standard_input_is_a_chain_file_too() {
     let output = command.stdin(fs::File::open(chain.file()).unwrap()).output().unwrap();
     assert!(last_line(&output).contains(chain.head), "{}", errors(&output));
 }
+
+#[test]
+fn a_chain_begins_with_the_dump_of_a_block_and_takes_the_blocks_after_it() {
+    use blockraft_primitives::StateReader;
+    const FIRST: usize = 400;
+    let dir = tempfile::tempdir().unwrap();
+    let Some(chain) = merged(dir.path()) else { return };
+    let blocks = crate::import::files::blocks_of(&chain.bytes());
+    let file = |name: &str, bytes: &[u8]| {
+        fs::write(dir.path().join(name), bytes).unwrap();
+        dir.path().join(name)
+    };
+    let init = |dump: &Path, number: usize, datadir: &Path| {
+        let block: alloy_consensus::Block<alloy_consensus::TxEnvelope> =
+            alloy_rlp::decode_exact(&blocks[number - 1]).unwrap();
+        let header = file("header", &alloy_rlp::encode(block.header));
+        let mut command = crate::import::files::blockraft();
+        command
+            .args(["init", "-o", "json", "--genesis"])
+            .arg(chain.genesis())
+            .arg("--datadir")
+            .arg(datadir);
+        command.arg("--state-dump").arg(dump).arg("--header").arg(header).output().unwrap()
+    };
+
+    // The dump that geth has published with the chain.
+    let (published, datadir) = (chain.folder.join("headstate.json"), dir.path().join("head"));
+    assert!(errors(&init(&published, blocks.len() - 1, &datadir)).contains("have the state root"));
+    let output = init(&published, blocks.len(), &datadir);
+    assert!(String::from_utf8_lossy(&output.stdout).contains(chain.head), "{}", errors(&output));
+
+    let early = dir.path().join("early");
+    assert!(
+        chain.import(&file("early.rlp", &blocks[..FIRST].concat()), &early, &[]).status.success()
+    );
+    let early = blockraft_storage::Store::open(&early).unwrap();
+    let state = early.dump().unwrap();
+    let line = |(address, account): (_, &blockraft_primitives::Account)| {
+        let (code, storage) = (state.codes.get(&account.code_hash), state.storage.get(address));
+        serde_json::json!({ "address": address, "balance": account.balance, "nonce": account.nonce, "code": code, "storage": storage }).to_string()
+    };
+    let lines: Vec<_> = state.accounts.iter().map(line).collect();
+    let datadir = dir.path().join("data");
+    let output = init(&file("dump", lines.join("\n").as_bytes()), FIRST, &datadir);
+    assert!(output.status.success(), "{}", errors(&output));
+    let rest = file("rest.rlp", &blocks[FIRST..].concat());
+    let output = import_command(&datadir.join("genesis.json"), &rest, &datadir).output().unwrap();
+    assert!(
+        last_line(&output).starts_with(&format!("imported 200 blocks head {}", chain.head)),
+        "{}",
+        errors(&output)
+    );
+    let view = blockraft_storage::Store::open(&datadir).unwrap().view(FIRST as u64).unwrap();
+    for number in [FIRST as u64, FIRST as u64 - 1, FIRST as u64 - 20] {
+        assert_eq!(view.block_hash(number).unwrap(), early.header(number).unwrap().unwrap().hash());
+    }
+}

@@ -56,6 +56,29 @@ fn a_block_that_breaks_the_settings_or_the_forks_is_refused() {
 }
 
 #[test]
+fn a_block_whose_changes_do_not_give_its_root_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    world.admit_some();
+    let proposal = world.build();
+    let edits: [fn(&mut BlockEntry); 2] = [
+        |block| block.header.state_root = B256::ZERO,
+        |block| {
+            block.header.extra_data = Default::default();
+            Arc::make_mut(&mut block.diff).accounts.pop();
+        },
+    ];
+    for edit in edits {
+        let mut block = BlockEntry::clone(&proposal.content);
+        edit(&mut block);
+        assert!(!is_accepted(&mut world, &block.encode_entry()));
+        assert_eq!(*world.chain.divergence.subscribe().borrow(), None);
+    }
+    world.apply_block(&proposal.entry);
+    assert_eq!(world.chain.store.head().number, 1);
+}
+
+#[test]
 fn an_entry_of_a_newer_release_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);

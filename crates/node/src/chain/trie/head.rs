@@ -320,9 +320,27 @@ impl HeadTrie {
         self.wait(&mut slot);
         match &block.roots {
             Some(roots) if self.may_lag() => self.apply_own_subtries(&mut slot, &block, roots)?,
-            _ => self.apply_whole(&mut slot, &block)?,
+            _ => match self.apply_whole(&mut slot, &block) {
+                Err(NodeError::WrongRoot { .. }) => self.apply_again(&mut slot, &block)?,
+                applied => applied?,
+            },
         }
         Ok(slot)
+    }
+
+    /// Finds out whether a wrong root is this node's fault or the block's. Opening checks the trie against the parent's root, so
+    /// an error that names the block is the block's fault; the trie stays at the parent then.
+    fn apply_again(&self, slot: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {
+        self.reopen(slot)?;
+        let applied = self.apply_whole(slot, block);
+        match &applied {
+            Ok(()) => tracing::warn!(
+                number = block.header.number,
+                "the state trie in memory was damaged, and is read anew"
+            ),
+            Err(_) => self.reopen(slot)?,
+        }
+        applied
     }
 
     fn apply_whole(&self, slot: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {

@@ -1,6 +1,8 @@
 //! `anvil_dumpState`: the accounts and blocks of the chain in one piece, in anvil's format: JSON, compressed.
 
-use super::saved_state::{SavedAccount, SavedBlock, SavedInfo, SavedOutcome, SavedTransaction};
+use super::saved_state::{
+    SavedAccount, SavedBlock, SavedFork, SavedInfo, SavedOutcome, SavedTransaction,
+};
 use crate::{
     context::{api::Api, convert},
     error::{INTERNAL, RpcError, RpcResult},
@@ -27,6 +29,8 @@ struct Dump {
     /// The head at least: anvil refuses a state that lacks it.
     blocks: Vec<SavedBlock>,
     transactions: Vec<SavedOutcome>,
+    #[serde(rename = "blockraft_fork", skip_serializing_if = "Option::is_none")]
+    fork: Option<SavedFork>,
 }
 
 pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
@@ -51,6 +55,7 @@ fn read(api: &Api) -> RpcResult<Dump> {
         best_block_number: head.number,
         blocks: Vec::new(),
         transactions: Vec::new(),
+        fork: api.fork().map(SavedFork::from),
     };
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;

@@ -1,6 +1,6 @@
 //! `anvil_loadState`: blocks, height, time and accounts of a saved state.
 
-use super::saved_state::{SavedAccount, SavedState};
+use super::saved_state::{SavedAccount, SavedFork, SavedState};
 use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
@@ -24,6 +24,13 @@ const RECORD_BYTES: usize = 128;
 pub(super) async fn load(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult<bool> {
     let is_anvil = api.spec().dialect().is_anvil();
     let (state, mut blocks) = api.workers.read(move || parse(&params.parse()?.0, is_anvil)).await?;
+    let own = api.fork().map(SavedFork::from);
+    if let Some(saved) = state.fork.filter(|saved| Some(*saved) != own) {
+        let own = own.map_or_else(|| "no fork".to_owned(), |own| own.to_string());
+        return Err(RpcError::server(format!(
+            "the state is that of {saved}, and this chain is {own}"
+        )));
+    }
     let head = api.store.head_number();
     let height =
         state.block.as_ref().map(|block| state.best_block_number.unwrap_or(block.number).to());

@@ -3,13 +3,14 @@
 use alloy_consensus::{Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
+use blockraft_fork::{Base, Origin};
 use blockraft_primitives::{
     AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
     impersonated_signature, without_sidecar,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 /// A state as it is read. Blocks and transactions are decoded apart: the accounts can be loaded without them.
 #[derive(Deserialize)]
@@ -19,6 +20,29 @@ pub(super) struct SavedState {
     pub(super) best_block_number: Option<U64>,
     pub(super) blocks: Option<Box<RawValue>>,
     pub(super) transactions: Option<Box<RawValue>>,
+    #[serde(rename = "blockraft_fork")]
+    pub(super) fork: Option<SavedFork>,
+}
+
+/// The block that a fork's saved changes lie on. anvil neither writes nor reads it.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedFork {
+    chain_id: u64,
+    number: u64,
+    hash: B256,
+}
+
+impl From<Base> for SavedFork {
+    fn from(base: Base) -> Self {
+        let Origin { chain_id, number, hash, .. } = *base.origin();
+        Self { chain_id, number, hash }
+    }
+}
+
+impl fmt::Display for SavedFork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a fork of chain {} at block {} ({})", self.chain_id, self.number, self.hash)
+    }
 }
 
 #[derive(Deserialize)]

@@ -8,7 +8,7 @@ use alloy_consensus::{Transaction as _, TxEnvelope, transaction::SignerRecoverab
 use alloy_eips::{BlockId, Decodable2718};
 use alloy_primitives::{Address, Bytes};
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_fork::{Base, Key, Trial};
+use blockraft_fork::{Base, Budget, Key, Trial};
 use blockraft_primitives::{StateError, impersonated_sender};
 use futures::future::join_all;
 use std::sync::Arc;
@@ -33,13 +33,19 @@ impl Api {
             authorities.chain([*sender]).map(Key::Account).collect::<Vec<_>>()
         };
         let senders = base.fetch(transactions.iter().flat_map(named).collect::<Vec<_>>());
-        let (senders, _) =
+        let (senders, trials) =
             tokio::join!(senders, join_all(transactions.iter().map(|tx| self.try_out(base, tx))));
-        senders
+        trials.into_iter().try_fold(senders?, |(), trial| trial)?;
+        base.wait_until_logged().await
     }
 
-    /// Runs a transaction on the head's state for the sake of its reads.
-    async fn try_out(self: &Arc<Self>, base: &Base, (sender, tx): &(Address, TxEnvelope)) {
+    /// Runs a transaction on the head's state for the sake of its reads. Errors only if the client's budget is used up: the builder
+    /// would fetch for it otherwise.
+    async fn try_out(
+        self: &Arc<Self>,
+        base: &Base,
+        (sender, tx): &(Address, TxEnvelope),
+    ) -> Result<(), StateError> {
         let request = TransactionRequest {
             from: Some(*sender),
             to: Some(tx.kind()),
@@ -63,9 +69,13 @@ impl Api {
             let _ = run(trial.clone()).await;
             let missing = trial.take_missing();
             match base.fetch(missing.iter().copied()).await {
-                Ok(()) if missing.is_empty() => return,
+                Ok(()) if missing.is_empty() => return Ok(()),
                 Ok(()) => {}
-                Err(error) => return base.hold(*sender, missing, &error),
+                Err(error) if Budget::is_used_up() => return Err(error),
+                Err(error) => {
+                    base.hold(*sender, missing, &error);
+                    return Ok(());
+                }
             }
         }
     }

@@ -105,6 +105,9 @@ impl Api {
         if raw.is_empty() {
             return Vec::new();
         }
+        if crate::context::guests::is_guest() && raw.iter().any(is_impersonated) {
+            return all(|| SubmitError::NeedsKey);
+        }
         if let Some(base) = self.fork()
             && let Err(error) = Box::pin(self.prefetch(&base, &raw)).await
         {
@@ -121,6 +124,12 @@ impl Api {
         }
         verdicts.await.unwrap_or_else(|_| all(|| SubmitError::ShuttingDown))
     }
+}
+
+/// Returns whether a transaction has the placeholder that stands for the signature of an impersonated account.
+fn is_impersonated(raw: &Bytes) -> bool {
+    let tx = <alloy_consensus::TxEnvelope as alloy_eips::Decodable2718>::decode_2718_exact(raw);
+    tx.is_ok_and(|tx| blockraft_primitives::impersonated_sender(tx.signature()).is_some())
 }
 
 /// EIP-7966. A change of leader does not end the wait, which only looks at blocks.

@@ -47,7 +47,7 @@ pub fn save_to_file(
         copier.blocks(plan.first_block, plan.base.0, position.head, &mut file)?;
     }
     let block = position.head.0;
-    file.write(&Part::Position(position))?;
+    copier.end(&Part::Position(position), &mut file)?;
     Ok(Saved { first_block: plan.first_block, block, bytes: file.finish()? })
 }
 
@@ -78,6 +78,20 @@ impl<'a> Copier<'a> {
             (self.report)(self.progress);
             Ok(file.write(&part)?)
         })
+    }
+
+    /// Copies the base values, which only a fork has, and writes the position behind them.
+    pub(super) fn end(
+        &mut self,
+        position: &Part,
+        file: &mut PartWriter,
+    ) -> Result<(), TransferError> {
+        for_each_part(self.source, Request::BASE_VALUES, |part| match &part {
+            Part::BaseValues(range) if range.values.is_empty() => Ok(()),
+            Part::BaseValues(_) => Ok(file.write(&part)?),
+            _ => Err(unexpected_part().into()),
+        })?;
+        Ok(file.write(position)?)
     }
 
     pub(super) fn blocks(

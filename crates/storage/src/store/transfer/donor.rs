@@ -1,8 +1,8 @@
 //! Serves the parts of a running store, each from short read transactions.
 
 use super::{
-    BLOCK_HASH_WINDOW, BlockId, BlockRange, Part, Position, Request, Source, StateCursor,
-    StateRange, Summary, TransferError,
+    BLOCK_HASH_WINDOW, BaseValueRange, BlockId, BlockRange, Part, Position, Request, Source,
+    StateCursor, StateRange, Summary, TransferError,
 };
 use crate::{
     BlockRecord, StorageError, Store,
@@ -87,6 +87,11 @@ impl Donor {
                 Part::Blocks(self.on_chain_of(last, || self.blocks(from, base, last.0))?)
             }
             Request::Position => Part::Position(self.read_position()?),
+            Request::BaseValues(from) => {
+                let (values, next) =
+                    self.store.database().chain.base_values(&from, self.part_bytes)?;
+                Part::BaseValues(BaseValueRange { values, next })
+            }
         })
     }
 

@@ -15,7 +15,7 @@ use crate::{
     store::{
         Inner,
         database::{Database, HashedDiffs},
-        stored_settings,
+        stored_development, stored_settings,
     },
     types::PoolEffect,
 };
@@ -109,6 +109,9 @@ impl Store {
         }));
         let cursor = new.generation.root.join(DOWNLOAD);
         new.unwinds.continue_from(&old.unwinds);
+        if let Some(base) = old.base.get().filter(|_| new.genesis.options.fork.is_some()) {
+            new.base.get_or_init(|| base.clone());
+        }
         *inner.database.write() = new;
         *inner.genesis.write() = staged.genesis();
         *inner.settings.write() = staged.settings();
@@ -144,7 +147,7 @@ impl Store {
             log: inner.log.clone(),
             settings: RwLock::new(stored_settings(&genesis, &database)?),
             genesis: RwLock::new(genesis),
-            development: RwLock::new(Arc::new(database.chain.development()?)),
+            development: RwLock::new(stored_development(&database)?),
             database: RwLock::new(Arc::new(database)),
             lock: inner.lock.clone(),
             head_changes: Default::default(),
@@ -214,10 +217,13 @@ impl Download {
         if self.last_block()? != last {
             return Err(TransferError::Unavailable(format!("block {} was unwound", last.0)));
         }
+        if self.store.genesis().options.fork.is_some() {
+            self.fetch_all(source, Request::BASE_VALUES, progress)?;
+        }
         Ok(position)
     }
 
-    /// Writes the next part of the state or of the blocks.
+    /// Writes the next part of the state, of the blocks or of the base values.
     pub fn write(&mut self, part: Part) -> Result<(), TransferError> {
         // The log needs room, too.
         disk::require(&self.generation.root, 2 * LEADER_DISK_BYTES_MIN)?;
@@ -233,6 +239,7 @@ impl Download {
                 Ok(self.save_cursor()?)
             }
             (Part::Blocks(range), None) => self.write_blocks(&range),
+            (Part::BaseValues(range), None) => Ok(self.chain.add_base_values(&range.values)?),
             _ => Err(unexpected_part().into()),
         }
     }

@@ -107,7 +107,7 @@ pub fn save_to_folder(
     let index = position.applied.position.map_or(0, |position| position.index);
     let part = Part::Position(position);
     let position =
-        write(name(&format!("position-{index}"), head), &mut |file| Ok(file.write(&part)?))?;
+        write(name(&format!("position-{index}"), head), &mut |file| copier.end(&part, file))?;
     Manifest { plan, state, blocks, position }.replace(folder)?;
     Ok(Saved { first_block, block: head.0, bytes })
 }

@@ -2,7 +2,7 @@
 //!
 //! All parts are logical (values at a block), so every member serves the same ones, and a copy may go on with another source.
 //! In order: the state at a *base* block, the blocks with their diffs from the base on, and the *position* (pool, settings and
-//! the log index) at the last of them. A [`Donor`] serves parts, a [`Download`] builds a generation of them, and [`backup`]
+//! the log index) at the last of them; of a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation of them, and [`backup`]
 //! writes them to files.
 //!
 //! **Invariant:** a download counts only once [`crate::Store::install`] has switched to it.
@@ -17,7 +17,8 @@ pub(crate) mod part_file;
 pub use donor::Donor;
 pub use download::{Download, Staged};
 pub use part::{
-    BlockId, BlockRange, Part, Plan, Position, Request, StateCursor, StateRange, Summary,
+    BaseValueRange, BlockId, BlockRange, Part, Plan, Position, Request, StateCursor, StateRange,
+    Summary,
 };
 
 use crate::StorageError;

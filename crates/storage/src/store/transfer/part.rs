@@ -2,7 +2,7 @@
 
 use crate::StorageError;
 use alloy_primitives::B256;
-use blockraft_primitives::AppliedPosition;
+use blockraft_primitives::{AppliedPosition, BaseValue};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +34,8 @@ pub enum Request {
     },
     /// The [`Position`] of all that the source has applied.
     Position,
+    /// A [`BaseValueRange`] from this key on. Asked for after the position, whose values it then covers.
+    BaseValues(B256),
 }
 
 /// A response, or a record of a backup.
@@ -51,6 +53,8 @@ pub enum Part {
     Blocks(BlockRange),
     /// See [`Request::Position`]. The last record of a backup.
     Position(Position),
+    /// See [`Request::BaseValues`].
+    BaseValues(BaseValueRange),
 }
 
 /// The extent of the chain on a source's disk.
@@ -114,6 +118,14 @@ pub struct BlockRange {
     pub(crate) diffs: Vec<Bytes>,
 }
 
+/// Base values of a fork, in the order of their keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaseValueRange {
+    pub(crate) values: Vec<BaseValue>,
+    /// `None` after the last range.
+    pub(crate) next: Option<B256>,
+}
+
 /// The state machine apart from blocks and state, at one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
@@ -145,6 +157,9 @@ impl Plan {
 }
 
 impl Request {
+    /// The request for the first base values.
+    pub const BASE_VALUES: Self = Self::BaseValues(B256::ZERO);
+
     /// The request for the range that follows `part`, the response to this one.
     pub fn after(&self, part: &Part) -> Option<Self> {
         match (*self, part) {
@@ -154,6 +169,7 @@ impl Request {
             (Self::Blocks { base, last, .. }, Part::Blocks(range)) if range.last < last.0 => {
                 Some(Self::Blocks { from: range.last + 1, base, last })
             }
+            (Self::BaseValues(_), Part::BaseValues(range)) => range.next.map(Self::BaseValues),
             _ => None,
         }
     }
@@ -197,7 +213,9 @@ mod tests {
             pool: vec![bytes.clone()],
         };
         let blocks = BlockRange { last: 6, records: bytes.clone(), diffs: vec![bytes.clone()] };
+        let values = vec![BaseValue { key: hash, bytes: bytes.clone().into() }];
         for (part, expected) in [
+            (Part::BaseValues(BaseValueRange { values, next: Some(hash) }), "0601H01cd01H"),
             (Part::Plan(plan), "02H01H020304"),
             (Part::State(StateRange { from, next, keys: 5, diff: bytes }), "0300H0101HH0501cd"),
             (Part::Blocks(blocks), "040601cd0101cd"),

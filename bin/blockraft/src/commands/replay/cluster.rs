@@ -1,0 +1,179 @@
+//! Runs blocks on the members of a development chain, which get each block with the state that it reads.
+
+use super::{blocks::PreparedBlock, chain};
+use crate::{
+    commands::node::runtime,
+    system::{output, ports},
+};
+use alloy_consensus::Header;
+use alloy_genesis::ChainConfig;
+use alloy_primitives::{Address, B256, Bytes, keccak256};
+use anyhow::{Context, bail};
+use blockraft_api::{ReplayBlock, ReplayTurn};
+use blockraft_fork::{ForkError, Upstream, UpstreamOptions};
+use blockraft_primitives::{
+    AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, encode_transactions,
+};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    process::{Child, Command, Stdio},
+};
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+/// Bytes of one upload: in hexadecimal they fit a request.
+const PIECE_BYTES: usize = 2 << 20;
+/// The ports of a devnet lie above those that the kernel gives to outgoing connections.
+const PORTS: std::ops::Range<u16> = 61_000..65_000;
+/// Ports that are set apart for one devnet.
+const PORT_COUNT: u16 = 32;
+
+/// One member of a cluster, as its client.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    member: Upstream,
+    runtime: Runtime,
+    /// A genesis file with the rules of the blocks' chain.
+    genesis: Bytes,
+    _devnet: Option<Devnet>,
+}
+
+/// A devnet that ends when this is dropped, or when this process does.
+#[derive(Debug)]
+struct Devnet {
+    process: Child,
+    _datadir: TempDir,
+}
+
+impl Drop for Devnet {
+    fn drop(&mut self) {
+        // Waiting closes its standard input. An error means that it is gone.
+        let _ = self.process.wait();
+    }
+}
+
+impl Cluster {
+    /// Connects to a member.
+    pub(super) fn at(url: &str, config: &ChainConfig) -> anyhow::Result<Self> {
+        // A piece that is sent twice would not fit the upload.
+        let options = UpstreamOptions { retries: 0, ..UpstreamOptions::default() };
+        let member = Upstream::new(vec![url.parse().context("--cluster")?], options)?;
+        let genesis = json!({ "config": chain::to_json(config), "gasLimit": 0 })
+            .to_string()
+            .into_bytes()
+            .into();
+        Ok(Self { member, runtime: runtime()?, genesis, _devnet: None })
+    }
+
+    /// Starts a devnet, and connects to its leader.
+    pub(super) fn start(nodes: u16, config: &ChainConfig) -> anyhow::Result<Self> {
+        let (datadir, port) = (tempfile::tempdir()?, free_ports()?);
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .args(["devnet", "--exit-with-parent", "--block-time", "0", "-o", "json", "--datadir"])
+            .arg(datadir.path());
+        for (flag, value) in
+            [("--nodes", nodes), ("--port", port), ("--raft-port", port + PORT_COUNT / 2)]
+        {
+            command.args([flag, &value.to_string()]);
+        }
+        // They are meant for the user's own nodes.
+        for (name, _) in std::env::vars_os()
+            .filter(|(name, _)| name.as_encoded_bytes().starts_with(b"BLOCKRAFT_"))
+        {
+            command.env_remove(name);
+        }
+        let process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot start a devnet")?;
+        let mut devnet = Devnet { process, _datadir: datadir };
+        let printed = serde_json::Deserializer::from_reader(
+            devnet.process.stdout.as_mut().expect("it is a pipe"),
+        );
+        let banner: Value = printed.into_iter().next().and_then(Result::ok).unwrap_or_default();
+        let leader = banner["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|node| node["id"] == banner["leader"]);
+        let url =
+            leader.and_then(|node| node["rpc"].as_str()).context("the devnet did not start")?;
+        output::progress(&format!("node {} leads, at {url}", banner["leader"]));
+        Ok(Self { _devnet: Some(devnet), ..Self::at(url, config)? })
+    }
+
+    /// Sends a block with its state, and returns the hash that names it.
+    pub(super) fn upload(&self, block: &PreparedBlock, header: &Header) -> anyhow::Result<B256> {
+        let state = block.state.known();
+        let earlier = (0..header.number).rev().take(256);
+        let rlp = alloy_rlp::encode(ReplayBlock {
+            genesis: self.genesis.clone(),
+            header: header.clone(),
+            transactions: encode_transactions(&block.transactions).into(),
+            withdrawals: block.withdrawals.clone(),
+            state: as_diff(state),
+            block_hashes: earlier
+                .map(|number| state.block_hashes.get(&number).copied().unwrap_or_default())
+                .collect(),
+        });
+        for (index, piece) in rlp.chunks(PIECE_BYTES).enumerate() {
+            let params = json!([index * PIECE_BYTES, Bytes::copy_from_slice(piece)]);
+            match self.request::<()>("blockraft_replayUpload", params) {
+                Err(error) if error.remote().is_some_and(|error| error.code == -32601) => {
+                    bail!(
+                        "{} has no test methods: name a member of a development chain, or give --nodes",
+                        self.member.host()
+                    )
+                }
+                sent => sent?,
+            }
+        }
+        Ok(keccak256(rlp))
+    }
+
+    /// Has the members execute the block that was sent last.
+    pub(super) fn turn(&self, hash: B256) -> Result<ReplayTurn, ForkError> {
+        self.request("blockraft_replayBlock", json!([hash]))
+    }
+
+    fn request<T: DeserializeOwned>(&self, method: &str, params: Value) -> Result<T, ForkError> {
+        self.runtime.block_on(self.member.request(method, params))
+    }
+}
+
+/// Returns the first of [`PORT_COUNT`] free ports. The search begins by the process id, so that two commands seldom meet.
+fn free_ports() -> anyhow::Result<u16> {
+    let is_free =
+        |port| ports::loopback(port, 0).is_ok_and(|address| ports::check_free(address, "").is_ok());
+    let firsts = PORTS.step_by(PORT_COUNT.into());
+    let count = firsts.len();
+    let mut firsts = firsts.cycle().skip(std::process::id() as usize % count).take(count);
+    firsts
+        .find(|first| (*first..first + PORT_COUNT).all(is_free))
+        .context("no free ports for a devnet: give --cluster")
+}
+
+/// Returns the diff that makes a state of the empty one.
+fn as_diff(state: &MemoryState) -> StateDiff {
+    let account = |address: &Address| {
+        let slots = state.storage.get(address).into_iter().flatten();
+        AccountDiff {
+            address: *address,
+            change: state
+                .accounts
+                .get(address)
+                .map_or(AccountChange::Unchanged, |account| AccountChange::Set(*account)),
+            storage_wiped: false,
+            storage: slots.map(|(slot, value)| SlotChange { slot: *slot, value: *value }).collect(),
+        }
+    };
+    let addresses: BTreeSet<_> = state.accounts.keys().chain(state.storage.keys()).collect();
+    StateDiff {
+        accounts: addresses.into_iter().map(account).collect(),
+        codes: state.codes.values().cloned().collect(),
+    }
+}

@@ -1,0 +1,106 @@
+//! The files of a chain that begins with the state after a block.
+
+use crate::system::output;
+use alloy_consensus::Header;
+use alloy_primitives::{B256, hex};
+use anyhow::{Context, ensure};
+use blockraft_primitives::{ClusterGenesis, decode_text};
+use serde::Deserialize;
+use serde_json::Value;
+use std::{fs, io, path::Path};
+
+/// Bytes of a dump between two lines of progress.
+const PROGRESS_BYTES: u64 = 256 << 20;
+
+/// Returns the chain with these rules that begins with a dump's state, after the block of a header.
+pub(super) fn read(
+    rules: ClusterGenesis,
+    dump: &Path,
+    header: &Path,
+) -> anyhow::Result<ClusterGenesis> {
+    let header = fs::read(header)
+        .map_err(anyhow::Error::from)
+        .and_then(|bytes| parse_header(&bytes))
+        .with_context(|| format!("cannot read the header in {}", header.display()))?;
+    let bytes: Box<dyn io::Read> = match dump == Path::new("-") {
+        true => Box::new(io::stdin().lock()),
+        false => Box::new(
+            fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?,
+        ),
+    };
+    output::progress(&format!("reading and hashing the state after block {}", header.number));
+    rules
+        .with_dump(&header, Counted { bytes, count: 0 })
+        .with_context(|| dump.display().to_string())
+}
+
+/// Reads RLP, its hexadecimal, or JSON, each with or without a node's envelope.
+fn parse_header(bytes: &[u8]) -> anyhow::Result<Header> {
+    if let Ok(header) = alloy_rlp::decode_exact(bytes) {
+        return Ok(header);
+    }
+    let text = decode_text(bytes).ok().context("it is neither a header's RLP nor text")?;
+    let mut json = match text.trim() {
+        json if json.starts_with(['{', '"']) => serde_json::from_str(json)?,
+        digits => Value::from(digits),
+    };
+    let json = json.get_mut("result").map(Value::take).unwrap_or(json);
+    if let Value::String(digits) = json {
+        return Ok(alloy_rlp::decode_exact(hex::decode(digits)?)?);
+    }
+    let header = Header::deserialize(&json)?;
+    if let Ok(named) = B256::deserialize(&json["hash"]) {
+        let got = header.hash_slow();
+        ensure!(
+            got == named,
+            "its fields have the hash {got}, not {named}: it is not a header of Ethereum's kind"
+        );
+    }
+    Ok(header)
+}
+
+/// Reports how much has been read.
+struct Counted {
+    bytes: Box<dyn io::Read>,
+    count: u64,
+}
+
+impl io::Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (len, lines) = (self.bytes.read(buffer)?, self.count / PROGRESS_BYTES);
+        self.count += len as u64;
+        if self.count / PROGRESS_BYTES > lines {
+            output::progress(&format!("read {} MiB", self.count >> 20));
+        }
+        Ok(len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_header_is_read_in_every_form_and_checked_against_its_hash() {
+        let header = Header { number: 9, base_fee_per_gas: Some(7), ..Header::default() };
+        let (rlp, mut block) = (alloy_rlp::encode(&header), json!(header));
+        block["hash"] = json!(header.hash_slow());
+        let digits = hex::encode_prefixed(&rlp);
+        let texts = [
+            format!("\u{feff}{digits}\r\n"),
+            json!({ "result": digits }).to_string(),
+            json!({ "result": block }).to_string(),
+        ];
+        for bytes in texts.map(String::into_bytes).into_iter().chain([rlp]) {
+            assert_eq!(parse_header(&bytes).unwrap(), header);
+        }
+        block["gasUsed"] = json!("0x1");
+        assert!(
+            parse_header(block.to_string().as_bytes())
+                .unwrap_err()
+                .to_string()
+                .contains("have the hash")
+        );
+    }
+}

@@ -1,0 +1,140 @@
+//! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base values are in the log.
+
+use super::{Fork, summary};
+use crate::{
+    accounts::DevAccount,
+    cli::{ChainArgs, ForkArgs, GenesisArgs},
+    commands::node::runtime,
+    development::anvil::set_forks,
+    system::output,
+};
+use anyhow::ensure;
+use blockraft_fork::{Origin, OriginBlock};
+use blockraft_node::ForkOptions;
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
+use std::{
+    net::SocketAddr,
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+/// A chain that may be a fork.
+#[derive(Debug)]
+pub(crate) struct LastingFork {
+    pub(crate) genesis: ClusterGenesis,
+    /// Empty unless it is a fork.
+    pub(crate) options: ForkOptions,
+}
+
+/// What the flags set in the place of the forked block's values.
+struct Overrides {
+    chain_id: Option<u64>,
+    gas_limit: Option<u64>,
+    has_hardfork: bool,
+    /// The contracts of the plain genesis are the user's, and not the built-in ones.
+    keeps_contracts: bool,
+}
+
+impl LastingFork {
+    /// Returns the chain of `dev` or `devnet`. `plain` is its genesis without regard to a fork. A directory or a genesis file
+    /// that holds a fork is continued without a request.
+    pub(crate) async fn of_development(
+        (args, chain): (&ForkArgs, &ChainArgs),
+        plain: ClusterGenesis,
+        accounts: &[DevAccount],
+        (datadir, own): (&Path, SocketAddr),
+    ) -> anyhow::Result<Self> {
+        let (place, has_url) = (datadir.display(), args.upstream.has_url());
+        let stored = blockraft_storage::read_genesis(datadir)?;
+        let is_new = stored.is_none();
+        let genesis = stored.filter(|stored| stored.options.fork.is_some()).unwrap_or(plain);
+        let Some(Origin { chain_id, number, .. }) = Origin::of_genesis(&genesis) else {
+            if !has_url {
+                return Ok(Self { genesis, options: ForkOptions::default() });
+            }
+            ensure!(is_new, "{place} holds a chain that is no fork: give the fork a new --datadir");
+            let overrides = Overrides {
+                chain_id: chain.chain_id,
+                gas_limit: chain.gas_limit,
+                has_hardfork: chain.hardfork.is_some(),
+                keeps_contracts: chain.genesis.is_some(),
+            };
+            return Self::begin(args, Some(own), (genesis, &overrides), accounts).await;
+        };
+        let holder = if is_new { "the genesis".to_owned() } else { place.to_string() };
+        ensure!(
+            has_url,
+            "{holder} holds a fork of chain {chain_id} at block {number}: give --fork-url"
+        );
+        let (upstream, block) = args.connect(Some(own))?;
+        if let Some(OriginBlock::Number(named)) = block {
+            ensure!(
+                named == number,
+                "{holder} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
+            );
+        }
+        Ok(Self { genesis, options: ForkOptions { upstream: Some(upstream), known: Vec::new() } })
+    }
+
+    /// Returns a line for people, if it is a fork.
+    pub(crate) fn summary(&self) -> Option<String> {
+        Some(summary(&Origin::of_genesis(&self.genesis)?, self.options.upstream.as_ref()?))
+    }
+
+    /// Pins the other chain's block, and turns a genesis into that of its fork.
+    #[expect(clippy::disallowed_methods, reason = "the fork's clock runs from now on")]
+    async fn begin(
+        args: &ForkArgs,
+        own: Option<SocketAddr>,
+        (plain, overrides): (ClusterGenesis, &Overrides),
+        signers: &[DevAccount],
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            args.fork_transaction_hash.is_none(),
+            "only `blockraft anvil` forks at a transaction: give --fork-block-number"
+        );
+        if args.fork_cache.is_some() {
+            output::progress(
+                "--fork-cache is not used: this fork keeps the other chain's values in its data directory",
+            );
+        }
+        let (upstream, block) = args.connect(own)?;
+        let block = block.unwrap_or(OriginBlock::BelowHead(0));
+        let fork = Fork::open(upstream.clone(), block, args.fork_chain_id, None).await?;
+        let mut genesis = plain.to_genesis();
+        genesis.alloc.retain(|_, account| account.code.is_none() || overrides.keeps_contracts);
+        fork.set_header(&mut genesis);
+        genesis.config.chain_id = overrides.chain_id.unwrap_or(genesis.config.chain_id);
+        let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
+        genesis.gas_limit = overrides.gas_limit.or(forked_limit).unwrap_or(plain.header.gas_limit);
+        let mut newest = plain.spec.fork_of(&plain.header);
+        if !overrides.has_hardfork {
+            newest = fork.hardfork;
+            set_forks(&mut genesis.config, newest);
+        }
+        fork.complete_accounts(&mut genesis.alloc, signers, newest).await?;
+        let forked_at_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
+        let forked = ForkedBlock { forked_at_ms, ..fork.forked_block() };
+        let options = ClusterOptions { fork: Some(forked), ..plain.options };
+        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        let options = ForkOptions { upstream: Some(upstream), known: fork.base.in_memory() };
+        Ok(Self { genesis: ClusterGenesis::new(genesis)?, options })
+    }
+}
+
+/// Turns the genesis of `blockraft genesis` into that of the fork which its arguments ask for, if any.
+pub(crate) fn for_genesis_file(
+    args: &GenesisArgs,
+    plain: ClusterGenesis,
+) -> anyhow::Result<ClusterGenesis> {
+    if !args.fork.upstream.has_url() {
+        return Ok(plain);
+    }
+    let overrides = Overrides {
+        chain_id: Some(args.chain_id),
+        gas_limit: args.gas_limit,
+        has_hardfork: args.hardfork.is_some(),
+        keeps_contracts: false,
+    };
+    Ok(runtime()?.block_on(LastingFork::begin(&args.fork, None, (plain, &overrides), &[]))?.genesis)
+}

@@ -1,0 +1,92 @@
+//! A test key, and the clients that lack it.
+
+use super::harness::{ALICE, BOB, Client, Node, Upstream};
+use crate::cluster::harness::transfer;
+use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
+use alloy_eips::Encodable2718;
+use alloy_primitives::{Address, Bytes};
+use blockraft_primitives::{impersonated_signature, limits::FORK_GUEST_CALL_COUNT_MAX};
+use jsonrpsee::{core::client::ClientT, rpc_params, ws_client::WsClientBuilder};
+use serde_json::{Value, json};
+
+const TEST_KEY: &str = "key-of-the-team";
+const ALICES_KEY: &str = "0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_the_key_a_client_reads_and_sends_what_it_has_signed() {
+    let folder = tempfile::tempdir().unwrap();
+    let guest = Node::start(&folder, &format!("dev --test-key {TEST_KEY}"));
+    let by_path = Client { path: TEST_KEY, ..guest.clone() };
+    let by_header =
+        Client { headers: format!("Authorization: Bearer {TEST_KEY}\r\n"), ..guest.clone() };
+    let wrong = Client { path: "key-of-the-tea", ..guest.clone() };
+    let calls = [
+        ("anvil_impersonateAccount", json!([BOB])),
+        ("eth_sendTransaction", json!([{ "from": BOB, "to": ALICE }])),
+        ("eth_sign", json!([ALICE, "0x00"])),
+        ("evm_mine", json!([])),
+    ];
+    for (method, params) in calls {
+        for client in [&*guest, &wrong] {
+            assert!(
+                client.try_call(method, params.clone()).unwrap_err().contains("test key"),
+                "{method}"
+            );
+        }
+        by_path.call(method, params.clone());
+        by_header.call(method, params);
+    }
+    let head = guest.head();
+    guest.post(&json!([{ "jsonrpc": "2.0", "method": "evm_mine" }, { "jsonrpc": "2.0", "id": 1, "method": "evm_mine" }])).unwrap();
+    assert_eq!(guest.head(), head, "neither in a batch nor as a notification");
+    for (path, is_served) in [("", false), (TEST_KEY, true)] {
+        let socket = WsClientBuilder::default()
+            .build(format!("ws://127.0.0.1:{}/{path}", guest.port))
+            .await
+            .unwrap();
+        assert_eq!(socket.request::<Value, _>("evm_mine", rpc_params![]).await.is_ok(), is_served);
+    }
+
+    let fee = 10_000_000_000;
+    let unsigned = TxEip1559 {
+        chain_id: 1337,
+        nonce: 2,
+        gas_limit: 21_000,
+        max_fee_per_gas: fee,
+        to: Address::ZERO.into(),
+        ..Default::default()
+    };
+    let in_bobs_name =
+        TxEnvelope::from(unsigned.into_signed(impersonated_signature(BOB.parse().unwrap())));
+    let params = json!([Bytes::from(in_bobs_name.encoded_2718())]);
+    assert!(
+        guest.try_call("eth_sendRawTransaction", params.clone()).unwrap_err().contains("test key")
+    );
+    by_path.call("eth_sendRawTransaction", params);
+    guest.call(
+        "eth_sendRawTransaction",
+        json!([transfer(&ALICES_KEY.parse().unwrap(), 0, Address::ZERO).1]),
+    );
+    guest.call("anvil_metadata", json!([]));
+    assert!(!guest.output().contains(TEST_KEY));
+}
+
+#[test]
+fn clients_without_the_key_share_a_budget_of_requests() {
+    let upstream = Upstream::start("anvil");
+    // It reads as many slots as its first word says.
+    let reader = upstream.node.deploy("6000355b8054506001900380600357");
+    let guest = Node::start(
+        &upstream.folder,
+        &format!("dev --test-key {TEST_KEY} --fork-url {}", upstream.url),
+    );
+    let read = |client: &Client, count: u32| {
+        client.try_call("eth_call", json!([{ "to": reader, "data": format!("0x{count:064x}") }]))
+    };
+    read(&guest, 10).unwrap();
+    let many = 2 * FORK_GUEST_CALL_COUNT_MAX;
+    assert!(read(&guest, many).unwrap_err().contains("used up their requests"));
+    read(&guest, 10).unwrap();
+    read(&Client { path: TEST_KEY, ..guest.clone() }, many).unwrap();
+    read(&guest, many).unwrap();
+}

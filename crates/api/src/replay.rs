@@ -1,0 +1,58 @@
+//! A block of another chain that the members of a development chain execute, beside their own chain.
+
+use alloy_consensus::Header;
+use alloy_eips::eip4895::Withdrawal;
+use alloy_primitives::{B256, Bloom, Bytes};
+use alloy_rlp::{RlpDecodable, RlpEncodable};
+use blockraft_primitives::StateDiff;
+use serde::{Deserialize, Serialize};
+
+/// A block with all that it reads. `blockraft_replayUpload` takes its RLP.
+#[derive(Clone, Debug, RlpEncodable, RlpDecodable)]
+pub struct ReplayBlock {
+    /// A genesis file with the rules of its chain.
+    pub genesis: Bytes,
+    /// Its header.
+    pub header: Header,
+    /// By `encode_transactions`.
+    pub transactions: Bytes,
+    /// Its withdrawals.
+    pub withdrawals: Vec<Withdrawal>,
+    /// The accounts, slots and codes before it, as a diff on the empty state.
+    pub state: StateDiff,
+    /// Hashes of the blocks before it, the parent's first; zero where it reads none.
+    pub block_hashes: Vec<B256>,
+}
+
+/// The result of `blockraft_replayBlock`: one execution of the block.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplayTurn {
+    /// As execution gives it.
+    pub gas_used: u64,
+    /// As execution gives it.
+    pub receipts_root: B256,
+    /// As execution gives it.
+    pub logs_bloom: Bloom,
+    /// keccak256 of the RLP of the block's changes.
+    pub diff_hash: B256,
+    /// Every voter, by ascending number, with what it ran.
+    pub parts: Vec<ReplayPart>,
+    /// Planning, running the parts on the members, and gathering their outcomes.
+    pub dispatch_seconds: f64,
+    /// Committing the outcomes in block order, and running stale ones again.
+    pub commit_seconds: f64,
+    /// Outcomes that had read what an earlier transaction then changed.
+    pub conflicts: usize,
+    /// Transactions that ran a second time.
+    pub executed_again: usize,
+}
+
+/// A member's part of a replayed block.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReplayPart {
+    /// The member's number.
+    pub member: u64,
+    /// Indices in the block, ascending.
+    pub transactions: Vec<usize>,
+}

@@ -1,0 +1,65 @@
+//! Limits the calls to the upstream that some clients cause together.
+
+use crate::ForkError;
+use blockraft_primitives::limits::{FORK_GUEST_CALL_COUNT_MAX, FORK_GUEST_CALLS_PER_SECOND};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The time in which the budget regains one call.
+const CALL_TIME: Duration = Duration::from_millis(1000 / FORK_GUEST_CALLS_PER_SECOND as u64);
+
+tokio::task_local! {
+    static BUDGET: Budget;
+}
+
+/// A budget of calls. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Budget {
+    /// The time at which it is full again.
+    full_at: Arc<Mutex<Instant>>,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { full_at: Arc::new(Mutex::new(Instant::now())) }
+    }
+}
+
+impl Budget {
+    /// Runs `work`, whose calls and fetches are charged to this budget.
+    pub fn charge<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        BUDGET.scope(self.clone(), work)
+    }
+
+    /// Returns whether the running work has a budget, and that is used up.
+    pub fn is_used_up() -> bool {
+        spend(0).is_err()
+    }
+}
+
+/// Takes calls from the budget of the running work, if it has one. The last request may overdraw it.
+pub(crate) fn spend(calls: usize) -> Result<(), ForkError> {
+    let spend = |budget: &Budget| {
+        let (mut full_at, now) = (budget.full_at.lock(), Instant::now());
+        if *full_at > now + CALL_TIME * FORK_GUEST_CALL_COUNT_MAX {
+            return Err(ForkError::Budget);
+        }
+        *full_at = (*full_at).max(now) + CALL_TIME * calls as u32;
+        Ok(())
+    };
+    BUDGET.try_with(spend).unwrap_or(Ok(()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_work_under_a_budget_is_refused_once_that_is_used_up() {
+        let (budget, all) = (Budget::default(), FORK_GUEST_CALL_COUNT_MAX as usize);
+        assert!(budget.charge(async { spend(all - 1).and(spend(all)) }).await.is_ok());
+        assert!(budget.charge(async { Budget::is_used_up() }).await);
+        assert!(spend(10 * all).and(spend(1)).is_ok());
+    }
+}

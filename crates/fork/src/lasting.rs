@@ -1,0 +1,115 @@
+//! The base of a fork that outlives its process. A fetched value is read at once, and stays in memory until the log has it.
+//! Whoever writes an entry that depends on base values first waits for that, so applying an entry needs no upstream.
+
+use crate::{Base, LoggedValues, Origin, Upstream, values::Values};
+use blockraft_primitives::{BaseValue, StateError, limits::LEADER_WAIT_MS};
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::watch, task::block_in_place, time::timeout};
+
+/// Counts of the additions to the values in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogProgress {
+    pub(crate) added: u64,
+    /// Those of them whose values are all in the log.
+    logged: u64,
+    /// Nothing is logged any more.
+    is_closed: bool,
+}
+
+/// The values that wait for the log, for the one task that puts them there. Dropping it ends all waits.
+#[derive(Debug)]
+pub struct UnloggedValues {
+    base: Base,
+    progress: watch::Sender<LogProgress>,
+}
+
+impl Base {
+    /// Creates a base that reads the log's values, and also knows the values of another base's [`Self::in_memory`].
+    pub fn lasting(
+        origin: Origin,
+        upstream: Arc<Upstream>,
+        known: Vec<BaseValue>,
+        logged: LoggedValues,
+    ) -> (Self, UnloggedValues) {
+        let mut values = Values::new(origin.number, Some(logged));
+        values.extend(known);
+        let progress = watch::Sender::new(LogProgress { added: 1, logged: 0, is_closed: false });
+        let base = Self::with_values(origin, upstream, values, None, Some(progress.clone()));
+        (base.clone(), UnloggedValues { base, progress })
+    }
+
+    /// Returns the values that are in memory.
+    pub fn in_memory(&self) -> Vec<BaseValue> {
+        self.values().in_memory()
+    }
+
+    /// Completes when this member has applied entries with all values that it has read so far; at once without a log.
+    pub async fn wait_until_logged(&self) -> Result<(), StateError> {
+        let Some(mut progress) = self.progress().map(watch::Sender::subscribe) else {
+            return Ok(());
+        };
+        let added = progress.borrow().added;
+        let ended = async {
+            progress
+                .wait_for(|now| now.logged >= added || now.is_closed)
+                .await
+                .map(|now| now.logged)
+        };
+        match timeout(Duration::from_millis(LEADER_WAIT_MS), ended).await {
+            Ok(Ok(logged)) if logged >= added => Ok(()),
+            _ => Err(StateError::Remote(
+                "no leader has taken the values of the forked chain".to_owned(),
+            )),
+        }
+    }
+
+    /// Blocks the thread until [`Self::wait_until_logged`] has ended.
+    pub fn block_until_logged(&self) -> Result<(), StateError> {
+        let _runtime = self.runtime().enter();
+        block_in_place(|| futures::executor::block_on(self.wait_until_logged()))
+    }
+}
+
+impl UnloggedValues {
+    /// Passes values to `log` as they are fetched, without end. Those that the log lacks afterwards are passed again.
+    pub async fn keep_logged<F: Future<Output = ()> + Send>(
+        self,
+        log: impl Fn(Vec<BaseValue>) -> F + Send,
+    ) {
+        let mut progress = self.progress.subscribe();
+        loop {
+            let added = progress.wait_for(|now| now.added > now.logged).await.map(|now| now.added);
+            let added = added.expect("this holds a sender");
+            self.evict_logged();
+            let mut missing = self.base.in_memory();
+            while !missing.is_empty() {
+                log(missing.clone()).await;
+                self.evict_logged();
+                let values = self.base.values();
+                missing.retain(|value| values.is_in_memory(&value.key));
+            }
+            self.progress.send_modify(|progress| progress.logged = added);
+        }
+    }
+
+    fn evict_logged(&self) {
+        let mut values = self.base.values_mut();
+        let conflicts = values.evict_logged();
+        metrics::gauge!("blockraft_fork_base_values").set(values.count() as f64);
+        if conflicts > 0 {
+            metrics::counter!("blockraft_fork_conflicts_total").increment(conflicts as u64);
+            let upstream = self.base.upstream().host();
+            tracing::error!(
+                conflicts,
+                upstream,
+                "this member's upstream gave other values than the log has: the log's stand"
+            );
+        }
+    }
+}
+
+impl Drop for UnloggedValues {
+    fn drop(&mut self) {
+        self.progress.send_modify(|progress| progress.is_closed = true);
+    }
+}

@@ -1,0 +1,119 @@
+//! A block of another chain that is replayed beside this one, with the state that it reads in memory.
+
+use super::{BlockBuilder, build::gas_used_of};
+use crate::{clock::Stopwatch, sharing::distributor::Distributor};
+use alloy_consensus::Header;
+use alloy_eips::eip4895::Withdrawal;
+use alloy_primitives::{B256, keccak256};
+use blockraft_api::{ReplayBlock, ReplayTurn};
+use blockraft_execution::{BlockInput, ExecutionOptions, execute, execute_share};
+use blockraft_primitives::{
+    ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
+    decode_transactions,
+};
+use blockraft_protocol::{BlockSource, BlockWork};
+use blockraft_validation::receipts_root_and_bloom;
+use std::{error::Error, sync::Arc};
+
+/// The height in the units of a replayed block, which no block of a chain has. Their parent is the hash of the block's upload.
+pub(super) const REPLAY_HEIGHT: u64 = 0;
+
+/// Members, each with the indices of transactions that it ran.
+type Parts = Vec<(NodeId, Vec<usize>)>;
+
+/// A decoded [`ReplayBlock`].
+#[derive(Debug)]
+pub(crate) struct StagedBlock {
+    hash: B256,
+    pub(super) spec: Arc<ChainSpec>,
+    pub(super) state: MemoryState,
+    header: Arc<Header>,
+    transactions: Vec<Transaction>,
+    withdrawals: Vec<Withdrawal>,
+}
+
+impl StagedBlock {
+    fn decode(rlp: &[u8]) -> Result<Self, Box<dyn Error>> {
+        let block: ReplayBlock = alloy_rlp::decode_exact(rlp)?;
+        let genesis = ClusterGenesis::from_file(&block.genesis[..])?;
+        let mut state = MemoryState::default();
+        state.apply(&block.state);
+        state.block_hashes.extend((0..block.header.number).rev().zip(block.block_hashes));
+        Ok(Self {
+            hash: keccak256(rlp),
+            spec: Settings::new(&genesis, SettingsRecord::default())?.spec().clone(),
+            state,
+            header: Arc::new(block.header),
+            transactions: decode_transactions(&mut &block.transactions[..])?,
+            withdrawals: block.withdrawals,
+        })
+    }
+}
+
+impl BlockBuilder {
+    /// Keeps the block of this RLP in the place of the last one.
+    pub(crate) fn stage(&self, rlp: &[u8]) -> Result<(), String> {
+        let block =
+            StagedBlock::decode(rlp).map_err(|error| format!("the upload is no block: {error}"))?;
+        *self.staged.lock() = Some(Arc::new(block));
+        Ok(())
+    }
+
+    /// Returns the block that is kept, if its RLP has this hash.
+    pub(crate) fn staged(&self, hash: B256) -> Option<Arc<StagedBlock>> {
+        self.staged.lock().clone().filter(|block| block.hash == hash)
+    }
+
+    /// Executes the kept block as a payload is executed. The parts are returned beside the turn; what no member ran is `own_id`'s.
+    pub(crate) fn replay(
+        &self,
+        hash: B256,
+        distributor: &Distributor,
+        own_id: NodeId,
+    ) -> Result<(ReplayTurn, Parts), String> {
+        let block = self.staged(hash).ok_or("another client's block came in between")?;
+        let StagedBlock { spec, state, header, transactions, withdrawals, .. } = &*block;
+        let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
+        let work = || BlockWork {
+            height: REPLAY_HEIGHT,
+            parent: hash,
+            source: BlockSource::Payload(header.clone()),
+            transactions: transactions.clone(),
+        };
+        let dispatch = Stopwatch::start();
+        let run_own =
+            |indices: &[usize]| execute_share(&input, state, indices, self.code_options());
+        let mut outcomes = distributor.run(work, &self.workers, run_own);
+        let mut parts = std::mem::take(&mut outcomes.parts);
+        let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
+        let (dispatch, outcome_count) = (dispatch.elapsed(), remote_outcomes.len());
+
+        let commit = Stopwatch::start();
+        let options =
+            ExecutionOptions { threads: self.threads(), remote_outcomes, ..self.code_options() };
+        let result = self
+            .workers
+            .install(|| execute(&input, state, options))
+            .map_err(|error| error.to_string())?;
+        let (commit, executed) = (commit.elapsed(), result.block);
+
+        let gas_used: Vec<_> = gas_used_of(&executed.receipts).enumerate().collect();
+        distributor.update_model(transactions, &gas_used, samples, commit.as_nanos() as u64);
+        let mut is_left = vec![true; transactions.len()];
+        parts.iter().flat_map(|(_, indices)| indices).for_each(|index| is_left[*index] = false);
+        parts.push((own_id, (0..transactions.len()).filter(|index| is_left[*index]).collect()));
+        let (receipts_root, logs_bloom) = receipts_root_and_bloom(transactions, &executed.receipts);
+        let turn = ReplayTurn {
+            gas_used: executed.gas_used,
+            receipts_root,
+            logs_bloom,
+            diff_hash: keccak256(alloy_rlp::encode(&executed.diff)),
+            parts: Vec::new(),
+            dispatch_seconds: dispatch.as_secs_f64(),
+            commit_seconds: commit.as_secs_f64(),
+            conflicts: outcome_count - result.remote_outcomes_kept,
+            executed_again: result.executed_again,
+        };
+        Ok((turn, parts))
+    }
+}

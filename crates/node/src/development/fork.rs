@@ -1,0 +1,235 @@
+//! The base of a fork that lasts: puts fetched values into the log, and makes the calls of members that have no upstream.
+
+use crate::{
+    ForkOptions,
+    chain::Chain,
+    error::NodeError,
+    peers::{Kind, LeaderRequest, Malformed, PeerRequest, Peers, wire},
+};
+use alloy_primitives::U64;
+use blockraft_fork::{
+    Base, Call, ForkError, Origin, Outcome, RelayedCalls, UnloggedValues, Upstream,
+};
+use blockraft_primitives::{
+    BaseValue, LogEntry,
+    limits::{FORK_ENTRY_BYTES, LEADER_WAIT_MS, UPSTREAM_REQUEST_COUNT_MAX},
+};
+use blockraft_raft::{ApplyResponse, HandlerError, RaftNode};
+use blockraft_storage::Store;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use serde_json::json;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+
+/// Pause before values are offered again that no leader has taken.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long another member may take for calls, with all its attempts.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Values for the log. The response is the index of their entry, or `None` if the member could not commit it.
+struct LogValues(Vec<BaseValue>);
+
+impl PeerRequest for LogValues {
+    const KIND: Kind = Kind::BaseValues;
+    type Response = Option<u64>;
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(LEADER_WAIT_MS)
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_postcard(&self.0)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Option<u64>, Malformed> {
+        wire::from_postcard(&bytes)
+    }
+}
+
+impl LeaderRequest for LogValues {
+    const IS_IDEMPOTENT: bool = true;
+
+    fn should_retry(index: &Option<u64>) -> bool {
+        index.is_none()
+    }
+}
+
+/// Calls for the receiving member's upstream.
+struct MakeCalls(Vec<Call>);
+
+impl PeerRequest for MakeCalls {
+    const KIND: Kind = Kind::Upstream;
+    type Response = Vec<Outcome>;
+
+    fn timeout(&self) -> Duration {
+        RELAY_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        wire::to_json(&self.0)
+    }
+
+    fn decode_response(bytes: Bytes) -> Result<Vec<Outcome>, Malformed> {
+        wire::from_json(&bytes)
+    }
+}
+
+/// The task that a lasting base needs.
+#[derive(Debug)]
+pub(crate) struct BaseUpkeep {
+    base: Base,
+    unlogged: UnloggedValues,
+    /// The calls of a member without an upstream.
+    relayed: Option<mpsc::Receiver<RelayedCalls>>,
+}
+
+impl BaseUpkeep {
+    /// Returns the base of a store's chain with its task; `None` if that is no fork.
+    pub(crate) fn open(
+        store: &Store,
+        options: ForkOptions,
+    ) -> Result<Option<(Base, Self)>, NodeError> {
+        let Some(origin) = Origin::of_genesis(&store.genesis()) else {
+            return options.upstream.map_or(Ok(None), |_| Err(NodeError::NoFork));
+        };
+        let (upstream, relayed) = match options.upstream {
+            Some(upstream) => (upstream, None),
+            None => {
+                tracing::info!(
+                    "no --fork-url: this member asks the others for the forked chain's values"
+                );
+                let (upstream, relayed) = Upstream::relayed();
+                (Arc::new(upstream), Some(relayed))
+            }
+        };
+        let stored = store.base_values();
+        let (base, unlogged) =
+            Base::lasting(origin, upstream, options.known, Box::new(move |key| stored.get(key)));
+        Ok(Some((base.clone(), Self { base, unlogged, relayed })))
+    }
+
+    /// Runs until the node stops.
+    pub(crate) async fn run(self, peers: Peers) {
+        let upstream = async {
+            match self.relayed {
+                Some(calls) => relay(calls, &peers).await,
+                None => check_upstream(&self.base).await,
+            }
+        };
+        tokio::join!(upstream, self.unlogged.keep_logged(|values| log(values, &peers)));
+    }
+}
+
+/// Reports an upstream of another chain, and fetches the block that clients begin with.
+async fn check_upstream(base: &Base) {
+    match base.origin().check(&base.upstream()).await {
+        Ok(()) => {
+            let head =
+                Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
+            // A client that asks for it gets the error.
+            let _ = base.call_cached(head, |_| true).await;
+        }
+        Err(ForkError::Offline) => {}
+        Err(error) => {
+            tracing::warn!(%error, "values that the fork does not have yet cannot be fetched")
+        }
+    }
+}
+
+/// Has the leader commit values, and waits until this member has applied them, or that has failed.
+async fn log(mut values: Vec<BaseValue>, peers: &Peers) {
+    while !values.is_empty() {
+        let mut size = 0;
+        let fits = |value: &&BaseValue| {
+            let has_room = size < FORK_ENTRY_BYTES;
+            size += value.key.len() + value.bytes.len();
+            has_room
+        };
+        let count = values.iter().take_while(fits).count();
+        let request = LogValues(values.drain(..count).collect());
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let index =
+            peers.at_leader(&request, || propose(&peers.raft, request.0.clone()), deadline).await;
+        let Ok(Some(index)) = index else { return sleep(RETRY_PAUSE).await };
+        if peers.wait_for_index(index, deadline).await.is_err() {
+            return sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
+    match raft.propose(LogEntry::BaseValues(values).encode().into()).await {
+        Ok(ApplyResponse::Answer(index)) => wire::from_json(&index).ok(),
+        _ => None,
+    }
+}
+
+/// Has the first member that can make each batch of calls.
+async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
+    let ask = |(calls, reply): RelayedCalls| async move {
+        let members: Vec<_> =
+            peers.raft.status().borrow().members.iter().map(|member| member.id).collect();
+        let request = MakeCalls(calls);
+        for member in members.into_iter().filter(|member| *member != peers.own_id()) {
+            if let Ok(outcomes) = peers.ask(member, &request).await {
+                // The caller may have gone.
+                let _ = reply.send(outcomes);
+                return;
+            }
+        }
+    };
+    stream::poll_fn(|context| queue.poll_recv(context))
+        .for_each_concurrent(UPSTREAM_REQUEST_COUNT_MAX, ask)
+        .await;
+}
+
+/// Responds to another member's values.
+pub(crate) async fn respond_to_values(
+    raft: &RaftNode,
+    request: &[u8],
+) -> Result<Bytes, HandlerError> {
+    Ok(wire::to_postcard(&propose(raft, wire::from_postcard(request)?).await))
+}
+
+/// Responds to another member's calls, if this one has an upstream of its own.
+pub(crate) async fn respond_to_calls(chain: &Chain, request: &[u8]) -> Result<Bytes, HandlerError> {
+    let upstream = chain
+        .fork()
+        .map(|base| base.upstream())
+        .filter(|upstream| upstream.urls().next().is_some());
+    let upstream =
+        upstream.ok_or_else(|| HandlerError("this member has no upstream".to_owned()))?;
+    let calls: Vec<Call> = wire::from_json(request)?;
+    Ok(wire::to_json(&upstream.call_all(&calls).await))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::B256;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        let values =
+            LogValues(vec![BaseValue { key: B256::repeat_byte(1), bytes: vec![2].into() }]);
+        wire::golden(Kind::BaseValues, "request", &values.encode());
+        wire::golden(Kind::BaseValues, "response", &wire::to_postcard(&Some(7_u64)));
+        wire::golden(
+            Kind::Upstream,
+            "request",
+            &MakeCalls(vec![Call::new("eth_chainId", json!([]))]).encode(),
+        );
+        let result = serde_json::value::to_raw_value("0x1").unwrap();
+        let refused = ForkError::Refused { host: "http://a".to_owned(), status: 403 };
+        let response = wire::to_json(&[Ok(result), Err(refused)]);
+        wire::golden(Kind::Upstream, "response", &response);
+        assert_eq!(
+            MakeCalls::decode_response(response).unwrap()[0].as_ref().unwrap().get(),
+            r#""0x1""#
+        );
+    }
+}

@@ -1,0 +1,151 @@
+//! Executes a block of another chain on the members, for `blockraft replay`. The member that was asked shares it out as a payload.
+
+use crate::{
+    chain::BlockBuilder,
+    peers::{Kind, Malformed, PeerRequest, Peers},
+    sharing::distributor::Distributor,
+};
+use alloy_primitives::{B256, keccak256};
+use blockraft_api::{ReplayPart, ReplayTurn};
+use blockraft_primitives::{limits::REPLAY_BLOCK_BYTES_MAX, node_number};
+use blockraft_protocol::Distribution;
+use blockraft_raft::{HandlerError, Spawner};
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use tokio::task::spawn_blocking;
+
+/// How long a member may take to receive and decode a block.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The RLP of a [`blockraft_api::ReplayBlock`].
+struct StageBlock(Bytes);
+
+impl PeerRequest for StageBlock {
+    const KIND: Kind = Kind::Replay;
+    type Response = ();
+
+    fn timeout(&self) -> Duration {
+        STAGE_TIMEOUT
+    }
+
+    fn encode(&self) -> Bytes {
+        self.0.clone()
+    }
+
+    fn decode_response(_: Bytes) -> Result<(), Malformed> {
+        Ok(())
+    }
+}
+
+/// Takes blocks from a client, and has them executed.
+pub(crate) struct Replayer {
+    builder: Arc<BlockBuilder>,
+    peers: Peers,
+    upload: Mutex<Vec<u8>>,
+    /// Not the chain's, whose blocks go on meanwhile. It runs one job at a time.
+    distributor: Mutex<Distributor>,
+}
+
+impl Replayer {
+    pub(crate) fn new(builder: Arc<BlockBuilder>, peers: Peers, spawner: &Spawner) -> Self {
+        let distributor = Distributor::new(
+            peers.transport.clone(),
+            spawner.clone(),
+            builder.threads(),
+            Distribution::Always,
+        );
+        Self { builder, peers, upload: Mutex::default(), distributor: Mutex::new(distributor) }
+    }
+
+    /// Takes a piece of a block's RLP. Offset 0 begins a new block.
+    pub(crate) fn upload(&self, offset: usize, piece: &[u8]) -> Result<(), String> {
+        let mut upload = self.upload.lock();
+        if offset == 0 {
+            upload.clear();
+        }
+        if offset != upload.len() {
+            return Err(format!(
+                "the upload has {} bytes, not {offset}: a cluster replays for one client at a time",
+                upload.len()
+            ));
+        }
+        if offset + piece.len() > REPLAY_BLOCK_BYTES_MAX {
+            return Err(format!(
+                "the block and its state have more than {REPLAY_BLOCK_BYTES_MAX} bytes"
+            ));
+        }
+        upload.extend_from_slice(piece);
+        Ok(())
+    }
+
+    /// Executes the uploaded block once. The first call brings it to every voter.
+    pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayTurn, String> {
+        let status = self.peers.raft.status().borrow().clone();
+        let voters: Vec<_> =
+            status.members.iter().filter(|member| member.voter).map(|member| member.id).collect();
+        if self.builder.staged(hash).is_none() {
+            let request = StageBlock(take(&mut *self.upload.lock()).into());
+            if keccak256(&request.0) != hash {
+                return Err(format!(
+                    "no upload has the hash {hash}: a cluster replays for one client at a time"
+                ));
+            }
+            let others = voters.iter().filter(|voter| **voter != status.id);
+            // A member that lacks the block refuses its units, and the others run them.
+            let others = join_all(others.map(|voter| self.peers.ask(*voter, &request)));
+            tokio::join!(respond(self.builder.clone(), request.encode()), others)
+                .0
+                .map_err(|error| error.0)?;
+        }
+        let run = move || {
+            let distributor = self.distributor.lock();
+            distributor.set_members(voters.clone());
+            let (mut turn, ran) = self.builder.replay(hash, &distributor, status.id)?;
+            let mut parts: BTreeMap<u64, Vec<usize>> =
+                voters.iter().map(|voter| (node_number(*voter), Vec::new())).collect();
+            for (member, indices) in ran {
+                parts.entry(node_number(member)).or_default().extend(indices);
+            }
+            parts.values_mut().for_each(|indices| indices.sort_unstable());
+            turn.parts = parts
+                .into_iter()
+                .map(|(member, transactions)| ReplayPart { member, transactions })
+                .collect();
+            Ok(turn)
+        };
+        spawn_blocking(run).await.map_err(|error| error.to_string())?
+    }
+}
+
+/// Keeps a block whose units another member will send.
+pub(crate) async fn respond(builder: Arc<BlockBuilder>, rlp: Bytes) -> Result<Bytes, HandlerError> {
+    let staged = spawn_blocking(move || builder.stage(&rlp)).await;
+    staged.map_err(|error| error.to_string()).flatten().map_err(HandlerError)?;
+    Ok(Bytes::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peers::wire;
+    use blockraft_api::ReplayBlock;
+
+    #[test]
+    fn bytes_on_the_wire_are_frozen() {
+        let block = ReplayBlock {
+            genesis: b"{}".into(),
+            header: Default::default(),
+            transactions: blockraft_primitives::encode_transactions(&[]).into(),
+            withdrawals: vec![Default::default()],
+            state: Default::default(),
+            block_hashes: vec![B256::repeat_byte(1)],
+        };
+        wire::golden(
+            Kind::Replay,
+            "request",
+            &StageBlock(alloy_rlp::encode(block).into()).encode(),
+        );
+    }
+}

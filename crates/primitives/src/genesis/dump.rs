@@ -1,0 +1,214 @@
+//! A chain that begins with the state after a block: geth's `dump` in both its forms, and the lines of reth's `init-state`.
+
+use super::{Allocation, ClusterGenesis, ClusterOptions, GenesisError, file};
+use crate::text::text_reader;
+use alloy_consensus::Header;
+use alloy_genesis::{Genesis, GenesisAccount};
+use alloy_primitives::{Address, B256, Bytes, U256};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, MapAccess, Visitor},
+};
+use serde_json::value::RawValue;
+use std::{
+    collections::BTreeMap,
+    fmt,
+    io::{BufReader, Read},
+};
+
+/// An object at the top of a dump: one account, all accounts, or the root alone. Roots and hashes are computed, not read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Item {
+    address: Option<Address>,
+    balance: Option<Number>,
+    nonce: Option<Number>,
+    code: Option<Bytes>,
+    storage: Option<Slots>,
+    accounts: Option<Accounts>,
+}
+
+struct Number(U256);
+
+/// The map of all accounts, packed as it is read.
+struct Accounts(Allocation);
+
+struct Slots(BTreeMap<B256, B256>);
+
+impl ClusterGenesis {
+    /// Returns the chain with these rules whose first block is `header`, and whose state is that of the dump.
+    pub fn with_dump(self, header: &Header, dump: impl Read) -> Result<Self, GenesisError> {
+        let accounts = read(dump)?;
+        let mut genesis = Genesis {
+            number: Some(header.number),
+            timestamp: header.timestamp,
+            gas_limit: header.gas_limit,
+            ..self.genesis
+        };
+        // The total difficulty of the earlier blocks is not known, so it cannot tell that the chain has merged.
+        let config = &mut genesis.config;
+        if header.difficulty.is_zero()
+            && config.terminal_total_difficulty.is_some_and(|total| !total.is_zero())
+        {
+            config.merge_netsplit_block.get_or_insert(header.number);
+        }
+        let options =
+            ClusterOptions { first_header: Some(alloy_rlp::encode(header).into()), ..self.options };
+        config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        Self::with_state_root(genesis, accounts.state_root(), accounts)
+    }
+}
+
+/// Decodes the first header of a chain whose accounts have this root.
+pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError> {
+    let header: Header = alloy_rlp::decode_exact(rlp).map_err(GenesisError::Header)?;
+    let (number, expected) = (header.number, header.state_root);
+    if got == expected {
+        Ok(header)
+    } else {
+        Err(GenesisError::StateRoot { number, got, expected })
+    }
+}
+
+fn read(dump: impl Read) -> Result<Allocation, GenesisError> {
+    let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
+    let mut all = Allocation::default();
+    for item in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {
+        let mut item = item.map_err(GenesisError::Dump)?;
+        if let Some(Accounts(accounts)) = item.accounts.take() {
+            all = accounts;
+        } else if item.balance.is_some() || item.address.is_some() {
+            item.add_to(&mut all)
+                .map_err(|problem| GenesisError::Dump(serde_json::Error::custom(problem)))?;
+        }
+    }
+    Ok(all)
+}
+
+impl Item {
+    fn add_to(self, accounts: &mut Allocation) -> Result<(), &'static str> {
+        let address = self
+            .address
+            .ok_or("an account has no address: geth knows addresses only with --cache.preimages")?;
+        let nonce = self.nonce.map(|Number(nonce)| nonce.try_into()).transpose();
+        let account = GenesisAccount {
+            nonce: nonce.map_err(|_| "a nonce has more than 64 bits")?,
+            balance: self.balance.map_or(U256::ZERO, |Number(balance)| balance),
+            code: self.code,
+            storage: self.storage.map(|Slots(slots)| slots),
+            ..GenesisAccount::default()
+        };
+        accounts.insert(address, account);
+        Ok(())
+    }
+}
+
+impl<'de> Deserialize<'de> for Number {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let raw = Box::<RawValue>::deserialize(deserializer)?;
+        let invalid = |_| D::Error::custom(format!("{} is no number", file::shorten(raw.get())));
+        file::number(&raw, String::new).map(Self).map_err(invalid)
+    }
+}
+
+impl<'de> Deserialize<'de> for Accounts {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(Allocation::default()))
+    }
+}
+
+impl<'de> Visitor<'de> for Accounts {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("accounts by address")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((address, mut item)) = map.next_entry::<String, Item>()? {
+            item.address = item.address.or_else(|| address.parse().ok());
+            item.add_to(&mut self.0).map_err(A::Error::custom)?;
+        }
+        Ok(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Slots {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(BTreeMap::new()))
+    }
+}
+
+impl<'de> Visitor<'de> for Slots {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("values by slot")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        let word = |text: &str| {
+            file::word(text).ok_or_else(|| {
+                A::Error::custom(format!("{} is no word of storage", file::shorten(text)))
+            })
+        };
+        while let Some((slot, value)) = map.next_entry::<String, String>()? {
+            self.0.insert(word(&slot)?, word(&value)?);
+        }
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: &str = "0x00000000000000000000000000000000000000a1";
+    const FIELDS: &str =
+        r#""balance":"10","nonce":2,"root":"0x00","code":"0x60","storage":{"0x01":"2a"}"#;
+
+    fn begin(dump: impl AsRef<[u8]>) -> Result<ClusterGenesis, GenesisError> {
+        let file = format!(
+            r#"{{"config":{{"chainId":1}},"gasLimit":1,"alloc":{{"{ONE}":{{{FIELDS}}}}}}}"#
+        );
+        let rules = ClusterGenesis::from_file(file.as_bytes()).unwrap();
+        let header = Header {
+            number: 7,
+            gas_used: 5,
+            state_root: rules.header.state_root,
+            ..Header::default()
+        };
+        let chain = rules.with_dump(&header, dump.as_ref())?;
+        assert_eq!(chain.hash(), header.hash_slow());
+        Ok(chain)
+    }
+
+    #[test]
+    fn every_form_of_a_dump_gives_the_chain_of_its_header() {
+        let lines = format!("{{\"root\":\"0x00\"}}\r\n{{{FIELDS},\"address\":\"{ONE}\"}}\r\n");
+        let utf16 = format!("\u{feff}{lines}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let whole = format!(r#"{{"root":"00","accounts":{{"{ONE}":{{{FIELDS}}}}}}}"#);
+        let in_hex = lines.replace(r#""10""#, r#""0xa""#).replace(":2,", r#":"0x2","#);
+        for dump in [lines.into_bytes(), utf16, whole.into_bytes(), in_hex.into_bytes()] {
+            let (chain, mut stored) = (begin(dump).unwrap(), Vec::new());
+            chain.write_json(&mut stored).unwrap();
+            assert_eq!(ClusterGenesis::from_file(&stored[..]).unwrap().hash(), chain.hash());
+        }
+    }
+
+    #[test]
+    fn a_dump_that_is_not_the_state_is_refused_with_the_cause() {
+        for (dump, cause) in [
+            (format!(r#"{{"balance":"10","address":"{ONE}"}}"#), "have the state root"),
+            (format!(r#"{{{FIELDS},"key":"0x00"}}"#), "has no address"),
+            (
+                format!(r#"{{"balance":"ten","address":"{ONE}"}}"#),
+                r#""ten" is no number at line 1"#,
+            ),
+            (format!("{{}}\n{{{FIELDS}"), "at line 2"),
+        ] {
+            let error = begin(dump).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

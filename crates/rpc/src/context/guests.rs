@@ -1,0 +1,76 @@
+//! Clients without the test key, on a node that has one. They read and send signed transactions.
+
+use alloy_primitives::{B256, keccak256};
+use blockraft_fork::Budget;
+use http::header::AUTHORIZATION;
+use std::{fmt, str::FromStr};
+
+/// Characters of the shortest key.
+const KEY_LEN_MIN: usize = 8;
+
+tokio::task_local! {
+    static GUEST: ();
+}
+
+/// The secret that test methods need. Only its hash is kept, so the time of a comparison tells nothing of it.
+#[derive(Clone, Copy)]
+pub struct TestKey(B256);
+
+impl FromStr for TestKey {
+    type Err = String;
+
+    fn from_str(key: &str) -> Result<Self, String> {
+        let fits_a_url =
+            key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        match fits_a_url && key.len() >= KEY_LEN_MIN {
+            true => Ok(Self(keccak256(key))),
+            false => {
+                Err(format!("a test key has {KEY_LEN_MIN} or more letters, digits, `-` and `_`"))
+            }
+        }
+    }
+}
+
+impl fmt::Debug for TestKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TestKey")
+    }
+}
+
+/// Tells guests from other clients, and runs their calls.
+#[derive(Debug)]
+pub(crate) struct Guests {
+    key: TestKey,
+    budget: Budget,
+}
+
+impl Guests {
+    pub(crate) fn new(key: TestKey) -> Self {
+        Self { key, budget: Budget::default() }
+    }
+
+    /// Returns whether a request has the key: as its bearer token, or as the end of its path, because wallets cannot set headers.
+    pub(crate) fn has_key<B>(&self, request: &http::Request<B>) -> bool {
+        let authorization =
+            request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = authorization
+            .and_then(|value| value.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        let path = request.uri().path().trim_end_matches('/').rsplit('/').next();
+        token
+            .map(|(_, token)| token.trim())
+            .into_iter()
+            .chain(path)
+            .any(|given| keccak256(given) == self.key.0)
+    }
+
+    /// Runs a guest's calls, which must not leave this task.
+    pub(crate) fn run<F: Future>(&self, calls: F) -> impl Future<Output = F::Output> + use<F> {
+        GUEST.scope((), self.budget.charge(calls))
+    }
+}
+
+/// Returns whether the running call is a guest's.
+pub(crate) fn is_guest() -> bool {
+    GUEST.try_with(|()| ()).is_ok()
+}

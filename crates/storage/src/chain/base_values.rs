@@ -1,0 +1,86 @@
+//! The base values of a fork. A value is never changed or removed, so the table may be ahead of the position on disk, and one
+//! member's table serves every earlier position.
+
+use super::Chain;
+use crate::{StorageError, tables::BASE_VALUES};
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::BaseValue;
+
+impl Chain {
+    /// Adds the values whose keys have none, durably.
+    pub(crate) fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
+        let tx = self.env.write()?;
+        for BaseValue { key, bytes } in values {
+            let is_known =
+                tx.get(BASE_VALUES, &key[..])?.is_some_and(|record| decode(key, &record).is_some());
+            if !is_known {
+                tx.put(BASE_VALUES, &key[..], &[&bytes[..], &checksum(key, bytes)].concat())?;
+            }
+        }
+        tx.commit()
+    }
+
+    /// Returns a value. A damaged one counts as missing: it is fetched and added again.
+    pub(crate) fn base_value(&self, key: &B256) -> Result<Option<Bytes>, StorageError> {
+        let tx = self.env.read()?;
+        Ok(tx.get(BASE_VALUES, &key[..])?.and_then(|record| decode(key, &record)))
+    }
+
+    /// Returns about `bytes_max` of values from a key on, and the key that follows them.
+    pub(crate) fn base_values(
+        &self,
+        from: &B256,
+        bytes_max: usize,
+    ) -> Result<(Vec<BaseValue>, Option<B256>), StorageError> {
+        let damaged =
+            || StorageError::corrupt(BASE_VALUES.name, "a value does not match its checksum");
+        let tx = self.env.read()?;
+        let (mut records, mut values, mut size) = (tx.cursor(BASE_VALUES)?, Vec::new(), 0);
+        let mut next = records.seek(&from[..])?;
+        while let Some((key, record)) = next {
+            let key = B256::try_from(&key[..]).map_err(|_| damaged())?;
+            if size >= bytes_max {
+                return Ok((values, Some(key)));
+            }
+            size += key.len() + record.len();
+            values.push(BaseValue { key, bytes: decode(&key, &record).ok_or_else(damaged)? });
+            next = records.next()?;
+        }
+        Ok((values, None))
+    }
+}
+
+fn checksum(key: &B256, bytes: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(crc32c::crc32c(&key[..]), bytes).to_be_bytes()
+}
+
+fn decode(key: &B256, record: &[u8]) -> Option<Bytes> {
+    let (bytes, stored) = record.split_last_chunk()?;
+    (checksum(key, bytes) == *stored).then(|| Bytes::copy_from_slice(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StoreOptions;
+
+    #[test]
+    fn the_first_value_stands_until_it_is_damaged_and_ranges_cover_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let chain = Chain::open(dir.path(), StoreOptions::default()).unwrap();
+        let value = |key, byte| BaseValue { key: B256::repeat_byte(key), bytes: vec![byte].into() };
+        chain.add_base_values(&[value(1, 1), value(2, 2), value(1, 9)]).unwrap();
+        chain.add_base_values(&[value(2, 9)]).unwrap();
+        let second = B256::repeat_byte(2);
+        assert_eq!(chain.base_values(&B256::ZERO, 1).unwrap(), (vec![value(1, 1)], Some(second)));
+        assert_eq!(chain.base_values(&second, 1).unwrap(), (vec![value(2, 2)], None));
+
+        let tx = chain.env.write().unwrap();
+        tx.put(BASE_VALUES, &second[..], &[3, 0, 0, 0, 0]).unwrap();
+        tx.commit().unwrap();
+        assert_eq!(chain.base_value(&second).unwrap(), None);
+        assert!(chain.base_values(&second, 1).is_err());
+        chain.add_base_values(&[value(2, 2)]).unwrap();
+        assert_eq!(chain.base_value(&second).unwrap(), Some(value(2, 2).bytes));
+    }
+}
