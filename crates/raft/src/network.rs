@@ -18,5 +18,6 @@ pub(crate) use snapshot::Receiver;
 
 #[cfg(test)]
 pub(crate) use message::{
-    PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, VOTE, encode_chunk,
+    APPEND, PRE_VOTE, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END, SnapshotBegin, VOTE,
+    encode_append, encode_chunk,
 };

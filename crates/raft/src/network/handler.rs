@@ -15,12 +15,16 @@ use crate::{
     runtime,
     state_machine::StateMachine,
     state_transfer::retention::Holds,
-    types::TypeConfig,
+    types::{LogId, TypeConfig},
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use openraft::{Raft, raft::AppendEntriesResponse};
+use openraft::{
+    Raft,
+    async_runtime::watch::WatchReceiver,
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
+};
 use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
@@ -63,7 +67,10 @@ async fn raft_request(
 ) -> Result<Bytes, HandlerError> {
     match kind {
         APPEND => {
-            let request = decode_append(payload).map_err(refused)?;
+            let mut request = decode_append(payload).map_err(refused)?;
+            if let Some(committed) = raft.metrics().borrow_watched().local_committed {
+                keep_committed(&mut request, committed);
+            }
             let leader = request.vote.leader_id().voted_for;
             let answered = raft.append_entries(request).await;
             if !matches!(answered, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
@@ -77,6 +84,21 @@ async fn raft_request(
             respond(raft.handle_transfer_leader(Wire::from_bytes(&payload).map_err(refused)?).await)
         }
         unknown => Err(HandlerError(format!("unknown raft message {unknown}"))),
+    }
+}
+
+/// Takes out of a request what contradicts the entries that this member has committed.
+///
+/// Only a leader that was elected from disks that forgot sends an id of a later term at a committed index. openraft orders ids
+/// by their term first, so it would move the committed index back and cut off applied entries. Which of the two chains stays is
+/// decided above Raft, by members that must be running for it.
+fn keep_committed(request: &mut AppendEntriesRequest<TypeConfig>, committed: LogId) {
+    let contradicts = |id: &LogId| id.index <= committed.index && *id > committed;
+    request.leader_commit.take_if(|id| contradicts(id));
+    let entries = request.entries.iter().map(|entry| &entry.log_id);
+    if request.prev_log_id.iter().chain(entries).any(contradicts) {
+        request.prev_log_id = Some(committed);
+        request.entries.retain(|entry| entry.log_id.index > committed.index);
     }
 }
 

@@ -10,7 +10,7 @@ use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 
 /// Kinds on the control and replication planes.
-pub(super) const APPEND: u8 = 1;
+pub(crate) const APPEND: u8 = 1;
 pub(crate) const VOTE: u8 = 2;
 pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
@@ -58,7 +58,7 @@ pub(super) struct SnapshotChunk {
     pub(super) data: Bytes,
 }
 
-pub(super) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
+pub(crate) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let header = encode(&AppendHeader {
         vote: request.vote,
         prev_log_id: request.prev_log_id,

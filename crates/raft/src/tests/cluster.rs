@@ -1,12 +1,17 @@
 //! Whole clusters over loopback: elect, replicate, lose a leader, catch up, hand over.
 
-use super::harness::{TestNode, applied, cluster, config, item, leader, members};
-use crate::{ApplyResponse, ProposeError, RaftConfig, RaftStatus, Role};
+use super::harness::{Echo, TestNode, applied, cluster, config, item, leader, members};
+use crate::{
+    ApplyResponse, Plane, ProposeError, RaftConfig, RaftStatus, Role,
+    network::{APPEND, encode_append},
+    types::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote},
+};
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
+use openraft::raft::AppendEntriesRequest;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::Ordering,
+    sync::{Arc, atomic::Ordering},
 };
 
 /// Proposes `range` from one node, all on their way at once, and checks the answers.
@@ -362,4 +367,35 @@ async fn failing_state_machine_ends_the_node_and_the_others_go_on() {
     let second = leader(&nodes).await;
     assert_ne!(second, first);
     propose_all(&nodes[&second], 11..20).await;
+}
+
+/// A majority whose disks were set back elects a leader that lacks committed entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
+    let nodes = cluster(1, config()).await;
+    let node = &nodes[&leader(&nodes).await];
+    propose_all(node, 0..10).await;
+    let is_done = |status: &RaftStatus| status.committed_index == status.last_log_index;
+    let committed = node.until(|status| is_done(status) && status.applied_index >= Some(11)).await;
+    let end = committed.committed_index.unwrap();
+
+    let id = |index| LogId::new(CommittedLeaderId::new(100), index);
+    let handler = node.raft.handler(Arc::new(Echo));
+    // The previous entry, the last one and the leader's committed one.
+    for (prev, last, commit) in [(5, 7, 5), (7, 7, 5), (5, 5, 7), (5, 9, 7), (9, end + 2, end + 2)]
+    {
+        let blank = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(100, 2),
+            prev_log_id: Some(id(prev)),
+            entries: (prev + 1..=last).map(blank).collect(),
+            leader_commit: Some(id(commit)),
+        };
+        handler.handle(2, Plane::Replication, APPEND, encode_append(&request)).await.unwrap();
+        let status = node.until(|status| status.term == 100).await;
+        assert!(status.committed_index >= Some(end), "{status:?}");
+    }
+    let status = node.until(|status| status.applied_index == Some(end + 2)).await;
+    assert_eq!(status.stopped, None);
+    assert_eq!(node.application.items(), items(0..10));
 }
