@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     let result = match cli.command {
         Command::Dev(args) => development::dev::run(*args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),
-        Command::Devnet(args) => development::devnet::run(args, cli.output),
+        Command::Devnet(args) => development::devnet::run(*args, cli.output),
         Command::Node(args) => commands::node::run(*args),
         Command::Genesis(args) => {
             commands::genesis::run(&args, development::fork::for_genesis_file, cli.output)

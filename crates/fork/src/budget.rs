@@ -58,8 +58,8 @@ mod tests {
     #[tokio::test]
     async fn only_work_under_a_budget_is_refused_once_that_is_used_up() {
         let (budget, all) = (Budget::default(), FORK_GUEST_CALL_COUNT_MAX as usize);
-        assert!(budget.charge(async { spend(all - 1).and(spend(all)) }).await.is_ok());
+        assert!(budget.charge(async { spend(all - 1).and_then(|()| spend(all)) }).await.is_ok());
         assert!(budget.charge(async { Budget::is_used_up() }).await);
-        assert!(spend(10 * all).and(spend(1)).is_ok());
+        assert!(spend(10 * all).and_then(|()| spend(1)).is_ok());
     }
 }

@@ -56,11 +56,11 @@ pub(crate) enum Command {
     /// Run one node for tests, with anvil's flags and defaults.
     Anvil(Box<AnvilArgs>),
     /// Run a cluster of real processes on this machine.
-    Devnet(DevnetArgs),
+    Devnet(Box<DevnetArgs>),
     /// Run one member of a cluster.
     Node(Box<NodeArgs>),
     /// Write the genesis file of a new chain.
-    Genesis(GenesisArgs),
+    Genesis(Box<GenesisArgs>),
     /// Prepare a data directory from a genesis file.
     Init(InitArgs),
     /// Import a chain file into a data directory; every block is checked and executed.

@@ -73,7 +73,7 @@ impl BlockBuilder {
         if let (REPLAY_HEIGHT, UnitWork::Payload(work)) = (fence.height, &unit.work) {
             let block = self
                 .staged(fence.parent)
-                .ok_or(UnitRefusal::Parent { got: store.head().hash() })?;
+                .ok_or_else(|| UnitRefusal::Parent { got: store.head().hash() })?;
             return run(&block.state, &block.spec, &work.header, &work.transactions);
         }
         let parent = store.header(fence.height.saturating_sub(1)).map_err(|e| failed(&e))?;

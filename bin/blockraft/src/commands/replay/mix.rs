@@ -128,7 +128,8 @@ impl<'a> Mix<'a> {
         let random = U256::from_be_bytes(keccak256(serial.to_le_bytes()).0).into_limbs();
         let (number, kind) = (random[0] % USER_COUNT, random[1] % 10);
         // One payment of ten goes to an exchange, and half of the others to an account that sends nothing.
-        let receiver = user(if random[2] % 10 == 0 { 1 } else { random[3] % (2 * USER_COUNT) });
+        let receiver =
+            user(if random[2].is_multiple_of(10) { 1 } else { random[3] % (2 * USER_COUNT) });
         let (to, input, wei) = match kind {
             0..3 => (receiver, Vec::new(), 1),
             3..7 => (
