@@ -1,6 +1,6 @@
 //! anvil's codes and texts for geth's errors. Test suites compare them.
 
-use crate::error::{INTERNAL, INVALID_PARAMS, REVERT, SERVER};
+use crate::error::{INSUFFICIENT_FUNDS, INTERNAL, INVALID_PARAMS, NONCE_TOO_LOW, REVERT, SERVER};
 use alloy_primitives::{Bytes, hex};
 use alloy_sol_types::{Panic, Revert, SolError, SolValue};
 use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
@@ -89,10 +89,13 @@ pub(super) fn translate(error: ErrorObjectOwned) -> ErrorObjectOwned {
             let text = format!("execution reverted{}", reason.unwrap_or_default());
             ErrorObject::owned(REVERT, text, Some(output))
         }
-        (SERVER, _) => match ERRORS.iter().find(|(part, ..)| error.message().contains(part)) {
-            Some((_, code, text)) => plain(*code, (*text).to_owned()),
-            None => error,
-        },
+        // The range is that of the codes which `eth_simulateV1` gives to the same faults.
+        (SERVER | INSUFFICIENT_FUNDS..=NONCE_TOO_LOW, _) => {
+            match ERRORS.iter().find(|(part, ..)| error.message().contains(part)) {
+                Some((_, code, text)) => plain(*code, (*text).to_owned()),
+                None => error,
+            }
+        }
         (INVALID_PARAMS, _) => {
             let late = error.message().strip_prefix("timestamp ");
             match late.and_then(|rest| rest.split_once(" is lower than")) {

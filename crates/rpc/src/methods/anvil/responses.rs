@@ -2,18 +2,29 @@
 
 use super::errors;
 use crate::{context::api::Api, methods::module::Responder};
-use alloy_primitives::{B256, U64, U128};
+use alloy_primitives::{B256, U64, U128, map::IndexMap};
 use futures::FutureExt;
 use jsonrpsee::{
     MethodCallback, MethodResponse,
     types::{ErrorObjectOwned, Id},
 };
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{
+    Map, Value,
+    value::{RawValue, to_raw_value},
+};
 use std::sync::Arc;
 
-/// Changes the result of a method.
-type Amend = fn(&Api, &mut Value);
+/// Returns anvil's form of a method's result; `None` if it is the same.
+type Amend = fn(&Api, &str) -> Option<Box<RawValue>>;
+
+/// The fields of an object in their order, which snapshots in test suites compare.
+type Fields = IndexMap<String, Box<RawValue>>;
+
+/// The order of a block's fields in anvil. geth sorts them by name.
+const BLOCK_FIELDS: &str = "hash parentHash sha3Uncles miner stateRoot transactionsRoot receiptsRoot logsBloom difficulty number \
+    gasLimit gasUsed timestamp extraData mixHash nonce baseFeePerGas withdrawalsRoot blobGasUsed excessBlobGas \
+    parentBeaconBlockRoot requestsHash blockAccessListHash slotNumber totalDifficulty size uncles transactions withdrawals";
 
 /// Returns the method with anvil's errors, and with the fields that anvil adds to its result.
 pub(super) fn translated(api: &Arc<Api>, name: &str, method: &MethodCallback) -> MethodCallback {
@@ -53,8 +64,9 @@ fn translate(
     (id, bytes_max): (Id<'_>, usize),
 ) -> MethodResponse {
     #[derive(Deserialize)]
-    struct Parts {
-        result: Option<Value>,
+    struct Parts<'a> {
+        #[serde(borrow)]
+        result: Option<&'a RawValue>,
         error: Option<ErrorObjectOwned>,
     }
     if response.is_success() && amend.is_none() {
@@ -64,51 +76,73 @@ fn translate(
         (Ok(Parts { error: Some(error), .. }), _) => {
             MethodResponse::error(id, errors::translate(error))
         }
-        (Ok(Parts { result: Some(mut result), .. }), Some(amend)) => {
-            amend(api, &mut result);
-            Responder::new(id, bytes_max).respond(Ok(result))
-        }
+        (Ok(Parts { result: Some(result), .. }), Some(amend)) => match amend(api, result.get()) {
+            Some(amended) => Responder::new(id, bytes_max).respond(Ok(amended)),
+            None => response,
+        },
         _ => response,
     }
 }
 
-/// Adds the time of their block and its price of blob gas to one receipt or several.
-fn receipts(api: &Api, result: &mut Value) {
-    let receipts = match result {
-        Value::Array(receipts) => receipts,
-        receipt => std::slice::from_mut(receipt),
-    };
-    let hash = receipts.first().and_then(|receipt| B256::deserialize(&receipt["blockHash"]).ok());
-    // The block may have been unwound since.
-    let Some(Ok(Some(header))) = hash.map(|hash| api.header(hash.into())) else { return };
-    let blob_fee =
-        api.spec().blob_params(header.timestamp).and_then(|params| header.blob_fee(params));
-    for receipt in receipts {
-        receipt["blockTimestamp"] = header.timestamp.into();
-        receipt["blobGasPrice"] = format!("{:#x}", blob_fee.unwrap_or(1)).into();
-    }
+/// Returns a field; `None` if it is absent or null.
+fn field<T: DeserializeOwned>(fields: &Fields, name: &str) -> Option<T> {
+    serde_json::from_str(fields.get(name)?.get()).ok()
 }
 
-fn block(_: &Api, block: &mut Value) {
-    if U64::deserialize(&block["difficulty"]).is_ok_and(|difficulty| difficulty.is_zero()) {
-        block["totalDifficulty"] = "0x0".into();
+/// Sets a field in its place. A new one goes before the field `next`, or to the end.
+fn set(fields: &mut Fields, name: &str, value: impl Serialize, next: Option<&str>) {
+    let value = to_raw_value(&value).expect("a number is JSON");
+    let place = fields.get_index_of(name).or_else(|| fields.get_index_of(next?));
+    fields.insert_before(place.unwrap_or(fields.len()), name.to_owned(), value);
+}
+
+/// Adds the time of their block and its price of blob gas to one receipt or several.
+fn receipts(api: &Api, result: &str) -> Option<Box<RawValue>> {
+    let is_list = result.starts_with('[');
+    let mut receipts: Vec<Fields> = match is_list {
+        true => serde_json::from_str(result).ok()?,
+        false => vec![serde_json::from_str(result).ok()?],
+    };
+    let hash: B256 = field(receipts.first()?, "blockHash")?;
+    // The block may have been unwound since.
+    let header = api.header(hash.into()).ok()??;
+    let blob_fee =
+        api.spec().blob_params(header.timestamp).and_then(|params| header.blob_fee(params));
+    for receipt in &mut receipts {
+        set(receipt, "blobGasPrice", U128::from(blob_fee.unwrap_or(1)), Some("from"));
+        set(receipt, "blockTimestamp", header.timestamp, None);
     }
+    if is_list { to_raw_value(&receipts) } else { to_raw_value(&receipts[0]) }.ok()
+}
+
+fn block(_: &Api, result: &str) -> Option<Box<RawValue>> {
+    let mut block: Fields = serde_json::from_str(result).ok()?;
+    if field(&block, "difficulty") == Some(U64::ZERO) {
+        set(&mut block, "totalDifficulty", U64::ZERO, None);
+    }
+    block.sort_by_cached_key(|name, _| {
+        BLOCK_FIELDS.split(' ').position(|known| known == name).unwrap_or(usize::MAX)
+    });
+    to_raw_value(&block).ok()
 }
 
 /// Gives a transaction in the pool the price that it would pay in the next block, and not its fee cap.
-fn pooled_price(api: &Api, tx: &mut Value) {
-    let fee = |name| U128::deserialize(&tx[name]).ok();
-    if let (true, Some(cap), Some(tip)) =
-        (tx["blockHash"].is_null(), fee("maxFeePerGas"), fee("maxPriorityFeePerGas"))
-    {
-        let price = tip.saturating_add(U128::from(api.next_base_fee().unwrap_or(0))).min(cap);
-        tx["gasPrice"] = format!("{price:#x}").into();
+fn pooled_price(api: &Api, result: &str) -> Option<Box<RawValue>> {
+    let mut tx: Fields = serde_json::from_str(result).ok()?;
+    if field::<B256>(&tx, "blockHash").is_some() {
+        return None;
     }
+    let (cap, tip): (U128, U128) =
+        (field(&tx, "maxFeePerGas")?, field(&tx, "maxPriorityFeePerGas")?);
+    let price = tip.saturating_add(U128::from(api.next_base_fee().unwrap_or(0))).min(cap);
+    set(&mut tx, "gasPrice", price, None);
+    to_raw_value(&tx).ok()
 }
 
 /// Writes addresses in lower case.
-fn pool(_: &Api, pool: &mut Value) {
-    let halves = pool.as_object_mut().into_iter().flat_map(Map::values_mut);
+fn pool(_: &Api, result: &str) -> Option<Box<RawValue>> {
+    let mut pool: Value = serde_json::from_str(result).ok()?;
+    let halves = pool.as_object_mut()?.values_mut();
     for senders in halves.filter_map(Value::as_object_mut) {
         for (sender, mut by_nonce) in std::mem::take(senders) {
             for entry in by_nonce.as_object_mut().into_iter().flat_map(Map::values_mut) {
@@ -119,4 +153,5 @@ fn pool(_: &Api, pool: &mut Value) {
             senders.insert(sender.to_ascii_lowercase(), by_nonce);
         }
     }
+    to_raw_value(&pool).ok()
 }

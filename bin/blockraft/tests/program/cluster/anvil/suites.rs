@@ -2,8 +2,9 @@
 
 use super::{Anvil, CODE, PAST, SLACK, STRANGER};
 use crate::cluster::harness::quantity;
+use alloy_primitives::map::IndexMap;
 use jsonrpsee::{
-    core::client::{Subscription, SubscriptionClientT},
+    core::client::{ClientT, Subscription, SubscriptionClientT},
     rpc_params,
     ws_client::WsClientBuilder,
 };
@@ -155,4 +156,31 @@ async fn a_file_with_more_than_the_chain_can_hold_is_not_overwritten() {
     assert!(
         std::fs::read_to_string(dir.path().join("state.blockraft.json")).unwrap().contains(CODE)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_order_of_fields_and_the_errors_of_simulations_are_anvils() {
+    let node = Anvil::start(&[]);
+    let from = node.ask("eth_accounts", json!([])).await[0].take();
+    let hash = node.ask("eth_sendTransaction", json!([{ "from": from, "to": from }])).await;
+    let socket =
+        WsClientBuilder::default().build(format!("ws://127.0.0.1:{}", node.port)).await.unwrap();
+    for (method, params, fields) in [
+        ("eth_getBlockByNumber", rpc_params!["0x1", false], "totalDifficulty size uncles"),
+        ("eth_getBlockByNumber", rpc_params!["pending", false], "hash parentHash sha3Uncles"),
+        ("eth_getTransactionByHash", rpc_params![&hash], "type chainId nonce gas maxFeePerGas"),
+        ("eth_getTransactionReceipt", rpc_params![&hash], "blobGasPrice from to"),
+    ] {
+        let result: IndexMap<String, Value> = socket.request(method, params).await.unwrap();
+        let names = result.into_keys().collect::<Vec<_>>().join(" ");
+        assert!(names.contains(fields), "{method}: {names}");
+    }
+    for (call, text) in [
+        (json!({ "from": from, "to": from, "gas": "0x64" }), "intrinsic gas too high --"),
+        (json!({ "from": STRANGER, "to": from, "value": "0x1" }), "Insufficient funds for gas"),
+    ] {
+        let params = rpc_params![json!({ "blockStateCalls": [{ "calls": [call] }] })];
+        let error = socket.request::<Value, _>("eth_simulateV1", params).await.unwrap_err();
+        assert!(error.to_string().contains(text), "{error}");
+    }
 }
