@@ -50,6 +50,10 @@ class DifferenceError(Exception):
     """The two nodes have responded in different ways."""
 
 
+class PartedError(Exception):
+    """A listed difference has given the two nodes different chains, so nothing further can be compared."""
+
+
 class NothingNamedError(Exception):
     """A call needs a value that no response has named."""
 
@@ -77,6 +81,7 @@ class Pair:
             wait_for(node.is_up, "a node does not start")
         self.anvil, self.ours = self.nodes
         self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
+        self.reorganised: dict[str, str] = {}
 
     def head(self) -> Json:
         """Returns anvil's last block."""
@@ -116,6 +121,10 @@ class Pair:
                 node.named[kind].append(response["result"])
             if kind in ("filter", "snapshot"):
                 return None
+        if method == "anvil_reorg" and params[1] and all("result" in response for response in responses):
+            # The response does not name the transactions, which are unsigned if their sender is impersonated.
+            blocks = [node.result("eth_getBlockByNumber", "latest", False) for node in self.nodes]
+            self.reorganised.update(zip(*(block["transactions"] for block in blocks), strict=False))
         if method.endswith("_reset") and kept("snapshots"):
             for node in self.nodes:
                 node.named["snapshot"].clear()
@@ -145,7 +154,12 @@ class Pair:
     def wait_for_anvil(self) -> None:
         """anvil makes its instant blocks after the response."""
         if kept("instant blocks") and self.anvil.result("anvil_getAutomine"):
-            wait_for(lambda: self.anvil.result("txpool_status")["pending"] == "0x0", "anvil makes no block")
+            try:
+                wait_for(lambda: self.anvil.result("txpool_status")["pending"] == "0x0", "anvil makes no block")
+            except TimeoutError:
+                if self.would_anvil_lose_one() and kept("a transaction that does not fit into an instant block"):
+                    raise PartedError from None
+                raise
 
     def align(self) -> None:
         """Gives both nodes the same clock and base fee after an unwind, and forgets the filters."""
@@ -191,7 +205,7 @@ class Pair:
         if key == "eth_getFilterChanges":
             return kept("block hashes")
         sent = zip(self.anvil.named["transaction"], self.ours.named["transaction"], strict=True)
-        return (theirs, ours) in sent and kept("unsigned transactions")
+        return (theirs, ours) in [*sent, *self.reorganised.items()] and kept("unsigned transactions")
 
     def compare_accounts(self) -> None:
         """Compares the state and the logs."""
@@ -235,6 +249,8 @@ def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> st
             assert kept("saved states")
             crossed.call(("eth_blockNumber", []))
             crossed.compare_accounts()
+        except PartedError:
+            return None
         except (DifferenceError, RuntimeError, TimeoutError) as error:
             return str(error)
     return None
