@@ -34,6 +34,7 @@ impl TerminalBlock {
         if header.number > 0 && header.difficulty.is_zero() {
             return Ok(true);
         }
+        self.seen = self.seen.max(store.genesis().header.number);
         while self.block.is_none() && self.seen <= header.number {
             let number = self.seen;
             let seen = store.header(number)?.ok_or(StateError::UnknownBlock(number))?;

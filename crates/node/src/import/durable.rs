@@ -134,9 +134,11 @@ impl StoredChain {
         next: Option<&mut PreparedBlock>,
     ) -> Result<ImportResult, ImportError> {
         let hash = block.header.hash();
-        if block.header.number == 0 {
-            let expected = self.store.genesis().hash();
-            return match hash == expected {
+        let genesis = self.store.genesis();
+        if block.header.number <= genesis.header.number {
+            // A chain that begins at a later block has no use for those before it.
+            let expected = genesis.hash();
+            return match hash == expected || block.header.number < genesis.header.number {
                 true => Ok(ImportResult::Known),
                 false => Err(ImportError::AnotherGenesis { expected }),
             };
@@ -365,8 +367,13 @@ fn committed(verified: VerifiedBlock, block: PreparedBlock) -> CommittedBlock {
 /// The sum of the difficulties up to a block. From the merge on they are zero.
 fn total_difficulty(store: &Store, rules: &ChainRules, number: u64) -> Result<U256, ImportError> {
     let merged_from_genesis = rules.spec().is_paris_active_at_block(0);
-    let mut sum = U256::ZERO;
-    for number in 0..=number {
+    let genesis = store.genesis();
+    let first = genesis.header.number;
+    // The blocks before a later first one are not known, but it shows whether they have reached the merge.
+    let has_merged = first > 0 && genesis.header.difficulty.is_zero();
+    let terminal = genesis.spec.terminal_total_difficulty();
+    let mut sum = terminal.filter(|_| has_merged).unwrap_or_default();
+    for number in first..=number {
         sum += store.header(number)?.ok_or(StateError::UnknownBlock(number))?.difficulty;
         if merged_from_genesis || rules.is_terminal(sum) {
             break;
@@ -382,7 +389,8 @@ fn tip_at(
     number: u64,
     total_difficulty: U256,
 ) -> Result<Tip, ImportError> {
-    let oldest = number.saturating_sub(OMMER_DEPTH_MAX as u64 - 1);
+    let oldest =
+        number.saturating_sub(OMMER_DEPTH_MAX as u64 - 1).max(store.genesis().header.number);
     let mut ancestors = Vec::with_capacity(OMMER_DEPTH_MAX);
     for number in (oldest..=number).rev() {
         let block = store.block(number)?.ok_or(StateError::UnknownBlock(number))?;
@@ -396,9 +404,9 @@ fn tip_at(
     Ok(Tip { header, total_difficulty, merge_block, ancestors })
 }
 
-/// The last block up to `number` that has a difficulty; block 0 where none has.
+/// The last block up to `number` that has a difficulty; where none has, block 0 or the one before the first.
 fn last_proof_of_work(store: &Store, number: u64) -> Result<u64, ImportError> {
-    let (mut first, mut end) = (1, number + 1);
+    let (mut first, mut end) = (store.genesis().header.number.max(1), number + 1);
     while first < end {
         let middle = first + (end - first) / 2;
         let header = store.header(middle)?.ok_or(StateError::UnknownBlock(middle))?;

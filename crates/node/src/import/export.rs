@@ -37,6 +37,9 @@ pub fn export_range(
 ) -> Result<RangeInclusive<u64>, ExportError> {
     let head = store.head().number;
     let to = to.unwrap_or(head);
+    // A chain that begins at a later block has none before it.
+    let first = store.genesis().header.number;
+    let from = if from < first { first + 1 } else { from };
     if from > to || to > head {
         return Err(ExportError::Range { from, to, head });
     }

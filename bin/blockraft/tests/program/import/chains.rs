@@ -169,13 +169,17 @@ fn a_chain_begins_with_the_dump_of_a_block_and_takes_the_blocks_after_it() {
     let datadir = dir.path().join("data");
     let output = init(&file("dump", lines.join("\n").as_bytes()), FIRST, &datadir);
     assert!(output.status.success(), "{}", errors(&output));
-    let rest = file("rest.rlp", &blocks[FIRST..].concat());
+    let rest = file("rest.rlp", &blocks[FIRST - 2..].concat());
     let output = import_command(&datadir.join("genesis.json"), &rest, &datadir).output().unwrap();
     assert!(
         last_line(&output).starts_with(&format!("imported 200 blocks head {}", chain.head)),
         "{}",
         errors(&output)
     );
+    let mut export = crate::import::files::blockraft();
+    let exported =
+        export.args(["export", "--out", "-", "--datadir"]).arg(&datadir).output().unwrap();
+    assert!(exported.stdout == blocks[FIRST..].concat(), "{}", errors(&exported));
     let view = blockraft_storage::Store::open(&datadir).unwrap().view(FIRST as u64).unwrap();
     for number in [FIRST as u64, FIRST as u64 - 1, FIRST as u64 - 20] {
         assert_eq!(view.block_hash(number).unwrap(), early.header(number).unwrap().unwrap().hash());
