@@ -6,7 +6,12 @@ use crate::{
     state::shard::{Marker, Shard},
     store::database::HashedDiffs,
 };
-use blockraft_primitives::ClusterGenesis;
+use alloy_primitives::{B256, keccak256};
+use blockraft_primitives::{AccountDiff, ClusterGenesis, StateDiff};
+use std::cmp::Reverse;
+
+/// Slots of one account that are written together.
+const PART_SLOT_COUNT: usize = 1 << 16;
 
 /// Creates the shards at `indices` with the accounts of the genesis. The accounts are written part by part, so that a large
 /// allocation is never unpacked as a whole; a shard gets its marker last.
@@ -19,7 +24,7 @@ pub(crate) fn write_state(
     let count = usize::from(genesis.options.shards);
     let open = |index| Ok((index, Shard::open(&generation.shard(index), index, count, options)?));
     let shards = indices.map(open).collect::<Result<Vec<_>, StorageError>>()?;
-    for part in genesis.accounts.parts() {
+    for part in genesis.accounts.parts().flat_map(split_storage) {
         let hashed = HashedDiffs::new(vec![(0, &part)]);
         let mut work = hashed.divide(count);
         for (index, shard) in &shards {
@@ -34,4 +39,50 @@ pub(crate) fn write_state(
         shard.env().sync()?;
     }
     Ok(())
+}
+
+/// Takes the slots of large contracts out of a diff, into diffs of their own. These follow the table's order, so that no page is
+/// written again and again.
+fn split_storage(mut whole: StateDiff) -> impl Iterator<Item = StateDiff> {
+    for large in whole.accounts.iter_mut().filter(|account| account.storage.len() > PART_SLOT_COUNT)
+    {
+        large.storage.sort_by_cached_key(|change| Reverse(keccak256(B256::from(change.slot))));
+    }
+    let mut rest = Some(whole);
+    std::iter::from_fn(move || {
+        let mut accounts = rest.as_mut()?.accounts.iter_mut();
+        let Some(large) = accounts.find(|account| account.storage.len() > PART_SLOT_COUNT) else {
+            return rest.take();
+        };
+        let storage = large.storage.split_off(large.storage.len() - PART_SLOT_COUNT);
+        let (address, change) = (large.address, large.change);
+        let account = AccountDiff { address, change, storage_wiped: false, storage };
+        Some(StateDiff { accounts: vec![account], codes: Vec::new() })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Identity, Store};
+    use alloy_primitives::{Address, U256};
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_large_contract_is_written_whole_in_small_parts() {
+        let word = |number: usize| B256::from(U256::from(number));
+        let slots: BTreeMap<_, _> =
+            (1..=2 * PART_SLOT_COUNT + 1).map(|n| (word(n), word(n))).collect();
+        let alloc = serde_json::json!({ Address::ZERO.to_string(): { "balance": "0x1", "storage": slots } });
+        let file = serde_json::json!({ "config": { "chainId": 1 }, "gasLimit": "0x100000", "alloc": alloc });
+        let genesis = ClusterGenesis::from_file(file.to_string().as_bytes()).unwrap();
+        let sizes = split_storage(genesis.state()).map(|part| part.accounts[0].storage.len());
+        assert_eq!(sizes.collect::<Vec<_>>(), [PART_SLOT_COUNT, PART_SLOT_COUNT, 1]);
+
+        let dir = tempfile::tempdir().unwrap();
+        let identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
+        crate::init(dir.path(), &genesis, &identity).unwrap();
+        let written = Store::open(dir.path()).unwrap().dump().unwrap();
+        assert_eq!(written.storage[&Address::ZERO].len(), slots.len());
+    }
 }
