@@ -7,7 +7,7 @@ use crate::{
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
 use blockraft_primitives::{
-    Account, StateError, StateReader, limits::FORK_RESPONSE_CACHE_BYTES_MAX,
+    Account, BaseValue, StateError, StateReader, limits::FORK_RESPONSE_CACHE_BYTES_MAX,
 };
 use futures::{
     FutureExt,
@@ -177,8 +177,22 @@ impl Base {
         }
         let mut values = self.0.values.write();
         records.into_iter().for_each(|record| values.insert(record));
+        self.count_addition(&values);
+    }
+
+    /// Makes the values of a saved state known. The journal does not get them: no upstream has vouched for them. The error is the
+    /// key of a malformed value.
+    pub fn restore(&self, mut saved: Vec<BaseValue>) -> Result<(), B256> {
+        saved.sort_unstable_by_key(|value| value.key);
+        let mut values = self.0.values.write();
+        let restored = values.restore(saved);
+        self.count_addition(&values);
+        restored
+    }
+
+    /// Called under the lock, so that a reader of the new values waits for this count.
+    fn count_addition(&self, values: &Values) {
         metrics::gauge!("blockraft_fork_base_values").set(values.count() as f64);
-        // Under the lock, so that a reader of these values waits for this count.
         self.progress().inspect(|progress| progress.send_modify(|progress| progress.added += 1));
     }
 

@@ -138,6 +138,35 @@ impl Values {
         self.memory.extend(values.into_iter().map(|value| (value.key, value.bytes)));
     }
 
+    /// Adds values of a file, which come in the order of their keys. A value that is known stays. Stops at the key of a value that
+    /// a reader would fail on.
+    pub(crate) fn restore(&mut self, values: Vec<BaseValue>) -> Result<(), B256> {
+        for BaseValue { key, bytes } in values {
+            if !self.is_readable(key, &bytes) {
+                return Err(key);
+            }
+            if !matches!(self.bytes(key), Ok(Some(_))) {
+                self.memory.insert(key, bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_readable(&self, key: B256, bytes: &[u8]) -> bool {
+        use alloy_rlp::decode_exact;
+        let kinds = [Kind::Code, Kind::Account, Kind::Slot, Kind::BlockHash, Kind::Response];
+        match kinds.into_iter().find(|kind| *kind as u8 == key[0]) {
+            Some(Kind::Code) => decode_exact::<Bytes>(bytes)
+                .is_ok_and(|code| Kind::Code.key(keccak256(code)) == key),
+            Some(Kind::Account) => decode_exact::<EncodedAccount>(bytes)
+                .is_ok_and(|account| matches!(self.code(account.code_hash), Ok(Some(_)))),
+            Some(Kind::Slot) => decode_exact::<U256>(bytes).is_ok(),
+            Some(Kind::BlockHash) => decode_exact::<B256>(bytes).is_ok(),
+            Some(Kind::Response) => decode_exact::<String>(bytes).is_ok(),
+            None => false,
+        }
+    }
+
     /// Returns the values in memory, in the order of their keys.
     pub(crate) fn in_memory(&self) -> Vec<BaseValue> {
         let value = |(key, bytes): (&B256, &Bytes)| BaseValue { key: *key, bytes: bytes.clone() };
@@ -256,6 +285,28 @@ mod tests {
             "04768ad7 827b7d",
         ];
         assert_eq!(encoded, frozen);
+    }
+
+    #[test]
+    fn restored_values_are_checked_and_replace_none() {
+        let mut saved = Values::new(0, None);
+        saved.insert(account(5));
+        saved.insert(Record::Slot(ADDRESS, U256::ONE, U256::from(7)));
+        saved.insert(Record::BlockHash(1, B256::ZERO));
+        let saved = saved.in_memory();
+        for (at, value) in saved.iter().enumerate() {
+            let mut damaged = saved.clone();
+            damaged[at].bytes = [&value.bytes[..], &[0]].concat().into();
+            assert_eq!(Values::new(0, None).restore(damaged), Err(value.key));
+        }
+        let without_code = saved[1..].to_vec();
+        assert_eq!(Values::new(0, None).restore(without_code), Err(saved[1].key));
+
+        let mut values = Values::new(0, None);
+        values.insert(account(6));
+        values.restore(saved).unwrap();
+        assert_eq!(values.account(ADDRESS).unwrap().flatten().unwrap().balance, U256::from(6));
+        assert_eq!(values.slot(ADDRESS, U256::ONE).unwrap(), Some(U256::from(7)));
     }
 
     #[test]

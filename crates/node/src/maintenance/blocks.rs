@@ -105,7 +105,7 @@ impl BlockKeeper {
                 Ok(true) => {}
                 Ok(false) => sleep(IDLE_PAUSE).await,
                 Err(error) => {
-                    tracing::warn!(%error, "old blocks are not sealed for now");
+                    tracing::warn!(%error, "old blocks could not be sealed into a segment: this is tried again");
                     sleep(RETRY_PAUSE).await;
                 }
             }

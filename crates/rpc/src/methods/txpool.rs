@@ -22,7 +22,12 @@ pub(crate) fn register(module: &mut Module) {
     });
     module.add(Run::Read, "txpool_inspect", |api, ()| {
         let content = api.pool.read().content();
-        Ok(WholePool { content, show: summary })
+        let held = api.fork().map(|base| base.held()).unwrap_or_default();
+        let show = move |tx: &Transaction| match held.get(&tx.signer()) {
+            Some(reason) => format!("{}; waits: {reason}", summary(tx)),
+            None => summary(tx),
+        };
+        Ok(WholePool { content, show })
     });
     module.add(Run::Read, "txpool_contentFrom", |api, (sender,): (Address,)| {
         Ok(SenderTransactions(api.pool.read().content_from(sender)))
@@ -41,44 +46,44 @@ type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
 /// Transactions of a half by checksummed address and nonce, as geth writes them. Each is shown when its turn to be
 /// written comes: a whole pool takes several times the memory of a response.
-struct SenderMap<'a, T> {
+struct SenderMap<'a, F> {
     content: &'a BTreeMap<Address, SenderContent>,
     subpool: SubpoolSelector,
-    show: fn(&Transaction) -> T,
+    show: F,
 }
 
 /// Transactions of one sender by nonce.
-struct NonceMap<'a, T> {
+struct NonceMap<'a, F> {
     transactions: &'a [Transaction],
-    show: fn(&Transaction) -> T,
+    show: F,
 }
 
-impl<T: Serialize> Serialize for SenderMap<'_, T> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for SenderMap<'_, F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let senders =
             self.content.iter().filter(|(_, content)| !(self.subpool)(content).is_empty());
         serializer.collect_map(senders.map(|(sender, content)| {
             let transactions = (self.subpool)(content);
-            (sender.to_checksum(None), NonceMap { transactions, show: self.show })
+            (sender.to_checksum(None), NonceMap { transactions, show: &self.show })
         }))
     }
 }
 
-impl<T: Serialize> Serialize for NonceMap<'_, T> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for NonceMap<'_, F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.transactions.iter().map(|tx| (tx.nonce(), (self.show)(tx))))
     }
 }
 
 /// The whole pool, shown in one form.
-struct WholePool<T> {
+struct WholePool<F> {
     content: BTreeMap<Address, SenderContent>,
-    show: fn(&Transaction) -> T,
+    show: F,
 }
 
-impl<T: Serialize> Serialize for WholePool<T> {
+impl<T: Serialize, F: Fn(&Transaction) -> T> Serialize for WholePool<F> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let subpool = |subpool| SenderMap { content: &self.content, subpool, show: self.show };
+        let subpool = |subpool| SenderMap { content: &self.content, subpool, show: &self.show };
         TxPoolContent { pending: subpool(executable), queued: subpool(queued) }
             .serialize(serializer)
     }

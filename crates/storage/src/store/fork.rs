@@ -38,6 +38,11 @@ impl Store {
         StoredBaseValues(Arc::downgrade(&self.inner))
     }
 
+    /// Returns about `bytes_max` of the base values that the log has brought: those with the lowest keys.
+    pub fn first_base_values(&self, bytes_max: usize) -> Result<Vec<BaseValue>, StorageError> {
+        Ok(self.database().chain.base_values(&B256::ZERO, bytes_max)?.0)
+    }
+
     /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`] alone, before the entry's step.
     pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)

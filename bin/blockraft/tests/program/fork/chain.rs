@@ -258,13 +258,16 @@ fn a_saved_state_brings_its_forked_block_along_and_is_refused_by_another() {
     upstream.node.store(&store, 1, 7);
     let fork = upstream.fork("");
     fork.store(&store, 2, 8);
+    assert_eq!(fork.slot(&store, 1), 7);
     let state = fork.call("anvil_dumpState", json!([]));
     let bytes = alloy_primitives::hex::decode(state.as_str().unwrap()).unwrap();
     std::fs::write(upstream.folder.path().join("state"), bytes).unwrap();
     upstream.node.store(&store, 1, 9);
 
-    let again = upstream.fork("--load-state state");
+    let again = upstream.fork("--load-state state --no-storage-caching");
+    upstream.take_requests();
     assert_eq!([1, 2].map(|slot| again.slot(&store, slot)), [7, 8]);
+    assert_eq!(upstream.take_requests(), [[""; 0]; 0], "the state has what its fork had read");
     let refusal = upstream.fork("").try_call("anvil_loadState", json!([state])).unwrap_err();
     assert!(refusal.contains("at block 2 (") && refusal.contains("at block 3 ("), "{refusal}");
     let without_url = Node::try_start(&upstream.folder, "anvil --load-state state");

@@ -10,8 +10,9 @@ use crate::{
 use alloy_consensus::{Header, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64};
 use blockraft_primitives::{
-    Account, AccountChange, AccountDiff, AccountEdit, MemoryState, SealedBlock, StateError,
-    StateReader, limits::DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
+    Account, AccountChange, AccountDiff, AccountEdit, BaseValue, MemoryState, SealedBlock,
+    StateError, StateReader,
+    limits::{DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX},
 };
 use flate2::{Compression, write::GzEncoder};
 use serde::Serialize;
@@ -20,6 +21,8 @@ use std::{collections::BTreeMap, io::Write};
 
 /// How often the accounts are read while blocks keep coming: the last reading counts.
 const READ_COUNT_MAX: usize = 4;
+/// Bytes of a fork's base values in a dump. As JSON they take at most half of what can be loaded.
+const BASE_BYTES_MAX: usize = DEVELOPMENT_DUMP_BYTES_MAX as usize / 8;
 
 #[derive(Serialize)]
 struct Dump {
@@ -31,6 +34,8 @@ struct Dump {
     transactions: Vec<SavedOutcome>,
     #[serde(rename = "blockraft_fork", skip_serializing_if = "Option::is_none")]
     fork: Option<SavedFork>,
+    #[serde(rename = "blockraft_base_values", skip_serializing_if = "Vec::is_empty")]
+    base_values: Vec<BaseValue>,
 }
 
 pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
@@ -56,6 +61,7 @@ fn read(api: &Api) -> RpcResult<Dump> {
         blocks: Vec::new(),
         transactions: Vec::new(),
         fork: api.fork().map(SavedFork::from),
+        base_values: base_values(api)?,
     };
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
@@ -69,6 +75,24 @@ fn read(api: &Api) -> RpcResult<Dump> {
         }
     }
     Ok(dump)
+}
+
+/// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no account comes without its code.
+fn base_values(api: &Api) -> RpcResult<Vec<BaseValue>> {
+    let Some(base) = api.fork() else { return Ok(Vec::new()) };
+    // Values move from memory to the store, so this order misses none.
+    let in_memory = base.in_memory();
+    // The store counts its checksums too.
+    let mut values = api.store.first_base_values(2 * BASE_BYTES_MAX)?;
+    values.extend(in_memory);
+    values.sort_by_key(|value| value.key);
+    values.dedup_by_key(|value| value.key);
+    let mut bytes = 0;
+    values.retain(|value| {
+        bytes += value.key.len() + value.bytes.len();
+        bytes <= BASE_BYTES_MAX
+    });
+    Ok(values)
 }
 
 fn head_and_state(api: &Api) -> RpcResult<(Header, MemoryState)> {

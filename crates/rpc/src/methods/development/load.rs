@@ -31,6 +31,11 @@ pub(super) async fn load(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult
             "the state is that of {saved}, and this chain is {own}"
         )));
     }
+    if let Some(base) = api.fork().filter(|_| state.fork.is_some()) {
+        let malformed =
+            |key| RpcError::invalid_argument(0, format!("base value {key} is malformed"));
+        base.restore(state.base_values).map_err(malformed)?;
+    }
     let head = api.store.head_number();
     let height =
         state.block.as_ref().map(|block| state.best_block_number.unwrap_or(block.number).to());

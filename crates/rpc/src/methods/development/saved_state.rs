@@ -5,8 +5,8 @@ use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_fork::{Base, Origin};
 use blockraft_primitives::{
-    AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
-    impersonated_signature, without_sidecar,
+    AccountEdit, BaseValue, Receipt, RestoredBlock, Transaction, encode_receipts,
+    encode_transactions, impersonated_signature, without_sidecar,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -22,6 +22,8 @@ pub(super) struct SavedState {
     pub(super) transactions: Option<Box<RawValue>>,
     #[serde(rename = "blockraft_fork")]
     pub(super) fork: Option<SavedFork>,
+    #[serde(rename = "blockraft_base_values", default)]
+    pub(super) base_values: Vec<BaseValue>,
 }
 
 /// The block that a fork's saved changes lie on. anvil neither writes nor reads it.
