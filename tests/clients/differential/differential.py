@@ -151,13 +151,19 @@ class Pair:
                     return True
         return False
 
+    def has_anvil_left_one(self) -> bool:
+        """Returns whether a pending transaction needs more gas than anvil's last block had left."""
+        head, pending = self.head(), self.anvil.result("txpool_content")["pending"]
+        room = quantity(head["gasLimit"]) - quantity(head["gasUsed"])
+        return any(quantity(tx["gas"]) > room for by_nonce in pending.values() for tx in by_nonce.values())
+
     def wait_for_anvil(self) -> None:
         """anvil makes its instant blocks after the response."""
         if kept("instant blocks") and self.anvil.result("anvil_getAutomine"):
             try:
                 wait_for(lambda: self.anvil.result("txpool_status")["pending"] == "0x0", "anvil makes no block")
             except TimeoutError:
-                if self.would_anvil_lose_one() and kept("a transaction that does not fit into an instant block"):
+                if self.has_anvil_left_one() and kept("a transaction that does not fit into an instant block"):
                     raise PartedError from None
                 raise
 

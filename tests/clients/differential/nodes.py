@@ -2,15 +2,19 @@
 
 import http.client
 import json
+import os
 import socket
 import struct
 import subprocess
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import cycle, islice
 from typing import Any
 
 Json = Any
 PATIENCE_SECONDS = 30
+PORTS = islice(cycle(range(10_000, 14_000)), os.getpid() % 4 * 1_000, None)
 
 
 def wait_for(condition: Callable[[], bool], what: str) -> None:
@@ -22,13 +26,20 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
         time.sleep(0.002)
 
 
+def free_port() -> int:
+    """Returns a port below those that the system hands out, so that no socket gets it before the node listens."""
+    while True:
+        port = next(PORTS)
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+
+
 class Node:
     """A running `anvil` or `blockraft anvil`, and what its responses have named so far."""
 
     def __init__(self, command: list[str]) -> None:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port: int = probe.getsockname()[1]
+        self.port: int = free_port()
         self.process = subprocess.Popen([*command, "--silent", "--port", str(self.port)])
         self.http = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_SECONDS)
         self.named: dict[str, list[Json]] = {"transaction": [], "snapshot": [], "filter": [], "raw": []}
