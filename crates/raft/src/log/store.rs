@@ -53,7 +53,11 @@ impl LogStore {
         spawner: Spawner,
         failure: Failure,
     ) -> Result<Self, StorageError> {
-        let cache = Arc::new(Mutex::new(open_cache(&*device)?));
+        let mut cache = open_cache(&*device)?;
+        // Disks that were set back may have elected another leader in the same term. openraft cannot order two committed votes
+        // of one term, and would follow that leader without ever committing, so that the two chains are never compared.
+        cache.vote.iter_mut().for_each(|vote| vote.committed = false);
+        let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
         let stop = spawner.stop.clone();
         let writer =

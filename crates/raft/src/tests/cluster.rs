@@ -399,3 +399,36 @@ async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
     assert_eq!(status.stopped, None);
     assert_eq!(node.application.items(), items(0..10));
 }
+
+/// A majority whose disks were set back may elect a second leader in a term.
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_member_commits_for_another_leader_of_its_term() {
+    let mut nodes = cluster(3, config()).await;
+    let first = leader(&nodes).await;
+    propose_all(&nodes[&first], 0..3).await;
+    let index = nodes[&first].until(|status| status.applied_index >= Some(4)).await.applied_index;
+    applied(&nodes, index.unwrap()).await;
+    let mut stopped = Vec::new();
+    // The leader goes last, so that the term stays.
+    let leading = nodes.remove(&first);
+    for node in nodes.into_values().chain(leading) {
+        stopped.push(node.crash().await);
+    }
+    // One at a time, so that none is elected.
+    for node in stopped {
+        let node = node.restart().await;
+        let RaftStatus { term, last_log_index, .. } = node.until(|_| true).await;
+        let id = |index| LogId::new(CommittedLeaderId::new(term), index);
+        let last = last_log_index.unwrap() + 1;
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(term, 9),
+            prev_log_id: Some(id(last - 1)),
+            entries: vec![Entry { log_id: id(last), payload: EntryPayload::Blank }],
+            leader_commit: Some(id(last)),
+        };
+        let handler = node.raft.handler(Arc::new(Echo));
+        handler.handle(9, Plane::Replication, APPEND, encode_append(&request)).await.unwrap();
+        node.until(|status| status.applied_index == Some(last)).await;
+        node.crash().await;
+    }
+}
