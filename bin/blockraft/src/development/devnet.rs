@@ -247,11 +247,16 @@ fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
         .append(true)
         .open(log_path(&node.datadir))
         .with_context(|| format!("cannot open {}", log_path(&node.datadir).display()))?;
-    Command::new(std::env::current_exe()?)
+    let mut command = Command::new(std::env::current_exe()?);
+    // Each node has its own in its file, which a variable would override. The image sets the first.
+    for name in
+        ["DATADIR", "GENESIS", "NODE_ID", "MEMBERS", "RPC_ADDR", "RAFT_ADDR", "AUTHRPC_PORT"]
+    {
+        command.env_remove(format!("BLOCKRAFT_{name}"));
+    }
+    command
         .args(["node", "--exit-with-parent", "--config"])
         .arg(config_path(&node.datadir))
-        // Meant for the whole devnet, whose nodes have a port each.
-        .env_remove("BLOCKRAFT_AUTHRPC_PORT")
         .envs(plan.variables.iter().cloned())
         .stdin(Stdio::piped())
         .stdout(log.try_clone()?)
