@@ -82,6 +82,8 @@ class Pair:
         self.anvil, self.ours = self.nodes
         self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
         self.reorganised: dict[str, str] = {}
+        # Numbers of instant blocks with several transactions.
+        self.released: set[int] = set()
 
     def head(self) -> Json:
         """Returns anvil's last block."""
@@ -166,6 +168,16 @@ class Pair:
                 if self.has_anvil_left_one() and kept("a transaction that does not fit into an instant block"):
                     raise PartedError from None
                 raise
+            head = self.ours.result("eth_getBlockByNumber", "latest", False)
+            if len(head["transactions"]) > 1:
+                self.released.add(quantity(head["number"]))
+
+    def has_anvil_added_one(self) -> bool:
+        """Returns whether anvil is one block ahead, with an empty block behind an instant one of several transactions."""
+        if not self.released or quantity(self.head()["number"]) != quantity(self.ours.result("eth_blockNumber")) + 1:
+            return False
+        counts = [self.anvil.result("eth_getBlockTransactionCountByNumber", hex(number + 1)) for number in self.released]
+        return "0x0" in counts
 
     def align(self) -> None:
         """Gives both nodes the same clock and base fee after an unwind, and forgets the filters."""
@@ -257,7 +269,10 @@ def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> st
             crossed.compare_accounts()
         except PartedError:
             return None
-        except (DifferenceError, RuntimeError, TimeoutError) as error:
+        except DifferenceError as error:
+            is_listed = pair.has_anvil_added_one() and kept("a transaction that closes a gap of nonces")
+            return None if is_listed else str(error)
+        except (RuntimeError, TimeoutError) as error:
             return str(error)
     return None
 

@@ -13,7 +13,7 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction};
 use std::{
-    cmp::Ordering,
+    cmp::{Ordering, Reverse},
     collections::{BTreeMap, BinaryHeap, btree_map},
 };
 
@@ -52,17 +52,21 @@ pub enum Priority {
     Age,
     /// Those with the highest tip, and of these the oldest. For development chains: the cost grows with the number of senders.
     Tip,
-    /// Those with the highest fee cap, and of these the oldest: anvil's order. It costs as much as `Tip`.
+    /// Those that became executable first: anvil's `--order fifo`. A replacement counts from its own admission, and a
+    /// transaction behind a gap from the one that closed it.
+    Readiness,
+    /// Those with the highest fee cap, and of these by `Readiness`: anvil's default. It costs as much as `Tip`.
     FeeCap,
 }
 
 impl Priority {
     /// Returns the order of a chain with these rules and these controls of a development chain.
     pub fn of(spec: &ChainSpec, controls: &Controls) -> Self {
-        match controls.orders_by_tip {
-            false => Self::Age,
-            true if spec.dialect().is_anvil() => Self::FeeCap,
-            true => Self::Tip,
+        match (controls.orders_by_tip, spec.dialect().is_anvil()) {
+            (false, false) => Self::Age,
+            (true, false) => Self::Tip,
+            (false, true) => Self::Readiness,
+            (true, true) => Self::FeeCap,
         }
     }
 }
@@ -159,12 +163,17 @@ impl Pool {
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
         let mut heads = self.offers.by_age.iter().peekable();
-        let mut runs = BinaryHeap::<(u128, Run<'_>)>::new();
-        let tip = |run: &Run<'_>| match priority {
-            Priority::Age => 0,
-            Priority::FeeCap => run.slot.transaction.max_fee_per_gas(),
-            Priority::Tip => {
-                run.slot.transaction.effective_tip_per_gas(base_fee as u64).unwrap_or(0)
+        let mut runs = BinaryHeap::<(Rank, Run<'_>)>::new();
+        let rank = |run: &Run<'_>| -> Rank {
+            let Slot { id, place, transaction: tx, .. } = run.slot;
+            let ready = run.opened.max(*id);
+            match priority {
+                Priority::Age => (0, Reverse(*place)),
+                Priority::Tip => {
+                    (tx.effective_tip_per_gas(base_fee as u64).unwrap_or(0), Reverse(*place))
+                }
+                Priority::Readiness => (0, Reverse(ready)),
+                Priority::FeeCap => (tx.max_fee_per_gas(), Reverse(ready)),
             }
         };
         let mut chosen = Vec::new();
@@ -182,7 +191,7 @@ impl Pool {
                 let nonce = in_flight.next_nonce(*sender);
                 if nonce.is_some() || *fee_cap >= base_fee {
                     let run = self.senders.get(sender).and_then(|s| Run::new(s, nonce));
-                    runs.extend(run.map(|run| (tip(&run), run)));
+                    runs.extend(run.map(|run| (rank(&run), run)));
                 }
             }
             let Some((_, run)) = runs.pop() else { break };
@@ -193,31 +202,40 @@ impl Pool {
             let Some(left) = gas_left.checked_sub(tx.gas_limit().min(CANDIDATE_GAS)) else { break };
             gas_left = left;
             chosen.push((run.slot.id, tx.clone()));
-            runs.extend(run.advance().map(|run| (tip(&run), run)));
+            runs.extend(run.advance().map(|run| (rank(&run), run)));
         }
         chosen
     }
 }
 
+/// A transaction's fee and its turn among equal fees. The greatest goes first.
+type Rank = (u128, Reverse<AdmissionId>);
+
 /// A sender's executable transactions from one nonce on; the greatest is the one with the earliest place.
 struct Run<'a> {
     slot: &'a Slot,
+    /// The latest place among the run's transactions before `slot`: until then it was behind a gap.
+    opened: AdmissionId,
     later: btree_map::Range<'a, u64, Slot>,
 }
 
 impl<'a> Run<'a> {
     fn new(sender: &'a Sender, in_flight_nonce: Option<u64>) -> Option<Self> {
         let nonce = in_flight_nonce.unwrap_or(0).max(sender.nonce);
-        Self::from_range(nonce, sender.by_nonce.range(nonce..))
+        Self::from_range(nonce, AdmissionId(0), sender.by_nonce.range(nonce..))
     }
 
     fn advance(self) -> Option<Self> {
-        Self::from_range(self.slot.nonce_after, self.later)
+        Self::from_range(self.slot.nonce_after, self.opened.max(self.slot.place), self.later)
     }
 
-    fn from_range(nonce: u64, mut later: btree_map::Range<'a, u64, Slot>) -> Option<Self> {
+    fn from_range(
+        nonce: u64,
+        opened: AdmissionId,
+        mut later: btree_map::Range<'a, u64, Slot>,
+    ) -> Option<Self> {
         let (found, slot) = later.find(|(found, _)| **found >= nonce)?;
-        (*found == nonce).then_some(Self { slot, later })
+        (*found == nonce).then_some(Self { slot, opened, later })
     }
 }
 

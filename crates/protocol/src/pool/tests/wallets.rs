@@ -76,6 +76,26 @@ fn a_replacement_keeps_its_place_from_version_2_on_and_after_a_restart() {
 }
 
 #[test]
+fn in_anvils_orders_a_replacement_and_a_transaction_behind_a_gap_count_from_when_they_could_run() {
+    let mut fixture = Fixture::new(&[(0, RICH), (1, RICH), (2, RICH)]);
+    fixture.admit(&[
+        transfer(0, 0, 10),
+        transfer(0, 1, 20),
+        transfer(1, 1, 20),
+        transfer(2, 0, 20),
+    ]);
+    // One closes a gap, and one replaces the first.
+    fixture.admit(&[transfer(1, 0, 30), transfer(0, 0, 40)]);
+    let order = |priority| {
+        ids_of(&fixture.pool.candidates_after(&PendingNonces::new(), priority, 1, 9, BLOCK_GAS))
+    };
+    assert_eq!(order(Priority::Age), [5, 1, 3, 4, 2]);
+    assert_eq!(order(Priority::Tip), [5, 4, 1, 2, 3]);
+    assert_eq!(order(Priority::Readiness), [3, 4, 2, 5, 1]);
+    assert_eq!(order(Priority::FeeCap), [5, 4, 1, 3, 2]);
+}
+
+#[test]
 fn an_own_authorization_uses_a_nonce() {
     let (mut fixture, me) = with_authority();
     fixture.admit_one(&delegation(me, 0, 10, (CHAIN_ID, 1))).unwrap();

@@ -175,12 +175,17 @@ impl<'a> Simulation<'a> {
         let mut request = TransactionRequest { gas: Some(gas), ..request };
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);
-        let short = request.max_fee_per_gas.filter(|fee| (1..base_fee).contains(fee));
-        request.max_fee_per_gas = short.map(|_| base_fee).or(request.max_fee_per_gas);
+        let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);
+        let short = cap.filter(|fee| (1..base_fee).contains(fee));
+        request.max_fee_per_gas = short.map(|_| base_fee).or(cap);
         let mut tx: TxEnv = request
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(error.to_string()))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
+        // anvil's sender must afford the fee cap, whatever the gas costs.
+        if let Some(cap) = cap.filter(|_| self.dialect.is_anvil()) {
+            (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
+        }
         if tx.gas_price == 0 && self.dialect.is_geth() {
             self.env.block_env.basefee = 0;
         }

@@ -184,3 +184,15 @@ async fn the_order_of_fields_and_the_errors_of_simulations_are_anvils() {
         assert!(error.to_string().contains(text), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sender_of_a_call_must_afford_its_fee_cap_where_gas_is_free() {
+    let node = Anvil::start(&["--base-fee", "0"]);
+    let call =
+        json!([{ "from": STRANGER, "to": STRANGER, "gas": "0x5208", "maxFeePerGas": "0x2" }]);
+    node.ask("anvil_setBalance", json!([STRANGER, 2 * 21_000 - 1])).await;
+    let error = node.try_ask("eth_call", call.clone()).await.unwrap_err();
+    assert!(error.to_string().contains("Insufficient funds for gas"), "{error}");
+    node.ask("anvil_setBalance", json!([STRANGER, 2 * 21_000])).await;
+    assert_eq!(node.ask("eth_call", call).await, "0x");
+}
