@@ -61,6 +61,8 @@ pub struct RaftOptions {
     pub bootstrap: bool,
     /// No earlier cluster can know this node, so a sole member founds its own without listening for one.
     pub is_standalone: bool,
+    /// See [`blockraft_raft::RaftConfig::flushes_in_place`].
+    pub flushes_in_place: bool,
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,
     /// Shortest election timeout, milliseconds.
@@ -80,6 +82,7 @@ impl RaftOptions {
             members,
             bootstrap: true,
             is_standalone: false,
+            flushes_in_place: false,
             heartbeat_ms: RAFT_HEARTBEAT_MS,
             election_ms: RAFT_ELECTION_MS,
             snapshot_entry_interval: limits::SNAPSHOT_ENTRY_INTERVAL,

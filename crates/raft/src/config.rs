@@ -48,6 +48,9 @@ pub struct RaftConfig {
     pub hold_ms: u64,
     /// The application has state that no entry made. The first entry is then cut at once, so that new members pull that state.
     pub has_unlogged_state: bool,
+    /// Raft's core flushes short appends itself, which spares each two changes of thread. For a node that is alone: while its disk
+    /// hangs it sends no heartbeat, reports no stall, and may serve no request.
+    pub flushes_in_place: bool,
 }
 
 impl Default for RaftConfig {
@@ -63,6 +66,7 @@ impl Default for RaftConfig {
             log_held_bytes_max: u64::MAX,
             hold_ms: limits::TRANSFER_HOLD_MS,
             has_unlogged_state: false,
+            flushes_in_place: false,
         }
     }
 }

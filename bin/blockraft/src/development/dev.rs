@@ -157,6 +157,7 @@ impl DevNode {
             datadir: self.datadir.clone(),
             raft: RaftOptions {
                 is_standalone: true,
+                flushes_in_place: true,
                 ..RaftOptions::new(raft_addr, vec![(1, member)])
             },
             rpc: RpcOptions {

@@ -110,6 +110,7 @@ fn raft_config(config: &NodeConfig, disk_bytes: u64) -> RaftConfig {
         log_entries_kept: config.raft.log_entries_kept,
         log_bytes_max: LOG_BYTES_MAX.min(disk_bytes / 20),
         log_held_bytes_max: disk_bytes / 10,
+        flushes_in_place: config.raft.flushes_in_place,
         ..RaftConfig::default()
     }
 }

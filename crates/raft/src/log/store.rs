@@ -4,7 +4,7 @@ use super::{
     cache::{LogCache, next_index},
     device::LogDevice,
     reader::LogReader,
-    writer::{Job, Writer},
+    writer::{Job, Writer, report},
 };
 use crate::{
     Spawner,
@@ -12,7 +12,7 @@ use crate::{
     config::LOG_WRITE_QUEUE_LEN_MAX,
     metric,
     node::Failure,
-    runtime::{self, Activity},
+    runtime::{self, Activity, Instant},
     types::{Entry, LogId, TypeConfig, Vote},
 };
 use blockraft_storage::{LogRecord, StorageError};
@@ -21,7 +21,7 @@ use openraft::{
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::Mutex;
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 /// Bytes of an append that the core may write itself, see [`LogStore::write_at_once`].
@@ -34,6 +34,9 @@ pub(crate) struct LogStore {
     jobs: mpsc::Sender<Job>,
     device: Arc<dyn LogDevice>,
     spawner: Spawner,
+    failure: Failure,
+    /// See [`crate::RaftConfig::flushes_in_place`].
+    pub(crate) flushes_in_place: bool,
     /// That of the writer.
     pub(crate) activity: Activity,
     /// The commit mark that the next append takes to the disk.
@@ -60,30 +63,53 @@ impl LogStore {
         let cache = Arc::new(Mutex::new(cache));
         let (sender, jobs) = mpsc::channel(LOG_WRITE_QUEUE_LEN_MAX);
         let stop = spawner.stop.clone();
-        let writer =
-            Writer { device: Arc::clone(&device), cache: Arc::clone(&cache), failure, stop };
+        let writer = Writer {
+            device: Arc::clone(&device),
+            cache: Arc::clone(&cache),
+            failure: failure.clone(),
+            stop,
+        };
         let activity = runtime::spawn_worker(&spawner.tasks, jobs, move |first, jobs| {
             writer.step(first, jobs)
         });
         let reader = LogReader::new(Arc::clone(&device), Arc::clone(&cache), spawner.clone());
-        Ok(Self { reader, cache, jobs: sender, device, spawner, activity, unsaved_committed: None })
+        Ok(Self {
+            reader,
+            cache,
+            jobs: sender,
+            device,
+            spawner,
+            failure,
+            flushes_in_place: false,
+            activity,
+            unsaved_committed: None,
+        })
     }
 
-    /// Writes a few records to a device that waits for no disk: waking the writer would take longer. Returns whether it did.
-    /// A failed write leaves nothing, so the writer repeats it and handles the error.
-    fn write_at_once(&self, records: &[LogRecord], committed: Option<LogId>) -> bool {
-        let (Some(first), Some(last)) = (records.first(), records.last()) else { return false };
+    /// Writes a few records without waking the writer, if the device waits for no disk or the core may wait for it. Returns
+    /// whether it did. A write that finds the disk full leaves nothing, and the writer repeats it.
+    fn write_at_once(
+        &self,
+        records: &[LogRecord],
+        committed: Option<LogId>,
+    ) -> Result<bool, StorageError> {
+        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(false) };
         let bytes = records.iter().map(|record| record.bytes.len()).sum();
-        let is_written = !self.device.is_durable()
-            && bytes <= DIRECT_WRITE_BYTES_MAX
-            && self.cache.lock().durable_next() == first.index
-            && committed.is_none_or(|id| self.device.save_committed(&encode(&id)).is_ok())
-            && self.device.append(records).is_ok();
-        if is_written {
-            metric::log_append(Duration::ZERO, records.len(), bytes);
-            self.cache.lock().set_durable(last.index + 1);
+        if (self.device.is_durable() && !self.flushes_in_place)
+            || bytes > DIRECT_WRITE_BYTES_MAX
+            || self.cache.lock().durable_next() != first.index
+        {
+            return Ok(false);
         }
-        is_written
+        let started = Instant::now();
+        let marked = committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)));
+        match marked.and_then(|()| self.device.append(records)) {
+            Err(error) if error.is_full() => return Ok(false),
+            written => written?,
+        }
+        metric::log_append(started.elapsed(), records.len(), bytes);
+        self.cache.lock().set_durable(last.index + 1);
+        Ok(true)
     }
 
     async fn enqueue(&self, job: Job) -> io::Result<()> {
@@ -187,11 +213,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             records
         };
         let committed = self.unsaved_committed.take();
-        if self.write_at_once(&records, committed) {
-            callback.io_completed(Ok(()));
-            return Ok(());
+        match self.write_at_once(&records, committed) {
+            Ok(false) => return self.enqueue(Job::Append { records, committed, callback }).await,
+            Ok(true) => callback.io_completed(Ok(())),
+            Err(error) => {
+                callback.io_completed(Err(io::Error::other(report(&self.failure, error))))
+            }
         }
-        self.enqueue(Job::Append { records, committed, callback }).await
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {

@@ -147,10 +147,8 @@ impl Writer {
 
     /// The first failure is the last write: everything that waits is told so, and the queue closes.
     fn fail(&self, error: StorageError, group: Group, jobs: &mut mpsc::Receiver<Job>) {
-        tracing::error!(%error, "the raft log failed, raft stops");
-        let text = error.to_string();
+        let text = report(&self.failure, error);
         let refused = || io::Error::other(text.clone());
-        self.failure.report(RaftError::Log(error));
         for callback in group.callbacks {
             callback.io_completed(Err(refused()));
         }
@@ -165,6 +163,14 @@ impl Writer {
             }
         }
     }
+}
+
+/// Ends Raft for a failed write, and returns the error's text.
+pub(super) fn report(failure: &Failure, error: StorageError) -> String {
+    tracing::error!(%error, "the raft log failed, raft stops");
+    let text = error.to_string();
+    failure.report(RaftError::Log(error));
+    text
 }
 
 /// Tells the asker, and keeps an error for the caller.

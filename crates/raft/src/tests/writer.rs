@@ -131,3 +131,20 @@ async fn a_log_without_flushes_is_written_by_the_caller_until_a_write_fails() {
     let indices: Vec<u64> = log.read(0..9, usize::MAX).unwrap().iter().map(|r| r.index).collect();
     assert_eq!(indices, [0, 1, 2, 3]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flush_in_place_is_done_by_the_caller_and_its_failure_is_not_repeated() {
+    let log = Arc::new(MemoryLog::default());
+    let (mut store, failure) = open(&log);
+    store.flushes_in_place = true;
+    append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
+    log.full_count.store(1, Ordering::Relaxed);
+    append(&mut store, 2..3).await.await.unwrap();
+    log.broken.store(true, Ordering::Relaxed);
+    append(&mut store, 3..4).await.now_or_never().expect("as above").unwrap_err();
+    assert_eq!(failure.first().expect("the failure is on record").to_string(), "raft log failed");
+    assert_eq!(
+        *log.writes.lock(),
+        ["append [0, 1]", "no room to append [2]", "append [2]", "append [3]"]
+    );
+}
