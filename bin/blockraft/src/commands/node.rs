@@ -207,7 +207,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
     };
     let (raft_addr, members) = match alone {
         Some(id) => {
-            let raft_addr = ports::any_free()?;
+            let raft_addr = ports::any_free(rpc_addr.port())?;
             let (raft, rpc) = (raft_addr.to_string(), rpc_addr.to_string());
             (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }

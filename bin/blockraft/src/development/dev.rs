@@ -142,7 +142,7 @@ impl DevNode {
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
         warn_of_replays(&self.genesis, self.rpc_addr);
-        let raft_addr = ports::any_free()?;
+        let raft_addr = ports::any_free(self.rpc_addr.port())?;
         let node = Node::start(self.config(raft_addr)?).await?;
         node.ready().await.context("the node did not become ready")?;
         Ok((node, raft_addr))

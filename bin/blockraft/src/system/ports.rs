@@ -16,10 +16,15 @@ pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> 
         .with_context(|| format!("{address} is not free; choose another with {flag}"))
 }
 
-/// A free loopback address.
-pub(crate) fn any_free() -> anyhow::Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free loopback port")?;
-    Ok(listener.local_addr()?)
+/// A free loopback address with another port than `rpc_port`, which is not bound yet. Tools find that one in the same way.
+pub(crate) fn any_free(rpc_port: u16) -> anyhow::Result<SocketAddr> {
+    loop {
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free loopback port")?;
+        let address = free.local_addr()?;
+        if address.port() != rpc_port {
+            return Ok(address);
+        }
+    }
 }
 
 /// The address of a port of this machine.
