@@ -26,11 +26,12 @@ const CHUNK_LEN_MAX: usize = 64;
 /// The least that are worth another thread.
 const CHUNK_LEN_MIN: usize = 16;
 
-/// The most transactions that are decoded on the caller's task: they take about as long as the way to another thread and back.
-const INLINE_COUNT_MAX: usize = 4;
+/// The most transactions that are decoded on the caller's task. They take a third of a millisecond; on busy cores the way to
+/// another thread and back takes longer.
+const INLINE_COUNT_MAX: usize = CHUNK_LEN_MIN;
 
-/// The longest of them, bytes. A transaction with blobs is longer.
-const INLINE_TX_BYTES_MAX: usize = 8 * 1024;
+/// Their bytes together. A transaction with blobs is longer.
+const INLINE_BYTES_MAX: usize = 32 * 1024;
 
 /// Recovers the senders of all that may join the chain.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
@@ -94,7 +95,7 @@ impl Recovery {
     ) -> Results {
         let Some(peer) = self.choose(raw.len()) else {
             if raw.len() <= INLINE_COUNT_MAX
-                && raw.iter().all(|raw| raw.len() <= INLINE_TX_BYTES_MAX)
+                && raw.iter().map(|raw| raw.len()).sum::<usize>() <= INLINE_BYTES_MAX
             {
                 return decode_here(&raw, &rules);
             }
