@@ -1,6 +1,6 @@
 //! The thread that writes applied blocks behind: many in one MDBX transaction per shard.
 
-use crate::error::NodeError;
+use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
 use blockraft_storage::Store;
 use parking_lot::{Condvar, Mutex};
@@ -11,6 +11,11 @@ use std::{
 
 /// How long applied blocks gather before they are written.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// While blocks keep coming, they gather this many times as long as the last write took. In a large state a short batch copies
+/// a page for nearly every key; a longer one has several keys on each.
+const GATHER_FACTOR: u32 = 10;
+/// The longest time for which they gather.
+const GATHER_MAX: Duration = Duration::from_secs(4);
 /// Rounds without a block after which what waits in the pool is written all the same: until then the next block
 /// would mostly have it deleted again, and the log has it.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -38,7 +43,7 @@ struct State {
 }
 
 impl Persistence {
-    /// Persists every half second, or when hurried, until stopped; then once more. A full disk stops
+    /// Persists every half second (less often under load), or when hurried, until stopped; then once more. A full disk stops
     /// persisting, and with it applying, until there is room.
     pub(crate) fn run(&self, store: &Store) -> Result<(), NodeError> {
         // Of its own: a thread that waits for the disk must not be one that executes blocks.
@@ -47,9 +52,16 @@ impl Persistence {
             .thread_name(|n| format!("persister-{n}"))
             .build()
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
-        let mut rounds = 0;
+        let (mut rounds, mut gathered) = (0, 0);
+        let (mut began, mut gather_time) = (Stopwatch::start(), Duration::ZERO);
         loop {
-            let stopping = self.wait(INTERVAL);
+            let State { hurry, stop: stopping } = self.wait(INTERVAL);
+            let blocks = store.backlog().blocks;
+            if !hurry && !stopping && began.elapsed() < gather_time && blocks > gathered {
+                gathered = blocks;
+                continue;
+            }
+            began = Stopwatch::start();
             let everything = stopping || rounds >= ROUNDS_WITHOUT_BLOCK_MAX;
             let persist = || if everything { store.persist() } else { store.persist_blocks() };
             match pool.install(persist) {
@@ -63,6 +75,8 @@ impl Persistence {
                 }
                 Err(error) => return Err(error.into()),
             }
+            gather_time = (began.elapsed() * GATHER_FACTOR).min(GATHER_MAX);
+            gathered = 0;
             self.set_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks").set(store.backlog().blocks as f64);
             self.persisted.notify_all();
@@ -82,13 +96,13 @@ impl Persistence {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    fn wait(&self, timeout: Duration) -> bool {
+    /// Returns what was asked for meanwhile.
+    fn wait(&self, timeout: Duration) -> State {
         let mut state = self.state.lock();
         if !state.hurry && !state.stop {
             self.wanted.wait_for(&mut state, timeout);
         }
-        state.hurry = false;
-        state.stop
+        State { hurry: std::mem::take(&mut state.hurry), stop: state.stop }
     }
 
     /// Persist soon.
