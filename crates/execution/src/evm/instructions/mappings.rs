@@ -24,22 +24,24 @@ pub(crate) type EntryKey = [u8; 64];
 /// Hashes in a thread's cache, a power of two.
 const CACHE_LEN: usize = 64;
 
-/// Hashes in the cache behind it, a power of two: 384 KiB, which fit into the processor's second level.
-const RECENT_LEN: usize = 4096;
+/// Pairs of hashes in the cache behind it, a power of two: 384 KiB, which fit into the processor's second level. With one place
+/// for each key, a tenth of a call's 450 keys would push each other out in every call.
+const RECENT_LEN: usize = 2048;
 
 /// Misses that a thread remembers until [`drain_misses`].
 const MISSES_MAX: usize = 16;
 
 struct HashCache {
     hashes: Box<[(EntryKey, B256)]>,
-    recent: Box<[(EntryKey, B256)]>,
+    /// The newer of each pair first.
+    recent: Box<[[(EntryKey, B256); 2]]>,
     misses: Vec<EntryKey>,
 }
 
 thread_local! {
     static CACHE: RefCell<HashCache> = RefCell::new(HashCache {
-        hashes: empty_cache(CACHE_LEN),
-        recent: empty_cache(RECENT_LEN),
+        hashes: vec![unused(); CACHE_LEN].into(),
+        recent: vec![[unused(); 2]; RECENT_LEN].into(),
         misses: Vec::with_capacity(MISSES_MAX),
     });
 }
@@ -89,12 +91,15 @@ pub(crate) fn hash_of(key: &EntryKey) -> B256 {
     CACHE.with_borrow_mut(|cache| {
         let position = position(key);
         let (known, hash) = &mut cache.hashes[position % CACHE_LEN];
-        if known != key {
-            let recent = &mut cache.recent[position % RECENT_LEN];
-            if recent.0 != *key {
-                *recent = (*key, hash_one(key));
-            }
-            (*known, *hash) = *recent;
+        if !is_same(known, key) {
+            let pair = &mut cache.recent[position % RECENT_LEN];
+            (*known, *hash) = match pair.iter().find(|(recent, _)| is_same(recent, key)) {
+                Some(found) => *found,
+                None => {
+                    *pair = [(*key, hash_one(key)), pair[0]];
+                    pair[0]
+                }
+            };
             if cache.misses.len() < MISSES_MAX {
                 cache.misses.push(*key);
             }
@@ -103,14 +108,42 @@ pub(crate) fn hash_of(key: &EntryKey) -> B256 {
     })
 }
 
-/// Returns a cache that holds only the key of zeros.
-fn empty_cache(len: usize) -> Box<[(EntryKey, B256)]> {
-    vec![([0; _], hash_one([0; size_of::<EntryKey>()])); len].into()
+/// Returns what an unused place holds: the key of zeros.
+fn unused() -> (EntryKey, B256) {
+    ([0; _], hash_one([0; size_of::<EntryKey>()]))
+}
+
+/// `==` without a call of `memcmp`.
+fn is_same(left: &EntryKey, right: &EntryKey) -> bool {
+    words(left).zip(words(right)).fold(0, |differs, (left, right)| differs | (left ^ right)) == 0
+}
+
+fn words(key: &EntryKey) -> impl Iterator<Item = u64> {
+    key.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word))
 }
 
 /// Returns the position of a key, modulo the length of a cache. Most keys differ in an address or in a small number.
 fn position(key: &EntryKey) -> usize {
-    let words = key.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word));
-    let mixed = words.fold(0_u64, |mixed, word| mixed.rotate_left(9) ^ word);
+    let mixed = words(key).fold(0_u64, |mixed, word| mixed.rotate_left(9) ^ word);
     (mixed.wrapping_mul(SPREAD) >> 40) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_primitives::keccak256;
+
+    #[test]
+    fn keys_that_share_a_place_or_differ_in_one_byte_get_their_own_hashes() {
+        let key = |number: usize| {
+            let mut key = [0; size_of::<EntryKey>()];
+            key[number % size_of::<EntryKey>()] = (number / size_of::<EntryKey>()) as u8;
+            key
+        };
+        let keys: Vec<EntryKey> = (0..4 * RECENT_LEN).map(key).collect();
+        // Windows that overlap, so that keys are found in either place of a pair, and in none.
+        for key in keys.windows(RECENT_LEN).step_by(RECENT_LEN / 4).flatten() {
+            assert_eq!(hash_of(key), keccak256(key));
+        }
+    }
 }
