@@ -83,6 +83,8 @@ struct Aged {
 struct Grown {
     /// Chain and state, before the contract is filled.
     bytes: u64,
+    /// Of the first load after a start, which reads the lower levels of the trie.
+    first_per_second: f64,
     cost: Cost,
     proof_ms: f64,
     /// After a kill, and after a stop.
@@ -129,6 +131,11 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     let mut grown = |what: &str, figure: &dyn Fn(&Grown) -> f64, limit| {
         report.add(format!("{accounts}: {what}"), Some(figure(&small)), figure(&large), limit);
     };
+    grown(
+        "transfers a second in the first load after a start",
+        &|of| of.first_per_second,
+        Limit::None,
+    );
     grown("transfers a second to new accounts", &|of| of.cost.per_second, Limit::RatioAtLeast(0.8));
     grown("start after a stop, s", &|of| of.start_seconds[1], Limit::AtMost(1.0));
     grown("start after kill -9, s", &|of| of.start_seconds[0], Limit::AtMost(10.0));
@@ -189,11 +196,14 @@ impl Bench<'_> {
         let (chain, state) = stored_bytes(&plan.datadir)?;
         filler.slots(&plan.datadir, accounts / 2)?;
         drop(filler);
-        let transfers = self.transfers(0..self.args.count, |number| accounts + number);
+        let count = self.args.count;
+        let to_known = self.transfers(0..count, |number| number % accounts);
+        let to_new = self.transfers(count..2 * count, |number| accounts + number);
         // The first start builds the trie's table.
         plan.start().await?.stop()?;
         let mut node = plan.start().await?;
-        let cost = node.load(transfers).await?;
+        let first_per_second = node.load(to_known).await?.per_second;
+        let cost = node.load(to_new).await?;
         let (mut block, mut keys) = (head(&mut node).await?, 0);
         while keys < PROOF_KEYS {
             let count =
@@ -210,7 +220,7 @@ impl Bench<'_> {
         let mut node = plan.start().await?;
         let after_stop = node.start_seconds;
         let first_backup = plan.back_up()?;
-        let more = self.args.count..self.args.count + (accounts + self.args.count) / 100;
+        let more = 2 * count..2 * count + (accounts + count) / 100;
         node.load(self.transfers(more, |number| accounts + number)).await?;
         let backup_percent = 100.0 * plan.back_up()? as f64 / first_backup as f64;
         node.stop()?;
@@ -224,6 +234,7 @@ impl Bench<'_> {
         let start_seconds = [after_kill, after_stop];
         Ok(Grown {
             bytes: chain + state,
+            first_per_second,
             cost,
             proof_ms,
             start_seconds,

@@ -22,7 +22,7 @@ use std::{
 const START_WITHIN: Duration = Duration::from_secs(1800);
 const POLL: Duration = Duration::from_millis(2);
 /// Time after a load in which the node writes its last blocks.
-const SETTLE: Duration = Duration::from_millis(700);
+const SETTLE: Duration = Duration::from_millis(1500);
 
 /// How a node is started.
 #[derive(Clone, Debug)]

@@ -7,6 +7,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Limit {
+    None,
     /// The figure of the older or larger chain.
     AtMost(f64),
     /// That figure over the other chain's.
@@ -41,6 +42,7 @@ impl Report {
     ) -> bool {
         let ratio = large / small.unwrap_or(large);
         let holds = match limit {
+            Limit::None => true,
             Limit::AtMost(most) => large <= most,
             Limit::RatioAtMost(most) => ratio <= most,
             Limit::RatioAtLeast(least) => ratio >= least,
@@ -64,6 +66,7 @@ impl fmt::Display for Report {
         for Row { what, small, large, limit, holds } in &self.rows {
             let ratio = small.map(|small| format!("{:.2}", large / small)).unwrap_or_default();
             let must = match limit {
+                Limit::None => String::new(),
                 Limit::AtMost(most) => format!("at most {most}"),
                 Limit::RatioAtMost(most) => format!("ratio at most {most}"),
                 Limit::RatioAtLeast(least) => format!("ratio at least {least}"),
