@@ -108,6 +108,8 @@ pub struct RpcOptions {
     pub virtual_hosts: Vec<String>,
     /// Namespaces of the methods that clients may call; all when empty.
     pub namespaces: Vec<String>,
+    /// Keys that the node signs with for its clients.
+    pub signers: Vec<PrivateKeySigner>,
     /// With a key, test methods and those that sign need it.
     pub test_key: Option<TestKey>,
     /// The certificate of the port; without one it speaks plain HTTP.
@@ -129,6 +131,7 @@ impl RpcOptions {
             cors_domains: Vec::new(),
             virtual_hosts: Vec::new(),
             namespaces: Vec::new(),
+            signers: Vec::new(),
             test_key: None,
             certificate: None,
             script_host: None,
@@ -203,8 +206,6 @@ pub struct EngineApiConfig {
 /// [`Node::admit_clients`](crate::Node::admit_clients).
 #[derive(Clone, Debug, Default)]
 pub struct DevelopmentOptions {
-    /// Keys that the node signs with for its clients.
-    pub signers: Vec<PrivateKeySigner>,
     /// Receives a line for each transaction and block, for the terminal.
     pub activity: Option<mpsc::Sender<String>>,
     /// The state of the chain that a temporary fork continues; its values stay out of the log.

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
+use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_node::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_primitives::NodeId;
@@ -137,6 +138,9 @@ pub(crate) struct NodeArgs {
     /// Stop when standard input ends, so that a parent process leaves no children behind.
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
+    /// The keys of a devnet's accounts, which the node signs with for its clients.
+    #[arg(long, env = "BLOCKRAFT_DEVNET_KEYS", value_delimiter = ',', hide = true)]
+    pub(crate) devnet_keys: Option<Vec<PrivateKeySigner>>,
     /// Log lines as JSON.
     #[arg(long, env = "BLOCKRAFT_LOG_JSON", value_parser = BoolishValueParser::new())]
     pub(crate) log_json: Option<bool>,
@@ -243,6 +247,7 @@ impl NodeArgs {
             root_sharing: self.root_sharing.or(file.root_sharing),
             recover_at: self.recover_at.or(file.recover_at),
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
+            devnet_keys: self.devnet_keys.or(file.devnet_keys),
             log_json: self.log_json.or(file.log_json),
             key: TestKeyArg { test_key: self.key.test_key.or(file.key.test_key) },
             upstream: self.upstream.over(file.upstream),

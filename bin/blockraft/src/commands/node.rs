@@ -250,6 +250,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             cors_domains: args.http_corsdomain.unwrap_or_default(),
             virtual_hosts: args.http_vhosts.unwrap_or_default(),
             namespaces: args.http_api.unwrap_or_default(),
+            signers: args.devnet_keys.unwrap_or_default(),
             test_key: args.key.parse()?,
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),

@@ -163,6 +163,7 @@ impl DevNode {
             rpc: RpcOptions {
                 commit: version::COMMIT.to_owned(),
                 ui: true,
+                signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 test_key: self.test_key,
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
@@ -188,7 +189,6 @@ impl DevNode {
             engine_api: self.engine_api.clone(),
             fork: self.fork.clone(),
             development: Some(DevelopmentOptions {
-                signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 activity: self.activity.clone(),
                 base: self.base.clone(),
                 fork_opener: self.fork_opener.clone(),

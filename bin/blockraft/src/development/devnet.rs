@@ -108,6 +108,8 @@ impl Plan {
         let has_test_key = args.key.parse()?.is_some();
         let mut variables = args.fork.upstream.variables();
         variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
+        let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
+        variables.push(("BLOCKRAFT_DEVNET_KEYS", keys.join(",")));
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,

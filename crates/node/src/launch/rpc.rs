@@ -52,7 +52,7 @@ pub(super) async fn start(
         client_version: config.rpc.client_version.clone(),
         commit: config.rpc.commit.clone(),
         ui: config.rpc.ui,
-        signers: development.signers,
+        signers: config.rpc.signers.clone(),
         test_key: config.rpc.test_key,
         testing: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),

@@ -47,6 +47,23 @@ async fn dev_and_devnet_listen_at_another_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_of_a_devnet_signs_for_its_accounts_and_keeps_no_key_in_its_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path().to_str().unwrap();
+    let flags = ["--nodes", "1", "--accounts", "2", "--block-time", "0", "--datadir", folder];
+    let node = Anvil::start_command("devnet", &flags);
+    let [first, second] = [0, 1].map(|index| &node.config["accounts"][index]);
+    let accounts = node.ask("eth_accounts", json!([])).await;
+    assert_eq!(accounts, json!([first["address"], second["address"]]));
+    let transfer = json!([{ "from": accounts[1], "to": accounts[0] }]);
+    let receipt = node.ask("eth_sendTransactionSync", transfer).await;
+    assert_eq!((&receipt["from"], &receipt["status"]), (&accounts[1], &json!("0x1")));
+    let settings = std::fs::read_to_string(dir.path().join("node-1/node.toml")).unwrap();
+    assert!(!settings.contains(&first["privateKey"].as_str().unwrap()[2..]));
+    node.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_old_fork_takes_a_transfer_at_the_suggested_price() {
     for (fork, price) in
         [("frontier", 7), ("berlin", 7), ("london", 1_000_000_005), ("merge", 1_000_000_005)]
