@@ -1,0 +1,128 @@
+#!/usr/bin/env python3
+"""Measures blocks of the workloads `heavy` and `hot` through the Engine API, turn by turn.
+
+Usage: payloads.py FOLDER [TURNS]. The folder has blockraft and blockraft-bench. PORT is the first of two ports.
+
+One node makes the blocks. In each turn a new node, which has not seen their transactions, gets them by `reth_newPayload`.
+"""
+
+import base64
+import hmac
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+WORKLOADS = ("heavy", "hot")
+CALL_COUNT = 8000
+GAS_LIMIT = 150_000_000
+START_SECONDS = 30
+PORT = int(os.environ.get("PORT", "21845"))
+ENGINE_PORT = PORT + 1
+SECRET = os.urandom(32)
+
+
+def token() -> str:
+    """Returns a token for the Engine API."""
+    parts = [json.dumps(part).encode() for part in ({"alg": "HS256"}, {"iat": int(time.time())})]
+    signed = b".".join(base64.urlsafe_b64encode(part).rstrip(b"=") for part in parts)
+    signature = base64.urlsafe_b64encode(hmac.digest(SECRET, signed, "sha256")).rstrip(b"=")
+    return (signed + b"." + signature).decode()
+
+
+def call(port: int, method: str, *params: object) -> Any:
+    """Returns the result of a call."""
+    connection = HTTPConnection("127.0.0.1", port)
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {token()}"}
+    connection.request("POST", "/", json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}), headers)
+    response = json.load(connection.getresponse())
+    connection.close()
+    if "error" in response:
+        raise RuntimeError(f"{method}: {response['error']}")
+    return response["result"]
+
+
+@contextmanager
+def node(programs: Path, *flags: str) -> Iterator[None]:
+    """Runs a node on a new chain."""
+    with tempfile.TemporaryDirectory() as folder:
+        chain = ["--datadir", folder, "--gas-limit", str(GAS_LIMIT), "--port", str(PORT)]
+        command = [str(programs / "blockraft"), "dev", "--silent", *chain, *flags]
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=os.environ | {"RUST_LOG": "error,openraft=off"})
+        try:
+            deadline = time.monotonic() + START_SECONDS
+            while True:
+                try:
+                    call(PORT, "eth_chainId")
+                    break
+                except ConnectionRefusedError:
+                    if process.poll() is not None or time.monotonic() > deadline:
+                        raise
+                    time.sleep(0.01)
+            yield
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def make_blocks(programs: Path, workload: str, file: Path) -> list[tuple[str, int]]:
+    """Returns the RLP of each block, with its gas. That counts as 0 up to the last block that prepares the calls."""
+    bench = str(programs / "blockraft-bench")
+    calls = ["--workload", workload, "--count", str(CALL_COUNT)]
+    subprocess.run([bench, "gen", *calls, "--out", str(file)], check=True, stdout=subprocess.DEVNULL)
+    # The Engine API refuses two blocks of the same second.
+    with node(programs, "--block-time", "1.5"):
+        target = ["--rpc-url", f"http://127.0.0.1:{PORT}", "--batch", "100"]
+        subprocess.run([bench, "send", "--file", str(file), *target], check=True, stdout=subprocess.DEVNULL)
+        blocks, calls_left = [], CALL_COUNT
+        for number in range(int(call(PORT, "eth_blockNumber"), 16), 0, -1):
+            block = call(PORT, "eth_getBlockByNumber", hex(number), False)
+            calls_left -= len(block["transactions"])
+            gas = int(block["gasUsed"], 16) if calls_left >= 0 else 0
+            blocks.append((call(PORT, "debug_getRawBlock", hex(number)), gas))
+    return blocks[::-1]
+
+
+def measure(programs: Path, blocks: list[tuple[str, int]], secret: Path) -> float:
+    """Returns Mgas a second of `reth_newPayload`, by this client's clock."""
+    seconds = 0.0
+    with node(programs, "--authrpc.port", str(ENGINE_PORT), "--authrpc.jwtsecret", str(secret)):
+        for rlp, gas in blocks:
+            began = time.perf_counter()
+            status = call(ENGINE_PORT, "reth_newPayload", rlp)
+            seconds += time.perf_counter() - began if gas else 0
+            if status["status"] != "VALID":
+                raise RuntimeError(f"a block was not taken: {status}")
+            heads = dict.fromkeys(["headBlockHash", "safeBlockHash", "finalizedBlockHash"], status["latestValidHash"])
+            call(ENGINE_PORT, "reth_forkchoiceUpdated", heads)
+    return sum(gas for _, gas in blocks) / seconds / 1e6
+
+
+def main() -> None:
+    """Prints the median of each workload, and their ratio."""
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
+    programs, turns = Path(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 3
+    rates: dict[str, list[float]] = {workload: [] for workload in WORKLOADS}
+    with tempfile.TemporaryDirectory() as folder:
+        secret = Path(folder, "secret")
+        secret.write_text(SECRET.hex())
+        blocks = {workload: make_blocks(programs, workload, Path(folder, workload)) for workload in WORKLOADS}
+        for turn in range(1, turns + 1):
+            for workload in WORKLOADS:
+                rates[workload].append(measure(programs, blocks[workload], secret))
+                print(f"turn {turn}, {workload}: {rates[workload][-1]:.0f} Mgas/s", file=sys.stderr)
+    heavy, hot = (statistics.median(rates[workload]) for workload in WORKLOADS)
+    print(f"heavy {heavy:.0f} Mgas/s  hot {hot:.0f} Mgas/s  {hot / heavy:.2f}x")
+
+
+if __name__ == "__main__":
+    main()

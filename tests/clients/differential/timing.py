@@ -1,0 +1,58 @@
+#!/usr/bin/env python3
+"""Times what test suites do most, on anvil and on `blockraft anvil`, turn by turn.
+
+Usage: timing.py ANVIL BLOCKRAFT
+"""
+
+import statistics
+import sys
+import time
+from collections import defaultdict
+
+from nodes import Node, wait_for
+from steps import SIGNERS, STRANGERS
+
+TURN_COUNT = 3
+ROUND_COUNT = 1000
+
+
+def transaction(node: Node) -> None:
+    """a transaction with its receipt"""
+    sent = node.result("eth_sendTransaction", {"from": SIGNERS[0], "to": STRANGERS[0], "gas": "0x5208"})
+    while not node.result("eth_getTransactionReceipt", sent):
+        pass
+
+
+def revert(node: Node) -> None:
+    """a snapshot and its revert"""
+    node.result("evm_revert", node.result("evm_snapshot"))
+
+
+def set_balance(node: Node) -> None:
+    """anvil_setBalance"""
+    node.result("anvil_setBalance", STRANGERS[0], hex(time.time_ns()))
+
+
+def main() -> None:
+    """Prints the median time of each on both nodes, and the ratio."""
+    anvil, blockraft = sys.argv[1:]
+    actions = (transaction, revert, set_balance)
+    seconds: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for command in [[anvil], [blockraft, "anvil"]] * TURN_COUNT:
+        node = Node(command)
+        try:
+            wait_for(node.is_up, "a node does not start")
+            for action in actions:
+                for _ in range(ROUND_COUNT):
+                    began = time.perf_counter()
+                    action(node)
+                    seconds[command[0], action.__name__].append(time.perf_counter() - began)
+        finally:
+            node.stop()
+    for action in actions:
+        theirs, ours = (statistics.median(seconds[program, action.__name__]) * 1e3 for program in (anvil, blockraft))
+        print(f"{action.__doc__:32} blockraft {ours:.2f} ms  anvil {theirs:.2f} ms  {ours / theirs:.2f}x")
+
+
+if __name__ == "__main__":
+    main()
