@@ -204,13 +204,8 @@ impl Bench<'_> {
         let mut node = plan.start().await?;
         let first_per_second = node.load(to_known).await?.per_second;
         let cost = node.load(to_new).await?;
-        let (mut block, mut keys) = (head(&mut node).await?, 0);
-        while keys < PROOF_KEYS {
-            let count =
-                node.call("eth_getBlockTransactionCountByNumber", json!([U64::from(block)]));
-            keys += serde_json::from_value::<U64>(count.await?)?.to::<u64>();
-            block -= 1;
-        }
+        let (block, sent) = (head(&mut node).await?, 2 * count + PROOF_KEYS);
+        node.load(self.transfers(2 * count..sent, |number| accounts + number)).await?;
         let proof = [json!([recipient(0, 0), [], U64::from(block)])];
         let proof_ms = node.median_ms("eth_getProof", proof, Value::is_object).await?;
         node.kill()?;
@@ -220,7 +215,7 @@ impl Bench<'_> {
         let mut node = plan.start().await?;
         let after_stop = node.start_seconds;
         let first_backup = plan.back_up()?;
-        let more = 2 * count..2 * count + (accounts + count) / 100;
+        let more = sent..sent + (accounts + count) / 100;
         node.load(self.transfers(more, |number| accounts + number)).await?;
         let backup_percent = 100.0 * plan.back_up()? as f64 / first_backup as f64;
         node.stop()?;
