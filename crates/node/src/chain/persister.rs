@@ -2,7 +2,7 @@
 
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
-use blockraft_storage::Store;
+use blockraft_storage::{Backlog, Store};
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,6 +16,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const GATHER_FACTOR: u32 = 10;
 /// The longest time for which they gather.
 const GATHER_MAX: Duration = Duration::from_secs(4);
+/// Changed keys at which they are written all the same: they take memory beside the trie's limit.
+const GATHER_KEY_COUNT_MAX: usize = 50_000;
 /// Rounds without a block after which what waits in the pool is written all the same: until then the next block
 /// would mostly have it deleted again, and the log has it.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -56,8 +58,9 @@ impl Persistence {
         let (mut began, mut gather_time) = (Stopwatch::start(), Duration::ZERO);
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            let blocks = store.backlog().blocks;
-            if !hurry && !stopping && began.elapsed() < gather_time && blocks > gathered {
+            let Backlog { blocks, keys } = store.backlog();
+            let may_gather = began.elapsed() < gather_time && keys < GATHER_KEY_COUNT_MAX;
+            if may_gather && blocks > gathered && !hurry && !stopping {
                 gathered = blocks;
                 continue;
             }
