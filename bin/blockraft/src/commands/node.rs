@@ -114,16 +114,16 @@ pub(crate) async fn serve(
 
 async fn start_and_serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
     let node = Node::start(config).await?;
-    serve_started(node, exit_with_parent).await
+    serve_started(node, signals::stop_requested(exit_with_parent)).await
 }
 
 /// The same for a node that has been started already.
 pub(crate) async fn serve_started(
     mut node: Node,
-    exit_with_parent: bool,
+    stop: impl Future<Output = std::io::Result<()>>,
 ) -> anyhow::Result<ExitCode> {
     let failed = tokio::select! {
-        stop = signals::stop_requested(exit_with_parent) => { stop?; None }
+        stop = stop => { stop?; None }
         error = node.failed() => Some(error),
     };
     tokio::select! {

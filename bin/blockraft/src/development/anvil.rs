@@ -118,6 +118,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             state.load(&calls, &mut target).await?;
         }
         let relays = start_relays(&args, reachable(running.rpc_addr())).await?;
+        // A script may stop the node as soon as it has a response or the banner.
+        let stop = signals::stop_or_hangup();
         running.admit_clients();
         if let Some(file) = &args.config_out {
             let config = serde_json::to_vec_pretty(&config(&args, &node))?;
@@ -128,7 +130,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             OutputFormat::Text => output::print(&text(&args, &node, running.rpc_addr())),
             OutputFormat::Json => output::print_json(&config(&args, &node)),
         }
-        let ended = serve(&mut running, relays, &args, target.as_deref()).await;
+        let ended = serve(&mut running, relays, stop, &args, target.as_deref()).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -196,6 +198,7 @@ async fn start_relays(args: &AnvilArgs, port: SocketAddr) -> anyhow::Result<Vec<
 async fn serve(
     node: &mut Node,
     relays: Vec<Relay>,
+    stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
     target: Option<&Path>,
 ) -> anyhow::Result<()> {
@@ -211,7 +214,7 @@ async fn serve(
         }
     });
     tokio::select! {
-        stop = signals::stop_or_hangup() => stop?,
+        stop = stop => stop?,
         error = node.failed() => return Err(error.into()),
         Some(never) = relays.next() => match never {},
         () = saves => {}

@@ -16,7 +16,7 @@ use crate::{
     system::{
         memory,
         output::{self, OutputFormat},
-        ports,
+        ports, signals,
     },
     version,
 };
@@ -82,6 +82,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
+        // A script may stop the node as soon as it has a response or the banner.
+        let stop = signals::stop_requested(false);
         running.admit_clients();
         let banner = Banner {
             chain_id: node.genesis.spec.chain_id,
@@ -105,7 +107,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
             OutputFormat::Text => output::print(&banner::text(&banner)),
             OutputFormat::Json => output::print_json(&banner),
         }
-        serve_started(running, false).await
+        serve_started(running, stop).await
     })
 }
 

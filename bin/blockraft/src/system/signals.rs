@@ -6,27 +6,30 @@ use tokio::{
     sync::oneshot,
 };
 
-/// Completes at the first SIGINT or SIGTERM, or, if asked, when standard input ends.
-pub(crate) async fn stop_requested(exit_with_parent: bool) -> std::io::Result<()> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-        () = parent_gone(), if exit_with_parent => {}
+/// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input ends.
+pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = std::io::Result<()>> {
+    let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    async move {
+        let (mut interrupt, mut terminate) = (interrupt?, terminate?);
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            () = parent_gone(), if exit_with_parent => {}
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 /// The same, also when the terminal is closed: unless `nohup` has said that the process stays.
-pub(crate) async fn stop_or_hangup() -> std::io::Result<()> {
-    if is_hangup_ignored() {
-        return stop_requested(false).await;
-    }
-    let mut hangup = signal(SignalKind::hangup())?;
-    tokio::select! {
-        stop = stop_requested(false) => stop,
-        _ = hangup.recv() => Ok(()),
+pub(crate) fn stop_or_hangup() -> impl Future<Output = std::io::Result<()>> {
+    let stop = stop_requested(false);
+    let hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup()));
+    async move {
+        let Some(mut hangup) = hangup.transpose()? else { return stop.await };
+        tokio::select! {
+            stop = stop => stop,
+            _ = hangup.recv() => Ok(()),
+        }
     }
 }
 

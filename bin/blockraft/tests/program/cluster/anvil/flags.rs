@@ -103,3 +103,12 @@ async fn the_blobs_of_a_transaction_in_a_block_can_be_read() {
     node.ask("anvil_rollback", json!([1])).await;
     assert_eq!(node.ask("anvil_getBlobsByTransactionHash", json!([hash])).await, Value::Null);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_right_after_the_banner_is_an_orderly_stop() {
+    for _ in 0..10 {
+        let dir = tempfile::tempdir().unwrap();
+        Anvil::start_command("dev", &["--datadir", dir.path().to_str().unwrap()]).stop();
+        Anvil::start(&[]).stop();
+    }
+}
