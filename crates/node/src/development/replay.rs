@@ -8,7 +8,6 @@ use crate::{
 use alloy_primitives::{B256, keccak256};
 use blockraft_api::{ReplayPart, ReplayTurn};
 use blockraft_primitives::{limits::REPLAY_BLOCK_BYTES_MAX, node_number};
-use blockraft_protocol::Distribution;
 use blockraft_raft::{HandlerError, Spawner};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -50,12 +49,8 @@ pub(crate) struct Replayer {
 
 impl Replayer {
     pub(crate) fn new(builder: Arc<BlockBuilder>, peers: Peers, spawner: &Spawner) -> Self {
-        let distributor = Distributor::new(
-            peers.transport.clone(),
-            spawner.clone(),
-            builder.threads(),
-            Distribution::Always,
-        );
+        let distributor =
+            Distributor::for_measuring(peers.transport.clone(), spawner.clone(), builder.threads());
         Self { builder, peers, upload: Mutex::default(), distributor: Mutex::new(distributor) }
     }
 

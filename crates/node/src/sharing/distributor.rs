@@ -96,6 +96,13 @@ impl Distributor {
         Self(JobRunner::new(transport, spawner, tracker))
     }
 
+    /// Creates a distributor that has every member take part; see [`JobTracker::for_measuring`].
+    pub(crate) fn for_measuring(transport: Transport, spawner: Spawner, threads: usize) -> Self {
+        let identity = transport.identity();
+        let tracker = JobTracker::for_measuring(identity.node_id, identity.cluster_id, threads);
+        Self(JobRunner::new(transport, spawner, tracker))
+    }
+
     /// Follows members, leadership and applied blocks, until the node stops.
     pub(crate) async fn follow(self, watcher: ClusterWatcher) {
         self.0.follow(watcher).await;

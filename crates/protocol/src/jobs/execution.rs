@@ -139,6 +139,14 @@ impl JobTracker<Execution> {
         Self::with_kind(kind, (node, cluster), threads, distribution)
     }
 
+    /// Creates a tracker for measurements of all members: each gets a share of every block however slow it has been, and is
+    /// waited for as long as a unit may take. Only a member that fails is left out.
+    pub fn for_measuring(node: NodeId, cluster: B256, threads: usize) -> Self {
+        let mut tracker = Self::new(node, cluster, threads, Distribution::Always);
+        tracker.workers.be_patient();
+        tracker
+    }
+
     /// Plans a block and shares it out, if that pays. Closes the job before it.
     pub fn begin(&mut self, now: Micros, work: BlockWork) -> Vec<JobCommand<Vec<usize>>> {
         let mut out = Vec::new();

@@ -41,6 +41,8 @@ pub enum Readmission {
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerRecord>,
     readmission: Readmission,
+    /// Every member counts as equally fast, and has the longest timeout.
+    is_patient: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -74,7 +76,12 @@ impl Default for WorkerRecord {
 impl WorkerTable {
     /// Creates an empty table.
     pub(super) const fn new(readmission: Readmission) -> Self {
-        Self { records: BTreeMap::new(), readmission }
+        Self { records: BTreeMap::new(), readmission, is_patient: false }
+    }
+
+    /// Stops judging members by their speed.
+    pub(super) const fn be_patient(&mut self) {
+        self.is_patient = true;
     }
 
     /// Removes the records of former members.
@@ -95,6 +102,9 @@ impl WorkerTable {
             let record = self.records.entry(*node).or_default();
             if self.readmission == Readmission::AfterPause {
                 record.reset_after_pause(now);
+            }
+            if self.is_patient {
+                record.slowness_permille = EQUAL_PERMILLE;
             }
             if record.is_trusted(self.readmission, now) {
                 workers.push(Worker {
@@ -119,6 +129,9 @@ impl WorkerTable {
 
     /// How long to wait for a member's answer before the unit is repeated elsewhere.
     pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
+        if self.is_patient {
+            return UNIT_RUN_US_MAX + HEDGE_US_MAX;
+        }
         self.records.get(&node).map_or(HEDGE_US_MAX, |record| record.timeout_us(cost_us))
     }
 

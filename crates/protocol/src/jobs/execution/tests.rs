@@ -572,4 +572,34 @@ fn a_member_twenty_times_slower_costs_one_wait() {
     assert!(units_counted(&tracker, "probe_answered") > 50);
 }
 
+#[test]
+fn a_measurement_waits_for_a_slow_member_in_every_block() {
+    let mut tracker = JobTracker::<Execution>::for_measuring(1, CLUSTER, 1);
+    tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2, 3] });
+    for second in 0..4 {
+        let (start, end) = (Micros(second * 1_000_000), Micros(second * 1_000_000 + 900_000));
+        let mut commands: VecDeque<_> = tracker.begin(start, payload_work(0, 300)).into();
+        let mut slow = Vec::new();
+        while let Some(command) = commands.pop_front() {
+            let event = match command {
+                Send { to: 3, unit } => {
+                    slow.push(unit);
+                    continue;
+                }
+                Send { to, unit } => answer(&unit, to, b"x"),
+                RunOwn { job, share, .. } => JobEvent::OwnDone { job, share, took_us: 1_000 },
+                Wake { at } if at <= end => panic!("block {second} gives up at {at:?}"),
+                _ => continue,
+            };
+            commands.extend(tracker.step(start, event));
+        }
+        assert!(!slow.is_empty(), "block {second} leaves the member out");
+        for Unit { id: echo, .. } in slow {
+            let result = Bytes::from_static(b"y");
+            let answer = UnitAnswer { echo, executor: 3, run_us: 899_000, result };
+            assert_eq!(keeps(&tracker.step(end, JobEvent::Answered(answer))), [echo.share]);
+        }
+    }
+}
+
 mod property;
