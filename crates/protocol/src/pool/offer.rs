@@ -13,8 +13,8 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction};
 use std::{
-    cmp::{Ordering, Reverse},
-    collections::{BTreeMap, BinaryHeap, btree_map},
+    cmp::Reverse,
+    collections::{BTreeMap, btree_map},
 };
 
 /// Gas that a candidate counts with, unless it asks for less: that of a transfer. What it uses is known only once it has run.
@@ -163,7 +163,7 @@ impl Pool {
         gas_max: u64,
     ) -> Vec<(AdmissionId, Transaction)> {
         let mut heads = self.offers.by_age.iter().peekable();
-        let mut runs = BinaryHeap::<(Rank, Run<'_>)>::new();
+        let mut runs = BTreeMap::<Rank, Run<'_>>::new();
         let rank = |run: &Run<'_>| -> Rank {
             let Slot { id, place, transaction: tx, .. } = run.slot;
             let ready = run.opened.max(*id);
@@ -179,10 +179,10 @@ impl Pool {
         let mut chosen = Vec::new();
         let mut gas_left = gas_max;
         while chosen.len() < count_max {
-            // By age, a sender joins the heap only once its first transaction is older than the top.
+            // By age, a sender joins the runs only once its first transaction is older than the best of them.
             while let Some(&(place, (sender, fee_cap))) = heads.peek()
                 && (priority != Priority::Age
-                    || runs.peek().is_none_or(|(_, run)| *place < run.slot.place))
+                    || runs.last_key_value().is_none_or(|(_, run)| *place < run.slot.place))
             {
                 heads.next();
                 if in_flight.held.contains(sender) {
@@ -194,7 +194,7 @@ impl Pool {
                     runs.extend(run.map(|run| (rank(&run), run)));
                 }
             }
-            let Some((_, run)) = runs.pop() else { break };
+            let Some((_, run)) = runs.pop_last() else { break };
             let tx = &run.slot.transaction;
             if tx.max_fee_per_gas() < base_fee {
                 continue;
@@ -208,10 +208,10 @@ impl Pool {
     }
 }
 
-/// A transaction's fee and its turn among equal fees. The greatest goes first.
+/// A transaction's fee and its turn among equal fees. The greatest goes first. No two senders share a turn.
 type Rank = (u128, Reverse<AdmissionId>);
 
-/// A sender's executable transactions from one nonce on; the greatest is the one with the earliest place.
+/// A sender's executable transactions from one nonce on.
 struct Run<'a> {
     slot: &'a Slot,
     /// The latest place among the run's transactions before `slot`: until then it was behind a gap.
@@ -238,23 +238,3 @@ impl<'a> Run<'a> {
         (*found == nonce).then_some(Self { slot, opened, later })
     }
 }
-
-impl Ord for Run<'_> {
-    fn cmp(&self, other: &Self) -> Ordering {
-        other.slot.place.cmp(&self.slot.place)
-    }
-}
-
-impl PartialOrd for Run<'_> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Run<'_> {
-    fn eq(&self, other: &Self) -> bool {
-        self.slot.place == other.slot.place
-    }
-}
-
-impl Eq for Run<'_> {}
