@@ -75,13 +75,13 @@ impl RaftNode {
         let id = transport.identity().node_id;
         let openraft_config = config.to_openraft()?;
         let failure = Failure::default();
-        let mut store = {
+        let store = {
             let (log, owner, failure) = (Arc::clone(&log), spawner.clone(), failure.clone());
-            let opened =
-                runtime::run_blocking(&spawner.tasks, move || LogStore::open(log, owner, failure));
+            let flushes_in_place = config.flushes_in_place;
+            let open = move || LogStore::open(log, owner, failure, flushes_in_place);
+            let opened = runtime::run_blocking(&spawner.tasks, open);
             opened.await.map_err(|error| RaftError::Stopped(error.to_string()))??
         };
-        store.flushes_in_place = config.flushes_in_place;
         let hold_lifetime = Duration::from_millis(config.hold_ms);
         let (holds, transfers) = (Arc::new(Holds::new(hold_lifetime)), Arc::<Transfers>::default());
         let machine =

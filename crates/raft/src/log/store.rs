@@ -36,7 +36,7 @@ pub(crate) struct LogStore {
     spawner: Spawner,
     failure: Failure,
     /// See [`crate::RaftConfig::flushes_in_place`].
-    pub(crate) flushes_in_place: bool,
+    flushes_in_place: bool,
     /// That of the writer.
     pub(crate) activity: Activity,
     /// The commit mark that the next append takes to the disk.
@@ -55,6 +55,7 @@ impl LogStore {
         device: Arc<dyn LogDevice>,
         spawner: Spawner,
         failure: Failure,
+        flushes_in_place: bool,
     ) -> Result<Self, StorageError> {
         let mut cache = open_cache(&*device)?;
         // Disks that were set back may have elected another leader in the same term. openraft cannot order two committed votes
@@ -80,7 +81,7 @@ impl LogStore {
             device,
             spawner,
             failure,
-            flushes_in_place: false,
+            flushes_in_place,
             activity,
             unsaved_committed: None,
         })

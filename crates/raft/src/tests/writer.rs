@@ -30,7 +30,7 @@ fn entries(range: Range<u64>) -> Vec<Entry> {
 fn open(log: &Arc<MemoryLog>) -> (LogStore, Failure) {
     let failure = Failure::default();
     let device = Arc::clone(log) as Arc<_>;
-    let store = LogStore::open(device, Spawner::default(), failure.clone()).unwrap();
+    let store = LogStore::open(device, Spawner::default(), failure.clone(), false).unwrap();
     (store, failure)
 }
 
@@ -135,8 +135,8 @@ async fn a_log_without_flushes_is_written_by_the_caller_until_a_write_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flush_in_place_is_done_by_the_caller_and_its_failure_is_not_repeated() {
     let log = Arc::new(MemoryLog::default());
-    let (mut store, failure) = open(&log);
-    store.flushes_in_place = true;
+    let failure = Failure::default();
+    let mut store = LogStore::open(log.clone(), Spawner::default(), failure.clone(), true).unwrap();
     append(&mut store, 0..2).await.now_or_never().expect("no other thread takes part").unwrap();
     log.full_count.store(1, Ordering::Relaxed);
     append(&mut store, 2..3).await.await.unwrap();
