@@ -146,4 +146,19 @@ mod tests {
             assert_eq!(hash_of(key), keccak256(key));
         }
     }
+
+    #[test]
+    fn two_keys_of_one_place_stay_in_the_cache_together() {
+        let key = |number: u64| -> EntryKey {
+            std::array::from_fn(|at| number.to_be_bytes().get(at).copied().unwrap_or(1))
+        };
+        let place = position(&key(0)) % RECENT_LEN;
+        let keys = (0..).map(key).filter(|key| position(key) % RECENT_LEN == place);
+        let keys: Vec<EntryKey> = keys.take(2).collect();
+        keys.iter().for_each(|key| assert_eq!(hash_of(key), keccak256(key)));
+        // A hash that was computed anew would not have the mark.
+        let mark = B256::repeat_byte(7);
+        CACHE.with_borrow_mut(|cache| cache.recent[place].iter_mut().for_each(|at| at.1 = mark));
+        keys.iter().for_each(|key| assert_eq!(hash_of(key), mark));
+    }
 }
