@@ -205,9 +205,11 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         true => sole_member(&datadir)?,
         false => None,
     };
+    let engine_api = engine_api::config(&args.authrpc, &datadir)?;
     let (raft_addr, members) = match alone {
         Some(id) => {
-            let raft_addr = ports::any_free(rpc_addr.port())?;
+            let engine_addr = engine_api.as_ref().map_or(rpc_addr, |engine| engine.listen);
+            let raft_addr = ports::any_free(&[rpc_addr.port(), engine_addr.port()])?;
             let (raft, rpc) = (raft_addr.to_string(), rpc_addr.to_string());
             (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }
@@ -272,7 +274,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             recover_at: args.recover_at.unwrap_or_default().into(),
             submission,
         },
-        engine_api: engine_api::config(&args.authrpc, &datadir)?,
+        engine_api,
         development: None,
         fork: ForkOptions { upstream: upstream.map(|(upstream, _)| upstream), known: Vec::new() },
         datadir,

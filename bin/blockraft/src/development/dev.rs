@@ -144,7 +144,8 @@ impl DevNode {
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
         warn_of_replays(&self.genesis, self.rpc_addr);
-        let raft_addr = ports::any_free(self.rpc_addr.port())?;
+        let engine_addr = self.engine_api.as_ref().map_or(self.rpc_addr, |engine| engine.listen);
+        let raft_addr = ports::any_free(&[self.rpc_addr.port(), engine_addr.port()])?;
         let node = Node::start(self.config(raft_addr)?).await?;
         node.ready().await.context("the node did not become ready")?;
         Ok((node, raft_addr))

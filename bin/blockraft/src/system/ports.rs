@@ -16,12 +16,12 @@ pub(crate) fn check_free(address: SocketAddr, flag: &str) -> anyhow::Result<()> 
         .with_context(|| format!("{address} is not free; choose another with {flag}"))
 }
 
-/// A free loopback address with another port than `rpc_port`, which is not bound yet. Tools find that one in the same way.
-pub(crate) fn any_free(rpc_port: u16) -> anyhow::Result<SocketAddr> {
+/// A free loopback address whose port is none of `chosen`, which are not bound yet. Tools find those in the same way.
+pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
     loop {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no free loopback port")?;
         let address = free.local_addr()?;
-        if address.port() != rpc_port {
+        if !chosen.contains(&address.port()) {
             return Ok(address);
         }
     }
@@ -37,6 +37,12 @@ pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_free_port_is_none_of_those_that_were_chosen() {
+        let chosen: Vec<u16> = (0..=u16::MAX).filter(|port| port % 16 > 1).collect();
+        (0..20).for_each(|_| assert!(any_free(&chosen).unwrap().port() % 16 <= 1));
+    }
 
     #[test]
     fn a_port_is_named_with_an_address() {
