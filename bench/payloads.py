@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Measures blocks of the workloads `heavy` and `hot` through the Engine API, turn by turn.
 
-Usage: payloads.py FOLDER [TURNS]. The folder has blockraft and blockraft-bench. PORT is the first of two ports.
-
 One node makes the blocks. In each turn a new node, which has not seen their transactions, gets them by `reth_newPayload`.
+The variable PORT is the first of two ports.
 """
 
+import argparse
 import base64
 import hmac
 import json
@@ -108,9 +108,12 @@ def measure(programs: Path, blocks: list[tuple[str, int]], secret: Path) -> floa
 
 def main() -> None:
     """Prints the median of each workload, and their ratio."""
-    if len(sys.argv) < 2:
-        sys.exit(__doc__)
-    programs, turns = Path(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 3
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, help="has blockraft and blockraft-bench")
+    parser.add_argument("turns", type=int, nargs="?", default=3)
+    parser.add_argument("-o", "--output", choices=("text", "json"), default="text")
+    args = parser.parse_args()
+    programs, turns = args.folder, args.turns
     rates: dict[str, list[float]] = {workload: [] for workload in WORKLOADS}
     with tempfile.TemporaryDirectory() as folder:
         secret = Path(folder, "secret")
@@ -121,7 +124,10 @@ def main() -> None:
                 rates[workload].append(measure(programs, blocks[workload], secret))
                 print(f"turn {turn}, {workload}: {rates[workload][-1]:.0f} Mgas/s", file=sys.stderr)
     heavy, hot = (statistics.median(rates[workload]) for workload in WORKLOADS)
-    print(f"heavy {heavy:.0f} Mgas/s  hot {hot:.0f} Mgas/s  {hot / heavy:.2f}x")
+    if args.output == "json":
+        print(json.dumps({"heavyMgasPerSecond": heavy, "hotMgasPerSecond": hot, "ratio": hot / heavy}))
+    else:
+        print(f"heavy {heavy:.0f} Mgas/s  hot {hot:.0f} Mgas/s  {hot / heavy:.2f}x")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
-"""Times what test suites do most, on anvil and on `blockraft anvil`, turn by turn.
+"""Times what test suites do most, on anvil and on `blockraft anvil`, turn by turn."""
 
-Usage: timing.py ANVIL BLOCKRAFT
-"""
-
+import argparse
+import json
 import statistics
-import sys
 import time
 from collections import defaultdict
 
@@ -35,7 +33,12 @@ def set_balance(node: Node) -> None:
 
 def main() -> None:
     """Prints the median time of each on both nodes, and the ratio."""
-    anvil, blockraft = sys.argv[1:]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("anvil")
+    parser.add_argument("blockraft")
+    parser.add_argument("-o", "--output", choices=("text", "json"), default="text")
+    args = parser.parse_args()
+    anvil, blockraft = args.anvil, args.blockraft
     actions = (transaction, revert, set_balance)
     seconds: dict[tuple[str, str], list[float]] = defaultdict(list)
     for command in [[anvil], [blockraft, "anvil"]] * TURN_COUNT:
@@ -49,9 +52,14 @@ def main() -> None:
                     seconds[command[0], action.__name__].append(time.perf_counter() - began)
         finally:
             node.stop()
+    rows: dict[str, dict[str, float]] = {}
     for action in actions:
         theirs, ours = (statistics.median(seconds[program, action.__name__]) * 1e3 for program in (anvil, blockraft))
-        print(f"{action.__doc__:32} blockraft {ours:.2f} ms  anvil {theirs:.2f} ms  {ours / theirs:.2f}x")
+        rows[action.__name__] = {"blockraftMs": ours, "anvilMs": theirs, "ratio": ours / theirs}
+        if args.output == "text":
+            print(f"{action.__doc__:32} blockraft {ours:.2f} ms  anvil {theirs:.2f} ms  {ours / theirs:.2f}x")
+    if args.output == "json":
+        print(json.dumps(rows))
 
 
 if __name__ == "__main__":
