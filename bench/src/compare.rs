@@ -9,6 +9,7 @@ use crate::{
     process::{Process, blockraft_binary, child_processes, ensure_free, scratch_dir},
     rpc::Client,
     send::{SendOptions, drive, report::Report},
+    stats,
     workload::Workload,
 };
 use anyhow::{Context, ensure};
@@ -344,9 +345,7 @@ pub(crate) fn cpu(report: &Report) -> f64 {
 }
 
 fn median(reports: &[Report], of: fn(&Report) -> f64) -> f64 {
-    let values = sorted(reports, of);
-    let middle = values.len() / 2;
-    if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
+    stats::median(reports.iter().map(of))
 }
 
 fn sorted(reports: &[Report], of: fn(&Report) -> f64) -> Vec<f64> {
@@ -413,15 +412,5 @@ mod tests {
         for wrong in ["20", "0x1", "1x", "1x2x3"] {
             assert!(wrong.parse::<Sending>().is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn medians_of_odd_and_even_counts() {
-        let reports = |rates: &[f64]| -> Vec<Report> {
-            let report = |rate: &f64| Report { included_per_s: *rate, ..Default::default() };
-            rates.iter().map(report).collect()
-        };
-        assert_eq!(median(&reports(&[3.0, 1.0, 2.0]), rate), 2.0);
-        assert_eq!(median(&reports(&[4.0, 1.0, 2.0, 3.0]), rate), 2.5);
     }
 }

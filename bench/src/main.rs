@@ -31,6 +31,7 @@ mod scenario;
 mod send;
 mod soak;
 mod state;
+mod stats;
 mod straggler;
 mod workload;
 

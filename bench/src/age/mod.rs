@@ -11,6 +11,7 @@ use crate::{
     genesis::CHAIN_ID,
     output::Format,
     process::{blockraft_binary, ensure_free, scratch_dir},
+    stats::median,
     workload::SignedTx,
 };
 use alloy_primitives::{B256, U64, U256};
@@ -22,7 +23,7 @@ use node::{Cost, Node, NodePlan};
 use rayon::prelude::*;
 use report::{Limit, Report};
 use serde_json::{Value, json};
-use std::{fs, ops::Range, path::PathBuf, process::Command};
+use std::{fs, path::PathBuf, process::Command};
 
 /// Recipients of the chains that age without growing.
 const ACCOUNT_COUNT: u64 = 10_000;
@@ -46,6 +47,9 @@ pub(crate) struct AgeArgs {
     /// Transfers of each load.
     #[arg(long, default_value_t = 200_000, default_value_if("short", "true", "10000"), value_parser = clap::value_parser!(u64).range(PROOF_KEYS..))]
     count: u64,
+    /// Loads on each chain, and proofs; their median counts.
+    #[arg(long, default_value_t = 3, default_value_if("short", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
+    turns: u32,
     /// Empty blocks whose size is measured.
     #[arg(long, default_value_t = 50_000, default_value_if("short", "true", "8000"), value_parser = clap::value_parser!(u64).range(1_000..))]
     empty_blocks: u64,
@@ -72,20 +76,32 @@ struct Bench<'a> {
     signers: Vec<PrivateKeySigner>,
 }
 
+/// A filled directory.
+struct Chain {
+    plan: NodePlan,
+    /// Recipients of the fill.
+    accounts: u64,
+    /// Transfers that were signed for it.
+    sent: u64,
+}
+
 /// Figures of a chain with the same accounts.
 struct Aged {
-    cost: Cost,
+    /// One for each turn.
+    costs: Vec<Cost>,
     /// A receipt, a page of an account's transactions, a rare log.
     read_ms: [f64; 3],
 }
 
 /// Figures of a chain with ever new accounts.
+#[derive(Default)]
 struct Grown {
     /// Chain and state, before the contract is filled.
     bytes: u64,
     /// Of the first load after a start, which reads the lower levels of the trie.
-    first_per_second: f64,
-    cost: Cost,
+    first_costs: Vec<Cost>,
+    /// Of the load to new accounts that follows it.
+    costs: Vec<Cost>,
     proof_ms: f64,
     /// After a kill, and after a stop.
     start_seconds: [f64; 2],
@@ -107,9 +123,8 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
         (ClusterGenesis::from_json(&text)?, accounts::senders(DEV_ACCOUNT_COUNT));
     let bench = Bench { args, format, binary, dir, genesis, signers };
 
-    let (young, old) = (bench.aged(args.age / 10).await?, bench.aged(args.age).await?);
-    let (small, large) =
-        (bench.grown(args.accounts / 10).await?, bench.grown(args.accounts).await?);
+    let [young, old] = bench.aged().await?;
+    let [small, large] = bench.grown().await?;
     let empty_bytes = bench.empty_block_bytes()?;
     fs::remove_dir_all(&bench.dir)?;
 
@@ -119,24 +134,33 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
     let mut aged = |what: &str, figure: &dyn Fn(&Aged) -> f64, limit| {
         report.add(format!("{age}: {what}"), Some(figure(&young)), figure(&old), limit);
     };
-    aged("CPU for a transfer, µs", &|of| of.cost.cpu_us_per_tx, Limit::RatioAtMost(1.2));
+    aged(
+        "CPU for a transfer, µs",
+        &|of| median(of.costs.iter().map(|cost| cost.cpu_us_per_tx)),
+        Limit::RatioAtMost(1.2),
+    );
     aged(
         "bytes written for a transfer",
-        &|of| of.cost.written_bytes_per_tx,
+        &|of| median(of.costs.iter().map(|cost| cost.written_bytes_per_tx)),
         Limit::RatioAtMost(1.2),
     );
     aged("a receipt by hash, ms", &|of| of.read_ms[0], Limit::AtMost(50.0));
     aged("a page of an account's transactions, ms", &|of| of.read_ms[1], Limit::AtMost(50.0));
     aged("a rare log over the whole chain, ms", &|of| of.read_ms[2], Limit::AtMost(50.0));
+    let per_second = |costs: &[Cost]| median(costs.iter().map(|cost| cost.per_second));
     let mut grown = |what: &str, figure: &dyn Fn(&Grown) -> f64, limit| {
         report.add(format!("{accounts}: {what}"), Some(figure(&small)), figure(&large), limit);
     };
     grown(
         "transfers a second in the first load after a start",
-        &|of| of.first_per_second,
+        &|of| per_second(&of.first_costs),
         Limit::None,
     );
-    grown("transfers a second to new accounts", &|of| of.cost.per_second, Limit::RatioAtLeast(0.8));
+    grown(
+        "transfers a second to new accounts",
+        &|of| per_second(&of.costs),
+        Limit::RatioAtLeast(0.8),
+    );
     grown("start after a stop, s", &|of| of.start_seconds[1], Limit::AtMost(1.0));
     grown("start after kill -9, s", &|of| of.start_seconds[0], Limit::AtMost(10.0));
     grown("proof 10,000 changed keys back, ms", &|of| of.proof_ms, Limit::AtMost(1000.0));
@@ -159,12 +183,29 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
 }
 
 impl Bench<'_> {
-    async fn aged(&self, age: u64) -> anyhow::Result<Aged> {
+    /// Measures the young and the old chain. They take turns, so that a change of the machine's speed meets both.
+    async fn aged(&self) -> anyhow::Result<[Aged; 2]> {
+        let age = self.args.age;
+        let mut chains = [self.fill_aged(age / 10).await?, self.fill_aged(age).await?];
+        for turn in 1..=self.args.turns {
+            for (chain, aged) in &mut chains {
+                self.note_turn(turn, chain);
+                let transfers = self.transfers(chain, self.args.count, |n| n % ACCOUNT_COUNT);
+                let mut node = chain.plan.start().await?;
+                aged.costs.push(node.load(transfers).await?);
+                node.stop()?;
+            }
+        }
+        chains.iter().try_for_each(|(chain, _)| fs::remove_dir_all(&chain.plan.datadir))?;
+        Ok(chains.map(|(_, aged)| aged))
+    }
+
+    /// Fills a chain with transfers among the same accounts, and times reads of it.
+    async fn fill_aged(&self, age: u64) -> anyhow::Result<(Chain, Aged)> {
         let (plan, mut filler) = self.begin(&format!("{age}-transfers-old"))?;
         let rare = filler.rare_log(&plan.datadir)?;
         filler.transfers(&plan.datadir, 0..age, ACCOUNT_COUNT)?;
         drop(filler);
-        let transfers = self.transfers(0..self.args.count, |number| number % ACCOUNT_COUNT);
         let mut node = plan.start().await?;
         // Blocks all over the chain, so that no cache has them.
         let head = head(&mut node).await?;
@@ -184,58 +225,93 @@ impl Bench<'_> {
         let queries = blocks.map(|_| json!([{"fromBlock": "0x0", "address": RARE_CONTRACT}]));
         let is_rare = |logs: &Value| logs[0]["transactionHash"] == json!(rare);
         let log = node.median_ms("eth_getLogs", queries, is_rare).await?;
-        let cost = node.load(transfers).await?;
         node.stop()?;
-        fs::remove_dir_all(&plan.datadir)?;
-        Ok(Aged { cost, read_ms: [receipt, page, log] })
+        let aged = Aged { costs: Vec::new(), read_ms: [receipt, page, log] };
+        Ok((Chain { plan, accounts: ACCOUNT_COUNT, sent: 0 }, aged))
     }
 
-    async fn grown(&self, accounts: u64) -> anyhow::Result<Grown> {
+    /// Measures the small and the large chain in turns. A load doubles the small one, so it is filled anew for each turn.
+    async fn grown(&self) -> anyhow::Result<[Grown; 2]> {
+        let [mut small, mut large] = [Grown::default(), Grown::default()];
+        let mut large_chain = self.fill_grown(self.args.accounts, &mut large).await?;
+        for turn in 1..=self.args.turns {
+            let mut small_chain = self.fill_grown(self.args.accounts / 10, &mut small).await?;
+            for (chain, grown) in [(&mut small_chain, &mut small), (&mut large_chain, &mut large)] {
+                self.note_turn(turn, chain);
+                let node = self.grow(chain, grown).await?;
+                match turn == self.args.turns {
+                    true => self.examine(chain, node, grown).await?,
+                    false => node.stop()?,
+                }
+            }
+            fs::remove_dir_all(&small_chain.plan.datadir)?;
+        }
+        fs::remove_dir_all(&large_chain.plan.datadir)?;
+        Ok([small, large])
+    }
+
+    async fn fill_grown(&self, accounts: u64, grown: &mut Grown) -> anyhow::Result<Chain> {
         let (plan, mut filler) = self.begin(&format!("{accounts}-accounts"))?;
         filler.transfers(&plan.datadir, 0..accounts, u64::MAX)?;
         let (chain, state) = stored_bytes(&plan.datadir)?;
+        grown.bytes = chain + state;
         filler.slots(&plan.datadir, accounts / 2)?;
         drop(filler);
-        let count = self.args.count;
-        let to_known = self.transfers(0..count, |number| number % accounts);
-        let to_new = self.transfers(count..2 * count, |number| accounts + number);
-        // The first start builds the trie's table.
+        self.format.note(format_args!("  the first start builds the trie's table"));
         plan.start().await?.stop()?;
-        let mut node = plan.start().await?;
-        let first_per_second = node.load(to_known).await?.per_second;
-        let cost = node.load(to_new).await?;
-        let (block, sent) = (head(&mut node).await?, 2 * count + PROOF_KEYS);
-        node.load(self.transfers(2 * count..sent, |number| accounts + number)).await?;
-        let proof = [json!([recipient(0, 0), [], U64::from(block)])];
-        let proof_ms = node.median_ms("eth_getProof", proof, Value::is_object).await?;
+        Ok(Chain { plan, accounts, sent: 0 })
+    }
+
+    /// Starts a node, and sends one load to known accounts and one to new ones.
+    async fn grow(&self, chain: &mut Chain, grown: &mut Grown) -> anyhow::Result<Node> {
+        let (count, accounts) = (self.args.count, chain.accounts);
+        let to_known = self.transfers(chain, count, |number| number % accounts);
+        let to_new = self.transfers_to_new(chain, count);
+        let mut node = chain.plan.start().await?;
+        grown.first_costs.push(node.load(to_known).await?);
+        grown.costs.push(node.load(to_new).await?);
+        Ok(node)
+    }
+
+    /// Measures a proof, starts, backups and memory, beginning with a node that has just taken its loads.
+    async fn examine(
+        &self,
+        chain: &mut Chain,
+        mut node: Node,
+        grown: &mut Grown,
+    ) -> anyhow::Result<()> {
+        let mut proof_ms = Vec::new();
+        for _ in 0..self.args.turns {
+            let proof = [json!([recipient(0, 0), [], U64::from(head(&mut node).await?)])];
+            node.load(self.transfers_to_new(chain, PROOF_KEYS)).await?;
+            proof_ms.push(node.median_ms("eth_getProof", proof, Value::is_object).await?);
+        }
+        grown.proof_ms = median(proof_ms);
+        // A proof has flushed the trie's table; the start after the kill must not profit from that.
+        node.load(self.transfers_to_new(chain, self.args.count)).await?;
         node.kill()?;
-        let node = plan.start().await?;
+        let node = chain.plan.start().await?;
         let after_kill = node.start_seconds;
         node.stop()?;
-        let mut node = plan.start().await?;
-        let after_stop = node.start_seconds;
-        let first_backup = plan.back_up()?;
-        let more = sent..sent + (accounts + count) / 100;
-        node.load(self.transfers(more, |number| accounts + number)).await?;
-        let backup_percent = 100.0 * plan.back_up()? as f64 / first_backup as f64;
+        let mut node = chain.plan.start().await?;
+        grown.start_seconds = [after_kill, node.start_seconds];
+
+        self.format.note(format_args!("  two backups"));
+        let first_backup = chain.plan.back_up()?;
+        node.load(self.transfers_to_new(chain, (chain.accounts + chain.sent) / 100)).await?;
+        grown.backup_percent = 100.0 * chain.plan.back_up()? as f64 / first_backup as f64;
         node.stop()?;
 
-        let limited = NodePlan { trie_memory: Some(self.args.trie_memory), ..plan };
+        let limited = NodePlan { trie_memory: Some(self.args.trie_memory), ..chain.plan.clone() };
         let mut node = limited.start().await?;
-        node.load(self.busy_calls(accounts / 2)).await?;
-        let memory_mib = node.memory_mib()?;
-        node.stop()?;
-        fs::remove_dir_all(&limited.datadir)?;
-        let start_seconds = [after_kill, after_stop];
-        Ok(Grown {
-            bytes: chain + state,
-            first_per_second,
-            cost,
-            proof_ms,
-            start_seconds,
-            backup_percent,
-            memory_mib,
-        })
+        node.load(self.busy_calls(chain.accounts / 2)).await?;
+        grown.memory_mib = node.memory_mib()?;
+        node.stop()
+    }
+
+    fn note_turn(&self, turn: u32, chain: &Chain) {
+        let name = chain.plan.datadir.file_name().unwrap_or_default().display();
+        self.format.note(format_args!("turn {turn} of {}: {name}", self.args.turns));
     }
 
     /// What an empty block takes for good. Its history of the state goes with `--history`.
@@ -247,7 +323,7 @@ impl Bench<'_> {
     }
 
     fn begin(&self, name: &str) -> anyhow::Result<(NodePlan, Filler)> {
-        self.format.note(format_args!("filling and measuring: {name}"));
+        self.format.note(format_args!("filling: {name}"));
         let datadir = self.dir.join(name);
         let mut init = Command::new(&self.binary);
         init.args(["init", "--node-id", "1", "--genesis"]).arg(self.dir.join("genesis.json"));
@@ -258,14 +334,26 @@ impl Bench<'_> {
         Ok((plan, Filler::new(&self.genesis, self.format)))
     }
 
-    /// The load: the senders take turns, and `to` gives the number of each transfer's recipient.
-    fn transfers(&self, numbers: Range<u64>, to: impl Fn(u64) -> u64 + Sync) -> Vec<SignedTx> {
+    /// A chain's next load: the senders take turns, and `to` gives the number of each transfer's recipient.
+    fn transfers(
+        &self,
+        chain: &mut Chain,
+        count: u64,
+        to: impl Fn(u64) -> u64 + Sync,
+    ) -> Vec<SignedTx> {
+        let numbers = chain.sent..chain.sent + count;
+        chain.sent = numbers.end;
         let senders = self.signers.len() as u64;
         let transfer = |number: u64| {
             let signer = &self.signers[(number % senders) as usize];
             generate::transfer(signer, CHAIN_ID, number / senders, to(number))
         };
         numbers.into_par_iter().map(transfer).collect()
+    }
+
+    fn transfers_to_new(&self, chain: &mut Chain, count: u64) -> Vec<SignedTx> {
+        let accounts = chain.accounts;
+        self.transfers(chain, count, |number| accounts + number)
     }
 
     /// Calls that give the busy contract new slots above `slots`, as many as a load has transfers.

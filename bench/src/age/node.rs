@@ -6,6 +6,7 @@ use crate::{
     process::Process,
     rpc::Client,
     send::{self, SendOptions},
+    stats::median,
     workload::{SignedTx, Workload},
 };
 use anyhow::{Context, ensure};
@@ -135,8 +136,7 @@ impl Node {
             times.push(started.elapsed().as_secs_f64() * 1e3);
             ensure!(is_right(&result), "{method} returned {result}");
         }
-        times.sort_by(f64::total_cmp);
-        times.get(times.len() / 2).copied().context("no calls")
+        Ok(median(times))
     }
 
     /// The node's memory without the files that it maps, MiB.

@@ -5,7 +5,7 @@
 
 mod chain;
 
-use crate::{output::Format, process::blockraft_binary};
+use crate::{output::Format, process::blockraft_binary, stats::median};
 use anyhow::{Context, ensure};
 use blockraft_execution::execute_block;
 use blockraft_primitives::MemoryState;
@@ -189,9 +189,4 @@ fn import_once(
     let expected = chain.blocks.len();
     ensure!(imported.imported == expected, "{} of {expected} blocks", imported.imported);
     Ok(imported.seconds)
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
