@@ -77,7 +77,7 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
     }
     assert!(store.persisted().position >= durable.position);
 
-    fs::remove_file(&filler).unwrap();
+    empty(&filler);
     while store.backlog().blocks > 0 {
         store.persist().unwrap();
     }
@@ -112,7 +112,7 @@ fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
     assert!(matches!(refused, StorageError::NoRoom { .. }) && refused.is_full(), "{refused:?}");
     extend();
 
-    fs::remove_file(&filler).unwrap();
+    empty(&filler);
     let staged = store.stage_backup(&file, &mut |_| {}).unwrap();
     assert!(staged.store().head().number > 0);
 }
@@ -135,7 +135,7 @@ fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
     // Tools that look at the directory write through memory maps, too.
     let refused = Maintenance::open(&datadir, StoreOptions::default()).unwrap_err();
     assert!(refused.is_full(), "{refused:?}");
-    fs::remove_file(&filler).unwrap();
+    empty(&filler);
     Store::open(&datadir).unwrap();
 }
 
@@ -160,7 +160,7 @@ fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
     }
     assert!(refused.unwrap().is_full());
     assert!(log.append(&[record(next)]).unwrap_err().is_full());
-    fs::remove_file(&filler).unwrap();
+    empty(&filler);
     log.append(&[record(next)]).unwrap();
     drop((log, store));
     let log = Store::open(&datadir).unwrap().raft_log();
@@ -181,12 +181,12 @@ fn a_write_that_fits_in_part_counts_as_a_full_disk() {
     let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
     fs::write(&spare, vec![7; 40_000]).unwrap();
     fill(&filler);
-    fs::remove_file(&spare).unwrap();
+    empty(&spare);
     let record = |index| LogRecord { index, bytes: vec![index as u8; 1000].into() };
     let records: Vec<_> = (0..500).map(record).collect();
     let error = log.append(&records).unwrap_err();
     assert!(error.is_full(), "{error}");
-    fs::remove_file(&filler).unwrap();
+    empty(&filler);
     log.append(&records).unwrap();
     drop((log, store));
     let log = Store::open(&datadir).unwrap().raft_log();
@@ -201,4 +201,9 @@ fn fill(path: &Path) {
         let bytes = vec![7; size];
         while file.write_all(&bytes).is_ok() {}
     }
+}
+
+/// Gives a file's space back. Removing it would not, while a child that another test is starting has a copy of its descriptor.
+fn empty(path: &Path) {
+    fs::write(path, []).unwrap();
 }
