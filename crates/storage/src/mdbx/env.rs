@@ -41,6 +41,9 @@ const READERS_MAX: u64 = 2048;
 const LOCK_FILE: &str = "mdbx.lck";
 /// No smaller than MDBX makes that file for [`READERS_MAX`] readers.
 const LOCK_FILE_BYTES: u64 = 256 << 10;
+/// Changed pages that a write transaction keeps in memory; beyond that, half of them go to the file. MDBX would allow a twentieth of
+/// the machine's memory, whatever a container's limit is. Keys are written in order, so a page that has gone is seldom changed again.
+const DIRTY_PAGES_MAX: u64 = 2048;
 /// Idle read transactions kept.
 const IDLE_READERS_MAX: usize = 64;
 
@@ -402,6 +405,8 @@ fn open_mapped(
     let opened = Environment::builder()
         .set_max_dbs(table_count)
         .set_max_readers(READERS_MAX)
+        .set_txn_dp_limit(DIRTY_PAGES_MAX)
+        .set_spill_min_denominator(2)
         .set_geometry(Geometry {
             size: Some(0..map_bytes),
             growth_step: Some(GROWTH_BYTES),
@@ -489,6 +494,30 @@ mod tests {
     fn an_io_error_on_a_disk_with_space_is_fatal() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!mdbx_error(dir.path(), "commit", MdbxError::Other(IO_ERROR)).is_full());
+    }
+
+    #[test]
+    fn a_large_transaction_does_not_keep_its_pages_in_memory_and_is_whole_or_absent() {
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::open(dir.path(), LOG_TABLES, SyncMode::SafeNoSync, MDBX_MAP_BYTES_MIN);
+        let (env, table, count) = (env.unwrap(), LOG_TABLES[0], 8 * DIRTY_PAGES_MAX);
+        // The first is larger than all pages that may stay.
+        let len = |key| if key == 0 { 2 * DIRTY_PAGES_MAX as usize * PAGE_BYTES } else { 1_500 };
+        let write = |round: u8| {
+            let tx = env.write().unwrap();
+            for (key, byte) in (0..count).map(|key| (key, 0)).chain((0..count).map(|k| (k, round)))
+            {
+                tx.put(table, &key.to_be_bytes(), &vec![byte; len(key)]).unwrap();
+            }
+            tx
+        };
+        write(1).commit().unwrap();
+        assert!(env.environment.info().unwrap().page_ops().spill > count / 2);
+        drop(write(2));
+        let tx = env.read().unwrap();
+        for key in 0..count {
+            assert!(tx.get(table, &key.to_be_bytes()).unwrap().unwrap() == vec![1; len(key)]);
+        }
     }
 
     #[test]

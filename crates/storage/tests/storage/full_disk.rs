@@ -2,7 +2,8 @@
 
 use crate::common::Chain;
 use blockraft_storage::{
-    LogRecord, Maintenance, StorageError, Store, StoreOptions, transfer::backup::save_to_file,
+    LogRecord, Maintenance, PlainTables, StorageError, Store, StoreOptions,
+    transfer::backup::save_to_file,
 };
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
@@ -191,6 +192,27 @@ fn a_write_that_fits_in_part_counts_as_a_full_disk() {
     drop((log, store));
     let log = Store::open(&datadir).unwrap().raft_log();
     assert_eq!(log.read(0..500, 1 << 20).unwrap(), records);
+}
+
+#[test]
+fn a_disk_that_fills_while_a_large_transaction_writes_pages_early_counts_as_full() {
+    let Some(disk) = SmallDisk::mount(96) else {
+        eprintln!("SKIPPED: a large write to a full disk needs the right to mount a tmpfs");
+        return;
+    };
+    let tables = PlainTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
+    let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));
+    fs::write(&spare, vec![7; 21_000_000]).unwrap();
+    fill(&filler);
+    empty(&spare);
+    let records: Vec<_> = (0..40_000_u32).map(|key| (key.to_be_bytes(), [7; 1000])).collect();
+    let write = || tables.upsert(&records, &records[..0]);
+    let error = write().unwrap_err();
+    assert!(error.is_full(), "{error}");
+    assert_eq!(tables.read(&records[0].0).unwrap(), None);
+    empty(&filler);
+    write().unwrap();
+    assert!(records.iter().all(|(key, value)| tables.read(key).unwrap().unwrap() == value));
 }
 
 /// Writes until not even one byte more fits.
