@@ -16,8 +16,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const GATHER_FACTOR: u32 = 10;
 /// The longest time for which they gather.
 const GATHER_MAX: Duration = Duration::from_secs(4);
-/// Changed keys at which they are written all the same: they take memory beside the trie's limit.
-const GATHER_KEY_COUNT_MAX: usize = 50_000;
+/// A changed key that waits takes about 1 KiB with its transaction. Together they may take a fifth of the trie's limit, beside it.
+const TRIE_BYTES_PER_KEY: usize = 5 << 10;
+/// Changed keys that may gather under any limit.
+const GATHER_KEY_COUNT_MIN: usize = 50_000;
 /// Rounds without a block after which what waits in the pool is written all the same: until then the next block
 /// would mostly have it deleted again, and the log has it.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
@@ -44,24 +46,52 @@ struct State {
     stop: bool,
 }
 
+/// Decides whether a write is put off.
+#[derive(Debug)]
+struct Gathering {
+    key_count_max: usize,
+    /// How long blocks may gather from the beginning of the last write.
+    time: Duration,
+    /// Blocks that waited when the write was last put off.
+    blocks: usize,
+}
+
+impl Gathering {
+    fn new(trie_memory_bytes: Option<usize>) -> Self {
+        let keys = trie_memory_bytes.unwrap_or(usize::MAX) / TRIE_BYTES_PER_KEY;
+        Self { key_count_max: keys.max(GATHER_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
+    }
+
+    /// Returns whether blocks keep coming and more may wait. The last write began `elapsed` ago.
+    fn goes_on(&mut self, elapsed: Duration, Backlog { blocks, keys }: Backlog) -> bool {
+        let has_grown = blocks > std::mem::replace(&mut self.blocks, blocks);
+        has_grown && elapsed < self.time && keys < self.key_count_max
+    }
+
+    fn note_write(&mut self, took: Duration) {
+        (self.time, self.blocks) = ((took * GATHER_FACTOR).min(GATHER_MAX), 0);
+    }
+}
+
 impl Persistence {
     /// Persists every half second (less often under load), or when hurried, until stopped; then once more. A full disk stops
     /// persisting, and with it applying, until there is room.
-    pub(crate) fn run(&self, store: &Store) -> Result<(), NodeError> {
+    pub(crate) fn run(
+        &self,
+        store: &Store,
+        trie_memory_bytes: Option<usize>,
+    ) -> Result<(), NodeError> {
         // Of its own: a thread that waits for the disk must not be one that executes blocks.
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(usize::from(store.genesis().options.shards).min(WRITER_COUNT_MAX))
             .thread_name(|n| format!("persister-{n}"))
             .build()
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
-        let (mut rounds, mut gathered) = (0, 0);
-        let (mut began, mut gather_time) = (Stopwatch::start(), Duration::ZERO);
+        let (mut rounds, mut began) = (0, Stopwatch::start());
+        let mut gathering = Gathering::new(trie_memory_bytes);
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            let Backlog { blocks, keys } = store.backlog();
-            let may_gather = began.elapsed() < gather_time && keys < GATHER_KEY_COUNT_MAX;
-            if may_gather && blocks > gathered && !hurry && !stopping {
-                gathered = blocks;
+            if !hurry && !stopping && gathering.goes_on(began.elapsed(), store.backlog()) {
                 continue;
             }
             began = Stopwatch::start();
@@ -78,8 +108,7 @@ impl Persistence {
                 }
                 Err(error) => return Err(error.into()),
             }
-            gather_time = (began.elapsed() * GATHER_FACTOR).min(GATHER_MAX);
-            gathered = 0;
+            gathering.note_write(began.elapsed());
             self.set_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks").set(store.backlog().blocks as f64);
             self.persisted.notify_all();
@@ -139,4 +168,30 @@ impl Persistence {
 pub(crate) fn has_room(store: &Store) -> bool {
     let backlog = store.backlog();
     backlog.blocks < OVERLAY_BLOCK_COUNT_MAX && backlog.keys < OVERLAY_KEY_COUNT_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up to `block_count` blocks.
+    fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
+        let mut gathering = Gathering::new(Some(trie_mib << 20));
+        gathering.note_write(Duration::from_millis(write_ms));
+        let mut is_written = |round: &u32| {
+            let blocks = block_count.min(*round as usize);
+            !gathering.goes_on(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
+        };
+        (1..).find(&mut is_written).unwrap()
+    }
+
+    #[test]
+    fn blocks_gather_only_while_they_come_and_writes_are_slow_and_memory_allows() {
+        assert_eq!(rounds(4096, 20, 20_000, 100), 1, "a quick write");
+        assert_eq!(rounds(4096, 200, 20_000, 100), 4, "ten times the write");
+        assert_eq!(rounds(4096, 9_000, 20_000, 100), 8, "the longest time");
+        assert_eq!(rounds(4096, 9_000, 20_000, 2), 3, "no further block");
+        assert_eq!(rounds(512, 9_000, 20_000, 100), 6, "a fifth of the trie's limit");
+        assert_eq!(rounds(8, 9_000, 20_000, 100), 3, "the keys that always may");
+    }
 }

@@ -73,7 +73,7 @@ impl Node {
         let spawner = Spawner::default();
         let (store, builder, base_upkeep) = storage::open(&config, &spawner).await?;
         let chain = builder.chain.clone();
-        let persister = Persister::start(&store)?;
+        let persister = Persister::start(&config, &store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
         if let Some(upkeep) = base_upkeep {

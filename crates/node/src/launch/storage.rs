@@ -116,14 +116,15 @@ pub(super) struct Persister {
 }
 
 impl Persister {
-    pub(super) fn start(store: &Store) -> Result<Self, NodeError> {
+    pub(super) fn start(config: &NodeConfig, store: &Store) -> Result<Self, NodeError> {
+        let trie_memory_bytes = trie_memory_bytes(config);
         let persistence = Arc::new(Persistence::default());
         let (failure, failed) = oneshot::channel();
         let (store, running) = (store.clone(), persistence.clone());
         let thread = std::thread::Builder::new()
             .name("persister".to_owned())
             .spawn(move || {
-                if let Err(error) = running.run(&store) {
+                if let Err(error) = running.run(&store, trie_memory_bytes) {
                     tracing::error!(%error, "persisting failed");
                     // A node that is stopping does not listen any more.
                     let _ = failure.send(error);
