@@ -37,7 +37,7 @@ pub use chain::search::{BlockSearch, Order};
 pub use chain::upkeep::Sealing;
 pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
-pub use datadir::machine::{free_disk_bytes, memory_limit_bytes};
+pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};
 pub use error::StorageError;
 pub use log::RaftLog;
 pub use mdbx::plain::PlainTables;

@@ -43,6 +43,7 @@ pub(crate) use trie::HeadTrie;
 pub(crate) use unapplied::UnappliedBlock;
 
 use divergence::{Divergence, FailedEntry};
+use read_ahead::ReadAhead;
 use shared_root::roots_in_entry;
 use trie::TrieUpdate;
 
@@ -70,6 +71,7 @@ pub(crate) struct Chain {
     pub(crate) own_entries: OwnEntries,
     pub(crate) trie: HeadTrie,
     pub(crate) divergence: Divergence,
+    pub(crate) read_ahead: ReadAhead,
     /// The state of the chain that a fork continues.
     base: RwLock<Option<Base>>,
     /// The base of the fork that the next `Restart` command changes to.
@@ -100,6 +102,7 @@ pub(crate) fn open(
         own_entries: OwnEntries::default(),
         trie,
         divergence: Divergence::new(store.clone()),
+        read_ahead: ReadAhead::default(),
         base: RwLock::default(),
         next_base: Mutex::default(),
         store,
@@ -186,6 +189,8 @@ impl Chain {
         index: u64,
         batch: &AdmitBatch,
     ) -> Result<Outcome, NodeError> {
+        self.read_ahead.senders(&batch.transactions);
+        self.read_ahead.recipients(&batch.transactions);
         let view = self.store.view(self.store.head().number)?;
         let rules = self.rules();
         let mut failed = None;
@@ -265,6 +270,7 @@ impl Chain {
             self.apply_blank(applied);
             return Ok(Outcome::Block { accepted: false });
         }
+        self.read_ahead.diff(&entry.diff);
         let committed = self.timelines.now();
         let hash = entry.header.hash_slow();
         let roots = roots_in_entry(&entry.subtrie_roots, entry.header.state_root);
@@ -348,6 +354,7 @@ impl Chain {
         &self,
         transactions: Vec<Transaction>,
     ) -> Result<PrecheckedBatch, StateError> {
+        self.read_ahead.senders(&transactions);
         let view = self.store.view(self.store.head().number)?;
         let mut failed = None;
         let account_of = |sender| read_account(&view, sender, &mut failed);
@@ -363,6 +370,7 @@ impl Chain {
 
     /// Whether each of these is in the pool or in a block.
     pub(crate) fn are_known(&self, transactions: &[Transaction]) -> Vec<bool> {
+        self.read_ahead.senders(transactions);
         let mut known: Vec<bool> = {
             let pool = self.pool.read();
             transactions.iter().map(|tx| pool.by_hash(tx.tx_hash()).is_some()).collect()
@@ -502,6 +510,7 @@ mod listed;
 mod mode;
 mod next_block;
 mod payload;
+mod read_ahead;
 mod replay;
 mod settings;
 mod shared_root;

@@ -50,6 +50,7 @@ impl Chain {
     ) -> Result<Arc<SealedBlock>, NodeError> {
         let committed = self.timelines.now();
         let (header, diff) = (&entry.header, &entry.diff);
+        self.read_ahead.diff(diff);
         let trie = self.trie.apply(TrieUpdate { hash, header, diff, roots: None })?;
         // Held until the block is visible: at every moment a transaction is in the pool or the chain.
         let mut pool = self.pool.write();

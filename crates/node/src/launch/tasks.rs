@@ -123,6 +123,7 @@ impl Tasks {
         let submissions = launcher.start_gateway(&producer);
         let scrub_failed = launcher.start_scrub();
         launcher.start_block_keeper();
+        chain.read_ahead.start(chain.store.clone(), spawner.clone());
         launcher.start_operator_socket(&settings);
         let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {

@@ -93,6 +93,7 @@ blockraft_state_damaged 1 when this member found its own state to be wrong.
 blockraft_storage_backlog_blocks Applied blocks that are not on disk yet.
 blockraft_storage_free_bytes Free space of the disks that hold the Raft log and the state.
 blockraft_storage_full 1 while the disk is too full to persist blocks.
+blockraft_storage_read_ahead_keys_total Accounts and slots that were read before they were needed, because pages of the state came from disk.
 blockraft_sync_lag_blocks Blocks that the leader has and this member lacks, at the leader's last answer.
 blockraft_transfer_left_seconds Estimated time until this member has pulled the state; 0 without an estimate.
 blockraft_transfer_progress_ratio Part of the state that this member has pulled, from 0 to 1.

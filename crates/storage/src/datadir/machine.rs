@@ -2,6 +2,7 @@
 //! Systems other than Linux have `None` for what Linux says in `/proc`.
 
 use crate::{StorageError, datadir::disk::disk_space};
+use nix::sys::resource::{UsageWho, getrusage};
 use std::path::{Path, PathBuf};
 
 /// The text of a file in which Linux says something of itself.
@@ -25,6 +26,11 @@ fn value(text: &str, name: &str) -> Option<u64> {
 /// Bytes that this user can still write to the disk of `path`, which must exist.
 pub fn free_disk_bytes(path: &Path) -> Result<u64, StorageError> {
     Ok(disk_space(path)?.free)
+}
+
+/// Pages of mapped files for which this process has waited on a disk so far; 0 where the system does not tell.
+pub fn page_read_count() -> u64 {
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
 /// Memory that this process may use at most, bytes: the machine's, or less where a control group (a container's, say)
