@@ -94,8 +94,15 @@ pub(crate) struct TestKeyArg {
 }
 
 impl TestKeyArg {
-    /// Parses the key. clap's own error would repeat it.
+    /// Parses the key. clap's own error would repeat it. An empty variable means no key, because Compose passes an unset one so.
     pub(crate) fn parse(&self) -> anyhow::Result<Option<TestKey>> {
+        if self.test_key.is_none() && std::env::var_os("BLOCKRAFT_TEST_KEY").is_some() {
+            let warning = "BLOCKRAFT_TEST_KEY holds no key: the test methods of a development chain are open to every client";
+            match tracing::enabled!(tracing::Level::WARN) {
+                true => tracing::warn!("{warning}"),
+                false => crate::system::output::progress(&format!("warning: {warning}")),
+            }
+        }
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 }

@@ -7,7 +7,7 @@ use crate::{
         workers::read_timeout_error,
     },
     error::{RESPONSE_TOO_LARGE, RpcError, RpcResult},
-    methods::eth::submit::{SEND_RAW, SEND_RAW_SYNC},
+    methods::eth::submit::SEND_RAW,
 };
 use blockraft_primitives::limits::RPC_WAITING_BYTES_MAX;
 use futures::{StreamExt, stream};
@@ -16,7 +16,7 @@ use jsonrpsee::{
     core::middleware::{Batch, BatchEntry, BatchEntryErr, Notification, RpcServiceT},
     types::{ErrorObjectOwned, Id, Request},
 };
-use std::{iter, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, iter, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 /// Reads of one batch that run at the same time. More would only hold more responses in memory.
@@ -25,13 +25,20 @@ const READ_WIDTH: usize = 4;
 /// The outermost layer.
 pub(super) struct Batches<S> {
     inner: S,
+    /// Methods that may run concurrently with their neighbours.
+    public: Arc<BTreeSet<&'static str>>,
     response_bytes_max: usize,
     timeout: Duration,
 }
 
 impl<S> Batches<S> {
-    pub(super) fn new(inner: S, response_bytes_max: usize, timeout: Duration) -> Self {
-        Self { inner, response_bytes_max, timeout }
+    pub(super) fn new(
+        inner: S,
+        public: Arc<BTreeSet<&'static str>>,
+        response_bytes_max: usize,
+        timeout: Duration,
+    ) -> Self {
+        Self { inner, public, response_bytes_max, timeout }
     }
 }
 
@@ -57,9 +64,9 @@ impl<S: Service> RpcServiceT for Batches<S> {
         let connection = batch.extensions().get::<Arc<Connection>>().cloned();
         let (ids, entries) = batch.into_iter().map(with_response_id).unzip();
         let mut responses = Responses::new(ids, self.response_bytes_max, connection);
-        let (inner, time) = (self.inner.clone(), self.timeout);
+        let (inner, public, time) = (self.inner.clone(), self.public.clone(), self.timeout);
         async move {
-            let ran = timeout(time, run(&inner, entries, &mut responses)).await;
+            let ran = timeout(time, run(&inner, &public, entries, &mut responses)).await;
             if let Err(error) = ran.unwrap_or_else(|_| Err(read_timeout_error())) {
                 responses.fail_rest(&error.into());
             }
@@ -80,24 +87,49 @@ fn with_response_id(entry: Entry<'_>) -> (Option<Id<'_>>, Entry<'_>) {
     }
 }
 
-/// Runs entries until the response is full. Neighbouring writes run together, so that a batch of
-/// transactions is one admission. A read after a write sees its effect.
+/// How an entry is ordered against its neighbours. Entries of different kinds never overlap.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Runs concurrently with neighbouring reads.
+    Read,
+    /// A signed transaction. Neighbours are submitted together, so that they are one admission.
+    Send,
+    /// Any other call may change the chain, and runs alone.
+    Exclusive,
+}
+
+impl Kind {
+    fn of(entry: &Entry<'_>, public: &BTreeSet<&'static str>) -> Self {
+        match method(entry) {
+            method if method.starts_with(SEND_RAW) => Self::Send,
+            method if public.contains(method) => Self::Read,
+            _ => Self::Exclusive,
+        }
+    }
+}
+
+/// Runs entries until the response is full. A call sees the effects of the calls before it.
 async fn run(
     inner: &impl Service,
+    public: &BTreeSet<&'static str>,
     entries: Vec<Entry<'_>>,
     responses: &mut Responses<'_>,
 ) -> RpcResult<()> {
     let mut entries = entries.into_iter().peekable();
-    while let Some(writes) = entries.peek().map(is_write) {
+    while let Some(kind) = entries.peek().map(|entry| Kind::of(entry, public)) {
         let group: Vec<_> =
-            iter::from_fn(|| entries.next_if(|entry| is_write(entry) == writes)).collect();
+            iter::from_fn(|| entries.next_if(|entry| Kind::of(entry, public) == kind)).collect();
         if group.iter().all(|entry| method(entry) == SEND_RAW) {
             for response in inner.batch(Batch::from(group)).await {
                 responses.push(response)?;
             }
             continue;
         }
-        let width = if writes { group.len() } else { READ_WIDTH };
+        let width = match kind {
+            Kind::Read => READ_WIDTH,
+            Kind::Send => group.len(),
+            Kind::Exclusive => 1,
+        };
         let calls: Vec<_> = group.into_iter().map(|entry| run_entry(inner, entry)).collect();
         let mut calls = stream::iter(calls).buffered(width);
         while let Some(response) = calls.next().await {
@@ -120,10 +152,6 @@ pub(super) async fn run_entry(service: &impl Service, entry: Entry<'_>) -> Metho
 /// Returns the method of an entry; empty for an invalid one.
 pub(super) fn method<'a>(entry: &'a Entry<'_>) -> &'a str {
     entry.as_ref().map_or("", BatchEntry::method_name)
-}
-
-fn is_write(entry: &Entry<'_>) -> bool {
-    matches!(method(entry), SEND_RAW | SEND_RAW_SYNC)
 }
 
 /// The text of a batch's response while it grows.

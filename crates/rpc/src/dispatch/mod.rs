@@ -57,16 +57,27 @@ pub(crate) struct Dispatcher(Batches<Metrics<Turns<Fork<MethodService>>>>);
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
-        let Module { api, methods, reads, guarded } = module;
+        let Module { api, methods, reads, public } = module;
+        let public = Arc::new(public);
         let service = Turns::new(
             Fork::new(
-                MethodService::new(api.clone(), methods.clone(), guarded, response_bytes_max),
+                MethodService::new(
+                    api.clone(),
+                    methods.clone(),
+                    public.clone(),
+                    response_bytes_max,
+                ),
                 api,
                 response_bytes_max,
             ),
             reads,
         );
-        Self(Batches::new(Metrics::new(service, &methods), response_bytes_max, batch_timeout))
+        Self(Batches::new(
+            Metrics::new(service, &methods),
+            public,
+            response_bytes_max,
+            batch_timeout,
+        ))
     }
 
     /// Returns the response to a call or batch; `None` if there are only notifications.

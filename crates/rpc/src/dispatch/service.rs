@@ -27,7 +27,8 @@ use std::{collections::BTreeSet, sync::Arc};
 pub(super) struct MethodService {
     api: Arc<Api>,
     methods: Methods,
-    guarded: Arc<BTreeSet<&'static str>>,
+    /// Methods that need no test key.
+    public: Arc<BTreeSet<&'static str>>,
     response_bytes_max: usize,
 }
 
@@ -35,10 +36,10 @@ impl MethodService {
     pub(super) fn new(
         api: Arc<Api>,
         methods: Methods,
-        guarded: BTreeSet<&'static str>,
+        public: Arc<BTreeSet<&'static str>>,
         response_bytes_max: usize,
     ) -> Self {
-        Self { api, methods, guarded: Arc::new(guarded), response_bytes_max }
+        Self { api, methods, public, response_bytes_max }
     }
 
     /// Hands calls of `eth_sendRawTransaction` to the gateway as one submission. Each gets the response that it would get alone.
@@ -96,7 +97,7 @@ impl RpcServiceT for MethodService {
             false => self.response_bytes_max,
         };
         match self.methods.method(&method) {
-            Some(_) if is_guest() && self.guarded.contains(&*method) => {
+            Some(_) if is_guest() && !self.public.contains(&*method) => {
                 let text = format!(
                     "{method} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`"
                 );

@@ -38,11 +38,15 @@ const TIP_DEFAULT: u128 = 1_000_000_000;
 /// Returns the methods of `base` in anvil's dialect.
 pub(crate) fn over(base: &Module, options: AnvilOptions, blobs: &Arc<Blobs>) -> Module {
     let mut own = Module::new(base.api.clone());
-    blobs::register(&mut own, blobs);
+    own.add_public(|module| {
+        blobs::register(module, blobs);
+        register_reads(module, options);
+    });
     wallet::register(&mut own);
-    register_reads(&mut own, options);
     register_test_methods(&mut own);
     let mut all = Module::new(base.api.clone());
+    // A method that replaces a public one is public.
+    all.public = &base.public | &own.public;
     for module in [&own, base] {
         for name in module.methods.method_names() {
             if let (None, Some(method)) = (all.methods.method(name), module.methods.method(name)) {

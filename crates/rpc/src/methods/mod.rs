@@ -26,7 +26,7 @@ use module::Module;
 use std::sync::Arc;
 
 /// The test methods that need no key: wallets and indexers ask them where a fork begins.
-const OPEN_TO_GUESTS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
+const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
 /// Returns every method but those of the Engine API. `testing` adds the `testing` namespace.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> Module {
@@ -42,34 +42,38 @@ pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> 
     if is_for_development {
         development::register(&mut module);
     }
-    module.guarded =
-        module.methods.method_names().filter(|name| !OPEN_TO_GUESTS.contains(name)).collect();
-    wallet::register_filling(&mut module);
-    admin::register(&mut module);
-    bad_blocks::register(&mut module);
-    blockraft::register(&mut module);
-    eth::access_list::register(&mut module);
-    eth::block_access_list::register(&mut module);
-    eth::blocks::register(&mut module);
-    eth::call::register(&mut module);
-    eth::call_many::register(&mut module);
-    eth::capabilities::register(&mut module);
-    eth::chain::register(&mut module);
-    eth::config::register(&mut module);
-    eth::estimate::register(&mut module);
-    eth::fees::register(&mut module);
-    eth::logs::register(&mut module);
-    eth::proof::register(&mut module);
-    eth::simulate::register(&mut module);
-    eth::state::register(&mut module);
-    eth::submit::register(&mut module);
-    eth::transactions::register(&mut module);
-    filters::register(&mut module, filters);
-    net::register(&mut module);
-    ots::register(&mut module);
-    pubsub::register(&mut module);
-    trace::register(&mut module);
-    txpool::register(&mut module);
-    witness::register(&mut module);
+    module.public.extend(PUBLIC_TEST_METHODS);
+    module.add_public(|module| register_public(module, filters));
     module
+}
+
+/// Adds the methods that need no test key.
+fn register_public(module: &mut Module, filters: &Arc<Filters>) {
+    wallet::register_filling(module);
+    admin::register(module);
+    bad_blocks::register(module);
+    blockraft::register(module);
+    eth::access_list::register(module);
+    eth::block_access_list::register(module);
+    eth::blocks::register(module);
+    eth::call::register(module);
+    eth::call_many::register(module);
+    eth::capabilities::register(module);
+    eth::chain::register(module);
+    eth::config::register(module);
+    eth::estimate::register(module);
+    eth::fees::register(module);
+    eth::logs::register(module);
+    eth::proof::register(module);
+    eth::simulate::register(module);
+    eth::state::register(module);
+    eth::submit::register(module);
+    eth::transactions::register(module);
+    filters::register(module, filters);
+    net::register(module);
+    ots::register(module);
+    pubsub::register(module);
+    trace::register(module);
+    txpool::register(module);
+    witness::register(module);
 }

@@ -65,8 +65,9 @@ pub(crate) struct Module {
     pub(crate) methods: Methods,
     /// Methods whose responses may be long. Over a WebSocket they take turns.
     pub(crate) reads: BTreeSet<&'static str>,
-    /// Methods that need the test key, where there is one.
-    pub(crate) guarded: BTreeSet<&'static str>,
+    /// Methods that every client may call: they read, or submit a signed transaction. Any other method is privileged: it needs
+    /// the test key where there is one, and runs alone in a batch.
+    pub(crate) public: BTreeSet<&'static str>,
 }
 
 /// A synchronous method with its decoding and encoding.
@@ -79,7 +80,14 @@ type AsyncHandler = dyn Fn(Arc<Api>, &Params<'_>, Responder<'static>) -> RpcResu
 
 impl Module {
     pub(crate) fn new(api: Arc<Api>) -> Self {
-        Self { api, methods: Methods::new(), reads: BTreeSet::new(), guarded: BTreeSet::new() }
+        Self { api, methods: Methods::new(), reads: BTreeSet::new(), public: BTreeSet::new() }
+    }
+
+    /// Makes public the methods that `register` adds.
+    pub(crate) fn add_public(&mut self, register: impl FnOnce(&mut Self)) {
+        let before: BTreeSet<_> = self.methods.method_names().collect();
+        register(self);
+        self.public.extend(self.methods.method_names().filter(|name| !before.contains(name)));
     }
 
     /// Adds a synchronous method.
@@ -141,7 +149,7 @@ impl Module {
         }
         let mut served = Self {
             reads: self.reads.clone(),
-            guarded: self.guarded.clone(),
+            public: self.public.clone(),
             ..Self::new(self.api.clone())
         };
         for name in self.methods.method_names().filter(|name| self.api.serves(namespace(name))) {

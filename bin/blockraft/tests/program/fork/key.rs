@@ -1,5 +1,7 @@
 //! A test key, and the clients that lack it.
 
+mod guard;
+
 use super::harness::{ALICE, BOB, Client, Node, Upstream};
 use crate::cluster::harness::transfer;
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};

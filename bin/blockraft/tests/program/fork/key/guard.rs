@@ -1,0 +1,110 @@
+//! The test key guards every method that is not listed as public, in every mode and over every transport.
+
+use crate::{
+    cluster::harness::{Devnet, blockraft, free_ports},
+    fork::harness::{Client, Node, until},
+};
+use jsonrpsee::{core::client::ClientT, ws_client::WsClientBuilder};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    path::Path,
+};
+
+const KEY: &str = "key-of-the-team";
+
+/// Public methods beside those of `rpc-spec/openrpc.json`, which every node serves.
+const PUBLIC: &[&str] = &[
+    "anvil_getBlobByHash",
+    "anvil_getBlobsByTransactionHash",
+    "anvil_metadata",
+    "anvil_nodeInfo",
+    "eth_hashrate",
+    "eth_networkId",
+    "eth_protocolVersion",
+    "hardhat_metadata",
+];
+
+/// Adds every string of the sources below `path` that has the form of a method's name.
+fn collect_names(path: &Path, names: &mut BTreeSet<String>) {
+    if path.is_dir() {
+        let entries = fs::read_dir(path).unwrap();
+        return entries.for_each(|entry| collect_names(&entry.unwrap().path(), names));
+    }
+    let is_name = |text: &&str| {
+        text.contains('_') && text.bytes().all(|c| c == b'_' || c.is_ascii_alphanumeric())
+    };
+    names.extend(fs::read_to_string(path).unwrap().split('"').filter(is_name).map(str::to_owned));
+}
+
+/// Calls every method with too many parameters, so that none has an effect, and checks which ones ask for the key.
+async fn check_every_method(guest: &Client) {
+    let mut names = BTreeSet::new();
+    collect_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/rpc/src"), &mut names);
+    let document = guest.call("rpc.discover", json!([]));
+    let documented = document["methods"].as_array().unwrap().iter();
+    let public: BTreeSet<&str> =
+        documented.map(|method| method["name"].as_str().unwrap()).chain(PUBLIC.to_vec()).collect();
+    let params = vec![Value::Null; 7];
+    let call = |name| json!({ "jsonrpc": "2.0", "id": 1, "method": name, "params": params });
+    let batch: Value = names.iter().map(call).collect();
+    let owner = Client { path: KEY, ..guest.clone() };
+    let [with_key, without] = [&owner, guest].map(|client| client.post(&batch).unwrap());
+    let url = format!("ws://127.0.0.1:{}", guest.port);
+    let socket = WsClientBuilder::default().build(url).await.unwrap();
+    let mut guarded_count = 0;
+    for (index, name) in names.iter().enumerate() {
+        if with_key[index]["error"]["code"] == -32601 {
+            continue;
+        }
+        assert!(!with_key[index].to_string().contains("test key"), "{name} with the key");
+        let responses = [
+            without[index].to_string(),
+            guest.post(&call(name)).unwrap().to_string(),
+            format!("{:?}", socket.request::<Value, _>(name, params.clone()).await),
+        ];
+        let is_guarded = !public.contains(name.as_str());
+        assert_eq!(responses.map(|text| text.contains("test key")), [is_guarded; 3], "{name}");
+        guarded_count += usize::from(is_guarded);
+    }
+    assert!(guarded_count > 90, "only {guarded_count} guarded methods were found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_public_methods_are_served_without_the_key() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut genesis: Value =
+        serde_json::from_str(include_str!("../../../../../../genesis/dev.json")).unwrap();
+    genesis["config"]["blockraft"] = json!({ "development": true, "dialect": { "anvil": {} } });
+    fs::write(folder.path().join("anvil.json"), genesis.to_string()).unwrap();
+    let upstream = Node::start(&folder, "anvil");
+    let fork = format!("--fork-url http://127.0.0.1:{}", upstream.port);
+    for flags in ["", "--genesis anvil.json", &fork] {
+        check_every_method(&Node::start(&folder, &format!("dev --test-key {KEY} {flags}"))).await;
+    }
+    let cluster = Devnet::start(&folder.path().join("cluster"), &["--test-key", KEY]);
+    let port = cluster.nodes[1].url.rsplit(':').next().unwrap().parse().unwrap();
+    check_every_method(&Client::new(port)).await;
+}
+
+#[test]
+fn an_empty_flag_is_refused_and_an_empty_variable_warns() {
+    let folder = tempfile::tempdir().unwrap();
+    for command in ["dev", "devnet"] {
+        let refusal = Node::try_start(&folder, &format!("{command} --test-key=")).err();
+        assert!(refusal.is_some_and(|text| text.contains("a test key has")), "{command}");
+    }
+    let (port, log) = (free_ports(1), folder.path().join("log"));
+    let mut node = blockraft(&["dev", "--port", &port.to_string()]);
+    node.env("BLOCKRAFT_TEST_KEY", "").env("TMPDIR", folder.path());
+    let out = File::create(&log).unwrap();
+    let mut node = node.stdout(out.try_clone().unwrap()).stderr(out).spawn().unwrap();
+    let mined = std::panic::catch_unwind(|| {
+        until("an open test method", || Client::new(port).try_call("evm_mine", json!([])).ok())
+    });
+    node.kill().unwrap();
+    node.wait().unwrap();
+    assert!(mined.is_ok());
+    assert!(fs::read_to_string(log).unwrap().contains("open to every client"));
+}
