@@ -1,5 +1,6 @@
 //! HTTP below JSON-RPC: access checks, probes, and the headers that say which state a response comes from.
 
+use super::hosts::{is_allowed_host, is_allowed_origin, is_same_host};
 use crate::{
     config::MetricsSource,
     context::api::Api,
@@ -11,11 +12,11 @@ use crate::{
     },
 };
 use http::{
-    HeaderName, HeaderValue, Method, StatusCode, Uri,
+    HeaderName, HeaderValue, Method, StatusCode,
     header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN, VARY},
 };
 use soketto::handshake::http::is_upgrade_request;
-use std::{net::IpAddr, sync::Arc};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +56,7 @@ impl HttpFilter {
         let mut answer = ui.answer(request, closing)?;
         let origin = request.headers().get(ORIGIN);
         if let Some(origin) = origin
-            && origin.to_str().is_ok_and(|origin| admits(&self.origins, origin))
+            && origin.to_str().is_ok_and(|origin| is_allowed_origin(&self.origins, origin))
         {
             answer.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
             answer.headers_mut().insert(VARY, HeaderValue::from_static("origin"));
@@ -92,9 +93,8 @@ impl HttpFilter {
         }
     }
 
-    /// Names are checked so that a web page cannot reach the node through a name of its own that points
-    /// here (DNS rebinding); an address cannot be rebound, and a name without a dot belongs to the local network, as those of
-    /// containers. Browsers do not apply CORS to WebSockets, so an upgrade's origin is checked here.
+    /// Returns the refusal of a request whose host is not allowed. Browsers do not apply CORS to WebSockets, so the origin of an
+    /// upgrade is checked here too.
     pub(crate) fn refuse<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let host = request
             .headers()
@@ -105,31 +105,18 @@ impl HttpFilter {
             return Some(page(StatusCode::FORBIDDEN, "text/plain", "invalid host specified\n"));
         }
         let origin = request.headers().get(ORIGIN)?.to_str().ok()?;
-        if is_upgrade_request(request) && !admits(&self.origins, origin) {
+        if is_upgrade_request(request) && !is_allowed_origin(&self.origins, origin) {
             return Some(page(StatusCode::FORBIDDEN, "text/plain", "origin not allowed\n"));
         }
         None
     }
 
+    /// Returns whether `host` is allowed, or is the name at which the cluster advertises a member.
     fn knows(&self, host: &str) -> bool {
-        let name = without_port(host);
-        is_local(name)
-            || name.parse::<IpAddr>().is_ok()
-            || !name.is_empty() && !name.contains('.')
-            || self
-                .hosts
-                .iter()
-                .any(|known| known == "*" || without_port(known).eq_ignore_ascii_case(name))
-            || self.is_member(name)
-    }
-
-    /// Whether the cluster sends clients to a member by this name.
-    fn is_member(&self, name: &str) -> bool {
-        let cluster = self.api.cluster.borrow();
-        cluster
-            .members
-            .iter()
-            .any(|member| without_port(&member.rpc_addr).eq_ignore_ascii_case(name))
+        is_allowed_host(&self.hosts, host) || {
+            let cluster = self.api.cluster.borrow();
+            cluster.members.iter().any(|member| is_same_host(&member.rpc_addr, host))
+        }
     }
 
     pub(crate) fn name_state(&self, response: &mut HttpResponse) {
@@ -143,27 +130,4 @@ impl HttpFilter {
         headers.insert(TERM, HeaderValue::from(term));
         headers.insert(ROLE, HeaderValue::from_static(role.name()));
     }
-}
-
-/// Whether pages of this origin may call: those of the machine that the browser runs on, and those that are listed.
-pub(crate) fn admits(origins: &[String], origin: &str) -> bool {
-    let listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
-    let local = || {
-        let uri = origin.parse::<Uri>().ok();
-        uri.as_ref().and_then(Uri::host).is_some_and(|name| is_local(without_port(name)))
-    };
-    origins.iter().any(listed) || local()
-}
-
-/// The host without its port; an IPv6 address without its brackets.
-fn without_port(host: &str) -> &str {
-    if let Some(rest) = host.strip_prefix('[') {
-        return rest.split(']').next().unwrap_or(rest);
-    }
-    host.split(':').next().unwrap_or(host)
-}
-
-fn is_local(name: &str) -> bool {
-    name.eq_ignore_ascii_case("localhost")
-        || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -5,6 +5,7 @@ mod body;
 mod filter;
 mod frames;
 mod freshness;
+mod hosts;
 mod jwt;
 mod port;
 mod stream;
@@ -33,8 +34,9 @@ use crate::{
 use auth::TokenCheck;
 use blockraft_api::RpcContext;
 use blockraft_primitives::{Dialect, limits};
-use filter::{BLOCK, HttpFilter, ROLE, TERM, admits};
+use filter::{BLOCK, HttpFilter, ROLE, TERM};
 use futures::future::OptionFuture;
+use hosts::is_allowed_origin;
 use http::{HeaderValue, Method};
 use port::{Port, ShutdownTokens};
 use std::{collections::BTreeSet, fmt, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -333,7 +335,7 @@ fn cors(origins: &[String]) -> Result<CorsLayer, RpcServerError> {
         AllowOrigin::any()
     } else {
         AllowOrigin::predicate(move |origin, _| {
-            origin.to_str().is_ok_and(|origin| admits(&origins, origin))
+            origin.to_str().is_ok_and(|origin| is_allowed_origin(&origins, origin))
         })
     };
     Ok(CorsLayer::new()

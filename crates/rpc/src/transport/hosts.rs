@@ -1,0 +1,106 @@
+//! Rules for the `Host` and `Origin` headers.
+//!
+//! Host names are checked against DNS rebinding, in which a web page reaches the node through a name that its author controls.
+
+use http::Uri;
+use std::net::IpAddr;
+
+/// Domains under which no public name can be registered: those of RFC 6761, RFC 6762 and RFC 8375, ICANN's `internal`, and
+/// Podman's network domain.
+const PRIVATE_DOMAINS: [&str; 5] = ["localhost", "local", "home.arpa", "internal", "dns.podman"];
+
+/// Returns whether a request may name `host`: an address, a name without a dot, a name in a private domain, or one of `allowed`.
+/// An entry of `allowed` may be `*`, or `*.DOMAIN` for all names below a domain.
+pub(super) fn is_allowed_host(allowed: &[String], host: &str) -> bool {
+    let name = without_port(host);
+    let matches = |pattern: &String| match pattern.strip_prefix("*.") {
+        Some(domain) => is_below(name, domain),
+        None => pattern == "*" || is_same_host(pattern, host),
+    };
+    name.parse::<IpAddr>().is_ok()
+        || !name.is_empty() && !name.contains('.')
+        || PRIVATE_DOMAINS.iter().any(|domain| is_below(name, domain))
+        || allowed.iter().any(matches)
+}
+
+/// Returns whether two addresses name one host, ignoring ports, letter case and a final dot.
+pub(super) fn is_same_host(first: &str, second: &str) -> bool {
+    let [first, second] = [first, second].map(|host| without_port(host).trim_end_matches('.'));
+    first.eq_ignore_ascii_case(second)
+}
+
+/// Returns whether pages of `origin` may call the node: those on the browser's own machine, and those in `allowed`.
+pub(super) fn is_allowed_origin(allowed: &[String], origin: &str) -> bool {
+    let is_listed = |known: &String| known == "*" || known.eq_ignore_ascii_case(origin);
+    let is_loopback = |name: &str| {
+        name.eq_ignore_ascii_case("localhost")
+            || is_below(name, "localhost")
+            || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    };
+    allowed.iter().any(is_listed)
+        || origin
+            .parse::<Uri>()
+            .is_ok_and(|uri| uri.host().map(without_port).is_some_and(is_loopback))
+}
+
+/// Returns the host without its port, and an IPv6 address without its brackets.
+fn without_port(host: &str) -> &str {
+    if let Some(rest) = host.strip_prefix('[') {
+        return rest.split(']').next().unwrap_or(rest);
+    }
+    host.split(':').next().unwrap_or(host)
+}
+
+fn is_below(name: &str, domain: &str) -> bool {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    name.match_indices('.').any(|(dot, _)| name[dot + 1..].eq_ignore_ascii_case(domain))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_a_stranger_can_register_are_refused() {
+        let allowed = ["rpc.example.org".to_owned(), "*.members.chain.svc".to_owned()];
+        for host in [
+            "10.0.0.1:8545",
+            "[2001:db8::1]:8545",
+            "node1:8545",
+            "host.docker.internal:8545",
+            "Host.Containers.INTERNAL.",
+            "node1.dns.podman",
+            "rpc.localhost",
+            "chain-1.members.chain.svc.cluster.local:8545",
+            "chain-1.members.chain.svc",
+            "RPC.example.org.:443",
+        ] {
+            assert!(is_allowed_host(&allowed, host), "{host}");
+        }
+        for host in [
+            "",
+            "page.example.org",
+            "host.docker.internal.example.org",
+            "localhost.example.org",
+            "example.notinternal",
+            "members.chain.svc",
+            "a.xmembers.chain.svc",
+            "rpc.example.org.example.com",
+        ] {
+            assert!(!is_allowed_host(&allowed, host), "{host}");
+        }
+    }
+
+    #[test]
+    fn only_pages_of_the_browsers_machine_need_no_listing() {
+        for (origin, expected) in [
+            ("http://localhost:3000", true),
+            ("http://app.localhost", true),
+            ("http://[::1]:3000", true),
+            ("http://wiki.internal", false),
+            ("https://localhost.example.org", false),
+        ] {
+            assert_eq!(is_allowed_origin(&[], origin), expected, "{origin}");
+        }
+    }
+}
