@@ -1,6 +1,10 @@
 //! The one place that writes to standard output and standard error.
 
 use clap::ValueEnum;
+use nix::{
+    errno::Errno,
+    unistd::{Gid, Uid},
+};
 use ratatui::crossterm::style::{ContentStyle, Stylize};
 use serde::Serialize;
 use std::{
@@ -92,13 +96,31 @@ pub(crate) fn progress(text: &str) {
 
 /// Prints why a command failed.
 pub(crate) fn error(error: &anyhow::Error, format: OutputFormat) {
-    let text = reasons(error);
+    let text = with_remedy(reasons(error));
     match format {
         OutputFormat::Text => {
             let lines: Vec<_> = text.lines().map(printable).collect();
             progress(&format!("error: {}", lines.join("\n")));
         }
         OutputFormat::Json => progress(&serde_json::json!({ "error": text }).to_string()),
+    }
+}
+
+/// Appends the remedy for a file that may not be accessed. It matches on the text, because many errors keep only that of their cause.
+fn with_remedy(text: String) -> String {
+    let has = |errno: Errno| text.contains(&io::Error::from(errno).to_string());
+    if has(Errno::EACCES) {
+        let (user, group) = (Uid::effective(), Gid::effective());
+        format!(
+            "{text}\nthis process runs as user {user}, group {group}: grant it access (`chown -R {user}:{group} PATH`), or run it as \
+             the owner (`docker run --user`)"
+        )
+    } else if has(Errno::EROFS) {
+        format!(
+            "{text}\nchoose a writable path or mount a volume there; TMPDIR names the directory for temporary files"
+        )
+    } else {
+        text
     }
 }
 
@@ -125,6 +147,14 @@ mod tests {
         assert_eq!(printable("é\u{1b}[2J\r\n\u{9b}"), r"é\u{1b}[2J\r\n\u{9b}");
         let words = ["/var/lib/blockraft", "my chain", "it's $(x)", ""].map(shell_word);
         assert_eq!(words, ["/var/lib/blockraft", "'my chain'", r"'it'\''s $(x)'", "''"]);
+    }
+
+    #[test]
+    fn a_permission_error_names_the_user_and_the_remedy() {
+        let remedy = |errno: Errno| with_remedy(format!("/data: {}", io::Error::from(errno)));
+        assert!(remedy(Errno::EACCES).contains(&format!("chown -R {}:", Uid::effective())));
+        assert!(remedy(Errno::EROFS).contains("TMPDIR"));
+        assert_eq!(remedy(Errno::ENOENT).lines().count(), 1);
     }
 
     #[test]
