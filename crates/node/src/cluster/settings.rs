@@ -142,7 +142,8 @@ pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
     pub(crate) programs: Arc<Programs>,
-    /// The chain is for development, whatever the genesis in this node's directory says.
+    /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A member's genesis file alone must
+    /// not: a replacement member with another file would open the test methods of a running cluster.
     pub(crate) development: bool,
 }
 

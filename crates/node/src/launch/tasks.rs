@@ -319,7 +319,7 @@ impl Launcher<'_> {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
             programs: programs.clone(),
-            development: self.mode == ChainMode::Development,
+            development: self.mode == ChainMode::Development && self.config.development.is_some(),
         };
         self.chain.report_settings();
         if self.mode != ChainMode::ReadOnly {
