@@ -13,30 +13,17 @@ mod reference;
 mod system;
 mod version;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use cli::{Cli, Command, without_stray_variables};
-use std::{
-    ffi::OsString,
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use clap::{ArgMatches, FromArgMatches};
+use cli::{Cli, Command};
+use std::{path::PathBuf, process::ExitCode};
 use system::ownership::OwnerGuard;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The command line. Under the name `anvil` the program is `blockraft anvil`, except where a node starts it for tracers.
-fn arguments() -> Vec<OsString> {
-    let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    let is_anvil = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
-    if is_anvil && arguments.get(1).is_none_or(|first| first != "host-scripts") {
-        arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
-    }
-    arguments
-}
-
 fn main() -> ExitCode {
-    let matches = without_stray_variables(Cli::command()).get_matches_from(arguments());
+    let matches =
+        cli::parse_command_line(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let _owner = datadir(&matches).and_then(|datadir| OwnerGuard::of(datadir));
     let result = match cli.command {
@@ -61,6 +48,8 @@ fn main() -> ExitCode {
         Command::Recover(args) => commands::recover::run(&args, cli.output),
         Command::Cluster(command) => commands::certificates::run(command, cli.output),
         Command::Member(command) => commands::member::run(command, cli.output),
+        Command::Health(args) => commands::health::run(args, cli.output),
+        Command::CheckUpgrade(args) => commands::check_upgrade::run(&args, cli.output),
         Command::Completions(args) => commands::manual::completions(&args),
         Command::Man(args) => commands::manual::man(&args),
         Command::HostScripts => commands::script_host::run(),

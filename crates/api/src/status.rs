@@ -3,7 +3,7 @@
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 use tokio::time::Instant;
 
 /// Which part a node plays in Raft now.
@@ -101,6 +101,11 @@ impl ClusterStatus {
     /// Committed entries that this node has not applied yet.
     pub fn applied_lag(&self) -> u64 {
         self.committed_index.saturating_sub(self.applied_index)
+    }
+
+    /// Returns the ids of the members that vote.
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
     /// Returns the status as it still holds at `now`, on a node whose head is `block`. A process that was paused wakes up with what it

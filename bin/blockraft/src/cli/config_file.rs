@@ -8,8 +8,13 @@ use clap::{ArgAction, Args, Command, FromArgMatches, builder::Resettable};
 use std::{fs, path::Path};
 use toml::{Table, Value};
 
-/// Reads a configuration file.
-pub(crate) fn read(path: &Path) -> anyhow::Result<NodeArgs> {
+/// Returns the arguments with the keys of their configuration file beneath them, if they name one.
+pub(crate) fn merged(args: NodeArgs) -> anyhow::Result<NodeArgs> {
+    let file = args.config.as_deref().map(read).transpose()?;
+    Ok(args.over(file.unwrap_or_default()))
+}
+
+fn read(path: &Path) -> anyhow::Result<NodeArgs> {
     let read = || parse(&decode_text(&fs::read(path)?)?);
     read().with_context(|| format!("config file {}", path.display()))
 }

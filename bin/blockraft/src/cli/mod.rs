@@ -11,6 +11,7 @@ mod documented;
 mod fork;
 mod genesis;
 mod node;
+mod orchestration;
 mod settings;
 mod terminal;
 mod variables;
@@ -26,16 +27,20 @@ pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
 pub(crate) use fork::{ForkArgs, TestKeyArg, UpstreamArgs, check_not_own};
 pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
+pub(crate) use orchestration::{CheckUpgradeArgs, HealthArgs};
 pub(crate) use settings::SettingsCommand;
 pub(crate) use terminal::{CompletionsArgs, ManArgs, TopArgs};
-pub(crate) use variables::without_stray_variables;
 
 use crate::system::output::OutputFormat;
 use alloy_primitives::{U256, utils::parse_ether};
 use blockraft_primitives::NodeId;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
-use std::{net::IpAddr, path::PathBuf};
+use std::{
+    ffi::OsString,
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
 /// One logical Ethereum node made of several machines.
 #[derive(Debug, Parser)]
@@ -94,6 +99,10 @@ pub(crate) enum Command {
     Snapshot(SnapshotCommand),
     /// Continue with the last members of a cluster that has lost its majority for good.
     Recover(RecoverArgs),
+    /// Check that the node in this container is ready; the exit code is 1 if it is not.
+    Health(HealthArgs),
+    /// Check that a rolling restart, with these members remaining, keeps a majority of the voters.
+    CheckUpgrade(CheckUpgradeArgs),
     /// Print completions for a shell: `source <(blockraft completions bash)`.
     Completions(CompletionsArgs),
     /// Print the manual page, or write a page of every command: `blockraft man | man -l -`.
@@ -101,6 +110,16 @@ pub(crate) enum Command {
     /// Run tracers in JavaScript for a node, which starts this itself.
     #[command(hide = true)]
     HostScripts,
+}
+
+/// Parses a command line with the variables of this process. Under the name `anvil` the program is `blockraft anvil`, except
+/// where a node starts it for tracers.
+pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let is_anvil = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
+    if is_anvil && arguments.get(1).is_none_or(|first| first != "host-scripts") {
+        arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
+    }
+    variables::without_stray_variables(Cli::command()).try_get_matches_from(arguments)
 }
 
 pub(crate) fn parse_wei(ether: &str) -> Result<U256, String> {

@@ -11,7 +11,12 @@ use anyhow::Context;
 use blockraft_node::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_primitives::NodeId;
 use clap::{Args, ValueEnum, builder::BoolishValueParser};
-use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    num::NonZeroU64,
+    path::PathBuf,
+    time::Duration,
+};
 
 /// `blockraft node`: flag before environment before file.
 #[derive(Debug, Default, Args)]
@@ -39,6 +44,19 @@ pub(crate) struct NodeArgs {
     /// Address for clients (HTTP and WebSocket), host:port.
     #[arg(long, env = "BLOCKRAFT_RPC_ADDR", value_parser = ports::parse_listen)]
     pub(crate) rpc_addr: Option<SocketAddr>,
+    /// IP address for clients when `--rpc-addr` is absent, with port 8545; 127.0.0.1 when absent. The container image sets 0.0.0.0.
+    #[arg(long, env = "BLOCKRAFT_HOST")]
+    pub(crate) host: Option<IpAddr>,
+    /// Serve a development chain as a member of `devnet` does: test methods, the well-known accounts unlocked, any browser origin,
+    /// presigned deployments and no fee cap. It applies to a new data directory; an existing chain keeps its rules.
+    #[arg(
+        long,
+        env = "BLOCKRAFT_DEVELOPMENT",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new()
+    )]
+    pub(crate) development: Option<bool>,
     /// The members that found the cluster together, the same list on each: `id=raft-host:port/rpc-host:port`, comma
     /// separated. It founds a cluster and nothing else: where there is one, its own log names the members.
     #[arg(long, env = "BLOCKRAFT_MEMBERS", value_delimiter = ',', value_parser = parse_member)]
@@ -63,8 +81,8 @@ pub(crate) struct NodeArgs {
         value_delimiter = ','
     )]
     pub(crate) http_corsdomain: Option<Vec<String>>,
-    /// Host names that requests may name, comma separated; addresses, `localhost` and names without a dot are always allowed, `*`
-    /// allows all.
+    /// Host names that requests may name, comma separated; `*.DOMAIN` allows all below a domain, and `*` all. Addresses, names
+    /// without a dot and names under `.localhost`, `.internal` or `.local` are always allowed.
     #[arg(long, alias = "http.vhosts", env = "BLOCKRAFT_HTTP_VHOSTS", value_delimiter = ',')]
     pub(crate) http_vhosts: Option<Vec<String>>,
     /// Namespaces of the methods that clients may call, comma separated, as `eth,net,web3`; all when absent.
@@ -195,6 +213,12 @@ impl From<RecoverAtArg> for RecoveryPolicy {
 }
 
 impl NodeArgs {
+    /// Returns the address that the RPC port listens on.
+    pub(crate) fn rpc_addr(&self) -> SocketAddr {
+        let host = self.host.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+        ports::supported(self.rpc_addr.unwrap_or_else(|| (host, 8545).into()))
+    }
+
     /// The node's rules for transactions beyond the chain's.
     pub(crate) fn submission(&self) -> anyhow::Result<SubmissionRules> {
         let mut rules = SubmissionRules::default();
@@ -217,6 +241,8 @@ impl NodeArgs {
             raft_addr: self.raft_addr.or(file.raft_addr),
             raft_tls: self.raft_tls.over(file.raft_tls),
             rpc_addr: self.rpc_addr.or(file.rpc_addr),
+            host: self.host.or(file.host),
+            development: self.development.or(file.development),
             members: self.members.or(file.members),
             bootstrap: self.bootstrap.or(file.bootstrap),
             block_time: self.block_time.or(file.block_time),

@@ -4,7 +4,7 @@ use clap::{Command, builder::Resettable};
 
 /// The command line without variables that set nothing: empty ones, as docker compose passes on what is unset, and those that
 /// Kubernetes sets for services whose names begin with `blockraft` (`BLOCKRAFT_PORT=tcp://10.0.0.1:8545` is no port).
-pub(crate) fn without_stray_variables(command: Command) -> Command {
+pub(super) fn without_stray_variables(command: Command) -> Command {
     command
         .mut_args(|arg| {
             let value = arg.get_env().and_then(|name| std::env::var(name).ok());

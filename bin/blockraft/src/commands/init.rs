@@ -34,7 +34,7 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     let InitArgs { genesis: file, state_dump, header, datadir, node_id, cluster_name } = args;
     memory::use_small_pages();
     let genesis = match state_dump.zip(header) {
-        None => prepare_from(&datadir, &file, node_id, &cluster_name)?,
+        None => prepare_from(&datadir, &file, Ok, node_id, &cluster_name)?,
         Some((dump, header)) => {
             let genesis = super::state_dump::read(read_genesis(&file)?, &dump, &header)?;
             output::progress("the state root is the header's: writing the state");
@@ -113,14 +113,15 @@ fn check_keys(genesis: &ClusterGenesis) -> anyhow::Result<()> {
 }
 
 /// Prepares a data directory from a genesis file, and returns the directory's genesis. An existing directory keeps its own; the
-/// differences are printed.
+/// differences are printed. `adapt` may change the options of the file's genesis.
 pub(crate) fn prepare_from(
     datadir: &Path,
     file: &Path,
+    adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
     node_id: NodeId,
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
-    let prepared = read_genesis(file).and_then(|genesis| {
+    let prepared = read_genesis(file).and_then(adapt).and_then(|genesis| {
         prepare(datadir, &genesis, node_id, cluster_name)?;
         Ok(genesis)
     });

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{History, MemberArg, NodeArgs, config_file},
-    commands::{engine_api, genesis_stamp, init, script_host},
+    commands::{engine_api, genesis_stamp, init, node_development, script_host},
     system::{
         datadir, files, https, memory, output, ownership::OwnerGuard, ports, processors, signals,
     },
@@ -23,13 +23,7 @@ use tracing_subscriber::EnvFilter;
 const REJOIN_PAUSE_MIN: std::time::Duration = std::time::Duration::from_secs(60);
 
 pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
-    let args = match &args.config {
-        Some(path) => {
-            let file = config_file::read(path)?;
-            args.over(file)
-        }
-        None => args,
-    };
+    let args = config_file::merged(args)?;
     // `main` has seen the flag alone, not the file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
     start_logging(args.log_json.unwrap_or(false));
@@ -175,20 +169,24 @@ fn log(default: &str, json: bool) {
     let _ = if json { lines.json().try_init() } else { lines.with_ansi(false).try_init() };
 }
 
-fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
-    let default_history =
-        History::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
-    let history = History::within(args.history, args.blocks, default_history)?;
-    let submission = args.submission()?;
-    let datadir = args.datadir.context("a node needs a data directory: --datadir")?;
-    let rpc_addr = args.rpc_addr.unwrap_or_else(|| ([127, 0, 0, 1], 8545).into());
+fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
+    // Contradicting flags are refused before a directory is made.
+    history(&args)?;
+    args.submission()?;
+    let datadir = args.datadir.take().context("a node needs a data directory: --datadir")?;
+    let rpc_addr = args.rpc_addr();
+    let is_development = args.development.unwrap_or(false);
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
-        let cluster_name =
-            args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
-        let prepare = || init::prepare_from(&datadir, genesis, node_id, &cluster_name).map(drop);
-        genesis_stamp::prepare_once(&datadir, genesis, (node_id, &cluster_name), prepare)?;
+        let name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
+        let adapt = if is_development { node_development::genesis } else { Ok };
+        let prepare = || init::prepare_from(&datadir, genesis, adapt, node_id, &name).map(drop);
+        genesis_stamp::prepare_once(&datadir, genesis, (node_id, &name), prepare)?;
     }
+    if is_development {
+        node_development::apply_defaults(&mut args, &datadir)?;
+    }
+    let (history, submission) = (history(&args)?, args.submission()?);
     let upstream =
         args.upstream.has_url().then(|| args.upstream.connect(Some(rpc_addr))).transpose()?;
     if let Some((_, named)) = &upstream
@@ -213,7 +211,7 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
             let (raft, rpc) = (raft_addr.to_string(), rpc_addr.to_string());
             (Some(raft_addr), vec![MemberArg { id, raft_addr: raft, rpc_addr: rpc }])
         }
-        None => (args.raft_addr, args.members.unwrap_or_default()),
+        None => (args.raft_addr.map(ports::supported), args.members.unwrap_or_default()),
     };
     let raft_addr = raft_addr.context("a node needs an address for its peers: --raft-addr")?;
     if members.is_empty() {
@@ -279,6 +277,11 @@ fn node_config(args: NodeArgs) -> anyhow::Result<NodeConfig> {
         fork: ForkOptions { upstream: upstream.map(|(upstream, _)| upstream), known: Vec::new() },
         datadir,
     })
+}
+
+fn history(args: &NodeArgs) -> anyhow::Result<History> {
+    let default = History::Blocks(blockraft_primitives::limits::HISTORY_BLOCK_COUNT_DEFAULT);
+    History::within(args.history, args.blocks, default)
 }
 
 /// The identity of a directory with an imported chain, which is served without peers.

@@ -4,28 +4,18 @@ use crate::{
     cli::StatusArgs,
     commands::node::runtime,
     system::{
-        client::Endpoint,
+        client::{Endpoint, RESPONSE_TIMEOUT},
         output::{self, OutputFormat, alarm, bold, dim, printable, styled},
     },
 };
 use blockraft_api::{BlockraftApiClient, ClusterStatus, NodeStatus};
-use serde::{Deserialize, Serialize};
-use std::{fmt::Write as _, process::ExitCode, time::Duration};
+use std::{fmt::Write as _, process::ExitCode};
 use tokio::time::timeout;
 
 /// Exit code if the node cannot be reached, as in etcdctl.
 const EXIT_UNREACHABLE: u8 = 2;
 /// Exit code if the cluster is unhealthy, as in etcdctl.
 const EXIT_UNHEALTHY: u8 = 5;
-/// How long a node may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The verdict of `GET /readyz`.
-#[derive(Deserialize, Serialize)]
-struct Readiness {
-    ready: bool,
-    reasons: Vec<String>,
-}
 
 pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     Ok(match runtime()?.block_on(report(&args, format)) {
@@ -45,10 +35,9 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
 /// Prints what the node says, and returns whether it is healthy.
 async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
-    timeout(ANSWER_TIMEOUT, node.detect_tls()).await?;
     let readiness = match args.ready {
-        true => timeout(ANSWER_TIMEOUT, probe(&node)).await??,
-        false => None,
+        true => node.readiness().await?,
+        false => timeout(RESPONSE_TIMEOUT, node.detect_tls()).await.map(|()| None)?,
     };
     let status = match (request(&node).await, &readiness) {
         (Ok(status), _) => status,
@@ -79,20 +68,13 @@ async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool>
     })
 }
 
-/// Asks `GET /readyz`. Returns `None` where a proxy refuses it.
-async fn probe(node: &Endpoint) -> anyhow::Result<Option<Readiness>> {
-    let response = node.get("/readyz").await?;
-    let response = String::from_utf8_lossy(&response);
-    Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()))
-}
-
 /// Returns the status of the node at a plain HTTP address.
 pub(crate) async fn fetch(url: &str) -> anyhow::Result<NodeStatus> {
     request(&Endpoint::new(url, None)?).await
 }
 
-async fn request(node: &Endpoint) -> anyhow::Result<NodeStatus> {
-    Ok(node.client(ANSWER_TIMEOUT)?.status().await?)
+pub(super) async fn request(node: &Endpoint) -> anyhow::Result<NodeStatus> {
+    Ok(node.client(RESPONSE_TIMEOUT)?.status().await?)
 }
 
 fn table(status: &NodeStatus) -> String {

@@ -30,12 +30,14 @@ use blockraft_node::{
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::TestKey;
 use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
 };
 use tokio::sync::mpsc;
+
+pub(super) use ports::reachable;
 
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);
@@ -205,15 +207,6 @@ pub(super) fn virtual_hosts(host: IpAddr) -> Vec<String> {
     if host.is_loopback() { Vec::new() } else { vec!["*".to_owned()] }
 }
 
-/// The address at which this machine reaches a port that listens at `address`.
-pub(super) fn reachable(address: SocketAddr) -> SocketAddr {
-    match address.ip() {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, address.port()).into(),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, address.port()).into(),
-        _ => address,
-    }
-}
-
 /// The directory asked for, or a new one under the system's temporary folder.
 pub(crate) fn datadir_or_fresh(asked: Option<PathBuf>, kind: &str) -> anyhow::Result<PathBuf> {
     asked.map_or_else(|| fresh_datadir(&std::env::temp_dir(), kind), Ok)
@@ -228,7 +221,10 @@ pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf
             Ok(()) => return Ok(datadir),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(error) => {
-                return Err(error).with_context(|| format!("cannot create {}", datadir.display()));
+                return Err(error).context(format!(
+                    "cannot create a temporary data directory in {}; set TMPDIR to a writable directory, or mount a tmpfs there",
+                    folder.display()
+                ));
             }
         }
     }

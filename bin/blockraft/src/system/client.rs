@@ -1,12 +1,15 @@
-//! Reaches a node's RPC port for `status` and `top`, with or without TLS.
+//! Reaches a node's RPC port for the commands that query a node, with or without TLS.
 
 use super::text_file;
 use anyhow::{Context, ensure};
+use blockraft_primitives::NodeId;
 use jsonrpsee::http_client::{HttpClient, HttpClientBuilder, HttpRequest};
-use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
+    time::timeout,
 };
 use tokio_rustls::{
     TlsConnector,
@@ -18,10 +21,22 @@ use tokio_rustls::{
     },
 };
 
+/// Time that a node may take to respond.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes that are read of the response to a probe.
 const PROBE_BYTES_MAX: u64 = 64 * 1024;
 /// The first byte of a TLS alert, which a TLS port sends in response to plain HTTP.
 const TLS_ALERT: u8 = 0x15;
+
+/// The response to `GET /readyz`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Readiness {
+    pub(crate) ready: bool,
+    pub(crate) reasons: Vec<String>,
+    /// Absent in the responses of release 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) voters: Option<BTreeSet<NodeId>>,
+}
 
 /// The RPC port of a node.
 #[derive(Clone, Debug)]
@@ -60,6 +75,25 @@ impl Endpoint {
         })
     }
 
+    /// Parses an address for probes, which send no secrets. Any certificate is accepted, as by the kubelet: it names the node's
+    /// public host, not the address of its container.
+    pub(crate) fn unverified(url: &str) -> anyhow::Result<Self> {
+        Ok(Self { trust: Some(trust_any()), ..Self::new(url, None)? })
+    }
+
+    /// Returns host and port, without the credentials and the path, which may hold a key.
+    pub(crate) fn authority(&self) -> String {
+        format!("{}:{}", self.host.rsplit('@').next().unwrap_or_default(), self.port)
+    }
+
+    /// Requests `GET /readyz`, with TLS if the port speaks it. Returns `None` where a proxy refuses the request.
+    pub(crate) async fn readiness(&mut self) -> anyhow::Result<Option<Readiness>> {
+        timeout(RESPONSE_TIMEOUT, self.detect_tls()).await?;
+        let response = timeout(RESPONSE_TIMEOUT, self.get("/readyz")).await??;
+        let response = String::from_utf8_lossy(&response);
+        Ok(response.split_once("\r\n\r\n").and_then(|(_, body)| serde_json::from_str(body).ok()))
+    }
+
     /// Changes to HTTPS if the port speaks TLS, so that one health check serves nodes with and without a certificate.
     pub(crate) async fn detect_tls(&mut self) {
         if !self.is_tls {
@@ -82,7 +116,7 @@ impl Endpoint {
     /// Returns the whole response to a GET request. It is empty where the system's authorities would have to be asked.
     pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Vec<u8>> {
         let host = self.host.rsplit('@').next().unwrap_or_default();
-        let address = format!("{host}:{}", self.port);
+        let address = self.authority();
         let prefix = self.path.split('?').next().unwrap_or_default().trim_end_matches('/');
         // A response in HTTP/1.0 has no chunks, and ends with its connection.
         let request = format!("GET {prefix}{path} HTTP/1.0\r\nHost: {address}\r\n\r\n");

@@ -1,7 +1,8 @@
 //! Ports of this machine: what they are called, and whether they are free.
 
 use anyhow::Context;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use nix::errno::Errno;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 /// The loopback address at `base + offset`.
 pub(crate) fn loopback(base: u16, offset: u16) -> anyhow::Result<SocketAddr> {
@@ -25,6 +26,31 @@ pub(crate) fn any_free(chosen: &[u16]) -> anyhow::Result<SocketAddr> {
             return Ok(address);
         }
     }
+}
+
+/// Returns `0.0.0.0` for `[::]` on a kernel without IPv6, so that one setting listens on all addresses of any host.
+pub(crate) fn supported(address: SocketAddr) -> SocketAddr {
+    let lacks_ipv6 = || {
+        let error = TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).err();
+        error.and_then(|error| error.raw_os_error()) == Some(Errno::EAFNOSUPPORT as i32)
+    };
+    match address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6() {
+        true => (Ipv4Addr::UNSPECIFIED, address.port()).into(),
+        false => address,
+    }
+}
+
+/// Returns the address at which this machine reaches a port that listens on `address`. `[::]` also accepts IPv4, and a container
+/// may have no `::1`.
+pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
+    let ip: IpAddr = match address.ip() {
+        ip if !ip.is_unspecified() => ip,
+        IpAddr::V6(_) if TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() => {
+            Ipv6Addr::LOCALHOST.into()
+        }
+        _ => Ipv4Addr::LOCALHOST.into(),
+    };
+    (ip, address.port()).into()
 }
 
 /// The address of a port of this machine.

@@ -4,6 +4,7 @@
 use crate::{context::api::Api, pages::drain::Probes};
 use blockraft_api::Role;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// The result of `GET /readyz`.
 #[derive(Debug, Serialize)]
@@ -16,6 +17,7 @@ pub(crate) struct Health {
     role: Role,
     term: u64,
     leader: Option<u64>,
+    voters: BTreeSet<u64>,
     applied_lag: u64,
     block: u64,
 }
@@ -33,6 +35,7 @@ pub(crate) fn check(api: &Api, probes: &Probes) -> Health {
         role: cluster.role,
         term: cluster.term,
         leader: cluster.leader,
+        voters: cluster.voters(),
         applied_lag: cluster.applied_lag(),
         block: api.store.head_number(),
     }

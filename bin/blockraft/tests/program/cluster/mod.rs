@@ -3,6 +3,7 @@
 
 mod anvil;
 mod bad_input;
+mod containers;
 mod damage;
 mod development;
 pub(crate) mod distributed;

@@ -1,0 +1,25 @@
+//! Arguments of the commands that container orchestrators run.
+
+use blockraft_primitives::NodeId;
+use clap::Args;
+
+/// `blockraft health`
+#[derive(Debug, Args)]
+pub(crate) struct HealthArgs {
+    /// RPC address of the node. When absent, it follows from the flags, variables and configuration file of the running node.
+    #[arg(long, env = "BLOCKRAFT_RPC")]
+    pub(crate) rpc: Option<String>,
+}
+
+/// `blockraft check-upgrade`
+#[derive(Debug, Args)]
+pub(crate) struct CheckUpgradeArgs {
+    /// The members that will run after the upgrade: `1=http://node1:8545`.
+    #[arg(value_name = "ID=URL", required = true, value_parser = parse_member_url)]
+    pub(crate) members: Vec<(NodeId, String)>,
+}
+
+fn parse_member_url(text: &str) -> Result<(NodeId, String), String> {
+    let member = text.split_once('=').and_then(|(id, url)| Some((id.parse().ok()?, url.into())));
+    member.ok_or_else(|| "expected a node id and an RPC address, as 1=http://node1:8545".to_owned())
+}

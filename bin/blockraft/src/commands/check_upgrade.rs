@@ -1,0 +1,113 @@
+//! `blockraft check-upgrade`: refuses a rolling restart or a scale-down that would cost the cluster its majority.
+
+use crate::{
+    cli::CheckUpgradeArgs,
+    commands::{node::runtime, status},
+    system::{
+        client::Endpoint,
+        output::{self, OutputFormat},
+    },
+};
+use blockraft_primitives::NodeId;
+use futures::future::join_all;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::ExitCode,
+};
+
+/// The state that a member has reported.
+#[derive(Debug)]
+struct MemberState {
+    is_ready: bool,
+    /// The voters that it knows; `None` if it does not report them.
+    voters: Option<BTreeSet<NodeId>>,
+}
+
+pub(crate) fn run(args: &CheckUpgradeArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let mut probes = Vec::new();
+    for (id, url) in &args.members {
+        let node = Endpoint::unverified(url)?;
+        probes.push(async move { (*id, probe(node).await) });
+    }
+    let reason = decide(&runtime()?.block_on(join_all(probes)).into_iter().collect())?;
+    match format {
+        OutputFormat::Text => output::print(&format!("the upgrade may proceed: {reason}")),
+        OutputFormat::Json => {
+            output::print_json(&serde_json::json!({ "safe": true, "reason": reason }));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns `None` if the member does not respond.
+async fn probe(mut node: Endpoint) -> Option<MemberState> {
+    let readiness = node.readiness().await.ok()??;
+    let voters = match readiness.voters {
+        Some(voters) => Some(voters),
+        // Release 0.2.0 reports its voters only in `blockraft_status`.
+        None => status::request(&node).await.ok().map(|status| status.cluster.voters()),
+    };
+    Some(MemberState { is_ready: readiness.ready, voters })
+}
+
+/// Returns why the upgrade is safe. `members` has every member that will run afterwards.
+fn decide(members: &BTreeMap<NodeId, Option<MemberState>>) -> anyhow::Result<String> {
+    // A member that is not ready may know an outdated membership.
+    let reports = members.values().flatten();
+    let rank = |it: &&MemberState| (it.is_ready, it.voters.as_ref().map(|ids| !ids.is_empty()));
+    let Some(report) = reports.max_by_key(rank) else {
+        return Ok("no member responds, so there is no service to interrupt".to_owned());
+    };
+    let planned: BTreeSet<NodeId> = members.keys().copied().collect();
+    let voters = report.voters.as_ref().unwrap_or(&planned);
+    if let Some(id) = voters.difference(&planned).next() {
+        anyhow::bail!(
+            "node {id} is a voter, and would not run after the upgrade: run `blockraft member remove {id}` first"
+        );
+    }
+    let is_down = |id: &&NodeId| !members[*id].as_ref().is_some_and(|member| member.is_ready);
+    let down: Vec<_> = voters.iter().filter(is_down).collect();
+    let ready_count = voters.len() - down.len();
+    // A cluster of one or two voters pauses for every restart, so only a voter that is down makes it worse.
+    anyhow::ensure!(
+        down.is_empty() || ready_count > voters.len() / 2 + 1,
+        "voters {down:?} are not ready, and restarting another one would leave no majority: bring them back first"
+    );
+    Ok(format!("{ready_count} of {} voters are ready", voters.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `states` has a letter for each member from 1 on: ready, unready, or down.
+    fn check(states: &str, voters: Option<&[NodeId]>) -> Result<String, String> {
+        let voters = voters.map(|ids| ids.iter().copied().collect::<BTreeSet<_>>());
+        let state = |letter| MemberState { is_ready: letter == 'r', voters: voters.clone() };
+        let states = states.chars().map(|letter| (letter != 'd').then(|| state(letter)));
+        decide(&(1..).zip(states).collect()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn only_changes_that_endanger_the_majority_are_refused() {
+        let (three, five): (&[NodeId], &[NodeId]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
+        for (states, voters, expected) in [
+            ("rrr", Some(three), Ok("3 of 3")),
+            ("r", Some(&[1][..]), Ok("1 of 1")),
+            ("ddd", None, Ok("no member responds")),
+            ("uuu", Some(&[][..]), Ok("0 of 0")),
+            ("rrrud", Some(three), Ok("3 of 3")),
+            ("rrrrd", Some(five), Ok("4 of 5")),
+            ("rrd", Some(three), Err("voters [3] are not ready")),
+            ("urr", None, Err("voters [1] are not ready")),
+            ("rrrud", Some(five), Err("voters [4, 5] are not ready")),
+            ("r", Some(three), Err("node 2 is a voter")),
+            ("rr", Some(three), Err("node 3 is a voter")),
+        ] {
+            match (check(states, voters), expected) {
+                (Ok(text), Ok(start)) | (Err(text), Err(start)) if text.starts_with(start) => {}
+                (got, _) => panic!("{states} of {voters:?}: {got:?}"),
+            }
+        }
+    }
+}

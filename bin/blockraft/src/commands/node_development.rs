@@ -1,0 +1,41 @@
+//! `blockraft node --development`: a member that is started by itself, as in Compose, and serves what a member of `devnet` serves.
+
+use crate::{
+    accounts::{self, DERIVATION_PATH, DEV_MNEMONIC, DevAccount},
+    cli::{History, NodeArgs},
+};
+use blockraft_primitives::{ClusterGenesis, ClusterOptions};
+use std::path::Path;
+
+/// Number of unlocked accounts: those that the files in `genesis/` fund.
+const ACCOUNT_COUNT: u32 = 20;
+
+/// Returns the genesis as that of a development chain. Block 0 and the cluster id do not change.
+pub(super) fn genesis(given: ClusterGenesis) -> anyhow::Result<ClusterGenesis> {
+    let mut genesis = given.to_genesis();
+    let options = ClusterOptions { development: true, ..given.options };
+    genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+    Ok(ClusterGenesis::new(genesis)?)
+}
+
+/// Fills the absent options with those of a devnet, if the data directory holds a development chain.
+pub(super) fn apply_defaults(args: &mut NodeArgs, datadir: &Path) -> anyhow::Result<()> {
+    let Some(genesis) = blockraft_storage::read_genesis(datadir)? else { return Ok(()) };
+    if !genesis.options.development {
+        tracing::warn!(
+            "--development has no effect: this chain was created without test methods and keeps its rules. For a development \
+             chain, start all members with empty data directories (`docker compose down --volumes`)"
+        );
+        return Ok(());
+    }
+    if args.devnet_keys.is_none() {
+        let accounts = accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, ACCOUNT_COUNT)?;
+        args.devnet_keys = Some(accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?);
+    }
+    args.history = Some(History::within(args.history, args.blocks, History::Full)?);
+    args.http_corsdomain.get_or_insert_with(|| vec!["*".to_owned()]);
+    args.rpc_txfeecap.get_or_insert_with(|| "0".to_owned());
+    args.rpc_allow_unprotected_txs.get_or_insert(true);
+    args.ui.get_or_insert(true);
+    Ok(())
+}

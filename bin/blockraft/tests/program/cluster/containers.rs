@@ -1,0 +1,146 @@
+//! The flags and commands that Compose, the image and the Helm chart use.
+
+use super::harness::{blockraft, call, client, eventually, free_ports, run, signal, wait};
+use jsonrpsee::http_client::HttpClient;
+use serde_json::json;
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Child, Output, Stdio},
+    time::Duration,
+};
+
+const GENESIS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../genesis/devnet-3.json");
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Three members that are started one by one, as containers are.
+struct Cluster {
+    root: tempfile::TempDir,
+    port: u16,
+    members: [Option<Child>; 3],
+}
+
+impl Cluster {
+    async fn start(is_development: bool) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let mut cluster = Self { root, port: free_ports(6), members: [None, None, None] };
+        (1..=3).for_each(|id| cluster.spawn(id, is_development));
+        cluster.healthy().await;
+        cluster
+    }
+
+    fn spawn(&mut self, id: u16, is_development: bool) {
+        let address = |offset: u16| format!("127.0.0.1:{}", self.port + offset - 1);
+        let members = [1, 2, 3].map(|id| format!("{id}={}/{}", address(id + 3), address(id)));
+        let child = blockraft(&["node", "--genesis", GENESIS, "--drain", "0"])
+            .args(["--node-id", &id.to_string(), "--members", &members.join(",")])
+            .args(["--rpc-addr", &address(id), "--raft-addr", &address(id + 3)])
+            .env("BLOCKRAFT_DATADIR", self.datadir(id))
+            .env("BLOCKRAFT_DEVELOPMENT", is_development.to_string())
+            .stderr(Stdio::null())
+            .spawn();
+        self.members[usize::from(id) - 1] = Some(child.unwrap());
+    }
+
+    fn stop(&mut self, id: u16) {
+        let mut child = self.members[usize::from(id) - 1].take().unwrap();
+        signal(child.id(), "TERM");
+        wait(&mut child, PATIENCE);
+    }
+
+    async fn healthy(&self) {
+        for id in 1..=3 {
+            eventually("a healthy member", PATIENCE, async || self.health(id).then_some(())).await;
+        }
+    }
+
+    fn health(&self, id: u16) -> bool {
+        blockraft(&["health", "--rpc", &self.url(id)]).output().unwrap().status.success()
+    }
+
+    fn check_upgrade(&self, replicas: u16) -> Output {
+        let members = (1..=replicas).map(|id| format!("{id}={}", self.url(id)));
+        blockraft(&["check-upgrade"]).args(members).output().unwrap()
+    }
+
+    fn datadir(&self, id: u16) -> PathBuf {
+        self.root.path().join(id.to_string())
+    }
+
+    fn url(&self, id: u16) -> String {
+        format!("http://127.0.0.1:{}", self.port + id - 1)
+    }
+
+    fn client(&self, id: u16) -> HttpClient {
+        client(&self.url(id))
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for child in self.members.iter_mut().flatten() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+fn refusal(output: &Output) -> String {
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[tokio::test]
+async fn members_with_the_development_flag_are_a_devnet_that_the_upgrade_check_guards() {
+    let mut cluster = Cluster::start(true).await;
+    let node = cluster.client(2);
+    let accounts = call(&node, "eth_accounts", vec![]).await.unwrap();
+    assert_eq!(accounts.as_array().unwrap().len(), 20);
+    let snapshot = eventually("test methods", PATIENCE, async || {
+        call(&node, "evm_snapshot", vec![]).await.ok()
+    })
+    .await;
+    let transfer = json!({ "from": accounts[0], "to": accounts[1], "value": "0x1" });
+    call(&node, "eth_sendTransaction", vec![transfer]).await.unwrap();
+    assert_eq!(call(&node, "evm_revert", vec![snapshot]).await.unwrap(), true);
+
+    eventually("a safe upgrade", PATIENCE, async || {
+        cluster.check_upgrade(3).status.success().then_some(())
+    })
+    .await;
+    assert!(refusal(&cluster.check_upgrade(1)).contains("member remove 2"));
+    cluster.stop(3);
+    assert!(!cluster.health(3));
+    assert!(refusal(&cluster.check_upgrade(3)).contains("are not ready"));
+    cluster.stop(2);
+    cluster.stop(1);
+    assert!(cluster.check_upgrade(3).status.success(), "a first install has no members");
+}
+
+#[tokio::test]
+async fn an_existing_chain_gains_no_test_methods_even_from_a_new_leader_with_the_flag() {
+    let mut cluster = Cluster::start(false).await;
+    for id in [2, 3] {
+        cluster.stop(id);
+        if id == 3 {
+            fs::remove_dir_all(cluster.datadir(id)).unwrap();
+        }
+        cluster.spawn(id, true);
+        cluster.healthy().await;
+    }
+    assert_eq!(call(&cluster.client(2), "eth_accounts", vec![]).await.unwrap(), json!([]));
+    let replaced = cluster.client(3);
+    eventually("the replaced member leads", PATIENCE, async || {
+        let _ = run(&cluster.datadir(1), &["member", "move-leader", "3"]);
+        let status = call(&replaced, "blockraft_status", vec![]).await.ok()?;
+        (status["role"] == "leader").then_some(())
+    })
+    .await;
+    // This entry follows all that the new leader writes on taking office.
+    run(&cluster.datadir(3), &["settings", "set", "--gas-limit", "90000000"]).unwrap();
+    let edit = vec![json!("0x0000000000000000000000000000000000000001"), json!("0x1")];
+    for id in 1..=3 {
+        let edited = call(&cluster.client(id), "anvil_setBalance", edit.clone()).await;
+        assert!(edited.is_err(), "node {id}");
+    }
+}
