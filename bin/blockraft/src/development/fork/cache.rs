@@ -4,7 +4,8 @@
 //! record, each behind its CRC-32C. Several processes may append at once. No URL is part of the name, so another key or provider
 //! finds the file again. `endpoints/` has the origin's file name under a hash of URL and number, so that a start needs no request.
 
-use alloy_primitives::keccak256;
+use crate::system::output;
+use alloy_primitives::{B256, keccak256};
 use blockraft_fork::{EndpointUrl, Journal, Origin, Record};
 use blockraft_primitives::limits::FORK_CACHE_BYTES_MAX;
 use serde::{Serialize, de::DeserializeOwned};
@@ -12,6 +13,7 @@ use std::{
     env,
     fs::{self, File},
     io::{self, BufRead, BufReader, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Once,
     time::SystemTime,
@@ -24,18 +26,29 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Returns the cache in a folder, or the user's.
+    /// Returns the cache in `folder`, or in the user's cache folder. Without a usable home directory, as in many containers,
+    /// it is a private folder among the temporary files.
     pub(super) fn shared(folder: Option<&Path>) -> Option<Self> {
-        let variable =
-            |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let users = || {
-            Some(
-                variable("XDG_CACHE_HOME")
-                    .or_else(|| Some(variable("HOME")?.join(".cache")))?
-                    .join("blockraft/forks"),
-            )
+        let users = env::var_os("XDG_CACHE_HOME")
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+            .or_else(|| Some(env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))
+            .map(|cache| cache.join("blockraft/forks"));
+        let usable = || users.filter(|folder| fs::create_dir_all(folder).is_ok());
+        if let Some(folder) = folder.map(Path::to_owned).or_else(usable) {
+            return Some(Self { folder });
+        }
+        let folder =
+            env::temp_dir().join(format!("blockraft-forks-{}", user_id().unwrap_or_default()));
+        let created = create_private(&folder);
+        let effect = match &created {
+            Ok(()) => format!("the fork cache is in {}", output::shell_word(&folder)),
+            Err(error) => format!("nothing is cached ({}: {error})", output::shell_word(&folder)),
         };
-        Some(Self { folder: folder.map(Path::to_owned).or_else(users)? })
+        output::progress(&format!(
+            "warning: there is no writable home directory, so {effect}: choose a folder with --fork-cache"
+        ));
+        created.ok().map(|()| Self { folder })
     }
 
     /// Returns the origin that this URL had at this number before.
@@ -45,7 +58,7 @@ impl Cache {
 
     /// Returns the origin with this number, and this chain id if there is one. `None` unless exactly one fits.
     pub(super) fn only_origin(&self, chain_id: Option<u64>, number: u64) -> Option<Origin> {
-        let origins = self.files().filter_map(|file| read_origin(&file));
+        let origins = self.files().map(|(_, origin)| origin);
         let mut fitting = origins.filter(|origin| {
             origin.number == number && chain_id.is_none_or(|id| id == origin.chain_id)
         });
@@ -59,7 +72,7 @@ impl Cache {
         origin: &Origin,
         url: &EndpointUrl,
     ) -> io::Result<(Vec<Record>, Journal)> {
-        let name = format!("{}-{}-{:x}.log", origin.chain_id, origin.number, origin.hash);
+        let name = file_name(origin);
         let path = self.folder.join(&name);
         fs::create_dir_all(self.folder.join("endpoints"))?;
         let records = read_records(&path)?;
@@ -69,7 +82,7 @@ impl Cache {
         }
         file.set_modified(SystemTime::now())?;
         fs::write(self.endpoint_file(url, origin.number), name)?;
-        self.evict();
+        self.evict(FORK_CACHE_BYTES_MAX);
         let warned = Once::new();
         let journal = move |records: &[Record]| {
             // One write, so that lines of processes do not mix.
@@ -89,15 +102,21 @@ impl Cache {
             .join(format!("{:x}", keccak256(format!("{}@{number}", url.expose()))))
     }
 
-    fn files(&self) -> impl Iterator<Item = PathBuf> {
-        let paths =
-            fs::read_dir(&self.folder).into_iter().flatten().flatten().map(|entry| entry.path());
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+    /// Returns the files that this cache has written, with their origins. The folder may hold other files too.
+    fn files(&self) -> impl Iterator<Item = (PathBuf, Origin)> {
+        fs::read_dir(&self.folder).into_iter().flatten().flatten().filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            // The name is checked first, so that no foreign file is read.
+            name.strip_suffix(".log")?.rsplit_once('-')?.1.parse::<B256>().ok()?;
+            entry.file_type().ok().filter(fs::FileType::is_file)?;
+            let origin = read_origin(&entry.path()).filter(|origin| file_name(origin) == name)?;
+            Some((entry.path(), origin))
+        })
     }
 
-    /// Removes the files that were used longest ago, beyond the limit. Another process may be quicker.
-    fn evict(&self) {
-        let stat = |path: PathBuf| {
+    /// Removes the least recently used files until the rest fits in `bytes_max`. Another process may remove them first.
+    fn evict(&self, bytes_max: u64) {
+        let stat = |(path, _): (PathBuf, Origin)| {
             fs::metadata(&path).and_then(|file| Ok((file.modified()?, file.len(), path))).ok()
         };
         let mut files: Vec<_> = self.files().filter_map(stat).collect();
@@ -105,13 +124,32 @@ impl Cache {
         let mut total: u64 = files.iter().map(|(_, len, _)| len).sum();
         files.pop();
         for (_, len, path) in files {
-            if total <= FORK_CACHE_BYTES_MAX {
+            if total <= bytes_max {
                 break;
             }
             total -= len;
             let _ = fs::remove_file(path);
         }
     }
+}
+
+fn file_name(origin: &Origin) -> String {
+    format!("{}-{}-{:x}.log", origin.chain_id, origin.number, origin.hash)
+}
+
+/// Creates a folder that only this user can write to. An existing one must be such a folder, because its values are trusted.
+fn create_private(folder: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let found = fs::symlink_metadata(folder)?;
+    match found.is_dir() && found.uid() == user_id()? && found.mode() & 0o022 == 0 {
+        true => Ok(()),
+        false => Err(io::Error::other("other users can write to it")),
+    }
+}
+
+/// Returns the id of the user that owns the files of this process.
+fn user_id() -> io::Result<u32> {
+    Ok(tempfile::tempfile()?.metadata()?.uid())
 }
 
 /// A line begins with its line break, so that one which a kill has cut short spoils no other.
@@ -152,4 +190,53 @@ fn read_records(path: &Path) -> io::Result<Vec<Record>> {
         tracing::warn!(path = %path.display(), damaged, "lines of the fork's cache are damaged and are left out");
     }
     Ok(lines.iter().flatten().filter_map(|json| decode(json)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    fn origin(number: u64) -> Origin {
+        let zero = B256::ZERO;
+        let json = serde_json::json!({
+            "chainId": 1, "number": number, "hash": zero, "parentHash": zero, "stateRoot": zero, "mixHash": zero,
+            "miner": alloy_primitives::Address::ZERO, "timestamp": 0, "gasLimit": 0, "gasUsed": 0, "difficulty": "0x0",
+            "excessBlobGas": 0, "blobGasUsed": 0,
+        });
+        serde_json::from_value(json).unwrap()
+    }
+
+    #[test]
+    fn eviction_removes_only_the_caches_own_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let (cache, at) =
+            (Cache { folder: folder.path().to_owned() }, |name| folder.path().join(name));
+        let foreign = [
+            "build.log".to_owned(),
+            file_name(&origin(7)),
+            format!("copy-{}", file_name(&origin(1))),
+        ];
+        fs::write(at(foreign[0].clone()), "the user's").unwrap();
+        fs::write(at(foreign[1].clone()), "only the name fits").unwrap();
+        fs::write(at(foreign[2].clone()), line(&origin(1))).unwrap();
+        for number in 1..=3 {
+            drop(cache.open(&origin(number), &"http://a".parse().unwrap()).unwrap());
+        }
+        assert_eq!(cache.files().count(), 3);
+        cache.evict(0);
+        assert_eq!(cache.files().count(), 1);
+        assert!(foreign.into_iter().all(|name| at(name).exists()));
+    }
+
+    #[test]
+    fn a_temporary_cache_that_others_control_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let (own, link) = (folder.path().join("own"), folder.path().join("link"));
+        create_private(&own).and_then(|()| create_private(&own)).unwrap();
+        symlink(&own, &link).unwrap();
+        assert!(create_private(&link).is_err());
+        fs::set_permissions(&own, fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(create_private(&own).is_err());
+    }
 }
