@@ -1,7 +1,6 @@
 //! The upstream's block that a fork continues.
 
 use crate::{ForkError, Upstream};
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
@@ -170,9 +169,4 @@ impl LooseHeader {
 
 async fn request_chain_id(upstream: &Upstream) -> Result<u64, ForkError> {
     Ok(upstream.request::<U64>("eth_chainId", json!([])).await?.to())
-}
-
-/// Returns the fork that is in force on a known chain at a time.
-pub fn known_fork(chain_id: u64, timestamp: u64) -> Option<EthereumHardfork> {
-    EthereumHardfork::from_chain_and_timestamp(alloy_chains::Chain::from_id(chain_id), timestamp)
 }

@@ -14,6 +14,7 @@ mod page;
 mod pre_state;
 mod report;
 mod run;
+mod schedule;
 
 use crate::{
     cli::ReplayArgs,
@@ -154,8 +155,10 @@ async fn fetch_pack(
     let options =
         UpstreamOptions { headers: args.rpc_header.clone(), ..UpstreamOptions::default() };
     let upstream = Arc::new(Upstream::new(vec![url.parse()?], options)?);
-    let config =
-        chain::with_forks(&fetch::chain_config(&upstream, &args.pack, given).await?, &args.forks)?;
+    let config = chain::with_forks(
+        &fetch::chain_config(&upstream, &args.pack, given, from..=to).await?,
+        &args.forks,
+    )?;
     let fetcher =
         fetch::Fetcher::new(upstream, args.pack.clone(), chain::spec(config.clone())?, args.source);
     let folders = fetcher.fetch(from..=to).await?;

@@ -13,7 +13,7 @@ use alloy_eips::eip7840::BlobParams;
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::U64;
 use anyhow::ensure;
-use blockraft_fork::{Base, Call, Origin, OriginBlock, Upstream};
+use blockraft_fork::{Base, BlockRules, Call, ForkError, Origin, OriginBlock, Upstream};
 use cache::Cache;
 use prefix::Prefix;
 use rules::Family;
@@ -100,9 +100,18 @@ impl Fork {
         let base = open_base(origin, upstream, cache.as_ref());
         let head =
             Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
-        // Clients begin with the head, also while the upstream is gone. One that is missing is asked for again then.
-        let (_, (upstream_fork, blobs)) =
-            tokio::join!(base.call_cached(head, |_| true), rules::of_upstream(&base));
+        // The block is cached, because clients begin by reading it, also while the upstream is down.
+        let (head, config) =
+            tokio::join!(base.call_cached(head, |_| true), rules::config_of_upstream(&base));
+        let head = match head {
+            Ok(head) => serde_json::from_str(head.get())?,
+            Err(ForkError::Offline) => Value::Null,
+            Err(error) => return Err(error.into()),
+        };
+        let detected =
+            BlockRules::detect(base.origin().chain_id, base.origin().timestamp, &head, &config);
+        detected.warning().iter().for_each(|warning| output::progress(warning));
+        let (upstream_fork, blobs) = (detected.hardfork, detected.blobs);
         if upstream_fork < EthereumHardfork::Paris {
             output::progress(&format!(
                 "the forked block has the rules of {upstream_fork}; local blocks have those of Paris"
@@ -132,7 +141,7 @@ pub(crate) fn summary(origin: &Origin, upstream: &Upstream) -> String {
 }
 
 fn shared_cache(args: &ForkArgs) -> Option<Cache> {
-    Cache::shared(args.fork_cache.as_deref()).filter(|_| !args.no_storage_caching)
+    (!args.no_storage_caching).then(|| Cache::shared(args.fork_cache.as_deref()))?
 }
 
 /// A cache that cannot be used costs requests, and is no reason to fail.

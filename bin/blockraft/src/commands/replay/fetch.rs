@@ -7,14 +7,18 @@ use super::{
     blocks::{self, BLOCK, BlockBody, CHAIN, PRE_STATE, WITNESS, Witness},
     chain,
     pre_state::{PreAccount, Recorder},
+    schedule,
 };
 use crate::{cli::ReplaySource, system::output};
 use alloy_consensus::Transaction as _;
 use alloy_genesis::ChainConfig;
+use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, U64, U256};
 use anyhow::{Context, bail, ensure};
 use blockraft_execution::{ExecutionError, execute_block};
-use blockraft_fork::{Base, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream};
+use blockraft_fork::{
+    Base, BlockRules, ForkError, Key, Origin, OriginBlock, Record, Trial, Upstream,
+};
 use blockraft_primitives::{ChainSpec, StateReader, network};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -69,6 +73,7 @@ pub(super) async fn chain_config(
     upstream: &Upstream,
     pack: &Path,
     given: Option<ChainConfig>,
+    blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<ChainConfig> {
     let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
     let file = pack.join(CHAIN);
@@ -81,7 +86,8 @@ pub(super) async fn chain_config(
             upstream.host()
         );
     }
-    let config = match given.or_else(|| chain::known(chain_id)).or(kept) {
+    let is_given = given.is_some();
+    let mut config = match given.or_else(|| chain::known(chain_id)).or_else(|| kept.clone()) {
         Some(config) => config,
         None => match upstream.request("debug_chainConfig", json!([])).await {
             Ok(config) => chain::parse(config)?,
@@ -94,6 +100,20 @@ pub(super) async fn chain_config(
             Err(error) => return Err(error.into()),
         },
     };
+    if !is_given {
+        kept.inspect(|kept| schedule::keep_detected_forks(&mut config, kept));
+        // A pack of an earlier release may hold blocks of a fork that its config lacks.
+        let last = pack.join(blocks.end().to_string()).join(BLOCK);
+        let is_covered = last.exists()
+            && (config.amsterdam_time.is_some()
+                || BlockRules::fork_of_header(&blocks::read(&last)?)
+                    < Some(EthereumHardfork::Amsterdam));
+        if !is_covered
+            || blocks.clone().any(|number| !pack.join(number.to_string()).join(BLOCK).exists())
+        {
+            schedule::add_upstream_forks(&mut config, upstream, blocks).await?;
+        }
+    }
     fs::create_dir_all(pack).with_context(|| format!("cannot create {}", pack.display()))?;
     write(&file, &chain::to_json(&config))?;
     Ok(config)

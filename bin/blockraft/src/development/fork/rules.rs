@@ -1,12 +1,9 @@
 //! The rules of a fork, and what differs on chains other than Ethereum.
 
 use alloy_chains::{Chain, NamedChain};
-use alloy_eips::eip7840::BlobParams;
-use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::{Address, Bytes, address, bytes};
 use anyhow::bail;
-use blockraft_fork::{Base, Call, known_fork};
-use serde::Deserialize;
+use blockraft_fork::{Base, Call};
 use serde_json::{Value, json};
 
 /// Arbitrum's precompile `ArbSys`.
@@ -63,49 +60,16 @@ impl Family {
     }
 }
 
-/// Returns the newest fork of the other chain at the forked block, and its blob schedule where that is known.
-pub(super) async fn of_upstream(base: &Base) -> (EthereumHardfork, Option<BlobParams>) {
-    let origin = base.origin();
-    if let Some(fork) = known_fork(origin.chain_id, origin.timestamp) {
-        return (fork, blobs_of(fork));
-    }
+/// Returns the result of the upstream's `eth_config`, or `null` if it has none.
+pub(super) async fn config_of_upstream(base: &Base) -> Value {
     let call = Call::new("eth_config", json!([]));
-    let config = match base.call_cached(call.clone(), |_| true).await {
-        Ok(config) => serde_json::from_str::<Value>(config.get()).unwrap_or_default(),
+    match base.call_cached(call.clone(), |_| true).await {
+        Ok(config) => serde_json::from_str(config.get()).unwrap_or_default(),
         Err(error) => {
             if error.is_unsupported() {
                 base.remember(&call, "{}");
             }
             Value::Null
         }
-    };
-    from_config(&config["current"], origin.timestamp).unwrap_or_else(|| {
-        let newest = known_fork(NamedChain::Mainnet as u64, u64::MAX).expect("mainnet is known");
-        (newest, blobs_of(newest))
-    })
-}
-
-/// Reads the fork in force of `eth_config` (EIP-7910), unless it began after `timestamp`.
-fn from_config(current: &Value, timestamp: u64) -> Option<(EthereumHardfork, Option<BlobParams>)> {
-    current["activationTime"].as_u64().filter(|time| *time <= timestamp)?;
-    let has = |list: &str, name: &str| {
-        current[list].as_object().is_some_and(|names| names.keys().any(|key| key.contains(name)))
-    };
-    let fork = match () {
-        () if has("systemContracts", "BUILDER") => EthereumHardfork::Amsterdam,
-        () if has("precompiles", "P256") => EthereumHardfork::Osaka,
-        () if has("precompiles", "BLS12") => EthereumHardfork::Prague,
-        () if has("precompiles", "KZG") => EthereumHardfork::Cancun,
-        () => EthereumHardfork::Shanghai,
-    };
-    Some((fork, BlobParams::deserialize(&current["blobSchedule"]).ok()))
-}
-
-/// Returns the blob schedule of a fork that changes nothing else.
-fn blobs_of(fork: EthereumHardfork) -> Option<BlobParams> {
-    match fork {
-        EthereumHardfork::Bpo1 => Some(BlobParams::bpo1()),
-        fork if fork >= EthereumHardfork::Bpo2 => Some(BlobParams::bpo2()),
-        _ => None,
     }
 }

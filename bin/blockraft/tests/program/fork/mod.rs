@@ -6,5 +6,6 @@ mod cluster;
 mod failures;
 mod harness;
 mod key;
+mod next_fork;
 mod replay;
 mod requests;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::{fs, process::Command};
 
 /// Returns the result of a replay that must succeed, and its progress.
-fn replay(upstream: &Upstream, flags: &str) -> (Value, String) {
+pub(super) fn replay(upstream: &Upstream, flags: &str) -> (Value, String) {
     let line = format!("replay -o json --repeats 1 --executors 2 {flags}");
     let output = blockraft(&line.split(' ').collect::<Vec<_>>())
         .current_dir(&upstream.folder)

@@ -1,0 +1,138 @@
+//! Extends a chain's schedule by the hard forks that the upstream has activated since this release.
+
+use crate::system::output;
+use alloy_eips::eip7840::BlobParams;
+use alloy_genesis::ChainConfig;
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::U64;
+use anyhow::ensure;
+use blockraft_fork::{BlockRules, Upstream};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::ops::RangeInclusive;
+
+/// Copies the forks that an earlier run has detected, and that `config` lacks, from the pack's config.
+pub(super) fn keep_detected_forks(config: &mut ChainConfig, kept: &ChainConfig) {
+    for ((_, time), (_, kept_time)) in
+        later_forks(config).into_iter().zip(later_forks(&mut kept.clone()))
+    {
+        *time = time.or(*kept_time);
+    }
+    for (name, params) in &kept.blob_schedule {
+        config.blob_schedule.entry(name.clone()).or_insert(*params);
+    }
+}
+
+/// Adds the forks that the headers of these blocks and the upstream's `eth_config` show, and that `config` lacks.
+pub(super) async fn add_upstream_forks(
+    config: &mut ChainConfig,
+    upstream: &Upstream,
+    blocks: RangeInclusive<u64>,
+) -> anyhow::Result<()> {
+    let (time, last) = header(upstream, *blocks.end()).await?;
+    let served = upstream.request("eth_config", json!([])).await.unwrap_or(Value::Null);
+    let rules = BlockRules::detect(config.chain_id, time, &last, &served);
+    rules.warning().iter().for_each(|warning| output::progress(warning));
+    let mut new_amsterdam_time = None;
+    if is_amsterdam(&last) && config.osaka_time.is_some() {
+        let first = first_amsterdam_time(upstream, blocks, time).await?;
+        new_amsterdam_time =
+            Some(first).filter(|first| config.amsterdam_time.is_none_or(|at| *first < at));
+    }
+    if let Some(time) = new_amsterdam_time {
+        output::progress(&format!(
+            "the headers from time {time} on are Amsterdam's, so its rules are used for them"
+        ));
+        config.amsterdam_time = Some(time);
+    }
+    if let (Some(since), Some(blobs)) = (rules.activation_time, rules.blobs) {
+        add_blob_schedule(config, (since, time), blobs);
+    }
+    Ok(())
+}
+
+/// Makes `blobs` the blob schedule at `time`. The upstream has used it since `since`.
+fn add_blob_schedule(config: &mut ChainConfig, (since, time): (u64, u64), blobs: BlobParams) {
+    let schedule = config.blob_schedule_blob_params();
+    let scheduled = schedule.active_scheduled_params_at_timestamp(time);
+    let limits =
+        |blobs: &BlobParams| (blobs.target_blob_count, blobs.max_blob_count, blobs.update_fraction);
+    let name = if config.amsterdam_time.is_some_and(|at| at <= time) {
+        Some("amsterdam")
+    } else if config.bpo2_time.is_some_and(|at| at < since)
+        && scheduled.is_some_and(|scheduled| limits(scheduled) != limits(&blobs))
+    {
+        let free = later_forks(config)
+            .into_iter()
+            .find(|(name, at)| name.starts_with("bpo") && at.is_none());
+        free.map(|(name, at)| {
+            *at = Some(since);
+            name
+        })
+    } else {
+        None
+    };
+    config.blob_schedule.extend(name.map(|name| (name.to_owned(), blobs)));
+}
+
+/// Returns the name and time of each fork that the built-in schedules lack.
+fn later_forks(config: &mut ChainConfig) -> [(&'static str, &mut Option<u64>); 4] {
+    [
+        ("bpo3", &mut config.bpo3_time),
+        ("bpo4", &mut config.bpo4_time),
+        ("bpo5", &mut config.bpo5_time),
+        ("amsterdam", &mut config.amsterdam_time),
+    ]
+}
+
+/// Returns the time of the first of these blocks that has Amsterdam's header fields. The last block, at `time`, has them.
+async fn first_amsterdam_time(
+    upstream: &Upstream,
+    blocks: RangeInclusive<u64>,
+    mut time: u64,
+) -> anyhow::Result<u64> {
+    let (mut low, mut high) = blocks.into_inner();
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match header(upstream, middle).await? {
+            (at, block) if is_amsterdam(&block) => (high, time) = (middle, at),
+            _ => low = middle + 1,
+        }
+    }
+    Ok(time)
+}
+
+fn is_amsterdam(block: &Value) -> bool {
+    BlockRules::fork_of_header(block) >= Some(EthereumHardfork::Amsterdam)
+}
+
+/// Returns a block's timestamp and its JSON.
+async fn header(upstream: &Upstream, number: u64) -> anyhow::Result<(u64, Value)> {
+    let block: Value =
+        upstream.request("eth_getBlockByNumber", json!([U64::from(number), false])).await?;
+    ensure!(!block.is_null(), "{} does not have block {number}", upstream.host());
+    Ok((U64::deserialize(&block["timestamp"])?.to(), block))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::chain, *};
+
+    #[test]
+    fn a_new_blob_schedule_begins_at_its_time_and_is_kept() {
+        let mainnet = chain::known(chain::MAINNET).unwrap();
+        let (mut config, times) = (mainnet.clone(), (1_800_000_000, 1_800_000_012));
+        add_blob_schedule(&mut config, times, BlobParams::bpo2());
+        assert_eq!(config, mainnet);
+        add_blob_schedule(
+            &mut config,
+            times,
+            BlobParams { max_blob_count: 32, ..BlobParams::bpo2() },
+        );
+        let mut later = mainnet;
+        keep_detected_forks(&mut later, &config);
+        let spec = chain::spec(later).unwrap();
+        let max = |time| spec.blob_params(time).unwrap().max_blob_count;
+        assert_eq!([times.0 - 1, times.0].map(max), [21, 32]);
+    }
+}

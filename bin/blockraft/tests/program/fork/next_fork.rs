@@ -1,0 +1,44 @@
+//! Mainnet after a hard fork that the built-in schedule lacks.
+
+use super::{
+    harness::{ALICE, Upstream, unknown_method},
+    replay::replay,
+};
+use serde_json::json;
+
+const MAINNET: &str =
+    "anvil --chain-id 1 --hardfork amsterdam --number 27000000 --timestamp 1801000000";
+
+#[test]
+fn a_fork_has_the_rules_of_the_header_and_warns_of_unknown_ones() {
+    let upstream = Upstream::start(MAINNET);
+    upstream.node.call("evm_mine", json!([]));
+    let transfer = json!([{ "from": ALICE, "to": format!("0x{:040x}", 0x4242), "value": "0x1" }]);
+    let expected = upstream.node.call("eth_estimateGas", transfer.clone());
+    let fork = upstream.fork("--no-storage-caching");
+    assert_eq!(fork.call("eth_estimateGas", transfer.clone()), expected);
+    assert!(!fork.output().contains("does not know"), "{}", fork.output());
+
+    upstream.proxy.lock().rewrite =
+        Some(Box::new(|call, response| match call["method"].as_str() {
+            Some("eth_config") => unknown_method(response),
+            Some("eth_getBlockByNumber") => response["result"]["inclusionListRoot"] = json!("0x01"),
+            _ => {}
+        }));
+    let fork = upstream.fork("--no-storage-caching");
+    assert_eq!(fork.call("eth_estimateGas", transfer), expected);
+    assert!(fork.output().contains("does not know (header field inclusionListRoot)"));
+}
+
+#[test]
+fn a_replay_has_the_rules_of_the_headers_and_its_pack_keeps_them() {
+    let upstream = Upstream::start(MAINNET);
+    for recipient in 0x4242..0x4245 {
+        upstream.node.send(json!({ "to": format!("0x{recipient:040x}"), "value": "0x1" }));
+    }
+    // The second range begins before the first, which moves the detected time of the fork.
+    for range in ["--from 27000003", "--from 27000001 --to 27000003", "--from 27000002"] {
+        replay(&upstream, &format!("--rpc-url {} {range}", upstream.url));
+    }
+    assert_eq!(replay(&upstream, "replay-pack").0["passed"], 3);
+}

@@ -1,0 +1,178 @@
+//! Detects the hard fork of another chain's block.
+//!
+//! The built-in schedule is a lower bound, because chains keep forking after a release. The header's fields and the upstream's
+//! `eth_config` (EIP-7910) raise it.
+
+use alloy_chains::Chain;
+use alloy_eips::eip7840::BlobParams;
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{Address, U64, U256};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The header fields that forks after Paris added.
+const FORK_FIELDS: [(&str, EthereumHardfork); 5] = [
+    ("withdrawalsRoot", EthereumHardfork::Shanghai),
+    ("parentBeaconBlockRoot", EthereumHardfork::Cancun),
+    ("requestsHash", EthereumHardfork::Prague),
+    ("blockAccessListHash", EthereumHardfork::Amsterdam),
+    ("slotNumber", EthereumHardfork::Amsterdam),
+];
+/// The other fields that Ethereum's clients return for a block.
+const OTHER_FIELDS: &str = "author baseFeePerGas blobGasUsed blockAccessList difficulty excessBlobGas extraData gasLimit gasUsed \
+    hash logsBloom miner mixHash nonce number parentHash receiptsRoot requests sealFields sha3Uncles size stateRoot timestamp \
+    totalDifficulty transactions transactionsRoot uncles withdrawals";
+/// The prefixes of the system contracts' names in `eth_config`.
+const SYSTEM_CONTRACTS: [&str; 6] =
+    ["BEACON_ROOTS", "BUILDER", "CONSOLIDATION", "DEPOSIT", "HISTORY_STORAGE", "WITHDRAWAL"];
+/// The last of the consecutive precompile addresses (EIP-2537).
+const LAST_PRECOMPILE: u64 = 0x11;
+/// The address of `P256VERIFY` (EIP-7951).
+const P256_PRECOMPILE: u64 = 0x100;
+
+/// The rules of one block of another chain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockRules {
+    /// The newest hard fork that is active and that this release supports.
+    pub hardfork: EthereumHardfork,
+    /// The blob schedule, unless it is the hard fork's default.
+    pub blobs: Option<BlobParams>,
+    /// The time from which `eth_config` says that these rules apply, if it covers the block.
+    pub activation_time: Option<u64>,
+    /// Header fields, system contracts and precompiles that belong to no supported hard fork.
+    pub unknown: Vec<String>,
+}
+
+impl BlockRules {
+    /// Detects the rules from the results of `eth_getBlockByNumber` and `eth_config`, either of which may be `null`. A chain
+    /// with neither a built-in schedule nor a config gets at least mainnet's newest rules.
+    pub fn detect(chain_id: u64, timestamp: u64, block: &Value, config: &Value) -> Self {
+        let scheduled_at = |chain, time| EthereumHardfork::from_chain_and_timestamp(chain, time);
+        let chain = Chain::from_id(chain_id);
+        let scheduled = scheduled_at(chain, timestamp);
+        let time = U64::deserialize(&config["current"]["activationTime"]).ok();
+        let activation_time = time.map(|time| time.to()).filter(|time| *time <= timestamp);
+        let current = activation_time.map_or(&Value::Null, |_| &config["current"]);
+        let lower_bound = scheduled
+            .max(activation_time.map(|_| fork_of_config(current)))
+            .or_else(|| scheduled_at(Chain::mainnet(), u64::MAX))
+            .expect("mainnet has a schedule");
+        let hardfork =
+            Self::fork_of_header(block).map_or(lower_bound, |fork| fork.max(lower_bound));
+        let blobs = BlobParams::deserialize(&current["blobSchedule"]).ok();
+        let mut unknown = unknown_in_config(current);
+        // Other chains add header fields of their own.
+        if scheduled.is_some() && chain.is_ethereum() {
+            unknown.extend(unknown_in_header(block));
+        }
+        Self { hardfork, blobs: blobs.or_else(|| blobs_of(hardfork)), activation_time, unknown }
+    }
+
+    /// Returns the newest hard fork after Paris whose fields a header has.
+    pub fn fork_of_header(block: &Value) -> Option<EthereumHardfork> {
+        let present = FORK_FIELDS.iter().filter(|(field, _)| !block[field].is_null());
+        present.map(|(_, fork)| *fork).max()
+    }
+
+    /// Returns a warning if the block seems to belong to a hard fork that this release does not know.
+    pub fn warning(&self) -> Option<String> {
+        (!self.unknown.is_empty()).then(|| {
+            format!(
+                "warning: the upstream has a hard fork that this release does not know ({}); the rules of {} are used, and results may differ from the chain's: upgrade blockraft",
+                self.unknown.join(", ").escape_debug(),
+                self.hardfork
+            )
+        })
+    }
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+fn fork_of_config(current: &Value) -> EthereumHardfork {
+    let has = |list: &str, name: &str| entries(&current[list]).any(|(key, _)| key.contains(name));
+    match () {
+        () if has("systemContracts", "BUILDER") => EthereumHardfork::Amsterdam,
+        () if has("precompiles", "P256") => EthereumHardfork::Osaka,
+        () if has("precompiles", "BLS12") => EthereumHardfork::Prague,
+        () if has("precompiles", "KZG") => EthereumHardfork::Cancun,
+        () => EthereumHardfork::Shanghai,
+    }
+}
+
+fn unknown_in_config(current: &Value) -> Vec<String> {
+    let contracts = entries(&current["systemContracts"])
+        .filter(|(name, _)| !SYSTEM_CONTRACTS.iter().any(|known| name.starts_with(known)))
+        .map(|(name, _)| format!("system contract {name}"));
+    let is_known = |address: Address| {
+        let number = U256::from_be_slice(address.as_slice()).saturating_to::<u64>();
+        number <= LAST_PRECOMPILE || number == P256_PRECOMPILE
+    };
+    let precompiles = entries(&current["precompiles"])
+        .filter(|(_, address)| Address::deserialize(*address).is_ok_and(|at| !is_known(at)))
+        .map(|(name, _)| format!("precompile {name}"));
+    contracts.chain(precompiles).collect()
+}
+
+fn unknown_in_header(block: &Value) -> impl Iterator<Item = String> {
+    let known = || OTHER_FIELDS.split_whitespace().chain(FORK_FIELDS.map(|(field, _)| field));
+    entries(block)
+        .filter(move |(name, value)| !value.is_null() && !known().any(|known| known == *name))
+        .map(|(name, _)| format!("header field {name}"))
+}
+
+/// Returns the blob schedule from the first fork on that changes nothing else (EIP-7892).
+fn blobs_of(fork: EthereumHardfork) -> Option<BlobParams> {
+    match fork {
+        EthereumHardfork::Bpo1 => Some(BlobParams::bpo1()),
+        fork if fork >= EthereumHardfork::Bpo2 => Some(BlobParams::bpo2()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use EthereumHardfork as F;
+    use serde_json::json;
+
+    const LATE: u64 = 1_801_000_000;
+
+    fn config(time: u64, contract: &str) -> Value {
+        json!({ "current": { "activationTime": time, "systemContracts": { contract: Address::ZERO } } })
+    }
+
+    #[test]
+    fn the_schedule_is_a_lower_bound() {
+        let (none, amsterdam) = (Value::Null, json!({ "slotNumber": "0x1" }));
+        let builder = |time| config(time, "BUILDER_EXIT_CONTRACT_ADDRESS");
+        for (chain_id, time, block, config, expected) in [
+            (1, LATE, &none, none.clone(), F::Bpo2),
+            (1, LATE, &amsterdam, none.clone(), F::Amsterdam),
+            (1, LATE, &none, builder(LATE), F::Amsterdam),
+            (1, LATE, &none, builder(LATE + 1), F::Bpo2),
+            (1, LATE, &none, config(0, "DEPOSIT_CONTRACT_ADDRESS"), F::Bpo2),
+            (1, 1_601_957_824, &none, builder(LATE), F::MuirGlacier),
+            (77, 5, &none, none.clone(), F::Bpo2),
+            (77, 5, &none, config(0, "DEPOSIT_CONTRACT_ADDRESS"), F::Shanghai),
+            (77, 5, &amsterdam, builder(6), F::Amsterdam),
+        ] {
+            let rules = BlockRules::detect(chain_id, time, block, &config);
+            assert_eq!((rules.hardfork, rules.warning()), (expected, None), "{block} {config}");
+        }
+    }
+
+    #[test]
+    fn signs_of_an_unknown_fork_are_named() {
+        let block = json!({ "hash": "0x", "inclusionListRoot": "0x1", "absent": null });
+        let mut config = config(0, "NEW_CONTRACT");
+        config["current"]["precompiles"] =
+            json!({ "ID": Address::with_last_byte(4), "NEW": Address::with_last_byte(0x12) });
+        assert_eq!(
+            BlockRules::detect(1, LATE, &block, &config).unknown,
+            ["system contract NEW_CONTRACT", "precompile NEW", "header field inclusionListRoot"]
+        );
+        assert_eq!(BlockRules::detect(42_161, LATE, &block, &Value::Null).warning(), None);
+    }
+}
