@@ -13,6 +13,7 @@ mod file;
 mod format3;
 mod index;
 mod keys;
+mod link;
 mod merge;
 pub(crate) mod recent;
 pub(crate) mod record;

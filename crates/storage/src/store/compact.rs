@@ -3,7 +3,7 @@
 use crate::{
     Sealing, StorageError, Store, StoreOptions,
     datadir::{self, disk},
-    mdbx::env::Env,
+    mdbx::env::{Env, ReadTx},
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, Table},
 };
 use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
@@ -74,13 +74,29 @@ fn copy_environment(
 ) -> Result<(), StorageError> {
     let source = Env::open(from, tables, SyncMode::Durable, options.map_bytes_max)?;
     let read = source.read()?;
-    let sizes = tables.iter().map(|table| read.table_size(*table).map(|size| size.bytes));
-    disk::require(from, sizes.sum::<Result<u64, _>>()? + LEADER_DISK_BYTES_MIN)?;
+    disk::require(from, table_bytes(&read, tables)? + LEADER_DISK_BYTES_MIN)?;
+    copy_tables(&read, to, tables, options, &|| Ok(()))
+}
+
+/// The space that a copy of these tables takes at most.
+pub(crate) fn table_bytes(read: &ReadTx<'_>, tables: &[Table]) -> Result<u64, StorageError> {
+    tables.iter().map(|table| read.table_size(*table).map(|size| size.bytes)).sum()
+}
+
+/// Writes tables to a new environment, durably. `proceed` runs before each MDBX transaction, and its error ends the copy.
+pub(crate) fn copy_tables<E: From<StorageError>>(
+    read: &ReadTx<'_>,
+    to: &Path,
+    tables: &[Table],
+    options: StoreOptions,
+    proceed: &dyn Fn() -> Result<(), E>,
+) -> Result<(), E> {
     let target = Env::open(to, tables, SyncMode::Durable, options.map_bytes_max)?;
     for &table in tables {
         let mut rows = read.cursor(table)?;
         let mut next = rows.first()?;
         while next.is_some() {
+            proceed()?;
             let tx = target.write()?;
             let (mut cursor, mut bytes) = (tx.cursor(table)?, 0);
             while let Some((key, value)) = next.take_if(|_| bytes < COPIED_AT_ONCE) {
@@ -92,7 +108,7 @@ fn copy_environment(
             tx.commit()?;
         }
     }
-    target.sync()
+    Ok(target.sync()?)
 }
 
 /// The space of the files in a folder and below it. Parts of a file that were never written do not count.

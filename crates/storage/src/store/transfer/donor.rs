@@ -31,20 +31,28 @@ const KEY_BYTES: usize = 128;
 #[derive(Debug)]
 pub struct Donor {
     store: Store,
-    /// The generation whose history is held.
-    held: Arc<Database>,
+    held: HistoryHold,
     part_bytes: usize,
 }
+
+/// Prevents the pruning of states and blocks in one generation until it is dropped.
+#[derive(Debug)]
+pub struct HistoryHold(Arc<Database>);
 
 impl Store {
     /// Holds the history, and serves parts.
     pub fn donor(&self) -> Donor {
+        Donor { store: self.clone(), held: self.hold_history(), part_bytes: TRANSFER_PART_BYTES }
+    }
+
+    /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is under way.
+    pub fn hold_history(&self) -> HistoryHold {
         let held = self.database();
         // A write that is under way has decided what it prunes.
         let writer = held.writer.lock();
         held.history_holds.fetch_add(1, Ordering::AcqRel);
         drop(writer);
-        Donor { store: self.clone(), held, part_bytes: TRANSFER_PART_BYTES }
+        HistoryHold(held)
     }
 
     /// Records on disk whether another member is pulling the state, for [`Self::was_donating`].
@@ -72,7 +80,7 @@ impl Donor {
 
     /// Whether the store still uses the generation that this holds.
     pub fn is_current(&self) -> bool {
-        Arc::ptr_eq(&self.held, &self.store.database())
+        Arc::ptr_eq(&self.held.0, &self.store.database())
     }
 
     /// Reads one part.
@@ -284,9 +292,9 @@ impl Source for Donor {
     }
 }
 
-impl Drop for Donor {
+impl Drop for HistoryHold {
     fn drop(&mut self) {
-        self.held.history_holds.fetch_sub(1, Ordering::AcqRel);
+        self.0.history_holds.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -3,6 +3,10 @@
 //! A range of the state is synced before the cursor behind it is written, and writing a range twice changes nothing. Diffs are
 //! synced before their blocks, and the chain's last block is the cursor of both. So a download goes on after any crash.
 
+mod reuse;
+
+pub use reuse::{DownloadPlan, Reuse};
+
 use super::{
     BLOCK_WEIGHT, BlockId, BlockRange, Part, Plan, Position, Progress, Request, Source,
     StateCursor, StateRange, TransferError, for_each_part, unexpected_part,
@@ -180,10 +184,16 @@ impl Download {
         Ok(self.cursor.plan.base.0.max(self.last_block()?.0))
     }
 
+    /// The first block that the download lacks.
+    pub fn next_block(&self) -> Result<u64, StorageError> {
+        Ok(self.cursor.plan.first_block.max(self.last_block()?.0 + 1))
+    }
+
     /// How far it has come.
     pub fn progress(&self) -> Progress {
         let Cursor { plan, state, keys } = self.cursor;
-        let blocks = self.chain.blocks.range().map_or(0, |range| range.end - range.start);
+        let end = self.chain.blocks.range().map_or(0, |range| range.end);
+        let blocks = end.saturating_sub(plan.first_block);
         let all_blocks = (plan.head + 1).saturating_sub(plan.first_block).max(blocks);
         let all_keys = if state.is_some() { plan.keys.max(keys) } else { keys };
         Progress { done: keys + blocks * BLOCK_WEIGHT, total: all_keys + all_blocks * BLOCK_WEIGHT }
@@ -196,7 +206,7 @@ impl Download {
         source: &mut dyn Source,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Position, TransferError> {
-        let Plan { base, first_block, .. } = self.cursor.plan;
+        let base = self.cursor.plan.base;
         if let Some(from) = self.cursor.state {
             self.fetch_all(source, Request::State { base, from }, progress)?;
         }
@@ -210,7 +220,7 @@ impl Download {
         }
         self.cursor.plan.head = last.0;
         self.return_to_chain_of(source, last.0)?;
-        let from = first_block.max(self.last_block()?.0 + 1);
+        let from = self.next_block()?;
         if from <= last.0 {
             self.fetch_all(source, Request::Blocks { from, base: base.0, last }, progress)?;
         }

@@ -14,8 +14,8 @@ mod folder;
 pub(crate) mod part;
 pub(crate) mod part_file;
 
-pub use donor::Donor;
-pub use download::{Download, Staged};
+pub use donor::{Donor, HistoryHold};
+pub use download::{Download, DownloadPlan, Reuse, Staged};
 pub use part::{
     BaseValueRange, BlockId, BlockRange, Part, Plan, Position, Request, StateCursor, StateRange,
     Summary,

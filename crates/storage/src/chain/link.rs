@@ -1,0 +1,40 @@
+//! Shares the immutable files of a chain with the next generation.
+
+use super::{blocks::Blocks, catalog};
+use crate::{StorageError, datadir::sync_dir, mdbx::env::ReadTx};
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+};
+
+impl Blocks {
+    /// Links the listed segments and runs into the chain folder `to`, and returns the view of the environment that lists them.
+    ///
+    /// Unlisted files are left out: both generations may write a file of that name later.
+    pub(crate) fn link_files(&self, to: &Path) -> Result<ReadTx<'_>, StorageError> {
+        let _upkeep = self.upkeep.lock();
+        let tx = self.env.read()?;
+        let folder = to.join(self.segments.folder().file_name().unwrap_or_default());
+        fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;
+        let segments = catalog::segments(&tx, 0)?.into_iter().map(|s| self.segments.path(s.id));
+        let runs = catalog::runs(&tx)?.into_iter().flatten().map(|run| self.run_path(run.id));
+        // A missing file is healed later, as it would have been in this generation.
+        for file in segments.chain(runs).filter(|file| file.exists()) {
+            let link = folder.join(file.file_name().unwrap_or_default());
+            link_or_copy(&file, &link).map_err(|error| StorageError::io(&link, error))?;
+        }
+        sync_dir(&folder)?;
+        Ok(tx)
+    }
+}
+
+/// Creates a hard link, or a synced copy where the file system allows no link.
+fn link_or_copy(file: &Path, link: &Path) -> io::Result<()> {
+    if fs::hard_link(file, link).is_ok() {
+        return Ok(());
+    }
+    let mut copy = File::create_new(link)?;
+    io::copy(&mut File::open(file)?, &mut copy)?;
+    copy.sync_all()
+}
