@@ -656,6 +656,7 @@ schemas:
             percent: {type: integer}
             secondsLeft: {type: [integer, 'null']}
             needsUpgrade: {type: boolean}
+            waitsForSpace: {type: boolean}
       blockNumber: {type: integer}
       blockHash: {$ref: '#/components/schemas/hash32'}
       poolPending: {type: integer}

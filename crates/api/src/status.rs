@@ -85,6 +85,9 @@ pub struct Transfer {
     pub seconds_left: Option<u64>,
     /// Its release cannot pull the state.
     pub needs_upgrade: bool,
+    /// Its disk has no room for the state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits_for_space: bool,
 }
 
 /// A node on its way to its leader's head.

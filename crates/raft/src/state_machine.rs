@@ -259,3 +259,10 @@ fn applied_entry(entry: Entry) -> AppliedEntry {
     };
     AppliedEntry { position: position(&entry.log_id), payload }
 }
+
+impl AppliedEntry {
+    /// Decodes the record at `index` of the stored log.
+    pub fn decode(index: u64, record: &bytes::Bytes) -> io::Result<Self> {
+        Ok(applied_entry(crate::codec::decode_entry(index, record)?))
+    }
+}

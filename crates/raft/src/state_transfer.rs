@@ -27,6 +27,11 @@ pub enum TransferStatus {
     },
     /// It runs a release that cannot pull.
     NeedsUpgrade,
+    /// Its disk has no room for the state. On the wire this is `Running` with a flag behind it.
+    WaitsForSpace {
+        /// The estimated part that is done.
+        percent: u8,
+    },
 }
 
 /// The transfers that this member knows of: its own, and on a leader those of its followers.

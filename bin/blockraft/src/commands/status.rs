@@ -139,6 +139,9 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
             Some(it) if it.needs_upgrade => {
                 styled(", too far behind for its release: upgrade it", alarm)
             }
+            Some(it) if it.waits_for_space => {
+                styled(", has no room for the state: free its disk", alarm)
+            }
             Some(it) => format!(
                 ", pulls the state: {}",
                 crate::system::progress::percent_and_time(it.percent, it.seconds_left)

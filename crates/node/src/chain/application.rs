@@ -4,6 +4,7 @@ use crate::{
     chain::{
         Chain, Outcome,
         donor::DonorService,
+        gap::{Gap, is_pruned},
         persister::{Persistence, has_room},
     },
     error::NodeError,
@@ -11,24 +12,31 @@ use crate::{
 use blockraft_primitives::{AppliedPosition, NodeId, is_admit, limits::OVERLAY_BLOCK_COUNT_MAX};
 use blockraft_protocol::Response;
 use blockraft_raft::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload, members_at,
 };
 use blockraft_storage::transfer::Staged;
 use bytes::Bytes;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 /// Bytes of `Admit` entries that are applied without a change of thread: about 30 transfers.
 const QUICK_ADMIT_BYTES_MAX: usize = 4096;
+/// Bytes of skipped entries that are read from the log at once.
+const REPLAY_BYTES_MAX: usize = 4 << 20;
+/// Pause between two checks that the log has written the skipped entries.
+const LOG_PAUSE: Duration = Duration::from_millis(5);
 
 /// Applies committed entries to the chain, and keeps the disk from falling too far behind.
 pub(crate) struct ChainApplication {
     pub(crate) chain: Arc<Chain>,
     pub(crate) persistence: Arc<Persistence>,
     pub(crate) donor: DonorService,
+    pub(crate) gap: Gap,
     /// The path for a snapshot file from a leader of an earlier release.
     pub(crate) incoming: PathBuf,
     /// Index of the last applied entry, for tasks that wait for it.
@@ -36,12 +44,88 @@ pub(crate) struct ChainApplication {
 }
 
 impl ChainApplication {
-    /// Replaces the state by another member's. On the thread that applies entries.
+    /// Replaces the state by another member's, at the position from which Raft continues.
     pub(crate) fn install(&self, staged: Staged) -> Result<(), ApplicationError> {
-        let index = staged.store().applied().position.map_or(0, |position| position.index);
-        self.chain.install(staged).map_err(|e| ApplicationError::new("install a snapshot", e))?;
-        self.progress.send_replace(index);
+        let _applying = self.gap.lock();
+        let installed = self.replace_state(staged);
+        installed.map(drop).map_err(|e| ApplicationError::new("install a snapshot", e))
+    }
+
+    /// Installs state whose position lies within the gap, and applies the skipped entries behind it. It blocks.
+    pub(crate) fn close_gap(
+        &self,
+        staged: Staged,
+        stop: &CancellationToken,
+    ) -> Result<(), NodeError> {
+        let _applying = self.gap.lock();
+        let Some(skipped) = self.gap.skipped() else { return Ok(()) };
+        let log = self.chain.store.raft_log();
+        // Raft applies an entry that a majority has, possibly before this member has written it.
+        while log.bounds()?.last < Some(skipped.last) {
+            if stop.is_cancelled() {
+                return Ok(());
+            }
+            std::thread::sleep(LOG_PAUSE);
+        }
+        let mut index = self.replace_state(staged)? + 1;
+        while index <= skipped.last {
+            if stop.is_cancelled() {
+                // No later entry may be applied before these.
+                self.gap.skip(index);
+                break;
+            }
+            let records = log.read(index..skipped.last + 1, REPLAY_BYTES_MAX)?;
+            if records.is_empty() {
+                let source = std::io::ErrorKind::NotFound.into();
+                return Err(NodeError::LogRecord { index, source });
+            }
+            for record in records {
+                let entry = AppliedEntry::decode(record.index, &record.bytes);
+                self.apply_or_skip(
+                    entry.map_err(|source| NodeError::LogRecord { index, source })?,
+                )?;
+                index += 1;
+            }
+        }
         Ok(())
+    }
+
+    /// Installs state, and returns its log index.
+    fn replace_state(&self, staged: Staged) -> Result<u64, NodeError> {
+        let index = staged.store().applied().position.map_or(0, |position| position.index);
+        self.chain.install(staged)?;
+        self.gap.close();
+        self.progress.send_replace(index);
+        Ok(index)
+    }
+
+    /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until the state is pulled.
+    fn apply_or_skip(&self, entry: AppliedEntry) -> Result<ApplyResponse, NodeError> {
+        let (store, position) = (&self.chain.store, entry.position);
+        let index = position.index;
+        if self.gap.skipped().is_some() {
+            self.gap.skip(index);
+            return Ok(ApplyResponse::None);
+        }
+        self.persistence.wait_for_room(store);
+        let response = match self.apply_entry(entry) {
+            Err(error) if is_pruned(&error) => {
+                let applied = store.applied();
+                if !members_at(&applied)?.into_keys().eq([store.identity().node_id]) {
+                    tracing::warn!(index, %error, "the chain unwinds below this member's history");
+                    self.gap.skip(index);
+                    return Ok(ApplyResponse::None);
+                }
+                // The only member has no donor, and no chain to differ from.
+                tracing::error!(index, %error, "log entry refused: it unwinds below the history");
+                self.chain.apply_blank(AppliedPosition { position: Some(position), ..applied });
+                ApplyResponse::None
+            }
+            response => response?,
+        };
+        self.gap.note_applied(index);
+        self.progress.send_replace(index);
+        Ok(response)
     }
 
     fn apply_entry(&self, entry: AppliedEntry) -> Result<ApplyResponse, NodeError> {
@@ -77,15 +161,10 @@ impl Application for ChainApplication {
     }
 
     fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError> {
-        let mut responses = Vec::with_capacity(entries.len());
-        for entry in entries {
-            self.persistence.wait_for_room(&self.chain.store);
-            let index = entry.position.index;
-            let response =
-                self.apply_entry(entry).map_err(|e| ApplicationError::new("apply an entry", e))?;
-            responses.push(response);
-            self.progress.send_replace(index);
-        }
+        let _applying = self.gap.lock();
+        let responses: Result<Vec<_>, _> =
+            entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
+        let responses = responses.map_err(|e| ApplicationError::new("apply an entry", e))?;
         if self.chain.store.backlog().blocks > OVERLAY_BLOCK_COUNT_MAX / 2 {
             self.persistence.persist_soon();
         }
@@ -99,6 +178,7 @@ impl Application for ChainApplication {
         };
         let bytes: Option<usize> = entries.iter().map(admit_len).sum();
         bytes.is_some_and(|bytes| bytes <= QUICK_ADMIT_BYTES_MAX)
+            && self.gap.is_idle()
             && has_room(&self.chain.store)
             && !self.chain.pool.is_locked()
     }

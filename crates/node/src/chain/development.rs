@@ -54,11 +54,41 @@ impl Chain {
         index: u64,
         entry: DevelopmentEntry,
     ) -> Result<DevelopmentReply, NodeError> {
-        let outcome = match self.store.settings().is_for_development() {
-            true => self.develop(applied, index, entry, 0)?,
-            false => self.refuse(applied, "this chain is not for development"),
+        let outcome = if !self.store.settings().is_for_development() {
+            self.refuse(applied, "this chain is not for development")
+        } else if let Some(reason) = self.too_far_back(&entry.command, 0) {
+            self.refuse(applied, reason)
+        } else {
+            self.develop(applied, index, entry, 0)?
         };
         Ok(DevelopmentReply { index, outcome })
+    }
+
+    /// Returns the refusal of a command that unwinds below `oldest`, or below the history that the command carries.
+    ///
+    /// It reads replicated values only, so all members decide alike whatever they have pruned.
+    pub(crate) fn too_far_back(&self, command: &DevelopmentCommand, oldest: u64) -> Option<String> {
+        let (head, start) = (self.store.head_number(), self.store.genesis().header.number);
+        let to = match command {
+            DevelopmentCommand::WithHistory { blocks, oldest, command } => {
+                return self.too_far_back(command, head.saturating_sub(*blocks).max(*oldest));
+            }
+            DevelopmentCommand::Revert(id) => self.store.development().moment(*id)?.block.0,
+            DevelopmentCommand::Rollback { depth } => {
+                head.checked_sub(*depth).filter(|to| *to >= start)?
+            }
+            DevelopmentCommand::Reset | DevelopmentCommand::ResetChain => start,
+            _ => return None,
+        };
+        let oldest = self.oldest_target(oldest);
+        (to < oldest)
+            .then(|| format!("block {to} is too far back: the history begins at block {oldest}"))
+    }
+
+    /// The oldest block that the chain may unwind to, if the leader's history begins at `oldest`.
+    fn oldest_target(&self, oldest: u64) -> u64 {
+        let deepest = self.store.head_number().saturating_sub(DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX);
+        oldest.max(deepest).max(self.store.development().oldest_block)
     }
 
     /// Applies a command. `oldest` is the oldest block whose state the leader has, by the entry.
@@ -76,8 +106,7 @@ impl Chain {
             self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
         };
         let go_back = |to, mut after: Development, transactions: &[Transaction]| {
-            let deepest = head.number.saturating_sub(DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX);
-            after.oldest_block = oldest.max(deepest).max(before.oldest_block);
+            after.oldest_block = self.oldest_target(oldest);
             self.go_back(applied.clone(), index, to, after, transactions)
         };
         match command {
@@ -200,11 +229,8 @@ impl Chain {
         development: Development,
         transactions: &[Transaction],
     ) -> Result<DevelopmentOutcome, NodeError> {
-        let oldest = development.oldest_block;
-        let Some(target) = self.store.header(to)?.filter(|_| to >= oldest) else {
-            let reason =
-                format!("block {to} is too far back: the history begins at block {oldest}");
-            return Ok(self.refuse(applied, reason));
+        let Some(target) = self.store.header(to)? else {
+            return Ok(self.refuse(applied, format!("the chain has no block {to}")));
         };
         let destination = Destination { development, transactions: transactions.to_vec() };
         let change = self.store.begin_head_change();

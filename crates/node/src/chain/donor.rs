@@ -13,7 +13,14 @@ use blockraft_raft::HandlerError;
 use blockraft_storage::{StorageError, Store, transfer::Donor};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Free space below which the history is pruned although a member pulls it.
@@ -24,6 +31,8 @@ const HOLD_DISK_BYTES_MIN: u64 = 4 * LEADER_DISK_BYTES_MIN;
 pub(crate) struct DonorService {
     store: Store,
     session: Mutex<Option<Session>>,
+    /// Set while this member waits for state itself. No log continues the state that it has.
+    is_suspended: AtomicBool,
 }
 
 /// Lasts from a request until none has come for [`TRANSFER_HOLD_MS`].
@@ -49,11 +58,19 @@ impl DonorService {
     /// Holds the history at once if this member was a donor when it stopped.
     pub(crate) fn new(store: Store) -> Self {
         let session = Mutex::new(store.was_donating().then(|| Session::begin(&store)));
-        Self { store, session }
+        Self { store, session, is_suspended: AtomicBool::new(false) }
+    }
+
+    /// Refuses all requests from now on, or serves them again.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        self.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
     /// Responds to a request. It blocks.
     pub(crate) fn serve(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
+        if self.is_suspended.load(Ordering::Relaxed) {
+            return Err(HandlerError("this member waits for the state itself".to_owned()));
+        }
         let Pull { request, offset } = wire::from_postcard(request)?;
         let peer = node_number(peer);
         let part = if offset == 0 {

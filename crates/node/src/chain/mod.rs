@@ -5,6 +5,7 @@
 
 pub(crate) mod application;
 pub(crate) mod donor;
+pub(crate) mod gap;
 pub(crate) mod own_entries;
 pub(crate) mod persister;
 pub(crate) mod read_only;

@@ -1,4 +1,4 @@
-//! Taking blocks back: for a consensus client, and for a client of a development chain.
+//! Unwinds blocks, for a consensus client or for a test method of a development chain.
 
 use super::{Chain, read_account};
 use crate::error::NodeError;
@@ -16,8 +16,11 @@ pub(super) struct Destination {
 }
 
 impl Chain {
-    /// Takes back the blocks above `target` and returns them, oldest first. Their transactions return to the pool, unless the
-    /// destination says what it holds.
+    /// Unwinds the blocks above `target` and returns them, oldest first. Their transactions return to the pool, unless the
+    /// destination has its own pool.
+    ///
+    /// # Errors
+    /// If this member has pruned the target's state, nothing has changed.
     pub(super) fn unwind(
         &self,
         mut applied: AppliedPosition,
@@ -26,6 +29,8 @@ impl Chain {
         destination: Option<Destination>,
     ) -> Result<Vec<Arc<SealedBlock>>, NodeError> {
         let last = self.store.head().number;
+        let _hold = (target.number < last).then(|| self.store.hold_history());
+        self.store.view_with(target.number, None)?;
         let mut slot = self.trie.lock();
         let gone = (target.number + 1..=last).map(|number| self.store.block(number));
         let gone: Vec<Option<Arc<SealedBlock>>> = gone.collect::<Result<_, _>>()?;

@@ -10,6 +10,8 @@ pub(crate) enum Fault {
     Damage,
     /// The log needs something that this program lacks.
     Program,
+    /// The member needs another member's state, or its transfer cannot continue.
+    Transfer,
     /// Another cluster of the same name exists.
     SecondCluster,
     /// The membership does not have this node.
@@ -24,7 +26,14 @@ pub(crate) enum Fault {
 
 impl Fault {
     fn forbids_leading(self) -> bool {
-        matches!(self, Self::Damage | Self::Program | Self::SecondCluster | Self::ContestedChain)
+        matches!(
+            self,
+            Self::Damage
+                | Self::Program
+                | Self::Transfer
+                | Self::SecondCluster
+                | Self::ContestedChain
+        )
     }
 }
 

@@ -289,6 +289,9 @@ fn transfer(id: NodeId, status: blockraft_raft::TransferStatus) -> blockraft_api
         blockraft_raft::TransferStatus::Running { percent, seconds_left } => {
             blockraft_api::Transfer { percent, seconds_left, ..listed }
         }
+        blockraft_raft::TransferStatus::WaitsForSpace { percent } => {
+            blockraft_api::Transfer { percent, waits_for_space: true, ..listed }
+        }
         blockraft_raft::TransferStatus::NeedsUpgrade => {
             blockraft_api::Transfer { needs_upgrade: true, ..listed }
         }

@@ -1,5 +1,7 @@
-//! The task that pulls the state when the leader's log does not reach back to this member. See `docs/internals/transfer.md`.
+//! The task that pulls the state when the log cannot bring this member up to date: the leader's log does not reach back to it, or
+//! an entry unwinds the chain below its history. See `docs/internals/transfer.md`.
 
+use super::faults::{Fault, Faults};
 use crate::{
     chain::{application::ChainApplication, trie},
     error::NodeError,
@@ -7,11 +9,11 @@ use crate::{
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{LogPosition, NodeId, node_number};
-use blockraft_raft::{PulledState, Spawner, StateTransfer, TransferStatus, Transport};
+use blockraft_raft::{PulledState, RaftStatus, Spawner, StateTransfer, TransferStatus, Transport};
 use blockraft_storage::{
     StorageError, Store,
     transfer::{
-        BLOCK_HASH_WINDOW, Download, Part, Plan, Progress, Request, Source, Staged, Summary,
+        Download, DownloadPlan, Part, Progress, Request, Reuse, Source, Staged, Summary,
         TransferError,
     },
 };
@@ -25,18 +27,24 @@ use tokio::{
 
 /// Pause between two renewals of the holds, and after a failed attempt.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Pause between two checks that this member's log has reached the pulled position.
+const LOG_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two looks at what this member holds for others.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two lines of progress in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Blocks that a member may lack and still count as up to date.
 const NEAR_BLOCK_COUNT: u64 = 1024;
+/// Refusals after which a donor is passed over. A donor of an earlier release responds even while it waits for state itself.
+const REFUSAL_COUNT_MAX: u32 = 3;
 
-/// Pulls the state whenever a leader offers it.
+/// Pulls the state whenever this member needs it.
 #[derive(Clone)]
 pub(crate) struct TransferTask {
     pub(crate) application: Arc<ChainApplication>,
     pub(crate) transfer: StateTransfer,
+    pub(crate) raft: watch::Receiver<RaftStatus>,
+    pub(crate) faults: Faults,
     pub(crate) transport: Transport,
     pub(crate) spawner: Spawner,
 }
@@ -45,41 +53,118 @@ pub(crate) struct TransferTask {
 struct Run {
     /// The position that is being pulled, once there is one.
     position: watch::Sender<Option<LogPosition>>,
-    /// Failed attempts by donor.
-    failures: Mutex<BTreeMap<NodeId, u32>>,
+    attempts: Mutex<Attempts>,
     meter: Mutex<Meter>,
 }
 
-impl TransferTask {
-    /// Runs for as long as it is polled.
-    pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
-        join(self.receive(cluster), self.release()).await;
+/// The outcomes of earlier attempts.
+#[derive(Debug, Default)]
+struct Attempts {
+    /// Failed attempts by donor.
+    failures: BTreeMap<NodeId, u32>,
+    /// By donor, the attempts in which it was too far behind or could not be compared with this member's chain.
+    refusals: BTreeMap<NodeId, u32>,
+    /// Downloads that were corrupt or had a wrong root. The cause may be this member's own database.
+    corrupt_count: u32,
+    /// Whether the last attempt stopped at a full disk.
+    is_disk_full: bool,
+}
+
+impl Attempts {
+    /// The most that the next download takes from this member's database.
+    fn reuse_limit(&self) -> Reuse {
+        match self.corrupt_count {
+            0..2 => Reuse::State,
+            2..4 => Reuse::Blocks,
+            _ => Reuse::Nothing,
+        }
     }
 
-    async fn receive(&self, mut cluster: watch::Receiver<ClusterStatus>) {
+    /// Returns the donors in the order in which they are tried. Those that keep refusing are left out while others remain.
+    fn rank(&mut self, donors: &[(NodeId, Summary)]) -> Vec<(NodeId, Summary)> {
+        let mut ranked = donors.to_vec();
+        ranked.retain(|(id, _)| self.refusals.get(id).is_none_or(|n| *n < REFUSAL_COUNT_MAX));
+        if ranked.is_empty() {
+            self.refusals.clear();
+            ranked = donors.to_vec();
+        }
+        ranked.sort_by_key(|(id, _)| self.failures.get(id).copied());
+        ranked
+    }
+
+    fn note_refusal(&mut self, donor: NodeId) {
+        *self.refusals.entry(donor).or_default() += 1;
+    }
+}
+
+impl TransferTask {
+    /// Runs for as long as it is polled, or until pulled state cannot be installed.
+    pub(crate) async fn run(self, cluster: watch::Receiver<ClusterStatus>) {
+        tokio::select! {
+            error = self.receive(cluster) => tracing::error!(%error, "the pulled state cannot be installed"),
+            () = self.release() => {}
+        }
+    }
+
+    async fn receive(&self, mut cluster: watch::Receiver<ClusterStatus>) -> NodeError {
         loop {
             let is_ready = async {
                 cluster.wait_for(|status| status.unready_reasons().is_empty()).await.is_ok()
             };
             tokio::select! {
                 biased;
-                () = self.transfer.needed() => {}
+                () = self.needed() => {}
                 // The log has done what an interrupted download was for.
                 true = is_ready => self.tidy(|task| task.store().discard_download()).await,
             }
-            self.transfer.needed().await;
-            tracing::info!(
-                "the leader's log does not reach back to this member: it pulls the state"
-            );
-            let (position, failures) = (watch::Sender::new(None), Mutex::default());
-            let run = Arc::new(Run { position, failures, meter: Mutex::default() });
+            self.needed().await;
+            let reason = self.gap_fault().unwrap_or_else(|| {
+                "the leader's log does not reach back to this member: it pulls the state".to_owned()
+            });
+            tracing::info!("{reason}");
+            let (position, attempts) = (watch::Sender::new(None), Mutex::default());
+            let run = Arc::new(Run { position, attempts, meter: Mutex::default() });
             self.report(Some(TransferStatus::Running { percent: 0, seconds_left: None }));
             tokio::select! {
-                () = self.pull(&run) => {}
+                pulled = self.pull(&run) => if let Err(error) = pulled { return error },
                 () = self.renew_holds(run.position.subscribe()) => {}
             }
+            self.application.donor.set_suspended(false);
             self.report(None);
         }
+    }
+
+    /// Completes when [`Self::is_needed`] holds.
+    async fn needed(&self) {
+        tokio::select! {
+            () = self.transfer.needed() => {}
+            () = self.application.gap.opened() => {}
+        }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.transfer.is_needed() || self.application.gap.skipped().is_some()
+    }
+
+    /// Whether this member can continue from the state at a position.
+    fn is_of_use(&self, position: LogPosition) -> bool {
+        match self.application.gap.skipped() {
+            Some(skipped) if position.index < skipped.first => false,
+            Some(_) if !self.transfer.is_needed() => true,
+            _ => self.transfer.is_of_use(position),
+        }
+    }
+
+    /// The other members, the leader last.
+    fn donors(&self) -> Vec<NodeId> {
+        if self.transfer.is_needed() {
+            return self.transfer.donors();
+        }
+        let raft = self.raft.borrow();
+        let mut donors: Vec<NodeId> = raft.members.iter().map(|member| member.id).collect();
+        donors.retain(|id| node_number(*id) != node_number(raft.id));
+        donors.sort_by_key(|id| Some(*id) == raft.leader);
+        donors
     }
 
     /// Releases what no other member needs any more.
@@ -101,9 +186,12 @@ impl TransferTask {
         }
     }
 
-    /// Has all members keep their history and, once there is a position, their log.
+    /// Has all members keep their history and, once there is a position, their log. Meanwhile this member is no donor.
     async fn renew_holds(&self, mut position: watch::Receiver<Option<LogPosition>>) {
         loop {
+            // An offer outlives its need if another leader's log has brought this member up to date.
+            let own = self.store().applied().position;
+            self.application.donor.set_suspended(!own.is_some_and(|own| self.is_of_use(own)));
             let held = *position.borrow_and_update();
             let log = async {
                 if let Some(held) = held {
@@ -126,82 +214,128 @@ impl TransferTask {
                 _ => None,
             }
         };
-        join_all(self.transfer.donors().into_iter().map(ask)).await.into_iter().flatten().collect()
+        join_all(self.donors().into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Makes attempts until the state is installed or not needed.
-    async fn pull(&self, run: &Arc<Run>) {
-        while self.transfer.is_needed() {
-            let (donors, task, shared) = (self.summaries().await, self.clone(), run.clone());
-            let guard = self.spawner.guard("transfer of the state");
-            let attempt = self.spawner.tasks.spawn_blocking(move || {
-                let _guard = guard;
-                task.attempt(&donors, &shared)
-            });
-            let Ok(attempt) = attempt.await else { return };
-            let is_full = matches!(&attempt, Err(NodeError::Storage(error)) if error.is_full());
-            metrics::gauge!("blockraft_snapshot_waits_for_space").set(f64::from(u8::from(is_full)));
+    /// Makes attempts until the state is installed or not needed. An error is fatal.
+    async fn pull(&self, run: &Arc<Run>) -> Result<(), NodeError> {
+        while self.is_needed() {
+            let (donors, shared) = (self.summaries().await, run.clone());
+            let attempt = self.on_worker(move |task| task.attempt(&donors, &shared)).await?;
+            let is_full = attempt.as_ref().is_err_and(is_disk_full);
+            run.attempts.lock().is_disk_full = is_full;
             match attempt {
                 Ok(staged) => {
-                    let (applied, application) =
-                        (staged.store().applied(), self.application.clone());
-                    let install = Box::new(move || application.install(staged));
-                    if self.transfer.deliver(PulledState { applied, install }).await {
-                        return;
+                    if self.install(staged).await? {
+                        break;
                     }
                     tracing::info!(
                         "the leader's log has moved on: the transfer fetches the blocks since"
                     );
                 }
                 Err(error) => {
+                    if is_full {
+                        let percent = run.meter.lock().percent;
+                        self.report_full_disk(percent, &error);
+                    }
                     tracing::warn!(%error, "the transfer is interrupted, and tries again");
                     sleep(PAUSE).await;
                 }
             }
         }
+        Ok(())
     }
 
-    /// Pulls what is missing from one donor, and checks the state root. It blocks.
-    fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
-        let pulled = self.open(donors, run).and_then(|(donor, mut download)| {
-            // Taken back on success.
-            *run.failures.lock().entry(donor).or_default() += 1;
-            let base = download.plan().base.0;
-            tracing::info!(
-                donor = node_number(donor),
-                base,
-                percent = download.progress().percent(),
-                "pulling the state"
-            );
-            let mut source = Holding { source: self.source(donor), transfer: &self.transfer, run };
-            let mut show = |progress| self.report(Some(run.meter.lock().measure(progress)));
-            show(download.progress());
-            let position = download.pull(&mut source, &mut show)?;
-            Ok((donor, download.finish(&position)?))
-        });
-        let error = match pulled {
-            Ok((donor, staged)) => {
-                tracing::info!(
-                    block = staged.store().head().number,
-                    "the state has arrived: checking its root"
-                );
-                self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
-                match trie::build_table(staged.store()) {
-                    Ok(()) => {
-                        run.failures.lock().remove(&donor);
-                        return Ok(staged);
-                    }
-                    Err(error) => error,
-                }
+    /// Installs state with the leader's next offer, or in the place of skipped entries. Returns `false` if it was dropped.
+    async fn install(&self, staged: Staged) -> Result<bool, NodeError> {
+        let applied = staged.store().applied();
+        while !self.transfer.is_needed() {
+            let Some(skipped) = self.application.gap.skipped() else { return Ok(false) };
+            let Some(position) = applied.position.filter(|at| at.index >= skipped.first) else {
+                return Ok(false);
+            };
+            // The state must not get ahead of this member's log.
+            if position.index <= skipped.last {
+                let close = |task: &Self| task.application.close_gap(staged, &task.spawner.stop);
+                return self.on_worker(close).await?.map(|()| true);
             }
-            Err(TransferError::Storage(error)) => error.into(),
-            Err(error @ TransferError::Unavailable(_)) => return Err(error.into()),
-            Err(error @ TransferError::Diverged(_)) => error.into(),
-        };
-        if !matches!(&error, NodeError::Storage(error) if error.is_full()) {
-            self.store().discard_download()?;
+            sleep(LOG_PAUSE).await;
         }
-        Err(error)
+        let application = self.application.clone();
+        let install = Box::new(move || application.install(staged));
+        Ok(self.transfer.deliver(PulledState { applied, install }).await)
+    }
+
+    async fn on_worker<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, NodeError> {
+        const NAME: &str = "transfer of the state";
+        let (task, guard) = (self.clone(), self.spawner.guard(NAME));
+        let done = self.spawner.tasks.spawn_blocking(move || {
+            let _guard = guard;
+            work(&task)
+        });
+        done.await.map_err(|_| NodeError::TaskEnded(NAME))
+    }
+
+    /// Pulls and verifies the state, and saves the past that it would replace. It blocks.
+    fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
+        let staged = match self.download(donors, run) {
+            Ok(staged) => staged,
+            Err(error @ NodeError::Transfer(TransferError::Unavailable(_))) => return Err(error),
+            Err(error) if is_disk_full(&error) => return Err(error),
+            Err(error) => {
+                let is_corrupt = !matches!(error, NodeError::Transfer(TransferError::Diverged(_)));
+                run.attempts.lock().corrupt_count += u32::from(is_corrupt);
+                self.store().discard_download()?;
+                return Err(error);
+            }
+        };
+        let retired = self.store().retire_for(&staged).inspect_err(|error| {
+            let fault = format!(
+                "the transfer would delete old blocks or states, and they cannot be saved: {error}. To give them up, {}",
+                NodeError::REJOIN_HINT
+            );
+            self.faults.set(Fault::Transfer, Some(fault));
+        });
+        if let Some(file) = retired? {
+            tracing::warn!(
+                "no member has the blocks or states that follow this member's, so it cannot serve its old ones any more: they \
+                 are saved in {}, which `blockraft snapshot restore` reads",
+                file.display()
+            );
+        }
+        Ok(staged)
+    }
+
+    /// Pulls what is missing from one donor, and checks the state root.
+    fn download(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
+        let (donor, mut download) = self.open(donors, run)?;
+        // Removed on success.
+        *run.attempts.lock().failures.entry(donor).or_default() += 1;
+        tracing::info!(
+            donor = node_number(donor),
+            base = download.plan().base.0,
+            percent = download.progress().percent(),
+            "pulling the state"
+        );
+        let mut source = Holding { source: self.source(donor), donor, task: self, run };
+        let mut show = |progress| self.report(Some(run.meter.lock().measure(progress)));
+        // A member that waits for room says so until it has written a part.
+        if !run.attempts.lock().is_disk_full {
+            show(download.progress());
+        }
+        let position = download.pull(&mut source, &mut show)?;
+        let staged = download.finish(&position)?;
+        let block = staged.store().head().number;
+        tracing::info!(block, "the state has arrived: checking its root");
+        if !run.attempts.lock().is_disk_full {
+            self.report(Some(TransferStatus::Running { percent: 99, seconds_left: None }));
+        }
+        trie::build_table(staged.store())?;
+        run.attempts.lock().failures.remove(&donor);
+        Ok(staged)
     }
 
     /// Chooses a donor, and opens the download that it can continue, or a new one.
@@ -210,32 +344,63 @@ impl TransferTask {
         donors: &[(NodeId, Summary)],
         run: &Run,
     ) -> Result<(NodeId, Download), TransferError> {
-        let choose = |from: u64, to: u64| {
-            let able = donors.iter().filter(|(_, has)| has.oldest_state <= from && to <= has.head);
-            able.min_by_key(|(id, _)| run.failures.lock().get(id).copied()).copied()
-        };
+        let ranked = run.attempts.lock().rank(donors);
+        let refused = |donor: NodeId| run.attempts.lock().note_refusal(donor);
         if let Some(download) = self.store().resume_download()? {
-            let base = download.plan().base;
-            if let Some((donor, _)) = choose(download.oldest_needed()?, base.0)
-                && self.source(donor).block_hash(base.0)?.is_none_or(|hash| hash == base.1)
-            {
-                return Ok((donor, download));
+            for (donor, summary) in &ranked {
+                if self.can_continue(*donor, summary, &download).inspect_err(|_| refused(*donor))? {
+                    return Ok((*donor, download));
+                }
             }
         }
-        // The leader's view decides that a download is lost, and what the newest state is.
-        let unheard = || TransferError::Unavailable("the leader does not respond".to_owned());
-        if donors.last().map(|(id, _)| id) != self.transfer.donors().last() {
-            return Err(unheard());
+        // After an offer, the leader's view decides that a download is lost, and what the newest state is.
+        let unavailable = |reason: &str| TransferError::Unavailable(reason.to_owned());
+        let last = donors.last().map(|(id, _)| id);
+        if self.transfer.is_needed() && last != self.transfer.donors().last() {
+            return Err(unavailable("the leader does not respond"));
         }
-        let summaries: Vec<Summary> = donors.iter().map(|(_, summary)| *summary).collect();
-        let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(unheard)?;
-        let (donor, summary) = choose(base, base).ok_or_else(unheard)?;
-        let plan = Plan::new(&summary, self.source(donor).block_id(base)?);
-        // Older blocks are fetched after the transfer.
-        let first_block =
-            base.saturating_sub(BLOCK_HASH_WINDOW).max(self.store().genesis().header.number + 1);
+        let summaries: Vec<Summary> = ranked.iter().map(|(_, summary)| *summary).collect();
+        let no_donor = || unavailable("no member serves the state");
+        let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(no_donor)?;
+        let limit = run.attempts.lock().reuse_limit();
+        // The best donor lets this member keep the most, and then has the longest history.
+        let mut best: Option<((Reuse, bool), NodeId, DownloadPlan)> = None;
+        for (donor, summary) in ranked.iter().filter(|(_, summary)| summary.head >= base) {
+            let plan = self.store().plan_download(&mut self.source(*donor), base, limit);
+            let plan = plan.inspect_err(|_| refused(*donor))?;
+            let merit = (plan.reuse, plan.reuse == Reuse::State || summary.oldest_state <= base);
+            if best.is_none_or(|(most, ..)| merit > most) {
+                best = Some((merit, *donor, plan));
+            }
+        }
+        let (_, donor, plan) = best.ok_or_else(no_donor)?;
+        tracing::info!(keeps = ?plan.reuse, "preparing the next database");
         *run.meter.lock() = Meter::default();
-        Ok((donor, self.store().begin_download(Plan { first_block, ..plan })?))
+        Ok((donor, self.store().begin_planned_download(plan, &|| self.proceed())?))
+    }
+
+    /// Whether a donor has the states and the blocks that a download lacks.
+    fn can_continue(
+        &self,
+        donor: NodeId,
+        summary: &Summary,
+        download: &Download,
+    ) -> Result<bool, TransferError> {
+        let (base, next) = (download.plan().base, download.next_block()?);
+        if summary.oldest_state > download.oldest_needed()? || summary.head < base.0 {
+            return Ok(false);
+        }
+        let mut source = self.source(donor);
+        Ok(source.block_hash(base.0)?.is_none_or(|hash| hash == base.1)
+            && (next > base.0 || source.block_hash(next)?.is_some()))
+    }
+
+    /// Fails once the node is stopping.
+    fn proceed(&self) -> Result<(), TransferError> {
+        match self.spawner.stop.is_cancelled() {
+            true => Err(TransferError::Unavailable("the node is stopping".to_owned())),
+            false => Ok(()),
+        }
     }
 
     fn source(&self, donor: NodeId) -> PeerSource {
@@ -246,14 +411,44 @@ impl TransferTask {
         &self.application.chain.store
     }
 
+    /// The reason against readiness and leadership while entries are skipped.
+    fn gap_fault(&self) -> Option<String> {
+        let reason = "the chain was unwound below this member's history: it pulls the state";
+        self.application.gap.skipped().map(|_| reason.to_owned())
+    }
+
     fn report(&self, status: Option<TransferStatus>) {
-        let (percent, seconds_left) = match status {
-            Some(TransferStatus::Running { percent, seconds_left }) => (percent, seconds_left),
-            _ => (100, None),
+        self.faults.set(Fault::Transfer, self.gap_fault());
+        self.publish(status);
+    }
+
+    fn report_full_disk(&self, percent: u8, error: &NodeError) {
+        let fault = format!("this member's disk has no room for the state that it pulls: {error}");
+        self.faults.set(Fault::Transfer, Some(fault));
+        self.publish(Some(TransferStatus::WaitsForSpace { percent }));
+    }
+
+    fn publish(&self, status: Option<TransferStatus>) {
+        let (percent, seconds_left, is_full) = match status {
+            Some(TransferStatus::Running { percent, seconds_left }) => {
+                (percent, seconds_left, false)
+            }
+            Some(TransferStatus::WaitsForSpace { percent }) => (percent, None, true),
+            _ => (100, None, false),
         };
+        metrics::gauge!("blockraft_snapshot_waits_for_space").set(f64::from(u8::from(is_full)));
         metrics::gauge!("blockraft_transfer_progress_ratio").set(f64::from(percent) / 100.0);
         metrics::gauge!("blockraft_transfer_left_seconds").set(seconds_left.unwrap_or(0) as f64);
         self.transfer.report(status);
+    }
+}
+
+fn is_disk_full(error: &NodeError) -> bool {
+    match error {
+        NodeError::Storage(error) | NodeError::Transfer(TransferError::Storage(error)) => {
+            error.is_full()
+        }
+        _ => false,
     }
 }
 
@@ -264,23 +459,25 @@ fn choose_base(donors: &[Summary], history_blocks: u64) -> Option<u64> {
     Some(near.map(|donor| donor.oldest_state).min()?.max(head.saturating_sub(history_blocks)))
 }
 
-/// A donor whose position is held as soon as it arrives, and refused if the leader's log does not continue it.
+/// A donor whose position is held as soon as it arrives, and refused if the log does not continue it.
 struct Holding<'a> {
     source: PeerSource,
-    transfer: &'a StateTransfer,
+    donor: NodeId,
+    task: &'a TransferTask,
     run: &'a Run,
 }
 
 impl Source for Holding<'_> {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
         let refuse = |reason: &str| Err(TransferError::Unavailable(reason.to_owned()));
-        if !self.transfer.is_needed() {
+        if !self.task.is_needed() {
             return refuse("no leader waits for it");
         }
         let part = self.source.fetch(request)?;
         if let Part::Position(position) = &part {
-            let position = position.applied.position.filter(|at| self.transfer.is_of_use(*at));
+            let position = position.applied.position.filter(|at| self.task.is_of_use(*at));
             if position.is_none() {
+                self.run.attempts.lock().note_refusal(self.donor);
                 return refuse("the donor is behind the leader's log");
             }
             self.run.position.send_replace(position);
@@ -295,6 +492,8 @@ struct Meter {
     /// The time and the progress of the first measurement.
     first: Option<(Instant, u64)>,
     logged_at: Option<Instant>,
+    /// The last measurement.
+    percent: u8,
 }
 
 impl Meter {
@@ -303,6 +502,7 @@ impl Meter {
         let (began_at, before) = *self.first.get_or_insert((now, progress.done));
         let (percent, seconds_left) =
             (progress.percent(), progress.seconds_left(before, now - began_at));
+        self.percent = percent;
         if now - *self.logged_at.get_or_insert(now) >= LOG_INTERVAL {
             self.logged_at = Some(now);
             tracing::info!(percent, seconds_left, "pulling the state");
@@ -314,6 +514,26 @@ impl Meter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_donor_that_keeps_refusing_is_passed_over_while_another_remains() {
+        let summary = Summary {
+            genesis: Default::default(),
+            head: 9,
+            oldest_state: 0,
+            first_block: 1,
+            keys: 0,
+        };
+        let rank = |attempts: &mut Attempts| -> Vec<NodeId> {
+            attempts.rank(&[2, 3, 1].map(|id| (id, summary))).iter().map(|(id, _)| *id).collect()
+        };
+        let mut attempts = Attempts { failures: [(2, 1)].into(), ..Attempts::default() };
+        assert_eq!(rank(&mut attempts), [3, 1, 2]);
+        for (donor, expected) in [(3, &[1, 2][..]), (1, &[2]), (2, &[3, 1, 2])] {
+            (0..REFUSAL_COUNT_MAX).for_each(|_| attempts.note_refusal(donor));
+            assert_eq!(rank(&mut attempts), expected);
+        }
+    }
 
     #[test]
     fn the_base_is_as_old_as_the_history_that_is_wanted_and_there() {

@@ -106,6 +106,18 @@ impl DevelopmentService {
             return Answer::NotLeader;
         }
         let (now_ms, command) = (self.clock.now().unix_ms, self.with_history(command));
+        let refusal = || self.chain.too_far_back(&command, 0);
+        // A member of an earlier release would fail on the entry. The barrier confirms that this member leads and is up to date.
+        if refusal().is_some() {
+            if self.peers.raft.barrier().await.is_err() {
+                return Answer::NotLeader;
+            }
+            if let Some(reason) = refusal() {
+                let (index, outcome) =
+                    (*self.peers.progress.borrow(), DevelopmentOutcome::Refused(reason));
+                return Answer::Applied(DevelopmentReply { index, outcome });
+            }
+        }
         let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command })).encode();
         match self.peers.raft.propose(entry.into()).await {
             Ok(ApplyResponse::Answer(reply)) => {

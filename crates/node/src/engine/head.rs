@@ -68,6 +68,11 @@ impl Engine {
                 }
                 HeadPlan::Move(branch) => branch,
             };
+            let (to, oldest) = (branch.ancestor.0, self.chain.store.oldest_state());
+            if to < oldest {
+                let problem = format!("block {to} is below the history, which begins at {oldest}");
+                return Err(EngineError::TooDeepReorg(problem));
+            }
             let parent = match tip_header(&self.chain, &branch) {
                 Ok(header) => header,
                 Err(NodeError::HeadMoved { .. }) => continue,

@@ -2,7 +2,9 @@
 
 use crate::{
     NodeConfig,
-    chain::{Chain, application::ChainApplication, donor::DonorService, persister::Persistence},
+    chain::{
+        Chain, application::ChainApplication, donor::DonorService, gap::Gap, persister::Persistence,
+    },
     cluster::programs::{ProgramGate, Programs},
     error::NodeError,
     peers::Peers,
@@ -54,6 +56,7 @@ impl Consensus {
             chain: chain.clone(),
             persistence: persistence.clone(),
             donor: DonorService::new(chain.store.clone()),
+            gap: Gap::new(&chain.store)?,
             incoming: config.datadir.join("incoming.snapshot"),
             progress: applied,
         });

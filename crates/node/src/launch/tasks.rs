@@ -174,6 +174,8 @@ impl Launcher<'_> {
         let task = TransferTask {
             application: consensus.application.clone(),
             transfer: self.peers.raft.state_transfer(),
+            raft: self.peers.raft.status(),
+            faults: self.faults.clone(),
             transport: self.peers.transport.clone(),
             spawner: self.spawner.clone(),
         };

@@ -3,7 +3,7 @@
 use super::{TransferStatus, Transfers, retention::Holds};
 use crate::{
     Plane, Transport, TransportError,
-    codec::{decode, encode},
+    codec::{CodecError, encode},
     network::OFFER,
     runtime::sleep,
     types::{SnapshotMeta, TypeConfig, Vote},
@@ -39,13 +39,35 @@ pub(crate) enum OfferResponse {
     Busy(TransferStatus),
 }
 
+impl OfferResponse {
+    /// The form on the wire: the response, then whether the member waits for space. Earlier releases ignore that flag.
+    pub(crate) fn with_flag(self) -> (Self, bool) {
+        match self {
+            Self::Busy(TransferStatus::WaitsForSpace { percent }) => {
+                (Self::Busy(TransferStatus::Running { percent, seconds_left: None }), true)
+            }
+            response => (response, false),
+        }
+    }
+
+    /// Decodes [`Self::with_flag`], or the bare response of an earlier release.
+    fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        Ok(match postcard::take_from_bytes(bytes)? {
+            (Self::Busy(TransferStatus::Running { percent, .. }), [1, ..]) => {
+                Self::Busy(TransferStatus::WaitsForSpace { percent })
+            }
+            (response, _) => response,
+        })
+    }
+}
+
 /// Why an offer has ended without success.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OfferError {
     #[error(transparent)]
     Transport(#[from] TransportError),
     #[error(transparent)]
-    Codec(#[from] crate::codec::CodecError),
+    Codec(#[from] CodecError),
     /// openraft asks the state machine for the position again.
     #[error("the offer is replaced by one of another position")]
     Outdated,
@@ -66,7 +88,7 @@ pub(crate) async fn repeat(
         let payload = encode(&offer).into();
         let response = transport.request(target, Plane::Snapshot, OFFER, payload, OFFER_TIMEOUT);
         let status = match response.await {
-            Ok(bytes) => match decode(&bytes)? {
+            Ok(bytes) => match OfferResponse::decode(&bytes)? {
                 OfferResponse::Done(response) => return Ok(response),
                 OfferResponse::Busy(status) => status,
             },
@@ -120,5 +142,20 @@ mod tests {
         assert_eq!(hex::encode(encode(&offer)), "0301010101020900000000010701010161");
         let busy = TransferStatus::Running { percent: 40, seconds_left: Some(5) };
         assert_eq!(hex::encode(encode(&OfferResponse::Busy(busy))), "0100280105");
+    }
+
+    #[test]
+    fn a_member_that_waits_for_space_looks_busy_to_an_earlier_release() {
+        let waiting = TransferStatus::WaitsForSpace { percent: 40 };
+        let running = TransferStatus::Running { percent: 40, seconds_left: None };
+        let bytes = encode(&OfferResponse::Busy(waiting).with_flag());
+        assert_eq!(hex::encode(&bytes), "0100280001");
+        for (response, expected) in [
+            (OfferResponse::decode(&bytes), waiting),
+            (OfferResponse::decode(&bytes[..4]), running),
+            (crate::codec::decode(&bytes), running),
+        ] {
+            assert!(matches!(response, Ok(OfferResponse::Busy(status)) if status == expected));
+        }
     }
 }

@@ -149,13 +149,13 @@ impl StateTransfer {
         }
     }
 
-    /// Responds to a leader's offer.
+    /// Responds to a leader's offer, in the form of [`OfferResponse::with_flag`].
     pub(crate) async fn respond(
         &self,
         raft: &Raft<TypeConfig, StateMachine>,
         application: &dyn Application,
         offer: Offer,
-    ) -> Result<OfferResponse, HandlerError> {
+    ) -> Result<(OfferResponse, bool), HandlerError> {
         let term = offer.vote.leader_id.term;
         if term < raft.metrics().borrow_watched().current_term {
             return Err(HandlerError(format!("term {term} has ended")));
@@ -172,7 +172,9 @@ impl StateTransfer {
         } else {
             self.note(&offer);
             let ready = self.0.ready.lock().take_if(fits);
-            let Some(state) = ready else { return Ok(OfferResponse::Busy(self.status())) };
+            let Some(state) = ready else {
+                return Ok(OfferResponse::Busy(self.status()).with_flag());
+            };
             let meta = snapshot_meta(&state.applied).map_err(|e| HandlerError(e.to_string()))?;
             Snapshot { meta, snapshot: SnapshotData::Pulled(state) }
         };
@@ -181,7 +183,7 @@ impl StateTransfer {
         if response.vote == offer.vote {
             self.0.need.send_replace(None);
         }
-        Ok(OfferResponse::Done(response))
+        Ok(OfferResponse::Done(response).with_flag())
     }
 
     fn note(&self, offer: &Offer) {

@@ -1,0 +1,88 @@
+//! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds.
+//!
+//! The member goes on storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
+//! transfer brings a later one. The entries behind that state are then applied from the log.
+
+use crate::error::NodeError;
+use blockraft_primitives::StateError;
+use blockraft_storage::{StorageError, Store, transfer::HistoryHold};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+/// The log indexes of the first and the last skipped entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Skipped {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+}
+
+/// The gap between Raft's applied index and the store's.
+#[derive(Debug)]
+pub(crate) struct Gap {
+    skipped: watch::Sender<Option<Skipped>>,
+    /// Locked while entries are applied or state is installed. The transfer task does both when it closes the gap.
+    applying: Mutex<()>,
+    /// The last log index at the start, and a hold that lasts until it is applied. The entries up to it were proposed under
+    /// the `--history` of the previous run, which may have been longer.
+    replay_hold: Mutex<Option<(u64, HistoryHold)>>,
+}
+
+impl Gap {
+    /// Creates the empty gap of a member that starts.
+    pub(crate) fn new(store: &Store) -> Result<Self, StorageError> {
+        let applied = store.applied().position.map(|position| position.index);
+        let last = store.raft_log().bounds()?.last.filter(|last| Some(*last) > applied);
+        Ok(Self {
+            skipped: watch::Sender::new(None),
+            applying: Mutex::default(),
+            replay_hold: Mutex::new(last.map(|last| (last, store.hold_history()))),
+        })
+    }
+
+    /// The skipped entries, if there are any.
+    pub(crate) fn skipped(&self) -> Option<Skipped> {
+        *self.skipped.borrow()
+    }
+
+    /// Completes when an entry has been skipped.
+    pub(crate) async fn opened(&self) {
+        let mut skipped = self.skipped.subscribe();
+        skipped.wait_for(Option::is_some).await.map(drop).expect("the sender is part of self");
+    }
+
+    /// Takes the right to apply entries and to install state.
+    pub(super) fn lock(&self) -> MutexGuard<'_, ()> {
+        self.applying.lock()
+    }
+
+    /// Whether the next entry can be applied without waiting for [`Self::lock`].
+    pub(super) fn is_idle(&self) -> bool {
+        self.skipped().is_none() && !self.applying.is_locked()
+    }
+
+    /// Opens or extends the gap with the entry at `index`.
+    pub(super) fn skip(&self, index: u64) {
+        let first = self.skipped().map_or(index, |skipped| skipped.first);
+        self.skipped.send_replace(Some(Skipped { first, last: index }));
+    }
+
+    /// Closes the gap, after state has been installed.
+    pub(super) fn close(&self) {
+        self.skipped.send_replace(None);
+        *self.replay_hold.lock() = None;
+    }
+
+    /// Records that the entry at `index` is applied.
+    pub(super) fn note_applied(&self, index: u64) {
+        self.replay_hold.lock().take_if(|(last, _)| *last <= index);
+    }
+}
+
+/// Whether an error means that this member has pruned a block or a state.
+pub(super) fn is_pruned(error: &NodeError) -> bool {
+    matches!(
+        error,
+        NodeError::State(StateError::Pruned { .. })
+            | NodeError::Storage(StorageError::BlockPruned { .. })
+    )
+}
