@@ -1,10 +1,13 @@
-# Three members of one cluster: `docker compose up --build`, then RPC on 127.0.0.1:8545 to 8547. http://127.0.0.1:8545 shows the
-# cluster in a browser; containers of the same network ask http://node1:8545. `docker compose kill node1` is a crash,
-# `docker compose stop node1` hands leadership over first, `docker compose start node1` brings it back. The chain lives in the
-# named volumes.
+# A devnet of three members: `docker compose up --build`, then RPC and the live page on 127.0.0.1:8545 to 8547. Containers of the
+# same network use http://node1:8545. The chain is stored in the named volumes. docs/operate/containers.md has the variables,
+# backups and recovery.
 #
+# TEST_METHODS=false     a chain without test methods and unlocked accounts
+# GENESIS=FILE           another file of genesis/
+#
+# --profile explorer     Otterscan on 127.0.0.1:5100
 # --profile monitoring   Prometheus on 127.0.0.1:9090 with the alert rules, Grafana on 127.0.0.1:3000 with a dashboard
-# --profile load         transfers at a steady rate
+# --profile load         transfers, token transfers and swaps at a steady rate
 # --profile chaos        kills a member every half minute and starts it again
 # --profile fork         three members on 127.0.0.1:9545 to 9547 that fork the chain at FORK_URL; TEST_KEY guards their test methods
 
@@ -26,12 +29,17 @@ x-node: &node
     certificates: { condition: service_completed_successfully }
 
 x-environment: &environment
-  BLOCKRAFT_GENESIS: /genesis/devnet-3.json
+  BLOCKRAFT_GENESIS: /genesis/${GENESIS:-devnet-3.json}
+  BLOCKRAFT_DEVELOPMENT: "${TEST_METHODS:-true}"
+  BLOCKRAFT_TEST_KEY: "${CLUSTER_TEST_KEY:-}"
+  BLOCKRAFT_DISTRIBUTION: "${DISTRIBUTION:-always}"
   BLOCKRAFT_RPC_ADDR: 0.0.0.0:8545
   BLOCKRAFT_UI: "true"
   BLOCKRAFT_RAFT_ADDR: 0.0.0.0:8645
   BLOCKRAFT_RAFT_TLS_CA: /certificates/ca.pem
-  BLOCKRAFT_MEMBERS: "1=node1:8645/node1:8545,2=node2:8645/node2:8545,3=node3:8645/node3:8545"
+  # A restored or recovered cluster has a new name, and no founders.
+  BLOCKRAFT_CLUSTER_NAME: "${CLUSTER_NAME:-}"
+  BLOCKRAFT_MEMBERS: "${FOUNDERS-1=node1:8645/node1:8545,2=node2:8645/node2:8545,3=node3:8645/node3:8545}"
 
 services:
   # Makes what the members need to talk to each other, once. A member sees no key but its own: /dev/null covers the others.
@@ -52,6 +60,7 @@ services:
     ports: ["127.0.0.1:8545:8545"]
     volumes:
       - node1:/data
+      - ./genesis:/genesis:ro
       - certificates:/certificates:ro
       - /dev/null:/certificates/ca.key:ro
       - /dev/null:/certificates/node-2.key:ro
@@ -67,6 +76,7 @@ services:
     ports: ["127.0.0.1:8546:8545"]
     volumes:
       - node2:/data
+      - ./genesis:/genesis:ro
       - certificates:/certificates:ro
       - /dev/null:/certificates/ca.key:ro
       - /dev/null:/certificates/node-1.key:ro
@@ -82,6 +92,7 @@ services:
     ports: ["127.0.0.1:8547:8545"]
     volumes:
       - node3:/data
+      - ./genesis:/genesis:ro
       - certificates:/certificates:ro
       - /dev/null:/certificates/ca.key:ro
       - /dev/null:/certificates/node-1.key:ro
@@ -107,15 +118,19 @@ services:
       - ./etc/monitoring/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./etc/monitoring/grafana/dashboards:/etc/grafana/dashboards:ro
 
+  # The page runs in the browser, so it calls the published port.
+  otterscan:
+    profiles: [explorer]
+    image: otterscan/otterscan:v2.11.0
+    environment:
+      ERIGON_URL: http://127.0.0.1:8545
+    ports: ["127.0.0.1:5100:80"]
+
   load:
+    <<: *node
     profiles: [load]
-    build:
-      <<: *build
-      target: load
-    image: blockraft-load:local
-    init: true
-    networks: [cluster]
-    command: ["load", "--tps", "${LOAD_TPS:-50}", "--rpc-url", "http://node1:8545", "--rpc-url", "http://node2:8545", "--rpc-url", "http://node3:8545"]
+    command: [load, --tps, "${LOAD_TPS:-50}", --rpc, "http://node1:8545,http://node2:8545,http://node3:8545"]
+    healthcheck: { disable: true }
 
   # A chain of its own, beside the three members: `docker compose --profile fork up --build fork` starts it alone.
   fork:

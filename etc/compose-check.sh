@@ -1,24 +1,27 @@
 #!/usr/bin/env bash
-# docker-compose.yml against a real engine: three containers become ready and healthy, a transfer sent to
-# one is read from another, a killed leader is replaced and comes back, a stopped cluster keeps its chain,
-# and the profile `fork` continues that chain.
+# docker-compose.yml against a real engine: an upgrade from the previous release's volumes, a devnet with forge and test methods,
+# a failover, a restart, a fork, a streamed backup that is restored into new volumes, and a recovery.
 #
-# Usage: compose-check.sh. Needs target/release/blockraft (CARGO_TARGET_DIR is honoured), root, and an
-# engine: DOCKER_HOST if set, or dockerd, which it installs from Debian where it may and runs in a network
-# namespace of its own. Where no engine can be started it says so and succeeds. The image holds the
-# binary that was tested, with the few shared libraries it names, instead of a second, static build.
+# Usage: compose-check.sh [BLOCKRAFT]; by default target/release/blockraft (CARGO_TARGET_DIR is honoured). The image is built around
+# that program. BLOCKRAFT_PREVIOUS names the program of the previous release. Needs root and an engine: DOCKER_HOST if set, or
+# dockerd, which runs in a network namespace of its own. Skipped parts are printed, and appended to BLOCKRAFT_SKIP_LOG.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-binary="${CARGO_TARGET_DIR:-target}/release/blockraft"
+binary="${1:-${CARGO_TARGET_DIR:-target}/release/blockraft}"
+previous_commit=aead74f
+compose_file=docker-compose.yml
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-compose-XXXXXX")"
 namespace="blockraft-$$"
 project="blockraftcheck$$"
 daemon=""
 inside=()
 
+skipped() {
+    printf 'SKIPPED: container check: %s\n' "$1" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}" >&2
+}
 skip() {
-    printf '\n**** container check skipped: %s ****\n\n' "$1" >&2
+    skipped "$1"
     exit 0
 }
 fail() {
@@ -27,11 +30,12 @@ fail() {
     compose logs --tail=30 >&2 2>/dev/null || true
     exit 1
 }
-compose() { "${inside[@]}" docker-compose -p "$project" -f docker-compose.yml "$@"; }
+compose() { "${inside[@]}" docker-compose -p "$project" -f "$compose_file" "$@"; }
 engine() { "${inside[@]}" docker "$@"; }
 finish() {
     if [ -n "$daemon" ] || [ -n "${DOCKER_HOST:-}" ]; then
-        compose --profile fork down --volumes --timeout 10 >/dev/null 2>&1 || true
+        engine rm -f "$project-dev" >/dev/null 2>&1 || true
+        compose --profile fork --profile load down --volumes --timeout 10 >/dev/null 2>&1 || true
     fi
     if [ -n "$daemon" ]; then
         kill "$daemon" 2>/dev/null || true
@@ -46,11 +50,9 @@ trap 'exit 130' INT TERM
 [ -x "$binary" ] || skip "no $binary: build it first (cargo build --release)"
 if [ -z "${DOCKER_HOST:-}" ]; then
     [ "$(id -u)" = 0 ] || skip "starting an engine needs root"
-    if ! command -v dockerd >/dev/null || ! command -v docker-compose >/dev/null || ! command -v iptables >/dev/null; then
-        command -v apt-get >/dev/null || skip "no dockerd, and no apt-get to install it with"
-        { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-            docker.io docker-compose iptables iproute2; } >"$work/apt.log" 2>&1 || skip "docker.io could not be installed"
-    fi
+    for tool in dockerd docker-compose iptables ip; do
+        command -v $tool >/dev/null || skip "no $tool (Debian: docker.io docker-compose iptables iproute2)"
+    done
     # Its own network namespace: its firewall rules and published ports meet nobody else's.
     ip netns add "$namespace" 2>"$work/netns.log" || skip "no network namespace: $(cat "$work/netns.log")"
     inside=(nsenter "--net=/run/netns/$namespace")
@@ -66,9 +68,6 @@ if [ -z "${DOCKER_HOST:-}" ]; then
     done
     docker info >/dev/null 2>&1 || { daemon_says="$(tail -n 3 "$work/dockerd.log")"; skip "dockerd does not start here: $daemon_says"; }
 fi
-
-echo "compose-check: image"
-etc/image.sh "$binary" blockraft:local >"$work/build.log" 2>&1 || { cat "$work/build.log" >&2; fail "image"; }
 
 # Asks a node; prints the result as JSON.
 call() { # node, method, parameters
@@ -96,10 +95,52 @@ height() { printf '%d\n' "$(call "$1" eth_blockNumber '[]' | tr -d '"')"; }
 reaches() { [ "$(height "$1")" -ge "$2" ]; }
 leader() { call "$1" blockraft_status '[]' | python3 -c 'import json,sys; s=json.load(sys.stdin); print((s.get("cluster") or s)["leader"] or "")'; }
 other_leader() { local now; now="$(leader "$1")" && [ -n "$now" ] && [ "$now" != "$2" ]; }
+# 12,345 wei from the first development account to 0xc0ffe, nonce 0, chain 1337; signed once, good on any fresh chain.
+signed=0xf8688085174876e8008252089400000000000000000000000000000000000c0ffe82303980820a96a0edeee3be512ed4b65804753a760eea5599f83d588c468573cdcfbaf16a8ddec9a02349a97bdf90de1817ea167fa411f4d1962cd895579d18a5dd1b70de2762fe1b
+arrived() { [ "$(call "$1" eth_getBalance '["0x00000000000000000000000000000000000c0ffe", "latest"]')" = '"0x3039"' ]; }
+quietly() { # what, command..
+    "${@:2}" >"$work/step.log" 2>&1 || { cat "$work/step.log" >&2; fail "$1"; }
+}
+start_all() {
+    quietly "compose up" compose up -d --no-build
+    for node in 1 2 3; do until_true "node$node healthy" 60 healthy $node; done
+}
+member() { compose exec -T node1 /blockraft member "$@"; }
+# The steps of docs/operate/containers.md after a restore or a recovery of node1.
+add_others() {
+    quietly "compose up" compose up -d --no-build
+    until_true "node1 healthy" 60 healthy 1
+    for node in 2 3; do quietly "member add $node" member add "$node=node$node:8645/node$node:8545"; done
+    for node in 2 3; do until_true "node$node healthy" 60 healthy $node; done
+    until_true "member promote" 30 member promote 2 3 >/dev/null
+    for node in 1 2 3; do until_true "the transfer on node$node" 10 arrived $node; done
+}
+
+mkdir "$work/previous"
+if [ -z "${BLOCKRAFT_PREVIOUS:-}" ]; then
+    skipped "the upgrade from $previous_commit: set BLOCKRAFT_PREVIOUS to its program"
+elif ! git archive $previous_commit Dockerfile docker-compose.yml etc/image.sh genesis 2>/dev/null | tar -x -C "$work/previous"; then
+    skipped "the upgrade from $previous_commit: this checkout lacks that commit"
+else
+    echo "compose-check: volumes of the previous release keep their chain and its rules"
+    quietly "the previous image" "$work/previous/etc/image.sh" "$BLOCKRAFT_PREVIOUS" blockraft:local
+    compose_file="$work/previous/docker-compose.yml" start_all
+    call 2 eth_sendRawTransaction "[\"$signed\"]" >/dev/null || fail "the previous release refused a transfer"
+    until_true "the transfer on the previous release" 10 arrived 2
+    quietly "the image" etc/image.sh "$binary" blockraft:local
+    start_all
+    for node in 1 2 3; do
+        until_true "the transfer on node$node after the upgrade" 10 arrived $node
+        ! call $node evm_snapshot '[]' 2>/dev/null || fail "node$node has gained test methods"
+        [ "$(call $node eth_accounts '[]')" = '[]' ] || fail "node$node has gained unlocked accounts"
+        compose logs "node$node" 2>&1 | grep "keeps its rules" >/dev/null || fail "node$node does not say that it keeps its rules"
+    done
+    quietly "compose down" compose down --volumes
+fi
 
 echo "compose-check: three nodes start"
-compose up -d --no-build >"$work/up.log" 2>&1 || { cat "$work/up.log" >&2; fail "compose up"; }
-for node in 1 2 3; do until_true "node$node healthy" 60 healthy $node; done
+quietly "the image" etc/image.sh "$binary" blockraft:local
+start_all
 for node in 1 2 3; do
     [ "$(engine inspect -f '{{.Config.User}}' "$(container $node)")" = 65532:65532 ] || fail "node$node runs as root"
     until_true "node$node makes blocks" 20 reaches $node 2
@@ -112,11 +153,50 @@ for path in livez readyz metrics; do
 done
 
 echo "compose-check: a transfer sent to one node is seen on the others"
-# 12,345 wei from the first development account to 0xc0ffe, nonce 0, chain 1337; signed once, good on any fresh chain.
-signed=0xf8688085174876e8008252089400000000000000000000000000000000000c0ffe82303980820a96a0edeee3be512ed4b65804753a760eea5599f83d588c468573cdcfbaf16a8ddec9a02349a97bdf90de1817ea167fa411f4d1962cd895579d18a5dd1b70de2762fe1b
-arrived() { [ "$(call "$1" eth_getBalance '["0x00000000000000000000000000000000000c0ffe", "latest"]')" = '"0x3039"' ]; }
 call 2 eth_sendRawTransaction "[\"$signed\"]" >/dev/null || fail "node2 refused a transfer"
 for node in 1 2 3; do until_true "the transfer on node$node" 10 arrived $node; done
+
+echo "compose-check: a snapshot, a transfer from an unlocked account, and a revert"
+snapshot="$(call 1 evm_snapshot '[]')"
+sender="$(call 3 eth_accounts '[]' | cut -d'"' -f4)"
+call 3 eth_sendTransaction "[{\"from\": \"$sender\", \"to\": \"0x00000000000000000000000000000000000c0ffe\", \"value\": \"0x1\"}]" >/dev/null
+changed() { [ "$(call "$1" eth_getBalance '["0x00000000000000000000000000000000000c0ffe", "latest"]')" = '"0x303a"' ]; }
+until_true "the second transfer" 10 changed 2
+[ "$(call 2 evm_revert "[$snapshot]")" = true ] || fail "evm_revert"
+for node in 1 2 3; do until_true "the revert on node$node" 10 arrived $node; done
+
+packages="$(tests/clients/run.sh --packages 2>/dev/null || true)"
+if [ -n "$packages" ]; then
+    echo "compose-check: forge script deploys"
+    mkdir "$work/forge"
+    cp -r tests/clients/contracts tests/clients/solc "$work/forge/"
+    ln -s "$packages/node_modules" "$work/forge/node_modules"
+    forge_script() (
+        cd "$work/forge/contracts"
+        PRIVATE_KEY=0xac0974bec39a17e36ba4a6b4d238ff944bacb478cbed5efcae784d7bf4f2ff80 NO_PROXY=127.0.0.1 "${inside[@]}" \
+            "$packages"/node_modules/@foundry-rs/forge-*/bin/forge script --offline --use ../solc --broadcast \
+            --rpc-url http://127.0.0.1:8547 script/Deploy.s.sol:Deploy
+    )
+    quietly "forge script" forge_script
+    has_deployed() { [ "$(call "$1" eth_getTransactionCount '["0xf39Fd6e51aad88F6F4ce6aB8827279cffFb92266", "latest"]')" = '"0x5"' ]; }
+    until_true "the four transactions of the script" 10 has_deployed 1
+else
+    skipped "forge script: the client packages cannot be installed"
+fi
+
+echo "compose-check: other containers call the node"
+address="$(engine inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(container 1)")"
+call_by_name() { engine run --rm --network "${project}_cluster" --add-host "$1:$address" blockraft:local status --rpc "http://$1:8545"; }
+quietly "a call to host.docker.internal" call_by_name host.docker.internal
+! call_by_name page.example.org >/dev/null 2>&1 || fail "a name that strangers can register is accepted"
+quietly "the profile load" compose --profile load run --rm load load --tps 20 --seconds 2 --rpc http://node1:8545,http://node2:8545
+
+echo "compose-check: the health check follows the container's flags"
+quietly "docker run dev" engine run -d --name "$project-dev" -p 127.0.0.1:8550:9000 blockraft:local dev --port 9000
+dev_is_healthy() { [ "$(engine inspect -f '{{.State.Health.Status}}' "$project-dev")" = healthy ]; }
+until_true "dev healthy" 60 dev_is_healthy
+call 6 eth_chainId '[]' >/dev/null || fail "dev is healthy, but its published port is closed"
+engine rm -f -v "$project-dev" >/dev/null
 
 echo "compose-check: the leader is killed"
 old="$(leader 1)"
@@ -155,5 +235,23 @@ FORK_URL=http://node1:8545 TEST_KEY=key-of-the-check compose --profile fork up -
 until_true "the transfer on the fork" 60 arrived 1002
 call 1002 evm_mine '[]' 2>"$work/guest.log" && fail "the fork serves a test method without the key"
 grep -q "test key" "$work/guest.log" || fail "the fork refuses a test method for another reason: $(cat "$work/guest.log")"
+
+quietly "stop of the fork" compose --profile fork rm --stop --force fork
+
+echo "compose-check: a streamed backup is restored into new volumes"
+compose exec -T node1 /blockraft snapshot save - >"$work/chain.snap" 2>"$work/save.log" || { cat "$work/save.log" >&2; fail "snapshot save"; }
+quietly "snapshot verify" compose run --rm -T --no-deps node1 snapshot verify - <"$work/chain.snap"
+quietly "compose down" compose down --volumes
+export CLUSTER_NAME=restored FOUNDERS=
+quietly "snapshot restore" compose run --rm -T node1 snapshot restore - --member 1=node1:8645/node1:8545 <"$work/chain.snap"
+add_others
+for node in 1 3; do call $node evm_mine '[]' >/dev/null || fail "node$node of the restored chain has no test methods"; done
+
+echo "compose-check: the last member is recovered"
+quietly "compose down" compose down
+quietly "removal of two volumes" engine volume rm "${project}_node2" "${project}_node3"
+export CLUSTER_NAME=second
+quietly "recover" compose run --rm -T node1 recover --force-new-cluster
+add_others
 
 echo "compose-check: passed in $SECONDS s"

@@ -10,9 +10,10 @@ cd "$(dirname "$0")/.."
 context="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-image-XXXXXX")"
 trap 'rm -rf "$context"' EXIT
 root="$context/rootfs"
-mkdir -p "$root"/{data,genesis,tmp}
+mkdir -p "$root/data" "$context/genesis"
+mkdir -m 1777 "$root/tmp"
 cp "$binary" "$root/blockraft"
-cp genesis/*.json "$root/genesis/"
+cp genesis/*.json "$context/genesis/"
 for library in $(ldd "$binary" 2>/dev/null | grep -oE '/[^ ]+\.so[^ ]*' || true); do
     mkdir -p "$root$(dirname "$library")"
     cp -L "$library" "$root$library"

@@ -6,12 +6,12 @@
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
 # UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
-# runs other seeds of the differential test.
+# runs other seeds of the differential test. `run.sh --packages` only installs the packages, and prints their folder.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
 root="$(cd "$here/../.." && pwd)"
-binary="$(realpath "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
+binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
 [ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil)
@@ -42,8 +42,9 @@ finish() {
 trap finish EXIT
 trap 'exit 130' INT TERM
 
+skipped() { printf 'SKIPPED: %s\n' "$1" | tee -a "${BLOCKRAFT_SKIP_LOG:-/dev/null}" >&2; }
 unavailable() {
-    printf '\n**** client packages not available, skipped: %s ****\n\n' "$1" >&2
+    skipped "the client tests need node, npm, python3 and their package registries: $1"
     if [ "${CI:-}" = true ]; then
         echo "clients: a skip is a failure in CI" >&2
         exit 1
@@ -62,7 +63,7 @@ find_browser() {
     done
     steps=("${steps[@]/page/}")
     [ "${CI:-}" != true ] || failed+=("page: no chromium")
-    printf '\n**** no chromium: the live page is not tested ****\n\n' >&2
+    skipped "the test of the live page needs chromium"
 }
 
 # Pinned packages, in a folder named after what pins them.
@@ -157,6 +158,11 @@ run_examples() {
         && "${run[@]}" "$python" failover.py "$binary" "$(free_ports 3)"
 }
 
+if [ "$(basename -- "$binary")" = --packages ]; then
+    install_packages >&2
+    echo "$packages"
+    exit 0
+fi
 install_packages
 # The scripts run on a copy: node finds its packages beside them, and forge writes where it stands.
 mkdir "$work/tests"
