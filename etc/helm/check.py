@@ -24,7 +24,9 @@ def render(values, name="test"):
 
 def environment(resources, name="test"):
     container = resources["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]
-    return {entry["name"]: entry.get("value") for entry in container["env"]}
+    values = {entry["name"]: entry.get("value", entry.get("valueFrom")) for entry in container["env"]}
+    assert len(values) == len(container["env"]), "a variable is named twice"
+    return values
 
 
 def secrets(resources):
@@ -51,9 +53,13 @@ for kind, at in (("Service", ("selector",)), ("PodDisruptionBudget", ("selector"
     assert selector.items() <= stateful["template"]["metadata"]["labels"].items(), kind
 
 hook = plain["Job", "test-all-ready"]
-assert "pre-upgrade" in hook["metadata"]["annotations"]["helm.sh/hook"]
+assert hook["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade"
 asked = [container["args"] for container in hook["spec"]["template"]["spec"]["containers"]]
-assert asked == [["status", "--ready", "--rpc", f"http://test-{i}.test-members:8545"] for i in (1, 2, 3)], asked
+assert asked == [["check-upgrade", *(f"{i}=http://test-{i}.test-members:8545" for i in (1, 2, 3))]], asked
+assert ("Job", "test-all-ready") not in render({"upgradeCheck": False})
+assert environment(plain)["BLOCKRAFT_RPC_ADDR"] == "[::]:8545"
+assert "BLOCKRAFT_DEVELOPMENT" not in environment(plain), "no test methods by default"
+assert "*.test-members.chain.svc.cluster.local" in environment(plain)["BLOCKRAFT_HTTP_VHOSTS"].split(",")
 secure = render({"env": {"BLOCKRAFT_HTTP_TLS_CERT": "/certificates/rpc.pem"}})["StatefulSet", "test"]
 assert secure["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["httpGet"]["scheme"] == "HTTPS"
 
@@ -69,6 +75,24 @@ assert not any(kind == "Secret" for kind, _ in more)
 files = {"ca.pem"} | {f"node-{i}.{end}" for i in (1, 2, 3) for end in ("pem", "key")}
 assert set(plain["Secret", "test-certificates"]["data"]) == files
 assert more["ConfigMap", "test-genesis"]["data"]["genesis.json"] == genesis
+
+secret = {"secretKeyRef": {"name": "upstream", "key": "url"}}
+for given, expected in (
+    (1000000, "1000000"), (0.25, "0.25"), (False, "false"), ("", ""), (["eth", "net"], "eth,net"), ('a "b": #c\n', 'a "b": #c\n'),
+    ("pa$$word", "pa$$$$word"), (secret, secret), ({"valueFrom": secret}, secret),
+):
+    got = environment(render({"env": {"BLOCKRAFT_MEMBERS": given}}))["BLOCKRAFT_MEMBERS"]
+    assert got == expected, (given, got)
+private = render({
+    "image": {"tag": 20261227}, "imagePullSecrets": ["registry"], "envFrom": [{"secretRef": {"name": "options"}}],
+    "podAnnotations": {"port": 8545}, "maintenance": {"member": 2, "command": "db check"},
+})
+pods = [private[kind]["spec"]["template"]["spec"] for kind in (("StatefulSet", "test"), ("Job", "test-all-ready"))]
+pods.append(private["Pod", "test-maintenance"]["spec"])
+for pod in pods:
+    assert (pod["imagePullSecrets"], pod["containers"][0]["image"]) == ([{"name": "registry"}], "blockraft:20261227"), pod
+assert pods[0]["containers"][0]["envFrom"] == [{"secretRef": {"name": "options"}}]
+assert (pods[2]["containers"][0]["args"], pods[2]["volumes"][0]["persistentVolumeClaim"]["claimName"]) == (["db", "check"], "data-test-2")
 
 try:
     render({"replicas": 1})

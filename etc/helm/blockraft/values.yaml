@@ -4,6 +4,9 @@ image:
   tag: ""
   pullPolicy: IfNotPresent
 
+# Secrets for a private registry: [{ name: registry }].
+imagePullSecrets: []
+
 # Members that run. Those beyond the founders are added with `blockraft member add`.
 replicas: 3
 # Members that found the cluster together: set it once, and never change it.
@@ -19,10 +22,21 @@ certificates: ""
 
 # Further names by which clients reach the cluster, an Ingress's for example.
 hosts: []
+# The DNS domain of the Kubernetes cluster.
+clusterDomain: cluster.local
 
-# Further options of `blockraft node`, by their variables.
+# Options of `blockraft node`, by their variables; they replace the chart's own. A map is a `valueFrom`.
 env: {}
 #  BLOCKRAFT_HISTORY: "full"
+#  BLOCKRAFT_FORK_URL: { secretKeyRef: { name: upstream, key: url } }
+# Whole Secrets and ConfigMaps as variables: [{ secretRef: { name: options } }].
+envFrom: []
+
+# Refuse an upgrade that would leave the voters without a majority.
+upgradeCheck: true
+
+# Only for `helm template --show-only templates/maintenance.yaml`: a pod that runs `command` on the disk of the stopped `member`.
+maintenance: {}
 
 storage:
   # Kubernetes does not change this in an upgrade: enlarge the claims themselves.

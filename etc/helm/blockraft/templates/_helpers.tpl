@@ -22,9 +22,84 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 {{- end -}}
 
-{{/* The names of the client service, and those that values.yaml adds. */}}
+{{/* The names of the client service and of the pods, and those that values.yaml adds. */}}
 {{- define "blockraft.hosts" -}}
-{{- $service := printf "%s.%s" (include "blockraft.name" .) .Release.Namespace -}}
-{{- $names := list $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) -}}
+{{- $name := include "blockraft.name" . -}}
+{{- $names := list (printf "*.%s-members" $name) -}}
+{{- range $suffix := list "" ".svc" (print ".svc." .Values.clusterDomain) -}}
+{{- $domain := print $.Release.Namespace $suffix -}}
+{{- $names = concat $names (list (printf "%s.%s" $name $domain) (printf "*.%s-members.%s" $name $domain)) -}}
+{{- end -}}
 {{- concat $names .Values.hosts | join "," -}}
+{{- end -}}
+
+{{/* A value as the program reads it. Helm holds every number as a float, and would print 1000000 as 1e+06. */}}
+{{- define "blockraft.text" -}}
+{{- if kindIs "slice" . -}}
+{{- range $index, $item := . }}{{ if $index }},{{ end }}{{ include "blockraft.text" $item }}{{ end -}}
+{{- else if kindIs "float64" . -}}
+{{- if ge . 9007199254740992.0 }}{{ fail (printf "%v is too large for a number in Helm's values: put it in quotes" .) }}{{ end -}}
+{{- toJson . -}}
+{{- else -}}
+{{- toString . -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "blockraft.image" -}}
+image: {{ printf "%s:%s" .Values.image.repository (include "blockraft.text" (.Values.image.tag | default .Chart.AppVersion)) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end -}}
+
+{{/* The variables of a member. Those of values.yaml replace the chart's, since server-side apply refuses a name twice. */}}
+{{- define "blockraft.env" -}}
+{{- $env := dict
+  "BLOCKRAFT_DATADIR" "/data/node"
+  "BLOCKRAFT_GENESIS" (ternary "/genesis/devnet-3.json" "/etc/blockraft/genesis.json" (empty .Values.genesis))
+  "BLOCKRAFT_RPC_ADDR" "[::]:8545"
+  "BLOCKRAFT_RAFT_ADDR" "[::]:8645"
+  "BLOCKRAFT_MEMBERS" (include "blockraft.members" .)
+  "BLOCKRAFT_HTTP_VHOSTS" (include "blockraft.hosts" .)
+  "BLOCKRAFT_RAFT_TLS_CA" "/certificates/ca.pem"
+  "BLOCKRAFT_RAFT_TLS_CERT" "/certificates/node-$(BLOCKRAFT_NODE_ID).pem"
+  "BLOCKRAFT_RAFT_TLS_KEY" "/certificates/node-$(BLOCKRAFT_NODE_ID).key"
+-}}
+{{- if hasKey .Values.env "BLOCKRAFT_NODE_ID" }}{{ fail "env.BLOCKRAFT_NODE_ID cannot be set: it is the ordinal of the pod" }}{{ end -}}
+{{- range $name, $value := .Values.env }}{{ $_ := set $env $name $value }}{{ end -}}
+- name: BLOCKRAFT_NODE_ID
+  valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+{{- range $name, $value := $env }}
+{{- if kindIs "map" $value }}
+- name: {{ quote $name }}
+  valueFrom: {{ toJson ($value.valueFrom | default $value) }}
+{{- else if not (kindIs "invalid" $value) }}
+{{- /* Kubernetes would reduce $$ to $. A reference such as $(BLOCKRAFT_NODE_ID) is still expanded. */}}
+- name: {{ quote $name }}
+  value: {{ include "blockraft.text" $value | replace "$$" "$$$$" | toJson }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The fields that the pods of members and of the upgrade check share. */}}
+{{- define "blockraft.placement" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets:
+{{- range . }}
+  - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{- include "blockraft.strings" . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* A map with its values as strings, as Kubernetes requires of labels and annotations. */}}
+{{- define "blockraft.strings" -}}
+{{- $strings := dict -}}
+{{- range $key, $value := . }}{{ $_ := set $strings $key (include "blockraft.text" $value) }}{{ end -}}
+{{- toYaml $strings -}}
 {{- end -}}

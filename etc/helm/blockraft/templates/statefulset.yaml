@@ -1,4 +1,4 @@
-{{- if gt (int .Values.founders) (int .Values.replicas) }}
+{{- if and .Release.IsInstall (gt (int .Values.founders) (int .Values.replicas)) }}
 {{- fail "founders is at most replicas: a cluster is founded when all its founders run" }}
 {{- end }}
 {{- $scheme := ternary "HTTPS" "HTTP" (hasKey .Values.env "BLOCKRAFT_HTTP_TLS_CERT") }}
@@ -21,10 +21,9 @@ spec:
       labels: {{- include "blockraft.labels" . | nindent 8 }}
       annotations:
         checksum/genesis: {{ .Values.genesis | sha256sum }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with .Values.podAnnotations }}{{ include "blockraft.strings" . | nindent 8 }}{{ end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "blockraft.placement" . | nindent 6 }}
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -41,24 +40,12 @@ spec:
             matchLabels: {{- include "blockraft.selector" . | nindent 14 }}
       containers:
         - name: blockraft
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "blockraft.image" . | nindent 10 }}
           args: [node]
-          env:
-            - name: BLOCKRAFT_NODE_ID
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
-            - { name: BLOCKRAFT_DATADIR, value: /data/node }
-            - { name: BLOCKRAFT_GENESIS, value: {{ ternary "/etc/blockraft/genesis.json" "/genesis/devnet-3.json" (ne .Values.genesis "") }} }
-            - { name: BLOCKRAFT_RPC_ADDR, value: "0.0.0.0:8545" }
-            - { name: BLOCKRAFT_RAFT_ADDR, value: "0.0.0.0:8645" }
-            - { name: BLOCKRAFT_MEMBERS, value: {{ include "blockraft.members" . | quote }} }
-            - { name: BLOCKRAFT_HTTP_VHOSTS, value: {{ include "blockraft.hosts" . | quote }} }
-            - { name: BLOCKRAFT_RAFT_TLS_CA, value: /certificates/ca.pem }
-            - { name: BLOCKRAFT_RAFT_TLS_CERT, value: "/certificates/node-$(BLOCKRAFT_NODE_ID).pem" }
-            - { name: BLOCKRAFT_RAFT_TLS_KEY, value: "/certificates/node-$(BLOCKRAFT_NODE_ID).key" }
-            {{- range $name, $value := .Values.env }}
-            - { name: {{ $name }}, value: {{ $value | quote }} }
-            {{- end }}
+          env: {{- include "blockraft.env" . | nindent 12 }}
+          {{- with .Values.envFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - { name: rpc, containerPort: 8545 }
             - { name: raft, containerPort: 8645 }
@@ -94,17 +81,11 @@ spec:
         {{- if .Values.genesis }}
         - { name: genesis, configMap: { name: {{ include "blockraft.name" . }}-genesis } }
         {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.class }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
         {{- end }}
         resources: { requests: { storage: {{ .Values.storage.size }} } }

@@ -1,14 +1,15 @@
 {{- /* A StatefulSet replaces its highest outdated pod even while a lower one is down, and does not ask the disruption budget. */}}
+{{- if and .Values.upgradeCheck (gt (int .Values.replicas) 0) }}
 {{- $name := include "blockraft.name" . }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" .Values.founders }}
-# Fails `helm upgrade` and `helm rollback` unless every member is ready. `--no-hooks` skips it.
+# Fails an upgrade that would cost the majority of the voters. It passes while no member responds, as before the first sync of
+# Argo CD. A rollback is not checked: it is the remedy for an upgrade that has left a member down.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-all-ready
   labels: {{- include "blockraft.labels" . | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook: pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 1
@@ -17,26 +18,21 @@ spec:
   template:
     spec:
       restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "blockraft.placement" . | nindent 6 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         seccompProfile: { type: RuntimeDefault }
       containers:
-        {{- range $i := untilStep 1 (int (add1 (min $running .Values.replicas))) 1 }}
-        - name: member-{{ $i }}
-          image: "{{ $.Values.image.repository }}:{{ $.Values.image.tag | default $.Chart.AppVersion }}"
-          imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          args: [status, --ready, --rpc, "http://{{ $name }}-{{ $i }}.{{ $name }}-members:8545"]
+        - name: check
+          {{- include "blockraft.image" . | nindent 10 }}
+          args:
+            - check-upgrade
+            {{- range $i := untilStep 1 (int (add1 .Values.replicas)) 1 }}
+            - "{{ $i }}=http://{{ $name }}-{{ $i }}.{{ $name }}-members:8545"
+            {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
-        {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+{{- end }}
