@@ -9,18 +9,20 @@
 
 mod controls;
 mod dialect;
+mod edits;
 
 pub use controls::{Control, Controls, NextBlock, OwedBlocks};
 pub use dialect::{AnvilOptions, Dialect};
+pub use edits::{StateEdits, keep_empty_accounts};
 
 use crate::{
-    Account, AccountChange, AccountDiff, ClusterGenesis, DiffIndex, EntryError, SlotChange,
-    StateDiff, StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
-    encode_transactions,
-    limits::{DEVELOPMENT_EDITED_BLOCK_COUNT_MAX, DEVELOPMENT_SNAPSHOT_COUNT_MAX},
+    Account, AccountChange, AccountDiff, ClusterGenesis, EntryError, SlotChange, StateDiff,
+    StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
+    encode_transactions, limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
 };
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use edits::EditedBlocks;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -172,28 +174,6 @@ pub struct DevelopmentReply {
     pub outcome: DevelopmentOutcome,
 }
 
-/// Changes of accounts on top of a block.
-#[derive(Clone, Debug)]
-pub struct StateEdits {
-    /// The changes.
-    pub diff: Arc<StateDiff>,
-    /// The same, to read through.
-    pub index: Arc<DiffIndex>,
-}
-
-impl StateEdits {
-    fn new(diff: StateDiff) -> Self {
-        let index = Arc::new(DiffIndex::new(&diff));
-        Self { diff: Arc::new(diff), index }
-    }
-}
-
-impl PartialEq for StateEdits {
-    fn eq(&self, other: &Self) -> bool {
-        self.diff == other.diff
-    }
-}
-
 /// A moment that a client can go back to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChainMoment {
@@ -229,9 +209,9 @@ pub struct Development {
     /// Log index of the last reset; 0 where there was none.
     pub reset_index: u64,
     start: Option<StartControls>,
-    /// By the height of the block that they are read on.
-    edits: BTreeMap<u64, StateEdits>,
-    moments: BTreeMap<u64, Arc<ChainMoment>>,
+    edits: EditedBlocks,
+    /// Shared, so that only a snapshot or an unwind copies the map.
+    moments: Arc<BTreeMap<u64, Arc<ChainMoment>>>,
     next_moment: u64,
 }
 
@@ -250,7 +230,7 @@ impl Development {
 
     /// Changes of accounts on top of a block.
     pub fn edits_on(&self, block: u64) -> Option<&StateEdits> {
-        self.edits.get(&block)
+        self.edits.get(block)
     }
 
     /// Whether the block on `head` is made as on any other chain, but for its time.
@@ -266,13 +246,7 @@ impl Development {
 
     /// After the entry at `index` has changed accounts on top of the block `head`.
     pub fn with_edits(&self, index: u64, head: u64, diff: &StateDiff) -> Self {
-        let before = self.edits_on(head).map(|edits| edits.diff.followed_by(diff));
-        let mut edits = self.edits.clone();
-        edits.insert(head, StateEdits::new(before.unwrap_or_else(|| diff.clone())));
-        while edits.len() > DEVELOPMENT_EDITED_BLOCK_COUNT_MAX {
-            edits.pop_first();
-        }
-        Self { index, edits, ..self.clone() }
+        Self { index, edits: self.edits.with(head, diff), ..self.clone() }
     }
 
     /// After the entry at `index` has changed the controls.
@@ -295,12 +269,12 @@ impl Development {
             controls: self.controls.clone(),
             time_ms: self.controls.time_ms(now_ms),
         };
-        let (id, mut moments) = (self.next_moment, self.moments.clone());
+        let (id, mut moments) = (self.next_moment, BTreeMap::clone(&self.moments));
         moments.insert(id, Arc::new(moment));
         while moments.len() > DEVELOPMENT_SNAPSHOT_COUNT_MAX {
             moments.pop_first();
         }
-        (Self { index, moments, next_moment: id + 1, ..self.clone() }, id)
+        (Self { index, moments: Arc::new(moments), next_moment: id + 1, ..self.clone() }, id)
     }
 
     /// A remembered moment.
@@ -323,11 +297,11 @@ impl Development {
         dialect: Dialect,
     ) -> Self {
         let mut development = self.after_unwind(index, moment.block.0);
-        development.edits.remove(&moment.block.0);
-        if let Some(edits) = &moment.edits {
-            development.edits.insert(moment.block.0, edits.clone());
-        }
-        development.moments = self.moments.range(..id).map(|(id, m)| (*id, m.clone())).collect();
+        let earlier = self.edits.iter().filter(|(number, _)| *number < moment.block.0);
+        let of_moment = moment.edits.clone().map(|edits| (moment.block.0, edits));
+        development.edits = earlier.chain(of_moment).collect();
+        development.moments =
+            Arc::new(self.moments.range(..id).map(|(id, m)| (*id, m.clone())).collect());
         development.controls = self.controls.after_revert(&moment.controls, moment.time_ms, now_ms);
         if dialect.is_anvil() {
             development.controls.gas_limit = moment.controls.gas_limit;
@@ -370,20 +344,20 @@ impl Development {
 
     /// After the blocks above `head` were taken back.
     pub fn after_unwind(&self, index: u64, head: u64) -> Self {
-        let edits = self.edits.range(..=head).map(|(number, e)| (*number, e.clone())).collect();
+        let edits = self.edits.iter().filter(|(number, _)| *number <= head).collect();
         let is_there = |moment: &ChainMoment| moment.block.0 <= head;
         let moments = self.moments.iter().filter(|(_, moment)| is_there(moment));
-        let moments = moments.map(|(id, moment)| (*id, moment.clone())).collect();
+        let moments = Arc::new(moments.map(|(id, moment)| (*id, moment.clone())).collect());
         Self { index, edits, moments, ..self.clone() }
     }
 
     /// The stored form.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let edits = |edits: &StateEdits| encode_diff(&edits.diff);
+        let edits = |edits: &StateEdits| encode_diff(&edits.diff());
         let stored = StoredDevelopment {
             index: self.index,
             controls: self.controls.clone(),
-            edits: self.edits.iter().map(|(number, e)| (*number, edits(e))).collect(),
+            edits: self.edits.iter().map(|(number, e)| (number, edits(&e))).collect(),
             moments: self
                 .moments
                 .iter()
@@ -421,7 +395,7 @@ impl Development {
             index: stored.index,
             controls: stored.controls,
             edits: edited.collect::<Result<_, EntryError>>()?,
-            moments: stored.moments.into_iter().map(moment).collect::<Result<_, _>>()?,
+            moments: Arc::new(stored.moments.into_iter().map(moment).collect::<Result<_, _>>()?),
             next_moment: stored.next_moment,
             oldest_block: stored.oldest_block.unwrap_or(0),
             start: stored.start,
@@ -591,7 +565,7 @@ mod tests {
     fn the_stored_form_is_frozen() {
         let edited = apply(&Development::default(), 1, 4, &[balance(5)]);
         let (stored, _) = edited.remember(2, 10_000, (4, B256::ZERO), Vec::new());
-        let edits = hex::encode_prefixed(encode_diff(&edited.edits_on(4).unwrap().diff));
+        let edits = hex::encode_prefixed(encode_diff(&edited.edits_on(4).unwrap().diff()));
         let (transactions, hash) = (hex::encode_prefixed(encode_transactions(&[])), B256::ZERO);
         let controls = r#"{"automine":true,"blockTimeMs":null,"timeOffsetMs":0,"timestampInterval":null,"feeRecipient":null,"gasLimit":null,"impersonated":[],"impersonatesAll":false,"next":{"timestamp":null,"baseFee":null,"prevRandao":null,"beaconRoot":null},"owed":null}"#;
         let moment = format!(

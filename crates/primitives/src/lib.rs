@@ -39,7 +39,7 @@ pub use chain_spec::{ChainSpec, Exemptions, fork_keys, runs_fork};
 pub use development::{
     AccountEdit, AnvilOptions, ChainMoment, Control, Controls, Development, DevelopmentCommand,
     DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, Dialect, NextBlock, OwedBlocks,
-    RestoredBlock, StateEdits, changes_of,
+    RestoredBlock, StateEdits, changes_of, keep_empty_accounts,
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{

@@ -89,11 +89,12 @@ impl<T: StateReader + ?Sized> StateReader for &T {
     }
 }
 
-/// A diff turned into maps, to read through.
+/// A diff turned into maps, to read through. It may lie over the index of earlier diffs, and then reads as their merge.
 #[derive(Debug, Default)]
 pub struct DiffIndex {
     accounts: AddressMap<AccountLayer>,
     codes: B256Map<Bytes>,
+    below: Option<Arc<Self>>,
 }
 
 #[derive(Debug)]
@@ -119,39 +120,56 @@ impl DiffIndex {
             })
             .collect();
         let codes = diff.codes.iter().map(|code| (keccak256(code), code.clone())).collect();
-        Self { accounts, codes }
+        Self { accounts, codes, below: None }
+    }
+
+    /// Indexes a diff that follows those of `below`, at the cost of that diff alone.
+    pub fn over(below: Option<Arc<Self>>, diff: &StateDiff) -> Self {
+        Self { below, ..Self::new(diff) }
+    }
+
+    /// Returns this index and those below it, the newest first.
+    fn stack(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |index| index.below.as_deref())
+    }
+
+    /// Returns the changes of an account, the newest first.
+    fn layers(&self, address: &Address) -> impl Iterator<Item = &AccountLayer> {
+        self.stack().filter_map(move |index| index.accounts.get(address))
     }
 
     /// The account as this diff leaves it; outer `None` where the diff does not say.
     pub fn account(&self, address: &Address) -> Option<Option<Account>> {
-        match self.accounts.get(address)?.change {
+        self.layers(address).find_map(|layer| match layer.change {
             AccountChange::Unchanged => None,
             AccountChange::Deleted => Some(None),
             AccountChange::Set(account) => Some(Some(account)),
-        }
+        })
     }
 
     /// The slot as this diff leaves it; `None` where the diff does not say.
     pub fn storage(&self, address: &Address, slot: &U256) -> Option<U256> {
-        let layer = self.accounts.get(address)?;
-        match layer.storage.get(slot) {
+        self.layers(address).find_map(|layer| match layer.storage.get(slot) {
             Some(value) => Some(*value),
             None if layer.wiped => Some(U256::ZERO),
             None => None,
-        }
+        })
     }
 
     /// Whether the account has storage; `None` where the diff does not say. See
     /// [`StateReader::has_storage`].
     pub fn has_storage(&self, address: &Address) -> Option<bool> {
-        let layer = self.accounts.get(address)?;
-        let holds = layer.storage.values().any(|value| !value.is_zero());
-        (holds || layer.wiped).then_some(holds)
+        // A newer layer may have cleared a slot.
+        let is_set = |slot: &U256| self.storage(address, slot) != Some(U256::ZERO);
+        self.layers(address).find_map(|layer| {
+            let holds = layer.storage.keys().any(is_set);
+            (holds || layer.wiped).then_some(holds)
+        })
     }
 
     /// Code that this diff brought.
     pub fn code(&self, code_hash: &B256) -> Option<&Bytes> {
-        self.codes.get(code_hash)
+        self.stack().find_map(|index| index.codes.get(code_hash))
     }
 }
 

@@ -311,6 +311,9 @@ impl BlockBuilder {
         let source = (developed.is_plain() && base.is_none()).then_some(&source as _);
         let state = RingBuffers::new(state_after(view, unapplied), base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
+        if settings.spec().dialect().is_anvil() {
+            blockraft_primitives::keep_empty_accounts(&mut built.diff, &state)?;
+        }
         built.diff = self.chain.stored_changes(developed.changes(built.diff), &state)?;
         base.as_ref().map_or(Ok(()), |base| base.block_until_logged())?;
         if let Cut::Without(id) = cut

@@ -117,7 +117,7 @@ impl Chain {
             }
             DevelopmentCommand::Edit(edits) => {
                 let mut pool = self.pool.write();
-                let diff = changes_of(&self.store.view(head.number)?, &edits)?;
+                let diff = changes_of(&self.store.view(head.number)?.for_edits(), &edits)?;
                 let changes = pool.apply_diff(index, &diff);
                 self.store.apply(AppliedStep {
                     pool: changes,
@@ -273,7 +273,7 @@ impl DevelopedBlock {
         let edits = development.edits_on(head).filter(|_| unapplied_count == 0);
         Self {
             controls: (0..unapplied_count).fold(development.controls.clone(), after),
-            edits: edits.map(|edits| edits.diff.clone()),
+            edits: edits.map(|edits| edits.diff()),
         }
     }
 

@@ -420,7 +420,7 @@ impl Chain {
         slots: &[U256],
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<AccountProof, NodeError> {
-        let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
+        let edits = self.store.development().edits_on(number).map(|edits| edits.diff());
         let proof = self.trie.prove(number, edits.as_deref(), address, slots, is_cancelled);
         proof.inspect_err(|error| self.divergence.check(error, None))
     }
@@ -432,7 +432,7 @@ impl Chain {
         changes: &StateDiff,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<B256, NodeError> {
-        let edits = self.store.development().edits_on(number).map(|edits| edits.diff.clone());
+        let edits = self.store.development().edits_on(number).map(|edits| edits.diff());
         let edited = edits.map(|edits| edits.followed_by(changes));
         let root =
             self.trie.simulated_root(number, edited.as_ref().unwrap_or(changes), is_cancelled);

@@ -83,10 +83,10 @@ impl Api {
         let built =
             build(&input, &RingBuffers::new(head_view, self.fork().map(|_| &input)), options);
         let built = built.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?.block;
-        let changes = match development.edits_on(parent.number) {
-            Some(edits) => DiffIndex::new(&edits.diff.followed_by(&built.diff)),
-            None => DiffIndex::new(&built.diff),
-        };
+        let changes = DiffIndex::over(
+            development.edits_on(parent.number).map(|edits| edits.index.clone()),
+            &built.diff,
+        );
         let header = Header { state_root: parent.state_root, ..built.header };
         let block = SealedBlock {
             header: Sealed::new_unchecked(header, B256::ZERO),

@@ -430,7 +430,7 @@ impl Store {
         };
         database.shards.iter().try_for_each(|shard| shard.dump(&mut state))?;
         if let Some(edits) = self.development().edits_on(head) {
-            state.apply(&edits.diff);
+            state.apply(&edits.diff());
         }
         Ok(state)
     }

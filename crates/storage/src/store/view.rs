@@ -19,6 +19,8 @@ pub struct StateView {
     edits: Option<Arc<DiffIndex>>,
     /// The state of the chain that a fork continues.
     base: Option<Arc<dyn StateReader>>,
+    /// Whether `has_storage` is always false. In anvil's dialect, storage does not prevent a deployment (EIP-7610).
+    allows_creation_over_storage: bool,
 }
 
 impl StateView {
@@ -30,7 +32,14 @@ impl StateView {
         let unwinds = database.unwinds.count();
         database.check_height(number)?;
         let base = database.base.get().map(|base| base.0.clone());
-        Ok(Self { database, number, unwinds, edits, base })
+        let options = &database.genesis.options;
+        let allows_creation_over_storage = options.development && options.dialect.is_anvil();
+        Ok(Self { database, number, unwinds, edits, base, allows_creation_over_storage })
+    }
+
+    /// Returns the same view for applying the edits of test methods, which must see an account's storage in every dialect.
+    pub fn for_edits(self) -> Self {
+        Self { allows_creation_over_storage: false, ..self }
     }
 
     /// Returns the same view of a fork with another reader of its base.
@@ -96,6 +105,9 @@ impl StateReader for StateView {
     }
 
     fn has_storage(&self, address: Address) -> Result<bool, StateError> {
+        if self.allows_creation_over_storage {
+            return Ok(false);
+        }
         if let Some(holds) = self.read_edits(|edits| edits.has_storage(&address)) {
             return self.check_not_unwound(holds);
         }

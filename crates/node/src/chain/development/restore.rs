@@ -27,11 +27,11 @@ impl Chain {
                 Ok(payload) => payload,
                 Err(problem) => return Ok(Some(format!("block {number} {problem}"))),
             };
-            let state = self.store.view(head.number)?;
+            let state = self.store.view(head.number)?.for_edits();
             let changes = changes_of(&state, &block.edits)?;
             payload.header.parent_hash = head.hash();
             let diff = match self.store.development().edits_on(head.number) {
-                Some(edits) => edits.diff.followed_by(&changes),
+                Some(edits) => edits.diff().followed_by(&changes),
                 None => changes,
             };
             payload.diff = self.stored_changes(diff, &state)?;
