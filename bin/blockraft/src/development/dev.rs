@@ -25,7 +25,7 @@ use blockraft_api::ForkOpener;
 use blockraft_fork::Base;
 use blockraft_node::{
     BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, Member, Node, NodeConfig,
-    RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
+    RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
 };
 use blockraft_primitives::ClusterGenesis;
 use blockraft_rpc::TestKey;
@@ -163,6 +163,12 @@ impl DevNode {
             raft: RaftOptions {
                 is_standalone: true,
                 flushes_in_place: true,
+                // A temporary chain never has a second member, and each heartbeat wakes an idle process.
+                heartbeat_ms: if self.is_temporary {
+                    5 * RAFT_HEARTBEAT_MS
+                } else {
+                    RAFT_HEARTBEAT_MS
+                },
                 ..RaftOptions::new(raft_addr, vec![(1, member)])
             },
             rpc: RpcOptions {

@@ -10,8 +10,12 @@ const QUIET: Duration = Duration::from_secs(3);
 /// Such periods after which a busy node loads it all the same.
 const PERIOD_COUNT_MAX: usize = 20;
 
-/// Loads the setup at the first quiet moment, on a chain that has blobs or will have them.
+/// Loads the setup at the first quiet moment, on a chain that has blobs or will have them. In anvil's dialect the first blob loads
+/// it: test suites start many nodes, and few of them send a blob.
 pub(crate) async fn preload(chain: Arc<Chain>) {
+    if chain.store.settings().spec().dialect().is_anvil() {
+        return;
+    }
     for _ in 0..PERIOD_COUNT_MAX {
         let admitted = chain.pool.read().next_id();
         tokio::time::sleep(QUIET).await;
