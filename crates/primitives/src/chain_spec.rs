@@ -81,6 +81,8 @@ pub struct ChainSpec {
     code_size_limits: Vec<(u64, u64)>,
     /// Blocks that install the missing system contracts.
     contract_installs: Vec<u64>,
+    /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
+    first_block: u64,
 }
 
 /// Rules for transactions that a development chain does without.
@@ -108,7 +110,13 @@ impl ChainSpec {
             exemptions: Exemptions::default(),
             code_size_limits: Vec::new(),
             contract_installs: Vec::new(),
+            first_block: 0,
         })
+    }
+
+    /// Returns these rules for a chain that begins at this block.
+    pub(crate) fn with_first_block(self, first_block: u64) -> Self {
+        Self { first_block, ..self }
     }
 
     /// The same rules but for those that the chain's options lift.
@@ -162,10 +170,10 @@ impl ChainSpec {
         self.exemptions.dialect
     }
 
-    /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none. In anvil's dialect block 1
-    /// has that of block 0, and zero stays zero.
+    /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none. In anvil's dialect the
+    /// second block has that of the first, and zero stays zero.
     pub fn next_base_fee(&self, parent: &Header) -> Option<u64> {
-        let stays = parent.number == 0 || parent.base_fee_per_gas == Some(0);
+        let stays = parent.number == self.first_block || parent.base_fee_per_gas == Some(0);
         match stays && self.dialect().is_anvil() {
             true => parent.base_fee_per_gas,
             false => parent.next_block_base_fee(BaseFeeParams::ethereum()),
@@ -212,7 +220,7 @@ impl ChainSpec {
         for (fork, blobs) in blobs {
             config["blobSchedule"][fork] = serde_json::to_value(blobs)?;
         }
-        Self::new(&serde_json::from_value(config)?)
+        Ok(Self::new(&serde_json::from_value(config)?)?.with_first_block(self.first_block))
     }
 
     /// The height or time at which a fork begins, by its key of a genesis file.

@@ -281,7 +281,8 @@ impl ClusterGenesis {
         if let Some(got) = genesis.number.filter(|number| *number != 0 && !may_begin_later) {
             return Err(GenesisError::Number { got });
         }
-        let spec = spec.with_settings(&options, &[]);
+        let first_block = genesis.number.filter(|_| options.fork.is_none()).unwrap_or(0);
+        let spec = spec.with_settings(&options, &[]).with_first_block(first_block);
         let header = match &options.first_header {
             Some(rlp) => dump::first_header(rlp, state_root)?,
             None => genesis_header(&genesis, state_root, &spec, &options),

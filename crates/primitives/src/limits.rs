@@ -220,8 +220,8 @@ pub const DEVELOPMENT_EDITED_BLOCK_COUNT_MAX: usize = 16_384;
 pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
 /// Requested empty blocks that are proposed and not yet applied; they share flushes of the log. Waits.
 pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
-/// JSON of the accounts that a client may load at once, bytes. Refuses.
-pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// JSON of a state in `anvil_dumpState` and `anvil_loadState`, bytes; a state file has no limit. Refuses.
+pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// A request or a response in anvil's dialect, bytes. Refuses.
 pub const DEVELOPMENT_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
 /// Gas of a call in anvil's dialect. It pays for less than 1 GiB of memory. Clamps.

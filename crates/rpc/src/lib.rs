@@ -21,7 +21,10 @@ mod transport;
 pub use config::{EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
 pub use context::guests::TestKey;
 pub use dispatch::MemberCalls;
-pub use methods::trace::host_scripts;
+pub use methods::{
+    development::{state_files::SavedStates, state_index::IndexedState},
+    trace::host_scripts,
+};
 pub use pages::drain::Drain;
 pub use transport::{
     Certificate, CertificateError, CertificateSource, JwtSecret, JwtSecretError, RpcServer,

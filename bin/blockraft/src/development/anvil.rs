@@ -36,7 +36,6 @@ use std::{
     fs::{self, File, TryLockError},
     net::SocketAddr,
     path::{Path, PathBuf},
-    pin::pin,
     process::ExitCode,
     sync::Arc,
     time::Duration,
@@ -55,6 +54,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         SocketAddr::new(*args.host.first().context("--host names no address")?, args.port);
     ports::check_free(address, "--port")?;
     args.mnemonic = phrase(&args)?;
+    let mut target = state_file::target(&args)?;
     let state = StateFile::read(&args)?;
     if let Some(number) = state.as_ref().and_then(StateFile::forked_block) {
         args.fork.continue_at(number)?;
@@ -74,6 +74,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         .transpose()?;
     let args = Arc::new(args);
     let opener = refork::Opener { args: args.clone(), accounts: accounts.clone(), address };
+    accounts.extend(genesis::accounts_with_keys(&args, &accounts)?);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let lines = if args.silent || format == OutputFormat::Json {
         None
@@ -113,9 +114,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
                 .map_err(anyhow::Error::msg)?;
             call(&calls, "evm_setTime", json!([time])).await?;
         }
-        let mut target = state_file::target(&args);
         if let Some(state) = state {
-            state.load(&calls, &mut target).await?;
+            state.load(&running.saved_states(), &mut target).await?;
         }
         let relays = start_relays(&args, reachable(running.rpc_addr())).await?;
         // A script may stop the node as soon as it has a response or the banner.
@@ -130,7 +130,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             OutputFormat::Text => output::print(&text(&args, &node, running.rpc_addr())),
             OutputFormat::Json => output::print_json(&config(&args, &node)),
         }
-        let ended = serve(&mut running, relays, stop, &args, target.as_deref()).await;
+        let ended = serve(&mut running, relays, stop, &args, target).await;
         if let Some(socket) = &args.ipc {
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
@@ -200,28 +200,26 @@ async fn serve(
     relays: Vec<Relay>,
     stop: impl Future<Output = std::io::Result<()>>,
     args: &AnvilArgs,
-    target: Option<&Path>,
+    target: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let calls = node.calls();
     let mut relays: FuturesUnordered<Relay> = relays.into_iter().collect();
-    let saves = pin!(async {
-        let Some(file) = target else { return std::future::pending().await };
-        loop {
-            tokio::time::sleep(Duration::from_secs(args.state_interval)).await;
-            if let Err(error) = state_file::save(&calls, file).await {
-                output::progress(&format!("{error:#}"));
-            }
-        }
+    let (save_last, stopped) = std::sync::mpsc::channel();
+    let (states, interval) = (node.saved_states(), Duration::from_secs(args.state_interval));
+    let saver = target.map(|file| {
+        tokio::task::spawn_blocking(move || {
+            state_file::keep_saved(&states, &file, interval, &stopped)
+        })
     });
     tokio::select! {
         stop = stop => stop?,
         error = node.failed() => return Err(error.into()),
         Some(never) = relays.next() => match never {},
-        () = saves => {}
     }
-    let Some(file) = target else { return Ok(()) };
+    let Some(saver) = saver else { return Ok(()) };
+    // If the saver has ended, its handle has the reason.
+    let _ = save_last.send(());
     tokio::select! {
-        saved = state_file::save(&calls, file) => saved,
+        saved = saver => saved?,
         again = signals::interrupted_again() => { again?; anyhow::bail!("the state is not saved") }
     }
 }

@@ -133,6 +133,11 @@ impl Node {
         self.rpc.member_calls()
     }
 
+    /// Returns a handle that saves and loads the state of a development chain.
+    pub fn saved_states(&self) -> blockraft_rpc::SavedStates {
+        self.rpc.saved_states()
+    }
+
     /// Carries out a command of a development chain. The error is a text for people.
     pub async fn develop(&self, command: DevelopmentCommand) -> Result<(), String> {
         let service = self.development.clone().ok_or("this chain is not for development")?;

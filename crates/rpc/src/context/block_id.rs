@@ -51,6 +51,14 @@ impl Api {
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
     }
 
+    /// Returns whether a block is the chain's first, which no transaction made. A development chain may begin at any number.
+    pub(crate) fn is_genesis(&self, number: u64) -> bool {
+        let genesis = self.store.genesis();
+        let continues_another =
+            genesis.options.fork.is_some() || genesis.options.first_header.is_some();
+        number == if continues_another { 0 } else { genesis.header.number }
+    }
+
     /// The block's number; `None` where there is no such block.
     pub(crate) fn known_number(&self, id: BlockId) -> RpcResult<Option<u64>> {
         match id {

@@ -20,8 +20,8 @@ impl Api {
             return Ok(None);
         }
         if holds_at(low)? {
-            return match low.checked_sub(1) {
-                None => Ok(Some(0)),
+            return match low.checked_sub(1).filter(|_| !self.is_genesis(low)) {
+                None => Ok(Some(low)),
                 Some(requested) => Err(StateError::Pruned { requested, oldest: low }.into()),
             };
         }

@@ -3,10 +3,11 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
+//! parse -> Batches -> Metrics -> Normalize -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
 //! ```
 
 mod batches;
+mod dialect;
 mod fork;
 mod ids;
 mod members;
@@ -24,6 +25,7 @@ use crate::{
     methods::module::Module,
 };
 use batches::Batches;
+use dialect::Normalize;
 use fork::Fork;
 use ids::into_text;
 use jsonrpsee::{
@@ -53,13 +55,14 @@ trait Service:
 }
 
 /// The methods of one port, behind their middleware.
-pub(crate) struct Dispatcher(Batches<Metrics<Turns<Fork<MethodService>>>>);
+pub(crate) struct Dispatcher(Batches<Metrics<Normalize<Turns<Fork<MethodService>>>>>);
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads, public } = module;
         let public = Arc::new(public);
-        let service = Turns::new(
+        let dialect = api.spec().dialect();
+        let inner = Turns::new(
             Fork::new(
                 MethodService::new(
                     api.clone(),
@@ -72,6 +75,7 @@ impl Dispatcher {
             ),
             reads,
         );
+        let service = Normalize { inner, dialect };
         Self(Batches::new(
             Metrics::new(service, &methods),
             public,

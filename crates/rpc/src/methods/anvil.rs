@@ -3,19 +3,25 @@
 //! [`over`] lays them over the ordinary methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
+mod bundle;
 mod errors;
 mod estimate;
+mod inspect;
+mod requests;
 mod responses;
+mod wall_time;
 mod wallet;
 
 pub(crate) use blobs::Blobs;
+pub(crate) use requests::normalize;
+pub(crate) use wall_time::WallTime;
 pub(crate) use wallet::{complete, refuse_known};
 
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        development::{IntervalSeconds, reset},
+        development::{IntervalSeconds, mine_at_intervals, reset},
         eth::logs::LogFilter,
         module::{Module, Run},
     },
@@ -36,11 +42,23 @@ const LOG_COUNT_MAX: usize = DEVELOPMENT_MESSAGE_BYTES_MAX as usize / 400;
 const TIP_DEFAULT: u128 = 1_000_000_000;
 
 /// Returns the methods of `base` in anvil's dialect.
-pub(crate) fn over(base: &Module, options: AnvilOptions, blobs: &Arc<Blobs>) -> Module {
+pub(crate) fn over(
+    base: &Module,
+    options: AnvilOptions,
+    (blobs, wall_time): &(Arc<Blobs>, Arc<WallTime>),
+) -> Module {
     let mut own = Module::new(base.api.clone());
     own.add_public(|module| {
         blobs::register(module, blobs);
+        bundle::register(module);
+        inspect::register(module);
+        wall_time::register(module, wall_time);
+        wallet::register_public(module);
         register_reads(module, options);
+        let access_list = base.methods.method("eth_getBlockAccessList").expect("a standard method");
+        let names = ["eth_getBlockAccessListByBlockHash", "eth_getBlockAccessListByBlockNumber"];
+        module.insert(&names, access_list);
+        module.reads.extend(names);
     });
     wallet::register(&mut own);
     register_test_methods(&mut own);
@@ -74,10 +92,7 @@ fn register_reads(module: &mut Module, options: AnvilOptions) {
 
 /// The test methods that anvil reads in another way than Hardhat, and those that only this dialect allows.
 fn register_test_methods(module: &mut Module) {
-    module.add_async(
-        "hardhat_mine",
-        |api, params| async move { api.mine_at_intervals(params).await },
-    );
+    module.add_async("hardhat_mine", mine_at_intervals);
     module.add_async("evm_setIntervalMining", |api, (interval,): (IntervalSeconds,)| async move {
         api.mine_by_the_clock(interval.as_ms()).await
     });

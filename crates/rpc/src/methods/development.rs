@@ -6,6 +6,8 @@ mod fork;
 mod load;
 mod node;
 mod saved_state;
+pub(crate) mod state_files;
+pub(crate) mod state_index;
 mod tokens;
 
 pub(super) use fork::reset;
@@ -113,8 +115,10 @@ fn register_accounts(module: &mut Module) {
 
 fn register_blocks(module: &mut Module) {
     module.add_async("evm_mine", |api, (options,): (MineOptions,)| async move {
-        api.mine_with(options).await?;
-        Ok("0x0")
+        match api.mine_with(options).await {
+            Ok(_) => Ok("0x0"),
+            Err(error) => Err(explain_standstill(api, error).await),
+        }
     });
     let names = ["anvil_mine_detailed", "evm_mine_detailed"];
     module.add_async(names, |api, (options,): (MineOptions,)| async move {
@@ -125,8 +129,7 @@ fn register_blocks(module: &mut Module) {
         };
         api.workers.read(move || numbers.map(block).collect::<RpcResult<Vec<_>>>()).await
     });
-    module
-        .add_async("anvil_mine", |api, params| async move { api.mine_at_intervals(params).await });
+    module.add_async("anvil_mine", mine_at_intervals);
     module.add_async("hardhat_mine", |api, (blocks, interval): MineParams| async move {
         let (blocks, interval) = (blocks.map_or(1, u64::from), interval.map_or(1, u64::from));
         // On Hardhat the first block is later than its parent, too.
@@ -305,7 +308,7 @@ impl Api {
     }
 
     /// `anvil_mine`: the interval also lies before the first block.
-    pub(super) async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
+    async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
         let blocks = blocks.map_or(1, u64::from);
         let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
         else {
@@ -330,7 +333,7 @@ impl Api {
     }
 
     /// Does work that counts blocks while none are made by the clock.
-    async fn without_intervals(&self, work: impl Future<Output = RpcResult<()>>) -> RpcResult<()> {
+    async fn without_intervals<T>(&self, work: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
         let block_time_ms = self.development()?.pace().block_time_ms;
         if block_time_ms == 0 {
             return work.await;
@@ -376,8 +379,27 @@ impl Api {
     }
 }
 
+/// Serves `anvil_mine`.
+pub(super) async fn mine_at_intervals(api: Arc<Api>, params: MineParams) -> RpcResult<()> {
+    match api.mine_at_intervals(params).await {
+        Ok(()) => Ok(()),
+        Err(error) => Err(explain_standstill(api, error).await),
+    }
+}
+
+/// Replaces the timeout of a request for blocks with its cause, if the next block cannot be built.
+async fn explain_standstill(api: Arc<Api>, error: RpcError) -> RpcError {
+    if error.to_string() != DevelopmentError::Behind.to_string() {
+        return error;
+    }
+    match api.workers.clone().read(move || api.pending_block()).await {
+        Ok(_) => error,
+        Err(cause) => RpcError::server(format!("the next block cannot be built: {cause}")),
+    }
+}
+
 /// The parameters of `anvil_mine` and `hardhat_mine`: a number of blocks, and the seconds between them.
-type MineParams = (Option<Quantity>, Option<Quantity>);
+pub(super) type MineParams = (Option<Quantity>, Option<Quantity>);
 
 /// The parameter of `evm_mine`: a time for the first block, or an object with that and a number of blocks.
 struct MineOptions {

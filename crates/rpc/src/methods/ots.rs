@@ -27,7 +27,7 @@ use alloy_rpc_types_trace::{
 };
 use blockraft_api::Quantity;
 use blockraft_primitives::{
-    SealedBlock, StateReader, Transaction,
+    Receipt, SealedBlock, StateReader, Transaction,
     limits::{RPC_EVM_TIMEOUT_MS, RPC_TRACE_FILTER_COUNT_MAX},
 };
 use blockraft_storage::{Order, StateView};
@@ -78,6 +78,18 @@ impl Param for NumberOrTag {
     }
 }
 
+/// A block id or a decimal number; the head if absent.
+struct NumberOrId(BlockId);
+
+impl Param for NumberOrId {
+    fn decode(index: usize, json: &str) -> RpcResult<Self> {
+        Ok(Self(match json.parse::<u64>() {
+            Ok(number) => number.into(),
+            Err(_) => Option::<BlockId>::decode(index, json)?.unwrap_or_default(),
+        }))
+    }
+}
+
 fn by_sender_and_nonce(
     api: &Api,
     (sender, Quantity(nonce)): (Address, Quantity),
@@ -90,8 +102,8 @@ fn header_by_number(api: &Api, (NumberOrTag(id),): (NumberOrTag,)) -> RpcResult<
     Ok(api.header(id)?.map(|header| convert::header(&header)))
 }
 
-fn has_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResult<bool> {
-    let state = api.state(block.unwrap_or_default())?;
+fn has_code(api: &Api, (address, block): (Address, NumberOrId)) -> RpcResult<bool> {
+    let state = api.state(block.0)?;
     Ok(state.view.account(address)?.is_some_and(|account| account.has_code()))
 }
 
@@ -223,18 +235,21 @@ fn block_transactions(
     full.transactions =
         BlockTransactions::Full((start..end).map(|i| convert::transaction(&block, i)).collect());
     let fullblock = OtsBlock { block: full, transaction_count: count };
-    let receipts =
-        (start..end).map(|index| receipt(api, &block, index)).collect::<RpcResult<_>>()?;
+    // The block page reads no logs.
+    let without_logs = |index| {
+        let mut receipt = receipt(api, &block, index, 0)?;
+        (receipt["logs"], receipt["logsBloom"]) = (Value::Null, Value::Null);
+        Ok(receipt)
+    };
+    let receipts = (start..end).map(without_logs).collect::<RpcResult<_>>()?;
     Ok(Some(BlockTransactionsPage { fullblock, receipts }))
 }
 
-/// A receipt without its logs, which the explorer reads elsewhere.
-fn receipt(api: &Api, block: &SealedBlock, index: usize) -> RpcResult<Value> {
-    let receipt = convert::receipt(&api.spec(), block, index, 0);
+/// Returns a receipt with the time of its block. `first_log` is the index in the block of its first log.
+fn receipt(api: &Api, block: &SealedBlock, index: usize, first_log: usize) -> RpcResult<Value> {
+    let receipt = convert::receipt(&api.spec(), block, index, first_log);
     let mut value = serde_json::to_value(receipt)
         .map_err(|error| RpcError::new(INTERNAL, error.to_string()))?;
-    value["logs"] = Value::Null;
-    value["logsBloom"] = Value::Null;
     value["timestamp"] = json!(block.header.timestamp);
     Ok(value)
 }
@@ -387,9 +402,15 @@ fn page(
 ) -> RpcResult<FoundTransactions> {
     let (mut txs, mut receipts) = (Vec::new(), Vec::new());
     for (block, indices) in &found {
+        let mut log_count = 0;
+        let mut count_logs = |receipt: &Receipt| {
+            log_count += receipt.logs.len();
+            log_count - receipt.logs.len()
+        };
+        let first_logs: Vec<usize> = block.receipts.iter().map(&mut count_logs).collect();
         for index in indices.iter().rev() {
             txs.push(convert::transaction(block, *index));
-            receipts.push(receipt(api, block, *index)?);
+            receipts.push(receipt(api, block, *index, first_logs[*index])?);
         }
     }
     Ok(FoundTransactions { txs, receipts, first_page, last_page })
@@ -409,7 +430,7 @@ fn contract_creator(
         // The state of that time is pruned.
         Err(error) => return creating_transaction(api, address)?.map(Some).ok_or(error),
     };
-    let Some(block) = api.store.block(number)?.filter(|block| block.number() > 0) else {
+    let Some(block) = api.store.block(number)?.filter(|_| !api.is_genesis(number)) else {
         return Ok(None);
     };
     let created = |call: &TransactionTrace| {

@@ -55,7 +55,7 @@ fn state_before_block<'a>(
     block: &SealedBlock,
     cancel: &'a CancelToken,
 ) -> RpcResult<Simulation<'a>> {
-    let parent = block.number().checked_sub(1);
+    let parent = block.number().checked_sub(1).filter(|_| !api.is_genesis(block.number()));
     let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
     let mut simulation = Simulation::at(api, parent.into(), (None, None), cancel)?;
     if api.fork().is_some() {

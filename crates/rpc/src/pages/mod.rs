@@ -1,5 +1,6 @@
-//! Endpoints beside JSON-RPC: probes and the live page.
+//! Endpoints beside JSON-RPC: probes, the live page and anvil's beacon paths.
 
+pub(crate) mod beacon;
 pub(crate) mod drain;
 pub(crate) mod health;
 pub(crate) mod response;

@@ -21,7 +21,8 @@ use crate::{
     dispatch::{Dispatcher, MemberCalls},
     methods::{
         self,
-        anvil::{self, Blobs},
+        anvil::{self, Blobs, WallTime},
+        development::state_files::SavedStates,
         engine,
         filters::Filters,
         module::Module,
@@ -93,9 +94,13 @@ impl RpcServer {
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
         let testing = config.testing || api.store.genesis().options.development;
         let mut module = methods::register(api.clone(), &filters, testing);
-        let (mut blobs, mut bytes_min) = (None, 0);
+        let (mut recorders, mut bytes_min) = (None, 0);
         if let Dialect::Anvil(options) = api.spec().dialect() {
-            module = anvil::over(&module, options, blobs.insert(Arc::new(Blobs::new(&api))));
+            module = anvil::over(
+                &module,
+                options,
+                recorders.insert((Arc::new(Blobs::new(&api)), Arc::<WallTime>::default())),
+            );
             bytes_min = limits::DEVELOPMENT_MESSAGE_BYTES_MAX;
         }
         let public = PortServer::start(PortConfig {
@@ -111,6 +116,7 @@ impl RpcServer {
             cors: Some(cors),
             auth: None,
             guests: config.test_key.map(Guests::new),
+            blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
             module: module.served(),
             request_bytes_max: limits::RPC_REQUEST_BYTES_MAX.max(bytes_min),
@@ -122,7 +128,8 @@ impl RpcServer {
         });
         let public = public.await?;
         public.tasks.spawn(public.stop.close_after(filters.keep_swept()));
-        if let Some(blobs) = blobs {
+        if let Some((blobs, wall_time)) = recorders {
+            public.tasks.spawn(public.stop.close_after(wall_time.keep_current(api.clone())));
             public.tasks.spawn(public.stop.close_after(blobs.keep_current()));
         }
         let Some(config) = config.engine else {
@@ -143,6 +150,7 @@ impl RpcServer {
             cors: None,
             auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
             guests: None,
+            blobs: None,
             tls: None,
             module,
             request_bytes_max: limits::ENGINE_REQUEST_BYTES_MAX,
@@ -163,6 +171,7 @@ struct PortConfig {
     cors: Option<CorsLayer>,
     auth: Option<TokenCheck>,
     guests: Option<Guests>,
+    blobs: Option<Arc<Blobs>>,
     tls: Option<Arc<Tls>>,
     module: Module,
     request_bytes_max: u32,
@@ -207,6 +216,7 @@ impl PortServer {
             filter: config.filter,
             auth: config.auth,
             guests: config.guests,
+            blobs: config.blobs,
             tls: config.tls,
             dispatcher,
             request_bytes_max,
@@ -270,6 +280,11 @@ impl RunningRpc {
     /// Returns a handle for calls that other members forward, and for calls within this process.
     pub fn member_calls(&self) -> MemberCalls {
         self.public.calls.clone()
+    }
+
+    /// Returns a handle that saves and loads states without the limits of a request.
+    pub fn saved_states(&self) -> SavedStates {
+        SavedStates::new(self.api.clone())
     }
 
     /// Every method that is served there.

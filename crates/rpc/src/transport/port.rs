@@ -18,7 +18,11 @@ use crate::{
     },
     dispatch::{Dispatcher, error_response},
     error::{PARSE_ERROR, RpcError, UNAVAILABLE},
-    pages::response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page, with_close},
+    methods::anvil::Blobs,
+    pages::{
+        beacon::{self, BeaconError},
+        response::{HttpResponse, ResponseBody, accepts_gzip, gzip, page, with_close},
+    },
 };
 use bytes::Bytes;
 use flate2::Compression;
@@ -57,6 +61,8 @@ pub(crate) struct Port {
     pub(super) auth: Option<TokenCheck>,
     /// `None` without a test key: every client may call every method.
     pub(super) guests: Option<Guests>,
+    /// The source of the beacon paths, which only anvil's dialect has.
+    pub(super) blobs: Option<Arc<Blobs>>,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) request_bytes_max: usize,
@@ -263,6 +269,12 @@ async fn answer_calls(
         }
         return websocket::upgrade(connection, request);
     }
+    if let Some(blobs) = &port.blobs
+        && request.method() == Method::GET
+        && request.uri().path().starts_with(beacon::PREFIX)
+    {
+        return Box::pin(answer_beacon(port, blobs.clone(), request, connection)).await;
+    }
     if request.method() != Method::POST {
         let text = "JSON-RPC is asked by POST\n";
         let mut response = page(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text);
@@ -292,6 +304,29 @@ async fn answer_calls(
         return page(StatusCode::OK, JSON, response);
     }
     Box::pin(long_response(port, response.into(), compresses, connection)).await
+}
+
+/// Serves a path of the Beacon API.
+async fn answer_beacon(
+    port: &Port,
+    blobs: Arc<Blobs>,
+    request: HttpRequest,
+    connection: &Arc<Connection>,
+) -> HttpResponse {
+    let (api, (head, _)) = (port.filter.api.clone(), request.into_parts());
+    let _busy = connection.begin_call();
+    let read = move || Ok(beacon::respond(&api, &blobs, &head.uri, &head.headers));
+    match port.filter.api.workers.read(read).await {
+        Ok(Ok((content_type, body))) => {
+            let mut response = long_response(port, body.into(), false, connection).await;
+            if response.status().is_success() {
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            }
+            response
+        }
+        Ok(Err(error)) => error.into(),
+        Err(error) => BeaconError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into(),
+    }
 }
 
 /// Returns a response that may need compression, or memory from the port's budget.

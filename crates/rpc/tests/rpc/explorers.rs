@@ -61,6 +61,12 @@ async fn otterscan_finds_blocks_and_accounts() {
     };
     let pages = |found: &Value| (found["firstPage"] == true, found["lastPage"] == true);
     let all = client.result("ots_searchTransactionsBefore", json!([store, 0, 25])).await;
+    // The address page parses these as whole receipts.
+    for mut found in all["receipts"].as_array().unwrap().clone() {
+        assert!(found.as_object_mut().unwrap().remove("timestamp").is_some());
+        let hash = json!([found["transactionHash"]]);
+        assert_eq!(found, client.result("eth_getTransactionReceipt", hash).await);
+    }
     assert_eq!((hashes(&all), pages(&all)), (vec![hash.clone(), created.clone()], (true, true)));
     let newest = client.result("ots_searchTransactionsBefore", json!([store, 0, 1])).await;
     assert_eq!((hashes(&newest), pages(&newest)), (vec![hash.clone()], (true, false)));

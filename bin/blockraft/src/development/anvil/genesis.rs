@@ -5,14 +5,17 @@ use crate::{
     cli::{AnvilArgs, ChainArgs},
     commands::init,
     development::fork::Fork,
+    system::text_file,
 };
 use alloy_genesis::{ChainConfig, Genesis};
 use alloy_hardforks::EthereumHardfork;
-use alloy_primitives::{Address, U256, address};
+use alloy_primitives::{Address, B256, U64, U256, address};
+use alloy_signer_local::PrivateKeySigner;
 use anyhow::Context;
 use blockraft_primitives::{
     AnvilOptions, ClusterGenesis, ClusterOptions, Dialect, decode_text, fork_keys,
 };
+use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use std::{collections::BTreeMap, fs, path::Path, time::SystemTime};
 
@@ -146,11 +149,44 @@ fn read(path: &Path, built_in: Genesis) -> anyhow::Result<Genesis> {
     insert_default(&mut config, "chainId", CHAIN_ID)?;
     insert_default(&mut file, "gasLimit", GAS_LIMIT)?;
     file.insert("config".to_owned(), to_raw_value(&config)?);
+    // Only a development chain may begin above block 0, and the file does not say yet that it is one.
+    let number =
+        take(&mut file, "number").map(|raw| serde_json::from_str::<Option<U64>>(raw.get()));
+    let number = number.transpose().context("invalid genesis file: `number`")?.flatten();
     let mut genesis = ClusterGenesis::from_file(&serde_json::to_vec(&file)?[..])?.to_genesis();
+    genesis.number = number.map(|number| number.to());
     for (address, account) in built_in.alloc {
         genesis.alloc.entry(address).or_insert(account);
     }
     Ok(genesis)
+}
+
+/// Returns the accounts that have a `secretKey` in the file of `--init`, except the `known` ones.
+pub(super) fn accounts_with_keys(
+    args: &AnvilArgs,
+    known: &[DevAccount],
+) -> anyhow::Result<Vec<DevAccount>> {
+    #[derive(Deserialize)]
+    struct File {
+        #[serde(alias = "Alloc")]
+        alloc: Option<BTreeMap<String, Entry>>,
+    }
+    #[derive(Deserialize)]
+    struct Entry {
+        #[serde(rename = "secretKey")]
+        secret_key: Option<B256>,
+    }
+    let Some(path) = &args.init else { return Ok(Vec::new()) };
+    let invalid = || format!("{}: invalid `secretKey`", path.display());
+    let file: File = serde_json::from_str(&text_file::read(path)?).with_context(invalid)?;
+    let mut accounts = Vec::new();
+    for private_key in file.alloc.into_iter().flatten().filter_map(|(_, entry)| entry.secret_key) {
+        let address = PrivateKeySigner::from_bytes(&private_key).with_context(invalid)?.address();
+        if known.iter().all(|account| account.address != address) {
+            accounts.push(DevAccount { address, private_key, balance: U256::ZERO });
+        }
+    }
+    Ok(accounts)
 }
 
 /// Removes a key, in any letter case.

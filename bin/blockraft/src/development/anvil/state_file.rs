@@ -1,57 +1,29 @@
-//! The files of `--state`, `--load-state` and `--dump-state`.
+//! The files of `--state`, `--load-state` and `--dump-state`. They are read and written in pieces, so their size has no limit.
 
-use super::call;
 use crate::{cli::AnvilArgs, system::output};
-use alloy_primitives::{B256, U64, hex};
 use anyhow::Context;
-use blockraft_node::MemberCalls;
 use blockraft_primitives::decode_text;
+use blockraft_rpc::{IndexedState, SavedStates};
 use flate2::read::GzDecoder;
-use serde::{Deserialize, de::IgnoredAny};
-use serde_json::json;
 use std::{
-    fs,
-    io::Read,
+    fs::{self, File, OpenOptions, Permissions},
+    io::{self, BufWriter, Cursor, Read, Seek, SeekFrom, Write},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    sync::mpsc::{Receiver, RecvTimeoutError},
+    time::Duration,
 };
+use tempfile::NamedTempFile;
 
-/// A saved state's file in a folder.
+/// The name of a state's file in a folder.
 const STATE_FILE: &str = "state.json";
+/// Attempts of the last save. One fails if a client unwinds blocks meanwhile.
+const LAST_SAVE_ATTEMPT_COUNT: usize = 3;
 
-/// A state that was read from its file.
+/// A state file that has been indexed.
 pub(super) struct StateFile {
     path: PathBuf,
-    json: String,
-    outline: Outline,
-}
-
-/// The parts of a state that matter before and after it is loaded.
-#[derive(Deserialize)]
-struct Outline {
-    best_block_number: Option<U64>,
-    #[serde(default)]
-    blocks: Vec<BlockOutline>,
-    #[serde(default)]
-    transactions: Vec<IgnoredAny>,
-    historical_states: Option<Vec<IgnoredAny>>,
-    blockraft_fork: Option<ForkOutline>,
-}
-
-#[derive(Deserialize)]
-struct ForkOutline {
-    number: u64,
-}
-
-#[derive(Deserialize)]
-struct BlockOutline {
-    header: HeaderOutline,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct HeaderOutline {
-    parent_hash: B256,
-    timestamp: U64,
+    state: IndexedState,
 }
 
 impl StateFile {
@@ -59,100 +31,224 @@ impl StateFile {
     pub(super) fn read(args: &AnvilArgs) -> anyhow::Result<Option<Self>> {
         let own = args.state.as_deref().map(file_of).filter(|path| path.exists());
         let Some(path) = args.load_state.as_deref().map(file_of).or(own) else { return Ok(None) };
-        let read = || -> anyhow::Result<_> {
-            let json = decode_text(&decompress(fs::read(&path)?)?)?.into_owned();
-            Ok((serde_json::from_str(&json)?, json))
-        };
-        let (outline, json) = read().with_context(|| format!("cannot load {}", path.display()))?;
-        Ok(Some(Self { path, json, outline }))
+        let state = File::open(&path).map_err(anyhow::Error::from).and_then(index);
+        Ok(Some(Self {
+            state: state.with_context(|| format!("cannot load {}", path.display()))?,
+            path,
+        }))
     }
 
-    /// The block of another chain that its changes lie on, if it is of a fork.
+    /// Returns the block of another chain that the state's changes lie on, if it is a fork's.
     pub(super) fn forked_block(&self) -> Option<u64> {
-        self.outline.blockraft_fork.as_ref().map(|fork| fork.number)
+        self.state.forked_block()
     }
 
-    /// The time of its first block, if it has that block.
+    /// Returns the time of the state's first block, if it has that block.
     pub(super) fn genesis_timestamp(&self) -> Option<u64> {
-        let mut headers = self.outline.blocks.iter().map(|block| &block.header);
-        headers.find(|header| header.parent_hash.is_zero()).map(|header| header.timestamp.to())
+        self.state.genesis_timestamp()
     }
 
-    /// Loads it into the chain. If the chain cannot hold all of it, `target` is moved away from its file.
+    /// Loads the state into the chain. If the chain cannot hold all of it, `target` is moved away from this file.
     pub(super) async fn load(
         self,
-        calls: &MemberCalls,
+        states: &SavedStates,
         target: &mut Option<PathBuf>,
     ) -> anyhow::Result<()> {
-        let Self { path, json, outline } = self;
-        let loaded = call(calls, "anvil_loadState", json!([hex::encode_prefixed(json)])).await;
-        loaded.with_context(|| format!("cannot load {}", path.display()))?;
+        let Self { path, state } = self;
+        let is_whole =
+            states.load(state).await.with_context(|| format!("cannot load {}", path.display()))?;
         let is_same =
             |target: &&mut PathBuf| target.canonicalize().ok() == path.canonicalize().ok();
-        let Some(target) = target.as_mut().filter(is_same) else { return Ok(()) };
-        let kept: Outline = serde_json::from_slice(&dump(calls).await?)?;
-        let is_whole = kept.best_block_number >= outline.best_block_number
-            && kept.transactions.len() >= outline.transactions.len()
-            && outline.historical_states.is_none_or(|states| states.is_empty());
-        if !is_whole {
+        if let Some(target) = target.as_mut().filter(is_same).filter(|_| !is_whole) {
             target.set_extension("blockraft.json");
             output::progress(&format!(
                 "{} has history that this node cannot keep, so it stays as it is: the state is saved to {}",
                 path.display(),
                 target.display()
             ));
+            check_writable(target)?;
         }
         Ok(())
     }
 }
 
-/// The file that the state is saved to, if any.
-pub(super) fn target(args: &AnvilArgs) -> Option<PathBuf> {
-    args.dump_state.as_deref().or(args.state.as_deref()).map(file_of)
-}
-
-/// Writes the state as anvil does.
-pub(super) async fn save(calls: &MemberCalls, file: &Path) -> anyhow::Result<()> {
-    let state = dump(calls).await.context("cannot save the state")?;
-    replace(file, &state).with_context(|| format!("cannot write {}", file.display()))
-}
-
-/// Returns the JSON of the chain's state.
-async fn dump(calls: &MemberCalls) -> anyhow::Result<Vec<u8>> {
-    let dump = call(calls, "anvil_dumpState", json!([])).await?;
-    decompress(hex::decode(dump.as_str().unwrap_or_default())?)
-}
-
-/// Replaces a file in one step, so that a kill leaves the old or the new content. A file that is mounted into a container, or
-/// lies in a folder that cannot be written, is overwritten instead.
-fn replace(file: &Path, content: &[u8]) -> std::io::Result<()> {
-    let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-    if file.exists() && !file.is_file() {
-        return fs::write(file, content);
+/// Indexes a state in UTF-8 or UTF-16, compressed or not.
+fn index(mut file: File) -> anyhow::Result<IndexedState> {
+    if !file.metadata()?.is_file() {
+        // A pipe can be read only once.
+        file = spool(file)?;
     }
-    let draft = file.with_added_extension(format!("{}.tmp", std::process::id()));
-    let replaced = fs::write(&draft, content).and_then(|()| fs::rename(&draft, &file));
-    replaced.or_else(|error| {
-        // It may not have been made.
-        let _ = fs::remove_file(&draft);
-        match error.kind() {
-            std::io::ErrorKind::StorageFull => Err(error),
-            _ => fs::write(&file, content),
-        }
-    })
+    if first_bytes(&mut file)?.starts_with(&[0x1f, 0x8b]) {
+        file = spool(GzDecoder::new(file)).context("the state cannot be unpacked")?;
+    }
+    let start = first_bytes(&mut file)?;
+    if start.iter().any(|byte| matches!(byte, 0 | 0xfe | 0xff)) {
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        return Ok(IndexedState::read(Cursor::new(decode_text(&bytes)?.into_owned()))?);
+    }
+    if start == "\u{feff}".as_bytes() {
+        file.seek(SeekFrom::Start(start.len() as u64))?;
+    }
+    Ok(IndexedState::read(file)?)
 }
 
-/// A folder stands for a file in it.
+/// Returns the bytes that tell a file's encoding, and rewinds it.
+fn first_bytes(file: &mut File) -> io::Result<Vec<u8>> {
+    let mut start = Vec::new();
+    (&*file).take(3).read_to_end(&mut start)?;
+    file.rewind().map(|()| start)
+}
+
+/// Copies a stream into an unnamed temporary file.
+fn spool(mut stream: impl Read) -> io::Result<File> {
+    let mut file = tempfile::tempfile()?;
+    io::copy(&mut stream, &mut file)?;
+    file.rewind().map(|()| file)
+}
+
+/// Returns the file that the state is saved to, if any. Fails if it cannot be written, before the node accepts work.
+pub(super) fn target(args: &AnvilArgs) -> anyhow::Result<Option<PathBuf>> {
+    let target = args.dump_state.as_deref().or(args.state.as_deref()).map(file_of);
+    target.as_deref().map_or(Ok(()), check_writable).map(|()| target)
+}
+
+fn check_writable(file: &Path) -> anyhow::Result<()> {
+    let checked = match fs::metadata(file) {
+        // Opening a pipe would wait for its reader.
+        Ok(metadata) if !metadata.is_file() => Ok(()),
+        Ok(_) => OpenOptions::new().append(true).open(file).map(drop),
+        Err(_) => File::create_new(file).and_then(|_| fs::remove_file(file)),
+    };
+    // A dangling symbolic link exists, and is written through.
+    let failure = checked.err().filter(|error| error.kind() != io::ErrorKind::AlreadyExists);
+    failure.map_or(Ok(()), Err).with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// Saves the state at intervals while it changes, and a last time when `stop` receives a message. Blocking.
+pub(super) fn keep_saved(
+    states: &SavedStates,
+    file: &Path,
+    interval: Duration,
+    stop: &Receiver<()>,
+) -> anyhow::Result<()> {
+    let save = || {
+        let saved = replace(file, |out| states.save(out));
+        saved.with_context(|| format!("cannot save the state to {}", file.display()))
+    };
+    let mut saved_version = None;
+    loop {
+        match stop.recv_timeout(interval) {
+            Ok(()) => {
+                return (1..LAST_SAVE_ATTEMPT_COUNT)
+                    .fold(save(), |saved, _| saved.or_else(|_| save()));
+            }
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        let version = Some(states.version());
+        if version != saved_version {
+            match save() {
+                Ok(()) => saved_version = version,
+                Err(error) => output::progress(&format!("{error:#}")),
+            }
+        }
+    }
+}
+
+/// Replaces a file in one step, so that a kill leaves the old or the new content, and keeps its mode. A file that is mounted into
+/// a container, or lies in a folder that cannot be written, is overwritten once the new content is complete.
+fn replace(file: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    let file = file.canonicalize().or_else(|_| std::path::absolute(file))?;
+    let existing = fs::symlink_metadata(&file).ok();
+    let folder = file.parent().filter(|_| existing.as_ref().is_none_or(fs::Metadata::is_file));
+    let permissions = existing.map(|metadata| metadata.permissions());
+    let beside = folder.map(|folder| {
+        // The umask applies to this mode.
+        let mode = permissions.clone().unwrap_or_else(|| Permissions::from_mode(0o666));
+        tempfile::Builder::new()
+            .prefix(".state-")
+            .suffix(".tmp")
+            .permissions(mode)
+            .tempfile_in(folder)
+    });
+    let beside = match beside {
+        // Overwriting the file on a full disk would destroy it.
+        Some(Err(error))
+            if matches!(
+                error.kind(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+            ) =>
+        {
+            return Err(error);
+        }
+        beside => beside.and_then(Result::ok),
+    };
+    let can_rename = beside.is_some();
+    let mut draft = beside.map_or_else(NamedTempFile::new, Ok)?;
+    let mut out = BufWriter::new(draft.as_file());
+    write(&mut out).and_then(|()| out.flush())?;
+    drop(out);
+    if can_rename {
+        permissions.map_or(Ok(()), |mode| draft.as_file().set_permissions(mode))?;
+        draft.as_file().sync_all()?;
+        match draft.persist(&file) {
+            Ok(_) => return Ok(()),
+            Err(error) => draft = error.file,
+        }
+    }
+    draft.rewind()?;
+    io::copy(draft.as_file_mut(), &mut File::create(&file)?).map(drop)
+}
+
+/// Returns the state's file for a path, which may name its folder.
 fn file_of(path: &Path) -> PathBuf {
     if path.is_dir() { path.join(STATE_FILE) } else { path.to_owned() }
 }
 
-/// Returns the JSON of a state, which nodes hand out compressed.
-fn decompress(dump: Vec<u8>) -> anyhow::Result<Vec<u8>> {
-    if !dump.starts_with(&[0x1f, 0x8b]) {
-        return Ok(dump);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flate2::{Compression, write::GzEncoder};
+
+    #[test]
+    fn a_save_keeps_the_mode_and_a_failed_one_the_content() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join(STATE_FILE);
+        replace(&file, |out| out.write_all(b"first")).unwrap();
+        for mode in [0o600, 0o666] {
+            fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+            replace(&file, |out| out.write_all(b"second")).unwrap();
+            assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
+        }
+        assert!(
+            replace(&file, |out| out.write_all(b"half").and(Err(io::Error::other("")))).is_err()
+        );
+        assert_eq!(fs::read(&file).unwrap(), b"second");
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     }
-    let mut state = Vec::new();
-    GzDecoder::new(&dump[..]).read_to_end(&mut state).context("the state cannot be unpacked")?;
-    Ok(state)
+
+    #[test]
+    fn the_check_at_the_start_leaves_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        check_writable(&folder.path().join(STATE_FILE)).unwrap();
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
+        let error = check_writable(&folder.path().join("missing/state.json")).unwrap_err();
+        assert!(error.to_string().ends_with("missing/state.json"));
+    }
+
+    #[test]
+    fn a_state_is_read_in_every_encoding() {
+        let json = format!(
+            r#"{{"accounts":{{}},"blockraft_fork":{{"chain_id":1,"number":9,"hash":"0x{:064}"}}}}"#,
+            0
+        );
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        gzip.write_all(json.as_bytes()).unwrap();
+        let marked = format!("\u{feff}{json}");
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [json.into_bytes(), marked.into_bytes(), utf16, gzip.finish().unwrap()] {
+            assert_eq!(index(spool(&bytes[..]).unwrap()).unwrap().forked_block(), Some(9));
+        }
+    }
 }

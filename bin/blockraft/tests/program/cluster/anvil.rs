@@ -1,5 +1,6 @@
 //! `blockraft anvil`: its flags, its test methods, tracers in JavaScript, and states that outlive it.
 
+mod dialect;
 mod flags;
 mod suites;
 

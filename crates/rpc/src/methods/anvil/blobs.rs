@@ -37,12 +37,7 @@ pub(super) fn register(module: &mut Module, blobs: &Arc<Blobs>) {
         }))
     });
     module.add(Run::Read, "anvil_getBlobsByTransactionHash", move |api, (hash,): (B256,)| {
-        Ok(by_transaction.find(api, |tx| *tx.tx_hash() == hash)?.map(|tx| {
-            blobs_of(&tx)
-                .iter()
-                .map(|blob| Bytes::copy_from_slice(blob.as_slice()))
-                .collect::<Vec<_>>()
-        }))
+        Ok(api.store.transaction(&hash)?.and_then(|_| by_transaction.of_transaction(&hash)))
     });
 }
 
@@ -58,6 +53,14 @@ impl Blobs {
             tokio::time::sleep(READ_INTERVAL).await;
             self.0.lock().read_arrivals();
         }
+    }
+
+    /// Returns the blobs of a transaction; `None` if they are not kept.
+    pub(crate) fn of_transaction(&self, hash: &B256) -> Option<Vec<Bytes>> {
+        let mut kept = self.0.lock();
+        kept.read_arrivals();
+        let tx = kept.transactions.iter().rev().find(|tx| tx.tx_hash() == hash)?;
+        Some(blobs_of(tx).iter().map(|blob| Bytes::copy_from_slice(blob.as_slice())).collect())
     }
 
     /// Returns the newest wanted transaction that is in a block.

@@ -3,27 +3,45 @@
 use super::{TIP_DEFAULT, estimate::estimate_gas, gas_price};
 use crate::{
     context::{api::Api, convert, wallet::signing_error, workers::CancelToken},
-    error::{RpcError, RpcResult},
+    error::{RESOURCE_NOT_FOUND, RpcError, RpcResult},
     methods::{
         eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
         module::{Module, Run},
+        params::Ignored,
         wallet::sign_transaction,
     },
 };
-use alloy_consensus::{TxEnvelope, TxType, transaction::Recovered};
+use alloy_consensus::{Transaction as _, TxEnvelope, TxType, transaction::Recovered};
 use alloy_eips::{BlockId, eip2718::Encodable2718};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::Quantity;
-use blockraft_primitives::{AnvilOptions, Dialect, limits::RPC_SYNC_TIMEOUT_MAX_MS};
+use blockraft_primitives::{AnvilOptions, Dialect, StateReader, limits::RPC_SYNC_TIMEOUT_MAX_MS};
 use blockraft_protocol::hash_of;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+/// Adds the methods that need no test key.
+pub(super) fn register_public(module: &mut Module) {
+    // anvil does not check the conditions either.
+    module.add_async(
+        "eth_sendRawTransactionConditional",
+        |api, (raw, _): (Bytes, Ignored)| async move { send_raw(&api, raw).await },
+    );
+}
+
 pub(super) fn register(module: &mut Module) {
+    module.add_async("eth_resend", resend);
     module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
     module.add_async("eth_signTransaction", |api, (request,): (TransactionRequest,)| async move {
+        let own = api.spec().chain_id;
+        if let Some(id) = request.chain_id.filter(|id| *id != own) {
+            let text = format!(
+                "transaction-provided chain ID ({id}) does not match the signer's chain ID ({own})"
+            );
+            return Err(RpcError::invalid_params(text));
+        }
         Ok(Bytes::from(sign_transaction(&api, request, false).await?.encoded_2718()))
     });
     module.add_async(SEND_RAW, |api, (raw,): (Bytes,)| async move { send_raw(&api, raw).await });
@@ -36,6 +54,29 @@ pub(super) fn register(module: &mut Module) {
             receipt_within(&api, api.send(request, false).await?, wait_ms(wait)).await
         },
     );
+}
+
+/// Replaces a pooled transaction with one at another price or gas limit. Zero keeps the request's value.
+async fn resend(
+    api: Arc<Api>,
+    (mut request, price, gas): (TransactionRequest, Option<U256>, Option<Quantity>),
+) -> RpcResult<B256> {
+    let missing = || RpcError::invalid_params("missing transaction nonce in transaction spec");
+    let nonce = request.nonce.ok_or_else(missing)?;
+    let from = request.from.or_else(|| api.accounts().first().copied()).unwrap_or_default();
+    let pooled = api.pool.read().content_from(from);
+    if !pooled.executable.iter().chain(&pooled.queued).any(|tx| tx.nonce() == nonce) {
+        return Err(RpcError::new(RESOURCE_NOT_FOUND, "transaction not found"));
+    }
+    if let Some(price) = price.filter(|price| !price.is_zero()) {
+        let field = match request.max_fee_per_gas {
+            Some(_) => &mut request.max_fee_per_gas,
+            None => &mut request.gas_price,
+        };
+        *field = Some(price.saturating_to());
+    }
+    request.gas = gas.map(u64::from).filter(|gas| *gas > 0).or(request.gas);
+    api.send(request, false).await
 }
 
 /// Returns how long a receipt is waited for: 30 s, unless the client names less.
@@ -57,9 +98,13 @@ pub(crate) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
         return Err(RpcError::server("already known"));
     }
-    match api.store.transaction(hash)? {
-        Some(_) => Err(RpcError::server("nonce too low")),
-        None => Ok(()),
+    let Some((block, index)) = api.locate(hash)? else { return Ok(()) };
+    // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
+    let tx = &block.transactions[index];
+    let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
+    match tx.nonce() < sender.unwrap_or_default().nonce {
+        true => Err(RpcError::server("nonce too low")),
+        false => Ok(()),
     }
 }
 

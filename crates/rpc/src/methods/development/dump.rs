@@ -1,4 +1,4 @@
-//! `anvil_dumpState`: the accounts and blocks of the chain in one piece, in anvil's format: JSON, compressed.
+//! Writes the accounts and blocks of the chain in anvil's format, for `anvil_dumpState` and for state files.
 
 use super::saved_state::{
     SavedAccount, SavedBlock, SavedFork, SavedInfo, SavedOutcome, SavedTransaction,
@@ -7,74 +7,149 @@ use crate::{
     context::{api::Api, convert},
     error::{INTERNAL, RpcError, RpcResult},
 };
-use alloy_consensus::{Header, Transaction as _};
+use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::{Address, B256, Bytes, U64};
 use blockraft_primitives::{
     Account, AccountChange, AccountDiff, AccountEdit, BaseValue, MemoryState, SealedBlock,
-    StateError, StateReader,
-    limits::{DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX},
+    StateDiff, StateError, StateReader,
+    limits::{
+        DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX,
+        DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX,
+    },
 };
 use flate2::{Compression, write::GzEncoder};
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, io::Write};
+use std::io::{self, BufWriter, IntoInnerError, Write};
 
 /// How often the accounts are read while blocks keep coming: the last reading counts.
 const READ_COUNT_MAX: usize = 4;
-/// Bytes of a fork's base values in a dump. As JSON they take at most half of what can be loaded.
-const BASE_BYTES_MAX: usize = DEVELOPMENT_DUMP_BYTES_MAX as usize / 8;
+/// Bytes of a fork's base values in a dump.
+const BASE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-#[derive(Serialize)]
-struct Dump {
-    block: Value,
-    accounts: BTreeMap<Address, SavedAccount<B256>>,
-    best_block_number: u64,
-    /// The head at least: anvil refuses a state that lacks it.
-    blocks: Vec<SavedBlock>,
-    transactions: Vec<SavedOutcome>,
-    #[serde(rename = "blockraft_fork", skip_serializing_if = "Option::is_none")]
-    fork: Option<SavedFork>,
-    #[serde(rename = "blockraft_base_values", skip_serializing_if = "Vec::is_empty")]
-    base_values: Vec<BaseValue>,
-}
-
+/// Serves `anvil_dumpState`. It refuses a state that `anvil_loadState` would refuse.
 pub(super) fn dump(api: &Api) -> RpcResult<Bytes> {
-    let dump = api.store.read_stable(|| read(api))?;
-    let json = serde_json::to_vec(&dump).map_err(|error| internal_error(&error))?;
-    let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
-    compressed.write_all(&json).map_err(|error| internal_error(&error))?;
-    Ok(compressed.finish().map_err(|error| internal_error(&error))?.into())
+    let compress = || -> io::Result<Vec<u8>> {
+        let gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        let mut out = BufWriter::new(Limited { gzip, json_bytes: 0 });
+        write(api, &mut out)?;
+        out.into_inner().map_err(IntoInnerError::into_error)?.gzip.finish()
+    };
+    let compressed = api.store.read_stable(compress);
+    compressed.map(Bytes::from).map_err(|error| RpcError::new(INTERNAL, error.to_string()))
 }
 
-fn read(api: &Api) -> RpcResult<Dump> {
-    let (head, state) = head_and_state(api)?;
-    let account = |(address, account): (&Address, &Account)| {
-        let slots = state.storage.get(address).into_iter().flatten();
-        let storage = slots.map(|(slot, value)| ((*slot).into(), (*value).into())).collect();
-        let code = state.codes.get(&account.code_hash).cloned().unwrap_or_default();
-        (*address, SavedAccount { nonce: account.nonce, balance: account.balance, code, storage })
-    };
-    let mut dump = Dump {
-        block: block_environment(api, &head),
-        accounts: state.accounts.iter().map(account).collect(),
-        best_block_number: head.number,
-        blocks: Vec::new(),
-        transactions: Vec::new(),
-        fork: api.fork().map(SavedFork::from),
-        base_values: base_values(api)?,
-    };
+/// A compressor that fails once its input or its output is too large for a request.
+struct Limited {
+    gzip: GzEncoder<Vec<u8>>,
+    json_bytes: u64,
+}
+
+impl Write for Limited {
+    fn write(&mut self, json: &[u8]) -> io::Result<usize> {
+        let len = self.gzip.write(json)?;
+        self.json_bytes += len as u64;
+        // In a response a byte has two digits.
+        let response_bytes = 2 * self.gzip.get_ref().len();
+        if self.json_bytes > DEVELOPMENT_DUMP_BYTES_MAX
+            || response_bytes > DEVELOPMENT_MESSAGE_BYTES_MAX as usize
+        {
+            let text = "the state is too large for a response: `blockraft anvil --dump-state FILE` has no limit";
+            return Err(io::Error::other(text));
+        }
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.gzip.flush()
+    }
+}
+
+/// Writes the JSON of the chain's state. The accounts are in memory meanwhile, and one block at a time.
+pub(super) fn write(api: &Api, out: &mut dyn Write) -> io::Result<()> {
+    let (head, mut state) = head_and_state(api).map_err(read_error)?;
+    if let Some(edits) =
+        api.store.development().edits_on(head.number).filter(|_| api.fork().is_some())
+    {
+        keep_cleared_values(&mut state, &edits.diff());
+    }
+    write!(out, r#"{{"block":{},"accounts":{{"#, block_environment(api, &head))?;
+    write_accounts(out, state)?;
+    // The head is among the blocks at least: anvil refuses a state that lacks it.
+    write!(out, r#"}},"best_block_number":{},"blocks":["#, head.number)?;
+    let mut separator = "";
+    for_each_block(api, &head, |block| {
+        write_item(out, &mut separator, &saved_block(api, block).map_err(read_error)?)
+    })?;
+    write!(out, r#"],"transactions":["#)?;
+    separator = "";
+    for_each_block(api, &head, |block| {
+        (0..block.transactions.len())
+            .try_for_each(|at| write_item(out, &mut separator, &outcome(block, at)))
+    })?;
+    write!(out, "]")?;
+    if let Some(fork) = api.fork().map(SavedFork::from) {
+        write_item(out, &mut r#","blockraft_fork":"#, &fork)?;
+        let values = base_values(api).map_err(read_error)?;
+        write_item(out, &mut r#","blockraft_base_values":"#, &values)?;
+    }
+    write!(out, "}}")
+}
+
+/// Lists the accounts and slots that edits have cleared. On a fork, a value that is left out would be the upstream's again.
+fn keep_cleared_values(state: &mut MemoryState, edits: &StateDiff) {
+    for AccountDiff { address, storage, .. } in &edits.accounts {
+        state.accounts.entry(*address).or_default();
+        state
+            .storage
+            .entry(*address)
+            .or_default()
+            .extend(storage.iter().map(|it| (it.slot, it.value)));
+    }
+}
+
+/// Writes a prefix and a value, and makes a comma the next prefix.
+fn write_item(out: &mut dyn Write, prefix: &mut &str, value: &impl Serialize) -> io::Result<()> {
+    out.write_all(std::mem::replace(prefix, ",").as_bytes())?;
+    out.write_all(&serde_json::to_vec(value)?)
+}
+
+fn write_accounts(out: &mut dyn Write, mut state: MemoryState) -> io::Result<()> {
+    let mut accounts: Vec<(Address, Account)> = state.accounts.into_iter().collect();
+    accounts.sort_unstable_by_key(|(address, _)| *address);
+    let mut separator = "";
+    for (address, Account { nonce, balance, code_hash }) in accounts {
+        let slots = state.storage.remove(&address).into_iter().flatten();
+        let storage = slots.map(|(slot, value)| (B256::from(slot), B256::from(value))).collect();
+        let code = state.codes.get(&code_hash).cloned().unwrap_or_default();
+        write_item(out, &mut separator, &address)?;
+        write_item(out, &mut ":", &SavedAccount { nonce, balance, code, storage })?;
+    }
+    Ok(())
+}
+
+/// Visits the blocks that are saved, in ascending order. Fails unless they are the ancestors of `head`.
+fn for_each_block(
+    api: &Api,
+    head: &Sealed<Header>,
+    mut visit: impl FnMut(&SealedBlock) -> io::Result<()>,
+) -> io::Result<()> {
+    let unwound = || io::Error::other("blocks were unwound while the state was read");
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
     let first = if api.spec().dialect().is_anvil() { genesis } else { head.number };
+    let mut parent = None;
     for number in first..=head.number {
-        let block = api.store.block(number)?.ok_or_else(RpcError::header_not_found)?;
+        let block = api.store.block(number).map_err(read_error)?.ok_or_else(unwound)?;
+        if parent.replace(block.hash()).is_some_and(|hash| hash != block.header.parent_hash) {
+            return Err(unwound());
+        }
         let is_recent = head.number - number < DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX;
         if is_recent || number == first || !block.transactions.is_empty() {
-            dump.blocks.push(saved_block(api, &block)?);
-            dump.transactions.extend((0..block.transactions.len()).map(|at| outcome(&block, at)));
+            visit(&block)?;
         }
     }
-    Ok(dump)
+    if parent == Some(head.hash()) { Ok(()) } else { Err(unwound()) }
 }
 
 /// Returns the known values of a fork's base, as far as they fit. Codes have the lowest keys, so no account comes without its code.
@@ -95,14 +170,14 @@ fn base_values(api: &Api) -> RpcResult<Vec<BaseValue>> {
     Ok(values)
 }
 
-fn head_and_state(api: &Api) -> RpcResult<(Header, MemoryState)> {
+fn head_and_state(api: &Api) -> RpcResult<(Sealed<Header>, MemoryState)> {
     for _ in 1..READ_COUNT_MAX {
         let (head, state) = (api.store.head(), api.store.dump()?);
         if api.store.head_number() == head.number {
-            return Ok((head.into_inner(), state));
+            return Ok((head, state));
         }
     }
-    Ok((api.store.head().into_inner(), api.store.dump()?))
+    Ok((api.store.head(), api.store.dump()?))
 }
 
 fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
@@ -120,7 +195,7 @@ fn saved_block(api: &Api, block: &SealedBlock) -> RpcResult<SavedBlock> {
     })
 }
 
-/// Returns the values that a block gave to all that it changed; none if its parent's state is not kept.
+/// Returns the new values of the accounts and slots that a block changed; none if its parent's state is pruned.
 fn changes(api: &Api, number: u64) -> Result<Vec<AccountEdit>, StateError> {
     let before = match api.store.reverse_diff(number) {
         Err(StateError::Pruned { .. }) => return Ok(Vec::new()),
@@ -189,6 +264,6 @@ fn block_environment(api: &Api, header: &Header) -> Value {
     })
 }
 
-fn internal_error(error: &dyn std::fmt::Display) -> RpcError {
-    RpcError::new(INTERNAL, error.to_string())
+fn read_error(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(error.to_string())
 }

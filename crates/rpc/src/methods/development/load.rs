@@ -1,147 +1,268 @@
-//! `anvil_loadState`: blocks, height, time and accounts of a saved state.
+//! Loads the blocks, height, time and accounts of a saved state, for `anvil_loadState` and for state files.
 
-use super::saved_state::{SavedAccount, SavedFork, SavedState};
+use super::{
+    Outcome,
+    saved_state::{SavedAccount, SavedFork},
+    state_index::IndexedState,
+};
 use crate::{
     context::api::Api,
-    error::{RpcError, RpcResult},
+    error::{INTERNAL, RpcError, RpcResult},
     methods::params::Deferred,
 };
-use alloy_primitives::{Address, Bytes, U256};
+use alloy_primitives::{Address, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use blockraft_primitives::{
-    AccountEdit, Control, DevelopmentCommand as Command, RestoredBlock, StateReader,
+    Account, AccountEdit, Control, DevelopmentCommand as Command, RestoredBlock, StateError,
+    StateReader,
     limits::{
         DEVELOPMENT_DUMP_BYTES_MAX, DEVELOPMENT_EDIT_BYTES, DEVELOPMENT_MINED_BLOCK_COUNT_MAX,
         OVERLAY_BLOCK_COUNT_MAX,
     },
 };
 use flate2::read::GzDecoder;
-use std::{collections::BTreeMap, io::Read, mem::take, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io::{Cursor, Read},
+    mem::take,
+    sync::Arc,
+};
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// An account, or a slot and its value, roughly.
+/// The approximate size of an account, or of a slot and its value, in a log entry.
 const RECORD_BYTES: usize = 128;
 
+/// Serves `anvil_loadState`.
 pub(super) async fn load(api: Arc<Api>, params: Deferred<(Bytes,)>) -> RpcResult<bool> {
-    let is_anvil = api.spec().dialect().is_anvil();
-    let (state, mut blocks) = api.workers.read(move || parse(&params.parse()?.0, is_anvil)).await?;
+    let state = api.workers.read(move || parse(params.parse()?.0)).await?;
+    apply(&api, state).await.map(|_| true)
+}
+
+/// Indexes a state, compressed or not.
+fn parse(mut dump: Bytes) -> RpcResult<IndexedState> {
+    let invalid = |error| RpcError::invalid_argument(0, error);
+    if dump.starts_with(&GZIP) {
+        let mut json = Vec::new();
+        let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_DUMP_BYTES_MAX + 1);
+        if limited.read_to_end(&mut json).map_err(invalid)? as u64 > DEVELOPMENT_DUMP_BYTES_MAX {
+            let text = format!(
+                "the state takes more than {DEVELOPMENT_DUMP_BYTES_MAX} bytes: `blockraft anvil --load-state FILE` has no limit"
+            );
+            return Err(RpcError::invalid_argument(0, text));
+        }
+        dump = json.into();
+    }
+    IndexedState::read(Cursor::new(dump)).map_err(invalid)
+}
+
+/// Loads a state. Returns whether the chain now has all of its history.
+pub(super) async fn apply(api: &Arc<Api>, mut state: IndexedState) -> RpcResult<bool> {
     let own = api.fork().map(SavedFork::from);
-    if let Some(saved) = state.fork.filter(|saved| Some(*saved) != own) {
+    if let Some(saved) = state.index.fork.filter(|saved| Some(*saved) != own) {
         let own = own.map_or_else(|| "no fork".to_owned(), |own| own.to_string());
         return Err(RpcError::server(format!(
             "the state is that of {saved}, and this chain is {own}"
         )));
     }
-    if let Some(base) = api.fork().filter(|_| state.fork.is_some()) {
+    if let Some(base) = api.fork().filter(|_| state.index.fork.is_some()) {
         let malformed =
             |key| RpcError::invalid_argument(0, format!("base value {key} is malformed"));
-        base.restore(state.base_values).map_err(malformed)?;
+        base.restore(take(&mut state.index.base_values)).map_err(malformed)?;
     }
-    let head = api.store.head_number();
-    let height =
-        state.block.as_ref().map(|block| state.best_block_number.unwrap_or(block.number).to());
-    blocks.retain(|block| (head + 1..=height.unwrap_or(0)).contains(&block.header.number));
-    let edits = final_edits(&api, state.accounts, &blocks, is_anvil)?;
-    if let Some((height, saved)) = height.zip(state.block) {
-        api.without_intervals(advance(&api, blocks, height, saved.timestamp.to())).await?;
+    let saved = state.index.head.as_ref().map(|head| {
+        (
+            state.index.best_block_number.unwrap_or(head.number).to::<u64>(),
+            head.timestamp.to::<u64>(),
+        )
+    });
+    let (height, timestamp) = saved.unwrap_or_default();
+    let loader = Loader { api: api.clone(), state, kept_count: 0 };
+    let mut loader = blocking(move || loader.prepare(height)).await?;
+    if saved.is_some() {
+        loader = api.without_intervals(loader.advance(height, timestamp)).await?;
     }
-    for part in parts(edits, edit_bytes, usize::MAX) {
+    let Loader { state, kept_count, .. } = loader;
+    let mut index = state.index;
+    if index.has_other_history {
+        tracing::warn!("a part of the state's history cannot be loaded; its accounts are complete");
+    }
+    let (reader, accounts) = (api.clone(), take(&mut index.accounts));
+    for part in blocking(move || final_edits(&reader, accounts)).await? {
         api.edit(part).await?;
     }
-    Ok(true)
+    Ok(!index.has_other_history
+        && kept_count >= index.outcomes.len()
+        && api.store.head_number() >= height)
 }
 
-/// Decodes a state, compressed or not, and its blocks if they are wanted.
-fn parse(dump: &Bytes, wants_blocks: bool) -> RpcResult<(SavedState, Vec<RestoredBlock>)> {
-    let invalid = |error: &dyn std::fmt::Display| RpcError::invalid_argument(0, error);
-    let mut json = Vec::new();
-    let json = match dump.starts_with(&GZIP) {
-        true => {
-            let mut limited = GzDecoder::new(&dump[..]).take(DEVELOPMENT_DUMP_BYTES_MAX + 1);
-            limited.read_to_end(&mut json).map_err(|error| invalid(&error))?;
-            if json.len() as u64 > DEVELOPMENT_DUMP_BYTES_MAX {
-                let text = format!("the state takes more than {DEVELOPMENT_DUMP_BYTES_MAX} bytes");
-                return Err(invalid(&text));
-            }
-            &json[..]
+/// Runs work whose time follows the size of the state, so that no time limit fits it.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> RpcResult<T> + Send + 'static,
+) -> RpcResult<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| RpcError::new(INTERNAL, error.to_string()))?
+}
+
+/// A state whose blocks are being appended to the chain. Its index lists the blocks that are still to come.
+struct Loader {
+    api: Arc<Api>,
+    state: IndexedState,
+    /// Transactions of the state that the chain has.
+    kept_count: usize,
+}
+
+impl Loader {
+    /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
+    fn prepare(mut self, height: u64) -> RpcResult<Self> {
+        let (store, index) = (&self.api.store, &mut self.state.index);
+        if self.api.spec().dialect().is_geth() {
+            index.blocks.clear();
+            return Ok(self);
         }
-        false => &dump[..],
-    };
-    let state: SavedState = serde_json::from_slice(json).map_err(|error| invalid(&error))?;
-    let blocks = if wants_blocks { state.history() } else { Ok(Vec::new()) };
-    let blocks = blocks.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the state is loaded without its blocks: they cannot be read");
-        Vec::new()
-    });
-    Ok((state, blocks))
+        let head = store.head_number();
+        index.blocks.retain(|number, _| (head + 1..=height).contains(number));
+        // anvil never lowers a nonce: the transactions of the chain stay.
+        let view = store.view(head)?;
+        for (address, account) in &mut index.accounts {
+            account.nonce = account.nonce.max(view.account(*address)?.unwrap_or_default().nonce);
+        }
+        // A fork at a transaction has made its first block already.
+        let at_head = store.block(head)?.map_or(0, |block| block.transactions.len());
+        self.kept_count = index.outcomes.range((head, 0)..(head, at_head)).count();
+        Ok(self)
+    }
+
+    /// Brings the chain to the saved height and time. Neither goes back. Empty blocks replace those that are missing or cannot
+    /// be kept.
+    async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
+        let api = self.api.clone();
+        let (before, now) =
+            (api.store.head_number(), api.chain_seconds()?.max(api.store.head().timestamp));
+        let mut is_clock_moved = false;
+        if height.saturating_sub(before + self.state.index.blocks.len() as u64)
+            > DEVELOPMENT_MINED_BLOCK_COUNT_MAX
+        {
+            tracing::warn!(
+                height,
+                "the state is loaded without its height: too many blocks are missing"
+            );
+        } else {
+            while !self.state.index.blocks.is_empty() {
+                let (loader, (blocks, count)) = blocking(move || {
+                    let part = self.read_part();
+                    Ok((self, part))
+                })
+                .await?;
+                self = loader;
+                let Some(first) = blocks.first() else { break };
+                is_clock_moved |=
+                    mine_up_to(&api, first.header.number - 1, first.header.timestamp).await?;
+                match api.development()?.carry_out(Command::Restore(blocks)).await? {
+                    Outcome::Refused(reason) => self.abandon_blocks(&reason),
+                    _ => self.kept_count += count,
+                }
+            }
+            is_clock_moved |= mine_up_to(&api, height, timestamp).await?;
+        }
+        if timestamp > now || is_clock_moved {
+            api.set(Control::Time(timestamp.max(now))).await?;
+        }
+        Ok(self)
+    }
+
+    /// Reads the next consecutive blocks, as many as fit into a log entry, and counts their transactions. Blocking.
+    fn read_part(&mut self) -> (Vec<RestoredBlock>, usize) {
+        let (mut blocks, mut count, mut bytes) = (Vec::<RestoredBlock>::new(), 0, 0);
+        while let Some(&number) = self.state.index.blocks.keys().next()
+            && blocks.last().is_none_or(|last| last.header.number + 1 == number)
+            && bytes <= DEVELOPMENT_EDIT_BYTES
+            && blocks.len() < OVERLAY_BLOCK_COUNT_MAX / 2
+        {
+            let (block, transaction_count) = match self.state.block(number) {
+                Ok(read) => read,
+                Err(error) => {
+                    self.abandon_blocks(&format!("block {number} cannot be read: {error}"));
+                    break;
+                }
+            };
+            self.state.index.blocks.pop_first();
+            // Accounts and slots that a block writes and the saved accounts lack are cleared in the end.
+            for edit in &block.edits {
+                let account = self.state.index.accounts.entry(edit.address).or_default();
+                for (slot, _) in &edit.storage {
+                    account.storage.entry(*slot).or_default();
+                }
+            }
+            count += transaction_count;
+            bytes += block_bytes(&block);
+            blocks.push(block);
+        }
+        (blocks, count)
+    }
+
+    fn abandon_blocks(&mut self, reason: &str) {
+        tracing::warn!(
+            reason,
+            "the state is loaded with empty blocks in place of its remaining ones"
+        );
+        self.state.index.blocks.clear();
+        self.state.index.has_other_history = true;
+    }
 }
 
-/// Returns the edits that give the saved accounts after `blocks`: what these write and the accounts lack is removed again.
+/// Returns the edits that give the saved accounts, divided into log entries. Blocking.
 fn final_edits(
     api: &Api,
-    mut accounts: BTreeMap<Address, SavedAccount<U256>>,
-    blocks: &[RestoredBlock],
-    keeps_nonces: bool,
-) -> RpcResult<Vec<AccountEdit>> {
-    for edit in blocks.iter().flat_map(|block| &block.edits) {
-        let account = accounts.entry(edit.address).or_insert_with(|| SavedAccount {
-            nonce: 0,
-            balance: U256::ZERO,
-            code: Bytes::new(),
-            storage: BTreeMap::new(),
-        });
-        for (slot, _) in &edit.storage {
-            account.storage.entry(*slot).or_default();
-        }
-    }
-    let view = api.store.view(api.store.head_number())?;
-    let mut edits = Vec::with_capacity(accounts.len());
-    for (address, SavedAccount { nonce, balance, code, storage }) in accounts {
-        // anvil never lowers a nonce: the transactions of the chain stay.
-        let used = view.account(address)?.filter(|_| keeps_nonces).map_or(0, |now| now.nonce);
-        let (nonce, balance, code) = (Some(nonce.max(used)), Some(balance), Some(code));
-        edits.push(AccountEdit { address, nonce, balance, code, ..AccountEdit::default() });
-        // An account's slots may take several entries.
-        let storage: Vec<_> = storage.into_iter().collect();
-        for slots in storage.chunks(DEVELOPMENT_EDIT_BYTES / RECORD_BYTES) {
-            edits.push(AccountEdit { address, storage: slots.to_vec(), ..AccountEdit::default() });
-        }
-    }
-    Ok(edits)
-}
-
-/// Brings the chain to a saved height and time: by `blocks`, and by empty blocks where these are missing. Neither goes back.
-async fn advance(
-    api: &Api,
-    blocks: Vec<RestoredBlock>,
-    height: u64,
-    timestamp: u64,
-) -> RpcResult<()> {
-    let now = api.chain_seconds()?.max(api.store.head().timestamp);
-    let missing = height.saturating_sub(api.store.head_number() + blocks.len() as u64);
-    if missing > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
-        tracing::warn!(
-            height,
-            "the state is loaded without its height: too many blocks are missing"
-        );
-    } else {
-        let follows = |a: &RestoredBlock, b: &RestoredBlock| a.header.number + 1 == b.header.number;
-        for run in blocks.chunk_by(follows) {
-            let first = &run[0].header;
-            mine_up_to(api, first.number - 1, first.timestamp).await?;
-            for part in parts(run.to_vec(), block_bytes, OVERLAY_BLOCK_COUNT_MAX / 2) {
-                api.develop(Command::Restore(part)).await?;
+    accounts: BTreeMap<Address, SavedAccount<U256>>,
+) -> RpcResult<Vec<Vec<AccountEdit>>> {
+    // Values that the restored blocks have written need no edit. On a fork, a comparison would ask the upstream.
+    let view = api.fork().is_none().then(|| api.store.view(api.store.head_number())).transpose()?;
+    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (address, account) in accounts {
+        for edit in account_edits(view.as_ref(), address, account)? {
+            bytes += edit_bytes(&edit);
+            part.push(edit);
+            if bytes > DEVELOPMENT_EDIT_BYTES {
+                parts.push(take(&mut part));
+                bytes = 0;
             }
         }
-        mine_up_to(api, height, timestamp).await?;
     }
-    if timestamp > now || missing > 0 {
-        api.set(Control::Time(timestamp.max(now))).await?;
-    }
-    Ok(())
+    parts.extend(Some(part).filter(|part| !part.is_empty()));
+    Ok(parts)
 }
 
-/// Makes empty blocks of one time up to a height.
-async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<()> {
+/// Returns the edits of one account, without the values that `present` has already. Its slots may take several log entries.
+fn account_edits(
+    present: Option<&impl StateReader>,
+    address: Address,
+    SavedAccount { nonce, balance, code, storage }: SavedAccount<U256>,
+) -> Result<Vec<AccountEdit>, StateError> {
+    let mut slots = Vec::new();
+    for (slot, value) in storage {
+        if present.map(|state| state.storage(address, slot)).transpose()? != Some(value) {
+            slots.push((slot, value));
+        }
+    }
+    let code_hash = if code.is_empty() { KECCAK256_EMPTY } else { keccak256(&code) };
+    let now =
+        present.map(|state| state.account(address)).transpose()?.map(Option::unwrap_or_default);
+    let (is_same, blank) = (
+        now == Some(Account { nonce, balance, code_hash }),
+        AccountEdit { address, ..AccountEdit::default() },
+    );
+    let fields = AccountEdit {
+        nonce: Some(nonce),
+        balance: Some(balance),
+        code: Some(code),
+        ..blank.clone()
+    };
+    let chunks = slots.chunks(DEVELOPMENT_EDIT_BYTES / RECORD_BYTES);
+    let slots = chunks.map(|slots| AccountEdit { storage: slots.to_vec(), ..blank.clone() });
+    Ok((!is_same).then_some(fields).into_iter().chain(slots).collect())
+}
+
+/// Mines empty blocks of one time up to a height. Returns whether there were any, and so whether it set the clock.
+async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<bool> {
     let head = api.store.head();
     if height > head.number {
         let timestamp = timestamp.max(head.timestamp);
@@ -149,22 +270,7 @@ async fn mine_up_to(api: &Api, height: u64, timestamp: u64) -> RpcResult<()> {
         api.set(Control::NextTimestamp(timestamp)).await?;
         api.mine(height - head.number, Some(0)).await?;
     }
-    Ok(())
-}
-
-/// Divides items into the contents of log entries.
-fn parts<T>(items: Vec<T>, bytes_of: fn(&T) -> usize, count_max: usize) -> Vec<Vec<T>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for item in items {
-        bytes += bytes_of(&item);
-        part.push(item);
-        if bytes > DEVELOPMENT_EDIT_BYTES || part.len() == count_max {
-            parts.push(take(&mut part));
-            bytes = 0;
-        }
-    }
-    parts.extend(Some(part).filter(|part| !part.is_empty()));
-    parts
+    Ok(height > head.number)
 }
 
 fn edit_bytes(edit: &AccountEdit) -> usize {

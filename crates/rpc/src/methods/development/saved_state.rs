@@ -1,36 +1,23 @@
 //! anvil's format of a saved state.
 
-use alloy_consensus::{Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered};
+use alloy_consensus::{
+    EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered,
+};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use blockraft_fork::{Base, Origin};
 use blockraft_primitives::{
-    AccountEdit, BaseValue, Receipt, RestoredBlock, Transaction, encode_receipts,
-    encode_transactions, impersonated_signature, without_sidecar,
+    AccountEdit, Receipt, RestoredBlock, Transaction, encode_receipts, encode_transactions,
+    impersonated_signature, without_sidecar,
 };
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 use std::{collections::BTreeMap, fmt, sync::Arc};
-
-/// A state as it is read. Blocks and transactions are decoded apart: the accounts can be loaded without them.
-#[derive(Deserialize)]
-pub(super) struct SavedState {
-    pub(super) block: Option<SavedHead>,
-    pub(super) accounts: BTreeMap<Address, SavedAccount<U256>>,
-    pub(super) best_block_number: Option<U64>,
-    pub(super) blocks: Option<Box<RawValue>>,
-    pub(super) transactions: Option<Box<RawValue>>,
-    #[serde(rename = "blockraft_fork")]
-    pub(super) fork: Option<SavedFork>,
-    #[serde(rename = "blockraft_base_values", default)]
-    pub(super) base_values: Vec<BaseValue>,
-}
 
 /// The block that a fork's saved changes lie on. anvil neither writes nor reads it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedFork {
     chain_id: u64,
-    number: u64,
+    pub(super) number: u64,
     hash: B256,
 }
 
@@ -55,7 +42,7 @@ pub(super) struct SavedHead {
 }
 
 /// An account. Slots are written as 32 bytes, and read as numbers of any length.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct SavedAccount<W: Ord> {
     pub(super) nonce: u64,
     pub(super) balance: U256,
@@ -101,32 +88,39 @@ pub(super) struct SavedInfo {
     pub(super) derived: serde_json::Map<String, serde_json::Value>,
 }
 
-impl SavedState {
-    /// Decodes the blocks, in ascending order. A transaction without an outcome is left out, with those behind it.
-    pub(super) fn history(&self) -> serde_json::Result<Vec<RestoredBlock>> {
-        let blocks: Vec<SavedBlock> =
-            serde_json::from_str(self.blocks.as_deref().map_or("[]", RawValue::get))?;
-        let outcomes: Vec<SavedOutcome> =
-            serde_json::from_str(self.transactions.as_deref().map_or("[]", RawValue::get))?;
-        let place = |outcome: &SavedOutcome| (outcome.block_number, outcome.info.transaction_index);
-        let mut outcomes: BTreeMap<_, _> = outcomes.into_iter().map(|o| (place(&o), o)).collect();
-        let blocks: BTreeMap<_, _> = blocks.into_iter().map(|b| (b.header.number, b)).collect();
-        let restore = |(number, block): (u64, SavedBlock)| {
-            let with_outcome = |(index, tx): (usize, SavedTransaction)| {
-                let SavedOutcome { info, receipt, .. } = outcomes.remove(&(number, index))?;
-                Some((tx.sent_by(info.from), receipt.into_receipt()))
-            };
-            let (transactions, receipts): (Vec<Transaction>, Vec<Receipt>) =
-                block.transactions.into_iter().enumerate().map_while(with_outcome).unzip();
-            RestoredBlock {
-                header: block.header,
-                transactions: encode_transactions(&transactions).into(),
-                receipts: encode_receipts(&receipts).into(),
-                edits: block.changes,
-            }
+impl SavedBlock {
+    /// Returns the block with as many of its transactions as there are outcomes.
+    pub(super) fn restore(self, outcomes: Vec<SavedOutcome>) -> RestoredBlock {
+        let pair = |(tx, outcome): (SavedTransaction, SavedOutcome)| {
+            (tx.sent_by(outcome.info.from), outcome.receipt.into_receipt())
         };
-        Ok(blocks.into_iter().map(restore).collect())
+        let (transactions, receipts): (Vec<Transaction>, Vec<Receipt>) =
+            self.transactions.into_iter().zip(outcomes).map(pair).unzip();
+        RestoredBlock {
+            header: with_earlier_fields(self.header),
+            transactions: encode_transactions(&transactions).into(),
+            receipts: encode_receipts(&receipts).into(),
+            edits: self.changes,
+        }
     }
+}
+
+/// Fills the fields of earlier forks that a header with later ones must have. Old versions of anvil left some out.
+fn with_earlier_fields(mut header: Header) -> Header {
+    if header.requests_hash.is_some() {
+        header.parent_beacon_block_root.get_or_insert_default();
+    }
+    if header.parent_beacon_block_root.is_some()
+        || header.blob_gas_used.or(header.excess_blob_gas).is_some()
+    {
+        header.blob_gas_used.get_or_insert_default();
+        header.excess_blob_gas.get_or_insert_default();
+        header.withdrawals_root.get_or_insert(EMPTY_ROOT_HASH);
+    }
+    if header.withdrawals_root.is_some() {
+        header.base_fee_per_gas.get_or_insert_default();
+    }
+    header
 }
 
 impl SavedTransaction {

@@ -2,7 +2,7 @@
 
 use crate::{
     context::{api::Api, workers::CancelToken},
-    error::RpcResult,
+    error::{RpcError, RpcResult},
     methods::{
         eth::{
             call::invalid_call,
@@ -25,7 +25,7 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 /// Runs the call with the list that the last run came to, until the list stays the same. A call that fails
-/// has a list too; the failure is named beside it.
+/// has a list too; the failure is named beside it. In anvil's dialect it is an error.
 fn create_access_list(
     api: &Api,
     (request, block, state_overrides, block_overrides): CallParams,
@@ -53,7 +53,13 @@ fn create_access_list(
         let list = inspector.0.into_access_list();
         rounds += 1;
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {
-            return Ok(answer(list, &result));
+            return match (&result, api.spec().dialect().is_anvil()) {
+                (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
+                (ExecutionResult::Halt { reason, .. }, true) => {
+                    Err(RpcError::server(halt_text(reason)))
+                }
+                _ => Ok(answer(list, &result)),
+            };
         }
         tx.access_list = list;
         if tx.tx_type == 0 {

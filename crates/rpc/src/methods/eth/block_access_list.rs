@@ -61,7 +61,7 @@ fn get_raw(api: &Api, (id,): (BlockId,)) -> RpcResult<Bytes> {
 }
 
 /// The list's RLP; `None` where there is no such block.
-fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
+pub(crate) fn access_list_rlp(api: &Api, id: BlockId) -> RpcResult<Option<Bytes>> {
     if id == BlockId::pending() {
         return Ok(None);
     }

@@ -97,8 +97,7 @@ impl<'a> Simulation<'a> {
         (state_overrides, block_overrides): (Option<StateOverride>, Option<BlockOverrides>),
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
-        let mut simulation = Self::new(view, evm_env(&api.spec(), header), cancel);
-        simulation.dialect = api.spec().dialect();
+        let mut simulation = Self::new(api, view, header, cancel);
         simulation.env.cfg_env.disable_base_fee = simulation.dialect.is_anvil();
         simulation.relax_checks();
         simulation.override_block(block_overrides);
@@ -106,31 +105,40 @@ impl<'a> Simulation<'a> {
         Ok(simulation)
     }
 
-    /// A state as it is, in an environment.
-    pub(crate) fn new(view: StateView, env: EvmEnv, cancel: &'a CancelToken) -> Self {
+    /// Creates a simulation of a state as it is, in the environment of a header.
+    pub(crate) fn new(
+        api: &Api,
+        view: StateView,
+        header: &Header,
+        cancel: &'a CancelToken,
+    ) -> Self {
+        let env = evm_env(&api.spec(), header);
         let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
-        Self { state, env, overridden: Vec::new(), dialect: Dialect::Geth, cancel }
+        Self { state, env, overridden: Vec::new(), dialect: api.spec().dialect(), cancel }
     }
 
     /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
     pub(crate) fn relax_checks(&mut self) {
+        let gas_max = self.execution_gas_cap();
         let rules = &mut self.env.cfg_env;
         rules.disable_nonce_check = true;
         rules.disable_eip3607 = true;
         rules.disable_block_gas_limit = true;
         // From Amsterdam on this bounds execution gas, and the rest is for state gas alone (EIP-8037).
         let amsterdam = rules.spec >= SpecId::AMSTERDAM;
-        rules.tx_gas_limit_cap = Some(if amsterdam { RPC_GAS_CAP } else { u64::MAX });
+        rules.tx_gas_limit_cap = Some(if amsterdam { gas_max } else { u64::MAX });
+    }
+
+    /// Returns the most gas that one request may execute, be it a call, an estimate or a simulation.
+    pub(crate) fn execution_gas_cap(&self) -> u64 {
+        if self.dialect.is_anvil() { DEVELOPMENT_CALL_GAS_MAX } else { RPC_GAS_CAP }
     }
 
     /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
-        if self.dialect.is_anvil() {
-            return DEVELOPMENT_CALL_GAS_MAX;
-        }
-        match self.env.cfg_env.spec >= SpecId::AMSTERDAM {
-            true => self.env.block_env.gas_limit.max(RPC_GAS_CAP),
-            false => RPC_GAS_CAP,
+        match self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.dialect.is_geth() {
+            true => self.env.block_env.gas_limit.max(self.execution_gas_cap()),
+            false => self.execution_gas_cap(),
         }
     }
 
@@ -173,6 +181,10 @@ impl<'a> Simulation<'a> {
         let default = if self.dialect.is_anvil() { self.env.block_env.gas_limit } else { u64::MAX };
         let gas = request.gas.unwrap_or(default).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
+        if self.dialect.is_anvil() && request.max_fee_per_gas.is_some() {
+            // geth refuses both prices; anvil ignores this one.
+            request.gas_price = None;
+        }
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
         let base_fee = u128::from(self.env.block_env.basefee);
         let (cap, tip) = (request.max_fee_per_gas, request.max_priority_fee_per_gas);

@@ -137,7 +137,7 @@ fn fee_history(
             rewards.push(block_rewards(&block, &percentiles));
         }
         if number == newest {
-            let (base_fee, blob_fee) = next_fees(api, &header);
+            let (base_fee, blob_fee) = next_fees(api, &header)?;
             history.base_fee_per_gas.push(base_fee);
             history.base_fee_per_blob_gas.push(blob_fee);
         }
@@ -171,14 +171,14 @@ fn check_percentiles(percentiles: &[f64]) -> RpcResult<()> {
 }
 
 /// Base fee and blob base fee of the block after this one.
-fn next_fees(api: &Api, header: &Header) -> (u128, u128) {
-    let base_fee = match api.is_gasless() {
-        true => 0,
-        false => api.spec().next_base_fee(header).unwrap_or(0),
-    };
+fn next_fees(api: &Api, header: &Header) -> RpcResult<(u128, u128)> {
+    // Read before the child, which may be applied in between.
+    let pending = api.next_base_fee();
+    let base_fee =
+        api.store.header(header.number + 1)?.map_or(pending, |child| child.base_fee_per_gas);
     let params = api.spec().blob_params(header.timestamp);
     let blob_fee = params.and_then(|params| header.next_block_blob_fee(params)).unwrap_or(0);
-    (base_fee.into(), blob_fee)
+    Ok((base_fee.unwrap_or(0).into(), blob_fee))
 }
 
 /// The tip at each percentile of the block's gas, transactions ordered by tip.

@@ -8,8 +8,9 @@ use crate::{
         params::FreeText,
     },
 };
+use alloy_consensus::EMPTY_ROOT_HASH;
 use alloy_eips::BlockId;
-use alloy_primitives::{Address, B256, Bytes, U64, U256, hex};
+use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U64, U256, hex};
 use alloy_rpc_types_eth::AccountInfo;
 use blockraft_primitives::{
     Account, AccountProof, StateReader, limits::RPC_STORAGE_VALUE_COUNT_MAX,
@@ -85,7 +86,7 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
     }
 }
 
-/// The account as the state trie holds it; `None` where there is none.
+/// The account as the state trie holds it; `None` where there is none, or an empty one in anvil's dialect.
 fn get_account(
     api: &Api,
     (address, block): (Address, Option<BlockId>),
@@ -93,7 +94,9 @@ fn get_account(
 ) -> RpcResult<Option<TrieAccount>> {
     let state = api.state(block.unwrap_or_default())?;
     if state.view.account(address)?.is_none() {
-        return Ok(None);
+        let (storage_root, code_hash) = (EMPTY_ROOT_HASH, KECCAK256_EMPTY);
+        let empty = TrieAccount { nonce: U64::ZERO, balance: U256::ZERO, storage_root, code_hash };
+        return Ok(api.spec().dialect().is_anvil().then_some(empty));
     }
     let AccountProof { account, storage_root, .. } =
         api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;

@@ -73,7 +73,7 @@ fn intermediate_roots(
 ) -> RpcResult<Vec<B256>> {
     let block = api.block(hash.into())?;
     let block = block.ok_or_else(|| RpcError::server(format!("block {hash} not found")))?;
-    if block.number() == 0 {
+    if api.is_genesis(block.number()) {
         return Err(RpcError::server("genesis is not traceable"));
     }
     let keeps_empty = !api.spec().is_spurious_dragon_active_at_block(block.number());
@@ -130,7 +130,7 @@ fn modified_accounts(
         return Err(RpcError::server(text));
     }
     let mut modified = BTreeSet::new();
-    for number in from.max(1)..=to {
+    for number in (from..=to).filter(|number| !api.is_genesis(*number)) {
         let Some(block) = api.store.block(number)? else { continue };
         if cancel.is_set() {
             return Err(timeout_error());

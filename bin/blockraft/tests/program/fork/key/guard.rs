@@ -18,12 +18,24 @@ const KEY: &str = "key-of-the-team";
 const PUBLIC: &[&str] = &[
     "anvil_getBlobByHash",
     "anvil_getBlobsByTransactionHash",
+    "anvil_getLastBlockWallTime",
     "anvil_metadata",
     "anvil_nodeInfo",
+    "debug_accountInfoAt",
+    "debug_dbGet",
+    "debug_freeOSMemory",
+    "debug_getRawTransactions",
+    "eth_callBundle",
+    "eth_getBlockAccessListByBlockHash",
+    "eth_getBlockAccessListByBlockNumber",
+    "eth_getBlockAccessListRaw",
     "eth_hashrate",
     "eth_networkId",
     "eth_protocolVersion",
+    "eth_sendRawTransactionConditional",
     "hardhat_metadata",
+    "trace_blockOpcodeGas",
+    "trace_transactionOpcodeGas",
 ];
 
 /// Adds every string of the sources below `path` that has the form of a method's name.

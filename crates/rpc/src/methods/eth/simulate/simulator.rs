@@ -35,7 +35,7 @@ use alloy_rpc_types_eth::{
 use blockraft_execution::{
     AccessListBuilder, GasUsed, after_transactions, before_transactions, evm_env,
 };
-use blockraft_primitives::{Receipt, SealedBlock, Transaction, limits::RPC_GAS_CAP};
+use blockraft_primitives::{Receipt, SealedBlock, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 use revm::{
     Database, DatabaseCommit,
@@ -96,14 +96,14 @@ impl<'a> Simulator<'a> {
         options: Options,
         cancel: &'a CancelToken,
     ) -> Self {
-        let env = evm_env(&api.spec(), &base.header);
+        let simulation = Simulation::new(api, base.view, &base.header, cancel);
         Self {
             api,
             options,
-            simulation: Simulation::new(base.view, env, cancel),
+            gas_left: simulation.execution_gas_cap(),
+            simulation,
             base: base.header.number,
             parent: base.header,
-            gas_left: RPC_GAS_CAP,
         }
     }
 
@@ -112,6 +112,11 @@ impl<'a> Simulator<'a> {
         let spec = self.api.spec();
         let base_fee_moves = self.options.validation && !self.api.is_gasless();
         let mut header = block.header(&spec, &self.parent, base_fee_moves);
+        let follows_head = self.parent.hash() == self.api.store.head().hash();
+        if base_fee_moves && follows_head && block.overrides.base_fee.is_none() {
+            // A test method may have set it.
+            header.base_fee_per_gas = self.api.next_base_fee().or(header.base_fee_per_gas);
+        }
         self.prepare(&header, &block);
         let PlannedBlock { calls, withdrawals, state_overrides, .. } = block;
         self.simulation.override_state(state_overrides.unwrap_or_default())?;

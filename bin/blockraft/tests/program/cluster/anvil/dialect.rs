@@ -1,0 +1,212 @@
+//! Rules of anvil's dialect that the differential test does not reach, and methods that are newer than the anvil it runs.
+
+use super::{Anvil, CODE, STRANGER};
+use crate::cluster::harness::quantity;
+use alloy_primitives::{B256, hex, keccak256};
+use serde_json::{Value, json};
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+};
+
+/// Sends one HTTP request, and returns the status and the JSON of the response.
+fn http(node: &Anvil, line: &str, body: &str) -> (u16, Value) {
+    let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    let head = format!(
+        "{line} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}",
+        body.len()
+    );
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_in_a_batch_sees_the_calls_before_it() {
+    let calls = [
+        ("anvil_impersonateAccount", json!([STRANGER])),
+        ("anvil_setBalance", json!([STRANGER, "0xde0b6b3a7640000"])),
+        ("eth_sendTransactionSync", json!([{ "from": STRANGER, "to": STRANGER }])),
+        ("anvil_setNextBlockBaseFeePerGas", json!(["0x7"])),
+        ("eth_feeHistory", json!([1, "latest"])),
+        ("evm_mine", json!([])),
+        ("eth_feeHistory", json!([1, "0x1"])),
+        ("eth_getTransactionCount", json!([STRANGER])),
+    ];
+    let batch = calls.map(
+        |(method, params)| json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params }),
+    );
+    for command in ["anvil", "dev"] {
+        let (_, responses) =
+            http(&Anvil::start_command(command, &[]), "POST /", &json!(batch).to_string());
+        let next_fee = |index: usize| &responses[index]["result"]["baseFeePerGas"][1];
+        assert_eq!(
+            [next_fee(4), next_fee(6), &responses[7]["result"]],
+            ["0x7", "0x7", "0x1"],
+            "{responses}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_nonce_of_the_account_decides_whether_a_transaction_runs_again() {
+    let node = Anvil::start(&[]);
+    let from = &node.config["available_accounts"][0];
+    let raw =
+        json!([node.ask("eth_signTransaction", json!([{ "to": STRANGER, "value": "0x1" }])).await]);
+    for round in 1..=3 {
+        let receipt = node.ask("eth_sendRawTransactionSync", raw.clone()).await;
+        assert_eq!(quantity(&receipt["blockNumber"]), round);
+        let again = node.try_ask("eth_sendRawTransaction", raw.clone()).await;
+        assert!(again.unwrap_err().to_string().contains("nonce too low"));
+        // A dump writes the blocks to disk, where another index finds them.
+        node.ask("anvil_dumpState", json!([])).await;
+        assert_eq!(
+            node.ask("eth_getTransactionReceipt", json!([receipt["transactionHash"]])).await,
+            receipt
+        );
+        node.ask("anvil_setNonce", json!([from, 0])).await;
+    }
+    assert_eq!(node.ask("eth_getBalance", json!([STRANGER])).await, "0x3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slots_without_code_outlive_a_touch_and_allow_a_deployment() {
+    let node = Anvil::start(&[]);
+    // The address of the first account's third transaction, if it creates a contract.
+    let future = "0x9fe46736679d2d9a65f0992f2272de9f3c7fa6e0";
+    node.ask("anvil_setStorageAt", json!([future, 1, 5])).await;
+    for value in ["0x0", "0x1"] {
+        node.ask("eth_sendTransactionSync", json!([{ "to": future, "value": value }])).await;
+        node.ask("anvil_setBalance", json!([future, "0x0"])).await;
+        assert_eq!(quantity(&node.ask("eth_getStorageAt", json!([future, "0x1"])).await), 5);
+    }
+    let receipt = node.ask("eth_sendTransactionSync", json!([{ "data": "0x60015ff3" }])).await;
+    assert_eq!([&receipt["status"], &receipt["contractAddress"]], ["0x1", future]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_genesis_file_sets_the_first_block_and_unlocks_accounts() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let (from, key) = ("0x7e5f4552091a69125d5dfcb7b8c2659029395bdf", B256::with_last_byte(1));
+    let alloc = json!({ from: { "balance": "0xde0b6b3a7640000", "secretKey": key } });
+    std::fs::write(
+        &file,
+        json!({ "number": "0x49", "baseFeePerGas": "0x80", "alloc": alloc }).to_string(),
+    )
+    .unwrap();
+    let node = Anvil::start(&["--init", file.path().to_str().unwrap()]);
+    node.ask("eth_sendTransactionSync", json!([{ "from": from, "to": STRANGER }])).await;
+    let block = node.ask("eth_getBlockByNumber", json!([0x4a, false])).await;
+    assert_eq!(block["baseFeePerGas"], "0x80");
+    let deployer = "0x4e59b44847b379578588920ca78fbf26c0b4956c";
+    assert_eq!(node.ask("ots_getContractCreator", json!([deployer])).await, Value::Null);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_simulation_has_the_gas_of_a_call() {
+    let node = Anvil::start(&["--gas-limit", "1000000000"]);
+    // Expands memory at a cost of 72 million gas.
+    node.ask("anvil_setCode", json!([STRANGER, "0x625d000051"])).await;
+    let call = json!({ "to": STRANGER });
+    let gas = node.ask("eth_estimateGas", json!([call])).await;
+    let blocks =
+        node.ask("eth_simulateV1", json!([{ "blockStateCalls": [{ "calls": [call] }] }])).await;
+    assert!(quantity(&gas) > 50_000_000);
+    assert_eq!(blocks[0]["calls"][0]["gasUsed"], gas);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accounts_load_where_blocks_cannot_be_kept() {
+    let source = Anvil::start(&[]);
+    source.ask("eth_sendTransactionSync", json!([{ "to": STRANGER, "value": "0x5" }])).await;
+    source.ask("anvil_mine", json!([2])).await;
+    let dump =
+        hex::decode(source.ask("anvil_dumpState", json!([])).await.as_str().unwrap()).unwrap();
+    let saved: Value = serde_json::from_reader(flate2::read::GzDecoder::new(&dump[..])).unwrap();
+    for (place, value, transaction_count) in [
+        ("/blocks/1/header/withdrawalsRoot", Value::Null, "0x1"),
+        ("/blocks/1/transactions/0", json!("of another version"), "0x0"),
+        ("/blocks/2/header", Value::Null, "0x1"),
+        ("/transactions/0/receipt", Value::Null, "0x0"),
+        ("/transactions", Value::Null, "0x0"),
+    ] {
+        let (node, mut state) = (Anvil::start(&[]), saved.clone());
+        *state.pointer_mut(place).unwrap() = value;
+        node.ask("anvil_loadState", json!([hex::encode_prefixed(state.to_string())])).await;
+        assert_eq!(node.head().await.0, 3, "{place}");
+        assert_eq!(node.ask("eth_getBalance", json!([STRANGER])).await, "0x5", "{place}");
+        let count = node.ask("eth_getBlockTransactionCountByNumber", json!([1])).await;
+        assert_eq!(count, transaction_count, "{place}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_newer_methods_respond() {
+    let node = Anvil::start(&["--no-mining", "--base-fee", "0", "--timestamp", "1000"]);
+    let from = &node.config["available_accounts"][0];
+    node.ask("anvil_setCode", json!([STRANGER, CODE])).await;
+    let key = format!("0x63{:x}", keccak256(hex::decode(CODE).unwrap()));
+    assert_eq!(node.ask("debug_dbGet", json!([key])).await, CODE);
+
+    let tx = json!({ "from": from, "to": STRANGER, "nonce": "0x0", "gas": "0x20000", "gasPrice": "0x2" });
+    let raw = node.ask("eth_signTransaction", json!([tx])).await;
+    let bundle = json!({ "txs": [raw], "blockNumber": "0x1", "stateBlockNumber": "latest" });
+    let bundle = node.ask("eth_callBundle", json!([bundle])).await;
+    let fees = (2 * quantity(&bundle["totalGasUsed"])).to_string();
+    assert_eq!([&bundle["coinbaseDiff"], &bundle["results"][0]["value"]], [fees.as_str(), "0x"]);
+
+    assert!(node.try_ask("eth_resend", json!([tx, "0x4"])).await.is_err(), "nothing is pooled");
+    node.ask("eth_sendRawTransactionConditional", json!([raw, {}])).await;
+    let hash = node.ask("eth_resend", json!([tx, "0x4"])).await;
+    node.ask("evm_mine", json!([])).await;
+    assert!(node.ask("anvil_getLastBlockWallTime", json!([])).await.as_u64() > Some(1 << 40));
+    let mined = node.ask("eth_getRawTransactionByHash", json!([hash])).await;
+    assert_eq!(node.ask("debug_getRawTransactions", json!(["0x1"])).await, json!([mined]));
+    assert_eq!(node.ask("debug_accountInfoAt", json!(["0x1", 0, from])).await["nonce"], "0x1");
+    assert_eq!(node.ask("debug_accountInfoAt", json!(["0x1", 0, STRANGER])).await["code"], CODE);
+    let gas = node.ask("trace_transactionOpcodeGas", json!([hash])).await;
+    assert_eq!(gas["opcodeGas"][0], json!({ "opcode": "PUSH1", "count": 3, "gasUsed": 9 }));
+    assert_eq!(
+        node.ask("trace_blockOpcodeGas", json!(["0x1"])).await["transactions"],
+        json!([gas])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_beacon_paths_serve_the_blobs_of_a_block() {
+    let node = Anvil::start(&["--timestamp", "1000", "--hardfork", "cancun"]);
+    // Commitment and proof of a blob of zeros are the point at infinity.
+    let (blob, point) = (format!("0x{}", "00".repeat(131_072)), format!("0xc0{}", "00".repeat(47)));
+    let tx = json!({ "to": STRANGER, "blobs": [blob], "commitments": [point], "proofs": [point] });
+    // The first blob loads the KZG setup, which may outlast the usual client's timeout.
+    let send =
+        json!({ "jsonrpc": "2.0", "id": 1, "method": "eth_sendTransactionSync", "params": [tx] });
+    let (_, sent) = http(&node, "POST /", &send.to_string());
+    assert_eq!(sent["result"]["status"], "0x1", "{sent}");
+    let get = |path: &str| http(&node, &format!("GET /eth/v1/beacon/{path}"), "");
+    assert_eq!(get("genesis").1["data"]["genesis_time"], "1000");
+    assert!(get("blobs/1").1["data"] == json!([blob]) && get("blobs/head") == get("blobs/1"));
+    assert_eq!(get(&format!("blobs/1?versioned_hashes={}", B256::ZERO)).1["data"], json!([]));
+    let refusals = ["blobs/2", "blobs/x", "blobs/1?versioned_hashes=x", "blob_sidecars/1"];
+    assert_eq!(refusals.map(|path| get(path).0), [404, 400, 400, 410]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
+    let upstream = Anvil::start(&[]);
+    let funded = "0x00000000000000000000000000000000000f00d5";
+    upstream.ask("anvil_setCode", json!([STRANGER, CODE])).await;
+    upstream.ask("anvil_setStorageAt", json!([STRANGER, 1, 5])).await;
+    upstream.ask("eth_sendTransactionSync", json!([{ "to": funded, "value": "0x5" }])).await;
+    let url = format!("http://127.0.0.1:{}", upstream.port);
+    let [first, second] =
+        [(); 2].map(|()| Anvil::start(&["--fork-url", &url, "--no-storage-caching"]));
+    first.ask("anvil_setStorageAt", json!([STRANGER, 1, 0])).await;
+    first.ask("anvil_setBalance", json!([funded, 0])).await;
+    second.ask("anvil_loadState", json!([first.ask("anvil_dumpState", json!([])).await])).await;
+    assert_eq!(quantity(&second.ask("eth_getStorageAt", json!([STRANGER, "0x1"])).await), 0);
+    assert_eq!(second.ask("eth_getBalance", json!([funded])).await, "0x0");
+}

@@ -1,0 +1,133 @@
+//! `eth_callBundle`: signed transactions run in order on a state, with what they pay to the block's beneficiary.
+
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{RpcError, RpcResult},
+    methods::{
+        eth::evm::{RunError, Simulation},
+        module::{Module, Run},
+        params::decode_transaction,
+    },
+};
+use alloy_consensus::{Header, Transaction as _};
+use alloy_eips::BlockId;
+use alloy_evm::ToTxEnv;
+use alloy_primitives::{Address, Bytes, Keccak256, U64, U256};
+use blockraft_api::Quantity;
+use blockraft_primitives::limits::RPC_SIMULATED_CALL_COUNT_MAX;
+use revm::{Database, DatabaseCommit, context::TxEnv};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// The default time between the state's block and the bundle's.
+const BLOCK_SECONDS: u64 = 12;
+
+/// The transactions, and the fields in which their block differs from the state's.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Bundle {
+    txs: Vec<Bytes>,
+    block_number: Option<Quantity>,
+    state_block_number: Option<BlockId>,
+    coinbase: Option<Address>,
+    timestamp: Option<Quantity>,
+    gas_limit: Option<Quantity>,
+    difficulty: Option<U256>,
+    base_fee: Option<Quantity>,
+}
+
+pub(super) fn register(module: &mut Module) {
+    module.add_cancellable(Run::Call, "eth_callBundle", call_bundle);
+}
+
+fn call_bundle(api: &Api, (bundle,): (Bundle,), cancel: &CancelToken) -> RpcResult<Value> {
+    if bundle.txs.is_empty() {
+        return Err(RpcError::invalid_params("bundle missing txs"));
+    }
+    if bundle.txs.len() > RPC_SIMULATED_CALL_COUNT_MAX {
+        let text = format!("a bundle has at most {RPC_SIMULATED_CALL_COUNT_MAX} transactions");
+        return Err(RpcError::invalid_params(text));
+    }
+    let base = api.state(bundle.state_block_number.unwrap_or_default())?;
+    let header = bundle.header(&base.header)?;
+    let mut simulation = Simulation::new(api, base.view, &header, cancel);
+    let (mut hash, mut results, mut total) = (Keccak256::new(), Vec::new(), Payment::default());
+    for raw in &bundle.txs {
+        let tx = decode_transaction(raw)?;
+        let env: TxEnv = tx.as_ref().to_tx_env();
+        let before = balance(&mut simulation, header.beneficiary)?;
+        let mut stopper = simulation.stopper();
+        let ran = simulation.run_with(env.clone(), &mut stopper).map_err(|error| match error {
+            RunError::Invalid(invalid) => RpcError::server(simulation.invalid_text(&invalid, &env)),
+            RunError::Other(error) => error,
+        })?;
+        simulation.state.commit(ran.state);
+        let tip = tx.effective_tip_per_gas(header.base_fee_per_gas.unwrap_or(0)).unwrap_or(0);
+        let gas = ran.result.tx_gas_used();
+        let received = balance(&mut simulation, header.beneficiary)?.saturating_sub(before);
+        let payment = Payment { gas, fees: U256::from(gas) * U256::from(tip), received };
+        let outcome = if ran.result.is_success() { "value" } else { "revert" };
+        results.push(payment.describe(json!({
+            "txHash": tx.tx_hash(),
+            "fromAddress": tx.signer(),
+            "toAddress": tx.to(),
+            "gasPrice": tip.to_string(),
+            "gasUsed": U64::from(gas),
+            outcome: ran.result.output().cloned().unwrap_or_default(),
+        })));
+        hash.update(tx.tx_hash());
+        total.gas += gas;
+        total.fees += payment.fees;
+        total.received = total.received.saturating_add(received);
+    }
+    let price = total.received.checked_div(U256::from(total.gas)).unwrap_or_default();
+    Ok(total.describe(json!({
+        "bundleHash": hash.finalize(),
+        "bundleGasPrice": price.to_string(),
+        "stateBlockNumber": U64::from(base.header.number),
+        "totalGasUsed": U64::from(total.gas),
+        "results": results,
+    })))
+}
+
+impl Bundle {
+    fn header(&self, base: &Header) -> RpcResult<Header> {
+        let number = self.block_number.map(u64::from).filter(|number| *number > 0);
+        Ok(Header {
+            number: number.ok_or_else(|| RpcError::invalid_params("bundle missing blockNumber"))?,
+            timestamp: self
+                .timestamp
+                .map_or(base.timestamp.saturating_add(BLOCK_SECONDS), u64::from),
+            beneficiary: self.coinbase.unwrap_or(base.beneficiary),
+            gas_limit: self.gas_limit.map_or(base.gas_limit, u64::from),
+            difficulty: self.difficulty.unwrap_or(base.difficulty),
+            base_fee_per_gas: self.base_fee.map(u64::from).or(base.base_fee_per_gas),
+            ..base.clone()
+        })
+    }
+}
+
+/// The beneficiary's income from transactions, in wei.
+#[derive(Default)]
+struct Payment {
+    gas: u64,
+    /// Priority fees.
+    fees: U256,
+    /// Priority fees and direct transfers.
+    received: U256,
+}
+
+impl Payment {
+    /// Adds the amounts to a result, as decimal strings.
+    fn describe(&self, mut result: Value) -> Value {
+        result["coinbaseDiff"] = self.received.to_string().into();
+        result["ethSentToCoinbase"] = self.received.saturating_sub(self.fees).to_string().into();
+        result["gasFees"] = self.fees.to_string().into();
+        result
+    }
+}
+
+fn balance(simulation: &mut Simulation<'_>, address: Address) -> RpcResult<U256> {
+    let account = simulation.state.basic(address).map_err(|e| RpcError::server(e.to_string()))?;
+    Ok(account.unwrap_or_default().balance)
+}

@@ -1,0 +1,67 @@
+//! Rewrites parameters that only anvil accepts into their standard form.
+
+use alloy_primitives::U64;
+use serde_json::{
+    Value, json,
+    value::{RawValue, to_raw_value},
+};
+
+/// Returns the standard form of a call's parameters; `None` if they need no change.
+pub(crate) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
+    let (index, rewrite): (usize, fn(&mut Value) -> Option<()>) = match method {
+        "eth_getBlockByNumber"
+        | "eth_getHeaderByNumber"
+        | "eth_getBlockTransactionCountByNumber"
+        | "eth_getUncleCountByBlockNumber"
+        | "eth_getBlockAccessListByBlockNumber"
+        | "trace_block" => (0, number_as_quantity),
+        "eth_getLogs" | "eth_newFilter" => (0, trim_topics),
+        "eth_subscribe" => (1, trim_topics),
+        _ => return None,
+    };
+    let mut params: Vec<Value> = serde_json::from_str(params.get()).ok()?;
+    rewrite(params.get_mut(index)?)?;
+    to_raw_value(&params).ok()
+}
+
+fn number_as_quantity(block: &mut Value) -> Option<()> {
+    *block = json!(U64::from(block.as_u64()?));
+    Some(())
+}
+
+/// Removes the wildcards at the end of a filter's topics. geth requires a log to have a topic there, and anvil does not.
+fn trim_topics(filter: &mut Value) -> Option<()> {
+    let topics = filter.get_mut("topics")?.as_array_mut()?;
+    let is_wildcard = |topic: &Value| match topic {
+        Value::Array(choices) => choices.is_empty() || choices.contains(&Value::Null),
+        topic => topic.is_null(),
+    };
+    let len = topics.iter().rposition(|topic| !is_wildcard(topic)).map_or(0, |last| last + 1);
+    (len < topics.len()).then(|| topics.truncate(len))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_forms_of_anvil_change() {
+        let rows = [
+            ("eth_getBlockByNumber", "[17,false]", Some(r#"["0x11",false]"#)),
+            ("eth_getBlockByNumber", r#"["latest"]"#, None),
+            ("eth_getBlockByNumber", "{}", None),
+            (
+                "eth_getLogs",
+                r#"[{"topics":[null,"a",[],null]}]"#,
+                Some(r#"[{"topics":[null,"a"]}]"#),
+            ),
+            ("eth_subscribe", r#"["logs",{"topics":[null]}]"#, Some(r#"["logs",{"topics":[]}]"#)),
+            ("eth_newFilter", r#"[{"topics":[null,"a"]}]"#, None),
+            ("eth_getBalance", "[17]", None),
+        ];
+        for (method, params, expected) in rows {
+            let got = normalize(method, &RawValue::from_string(params.to_owned()).unwrap());
+            assert_eq!(got.as_deref().map(RawValue::get), expected, "{params}");
+        }
+    }
+}

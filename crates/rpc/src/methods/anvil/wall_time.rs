@@ -1,0 +1,39 @@
+//! `anvil_getLastBlockWallTime`: when the head became the head, whatever its timestamp says.
+
+use crate::{
+    context::api::Api,
+    error::RpcResult,
+    methods::module::{Module, Run},
+};
+use alloy_primitives::B256;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::sync::broadcast::error::RecvError;
+
+/// The hash of the head, and the time at which it was first seen in milliseconds since 1970.
+#[derive(Debug, Default)]
+pub(crate) struct WallTime(Mutex<(B256, u64)>);
+
+pub(super) fn register(module: &mut Module, time: &Arc<WallTime>) {
+    let time = time.clone();
+    module.add(Run::Inline, "anvil_getLastBlockWallTime", move |api, ()| time.observe(api));
+}
+
+impl WallTime {
+    /// Observes every new head, for as long as it is polled.
+    pub(crate) async fn keep_current(self: Arc<Self>, api: Arc<Api>) {
+        let mut heads = api.heads.subscribe();
+        while self.observe(&api).is_ok() && !matches!(heads.recv().await, Err(RecvError::Closed)) {}
+        // The end of this task would close the port.
+        std::future::pending().await
+    }
+
+    fn observe(&self, api: &Api) -> RpcResult<u64> {
+        let mut seen = self.0.lock();
+        let head = api.store.head().hash();
+        if seen.0 != head {
+            *seen = (head, api.development()?.now_ms());
+        }
+        Ok(seen.1)
+    }
+}

@@ -1,0 +1,261 @@
+//! A saved state that is read piece by piece.
+//!
+//! One pass over the JSON keeps the accounts, and the position of each block and transaction outcome. These may be in any order,
+//! and are read again when the chain takes them.
+
+use super::saved_state::{SavedAccount, SavedBlock, SavedFork, SavedHead};
+use alloy_primitives::{Address, B256, U64, U256};
+use blockraft_primitives::{BaseValue, RestoredBlock};
+use serde::{
+    Deserialize, Deserializer,
+    de::{
+        DeserializeOwned, DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
+    },
+};
+use serde_json::value::RawValue;
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    fmt,
+    io::{self, BufReader, Read, Seek, SeekFrom},
+    ops::Range,
+};
+
+/// Bytes that the first pass reads at once.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// The JSON of a state.
+trait Source: Read + Seek + Send {}
+
+impl<T: Read + Seek + Send> Source for T {}
+
+/// A state in anvil's format, ready to be loaded. Its memory grows with the accounts, and by some bytes for each transaction.
+pub struct IndexedState {
+    source: Box<dyn Source>,
+    pub(super) index: Index,
+}
+
+/// The result of the first pass.
+#[derive(Default)]
+pub(super) struct Index {
+    pub(super) head: Option<SavedHead>,
+    pub(super) best_block_number: Option<U64>,
+    pub(super) accounts: BTreeMap<Address, SavedAccount<U256>>,
+    pub(super) fork: Option<SavedFork>,
+    pub(super) base_values: Vec<BaseValue>,
+    /// Byte ranges by block number.
+    pub(super) blocks: BTreeMap<u64, Range<u64>>,
+    /// Byte ranges by block number and transaction index.
+    pub(super) outcomes: BTreeMap<(u64, usize), Range<u64>>,
+    /// Whether the state has history that cannot be loaded: anvil's earlier states, records of an unknown form, or
+    /// transactions without an outcome.
+    pub(super) has_other_history: bool,
+    genesis_timestamp: Option<u64>,
+}
+
+impl IndexedState {
+    /// Indexes the UTF-8 JSON that begins at the source's position. Blocking.
+    pub fn read(mut source: impl Read + Seek + Send + 'static) -> io::Result<Self> {
+        let position = Cell::new(source.stream_position()?);
+        let index = index(&mut source, &position)?;
+        Ok(Self { source: Box::new(source), index })
+    }
+
+    /// Returns the block of another chain that the state's changes lie on, if it is a fork's.
+    pub fn forked_block(&self) -> Option<u64> {
+        self.index.fork.map(|fork| fork.number)
+    }
+
+    /// Returns the time of the state's first block, if it has that block.
+    pub fn genesis_timestamp(&self) -> Option<u64> {
+        self.index.genesis_timestamp
+    }
+
+    /// Reads an indexed block, and returns it with the number of its transactions. Blocking.
+    pub(super) fn block(&mut self, number: u64) -> io::Result<(RestoredBlock, usize)> {
+        let source = &mut *self.source;
+        let block: SavedBlock = record(source, &self.index.blocks[&number])?;
+        let places =
+            (0..block.transactions.len()).map_while(|at| self.index.outcomes.get(&(number, at)));
+        let outcomes = places.map(|range| record(source, range)).collect::<io::Result<Vec<_>>>()?;
+        let count = outcomes.len();
+        self.index.has_other_history |= count < block.transactions.len();
+        Ok((block.restore(outcomes), count))
+    }
+}
+
+impl fmt::Debug for IndexedState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IndexedState").finish_non_exhaustive()
+    }
+}
+
+fn index(source: &mut dyn Read, position: &Cell<u64>) -> serde_json::Result<Index> {
+    let reader = Counted { inner: BufReader::with_capacity(BUFFER_BYTES, source), position };
+    let mut json = serde_json::Deserializer::from_reader(reader);
+    let index = json.deserialize_map(Indexer(position))?;
+    json.end().map(|()| index)
+}
+
+fn record<T: DeserializeOwned>(source: &mut dyn Source, range: &Range<u64>) -> io::Result<T> {
+    let mut json = vec![0; (range.end - range.start) as usize];
+    source.seek(SeekFrom::Start(range.start))?;
+    source.read_exact(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+/// A reader that counts the bytes that the parser has taken.
+struct Counted<'a, R> {
+    inner: R,
+    position: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Counted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.inner.read(buffer)?;
+        self.position.set(self.position.get() + len as u64);
+        Ok(len)
+    }
+}
+
+/// Visits the top-level object.
+struct Indexer<'a>(&'a Cell<u64>);
+
+impl<'de> Visitor<'de> for Indexer<'_> {
+    type Value = Index;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a saved state")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Index, A::Error> {
+        let (mut index, mut accounts) = (Index::default(), None);
+        while let Some(key) = fields.next_key::<String>()? {
+            let mut records =
+                |add| fields.next_value_seed(Records { index: &mut index, position: self.0, add });
+            match key.as_str() {
+                "blocks" => records(Index::add_block)?,
+                "transactions" => records(Index::add_outcome)?,
+                "accounts" => accounts = Some(fields.next_value()?),
+                "block" => index.head = fields.next_value()?,
+                "best_block_number" => index.best_block_number = fields.next_value()?,
+                "blockraft_fork" => index.fork = fields.next_value()?,
+                "blockraft_base_values" => index.base_values = fields.next_value()?,
+                "historical_states" => {
+                    let states: Option<Vec<IgnoredAny>> = fields.next_value()?;
+                    index.has_other_history |= states.is_some_and(|states| !states.is_empty());
+                }
+                _ => _ = fields.next_value::<IgnoredAny>()?,
+            }
+        }
+        index.accounts = accounts.ok_or_else(|| A::Error::missing_field("accounts"))?;
+        Ok(index)
+    }
+}
+
+type AddRecord = fn(&mut Index, &str, Range<u64>) -> serde_json::Result<()>;
+
+/// Visits an array of objects, or `null`, and indexes each with its byte range.
+struct Records<'a> {
+    index: &'a mut Index,
+    position: &'a Cell<u64>,
+    add: AddRecord,
+}
+
+impl<'de> DeserializeSeed<'de> for Records<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Records<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array")
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut records: A) -> Result<(), A::Error> {
+        while let Some(json) = records.next_element::<Box<RawValue>>()? {
+            // The parser does not look ahead behind the end of an object.
+            let end = self.position.get();
+            let added = (self.add)(self.index, json.get(), end - json.get().len() as u64..end);
+            self.index.has_other_history |= added.is_err();
+        }
+        Ok(())
+    }
+}
+
+impl Index {
+    fn add_block(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
+        #[derive(Deserialize)]
+        struct Block {
+            header: Header,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Header {
+            number: U64,
+            parent_hash: B256,
+            timestamp: U64,
+        }
+        let Block { header } = serde_json::from_str(json)?;
+        if header.parent_hash.is_zero() {
+            self.genesis_timestamp.get_or_insert(header.timestamp.to());
+        }
+        self.blocks.insert(header.number.to(), range);
+        Ok(())
+    }
+
+    fn add_outcome(&mut self, json: &str, range: Range<u64>) -> serde_json::Result<()> {
+        #[derive(Deserialize)]
+        struct Outcome {
+            block_number: u64,
+            info: Info,
+        }
+        #[derive(Deserialize)]
+        struct Info {
+            transaction_index: usize,
+        }
+        let Outcome { block_number, info } = serde_json::from_str(json)?;
+        self.outcomes.insert((block_number, info.transaction_index), range);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloy_consensus::Header;
+    use serde_json::json;
+
+    #[test]
+    fn records_are_found_in_any_order_and_layout() {
+        let header = |number| Header { number, timestamp: 7, ..Header::default() };
+        let block = |number| json!({ "header": header(number), "transactions": [] });
+        let state =
+            json!({ "blocks": [block(2), 5, block(1)], "transactions": null, "accounts": {} });
+        for text in [format!("{state}"), format!("{state:#}\n")] {
+            let mut source = io::Cursor::new(format!("BOM{text}"));
+            source.set_position(3);
+            let mut state = IndexedState::read(source).unwrap();
+            assert_eq!((state.genesis_timestamp(), state.index.has_other_history), (Some(7), true));
+            for number in [1, 2] {
+                assert_eq!(state.block(number).unwrap().0.header, header(number));
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_state_is_an_error() {
+        for text in ["", "{}", r#"{"accounts": {}, "blocks": [{"#, r#"{"accounts": {}} x"#] {
+            assert!(IndexedState::read(io::Cursor::new(text)).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The paths of the Beacon API that anvil serves, from which rollups fetch blobs. A block's number stands for its slot.
+
+use super::response::{HttpResponse, page};
+use crate::{context::api::Api, methods::anvil::Blobs};
+use alloy_consensus::Transaction as _;
+use alloy_eips::BlockId;
+use alloy_primitives::{B256, Bytes};
+use http::{HeaderMap, StatusCode, Uri, header::ACCEPT};
+use serde_json::json;
+
+/// The start of all paths.
+pub(crate) const PREFIX: &str = "/eth/v1/beacon/";
+const JSON: &str = "application/json";
+const SSZ: &str = "application/octet-stream";
+
+/// An error in the Beacon API's form.
+pub(crate) struct BeaconError(pub(crate) StatusCode, pub(crate) String);
+
+impl From<BeaconError> for HttpResponse {
+    fn from(BeaconError(status, message): BeaconError) -> Self {
+        page(status, JSON, json!({ "code": status.as_u16(), "message": message }).to_string())
+    }
+}
+
+/// Returns the content type and the body of the response to a `GET`. Blocking.
+pub(crate) fn respond(
+    api: &Api,
+    blobs: &Blobs,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<(&'static str, Vec<u8>), BeaconError> {
+    let path = uri.path().strip_prefix(PREFIX).unwrap_or_default();
+    let body = match path.split_once('/').unwrap_or((path, "")) {
+        ("genesis", "") => json!({ "data": {
+            "genesis_time": api.store.genesis().header.timestamp.to_string(),
+            "genesis_validators_root": B256::ZERO,
+            "genesis_fork_version": "0x00000000",
+        } }),
+        ("blobs", id) => {
+            let data = blobs_of_block(api, blobs, block_id(id)?, &versioned_hashes(uri)?)?;
+            if prefers_ssz(headers) {
+                return Ok((SSZ, data.concat()));
+            }
+            json!({ "execution_optimistic": false, "finalized": false, "data": data })
+        }
+        ("blob_sidecars", _) => {
+            let text =
+                "This endpoint is deprecated. Use `GET /eth/v1/beacon/blobs/{block_id}` instead.";
+            return Err(BeaconError(StatusCode::GONE, text.to_owned()));
+        }
+        _ => return Err(BeaconError(StatusCode::NOT_FOUND, "Path not found".to_owned())),
+    };
+    Ok((JSON, body.to_string().into_bytes()))
+}
+
+/// Returns a block's blobs in order: those with the wanted hashes, or all.
+fn blobs_of_block(
+    api: &Api,
+    blobs: &Blobs,
+    id: BlockId,
+    wanted: &[B256],
+) -> Result<Vec<Bytes>, BeaconError> {
+    let block = api
+        .block(id)
+        .map_err(|error| BeaconError(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let block =
+        block.ok_or_else(|| BeaconError(StatusCode::NOT_FOUND, "Block not found".to_owned()))?;
+    let is_wanted = |hash: &B256| wanted.is_empty() || wanted.contains(hash);
+    let mut found = Vec::new();
+    for tx in &block.transactions {
+        let hashes = tx.blob_versioned_hashes().unwrap_or_default();
+        if hashes.iter().any(is_wanted) {
+            let kept = blobs.of_transaction(tx.tx_hash()).ok_or_else(|| {
+                let text = format!("The blobs of transaction {} are not kept", tx.tx_hash());
+                BeaconError(StatusCode::NOT_FOUND, text)
+            })?;
+            found.extend(
+                hashes.iter().zip(kept).filter(|(hash, _)| is_wanted(hash)).map(|(_, blob)| blob),
+            );
+        }
+    }
+    Ok(found)
+}
+
+fn block_id(text: &str) -> Result<BlockId, BeaconError> {
+    let id = match text {
+        "head" => Some(BlockId::latest()),
+        "genesis" => Some(BlockId::earliest()),
+        _ => text.parse::<u64>().map(BlockId::number).ok().or_else(|| text.parse().ok()),
+    };
+    id.ok_or_else(|| BeaconError(StatusCode::BAD_REQUEST, format!("Invalid block ID: {text}")))
+}
+
+/// Reads `versioned_hashes`, which clients repeat or separate by commas.
+fn versioned_hashes(uri: &Uri) -> Result<Vec<B256>, BeaconError> {
+    let query = uri.query().unwrap_or_default().replace("%2C", ",").replace("%2c", ",");
+    let lists = query.split('&').filter_map(|pair| pair.strip_prefix("versioned_hashes="));
+    let parse = |hash: &str| {
+        hash.parse().map_err(|_| {
+            BeaconError(StatusCode::BAD_REQUEST, format!("Invalid versioned hash: {hash}"))
+        })
+    };
+    lists.flat_map(|list| list.split(',')).filter(|hash| !hash.is_empty()).map(parse).collect()
+}
+
+fn prefers_ssz(headers: &HeaderMap) -> bool {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let quality = |media_type: &str| {
+        let listed = accept.split(',').find(|item| item.trim().starts_with(media_type));
+        listed.map_or(0.0, |item| {
+            item.split_once("q=").and_then(|(_, q)| q.trim().parse::<f32>().ok()).unwrap_or(1.0)
+        })
+    };
+    quality(SSZ) > quality(JSON)
+}
