@@ -2,6 +2,8 @@
 
 Usage: differential.py ANVIL BLOCKRAFT [FIRST-SEED [SEED-COUNT]]
 
+Every second seed also runs a scenario with batches: a large state, a chain that begins above block 0, or a fork.
+
 A difference is allowed only through `kept`, which must name a row of docs/use/anvil-differences.md.
 """
 
@@ -80,6 +82,8 @@ class Pair:
         for node in self.nodes:
             wait_for(node.is_up, "a node does not start")
         self.anvil, self.ours = self.nodes
+        self.first = quantity(self.anvil.result("eth_blockNumber"))
+        self.is_fork = "--fork-url" in flags
         self.ignored_in_block_0 = ["blobGasUsed", "excessBlobGas"]
         self.reorganised: dict[str, str] = {}
         # Numbers of instant blocks with several transactions.
@@ -95,9 +99,11 @@ class Pair:
             case {"$": "nonce", "value": [address, step]}:
                 return hex(max(0, quantity(self.anvil.result("eth_getTransactionCount", address, "pending")) + step))
             case {"$": "block", "value": step}:
-                return hex(max(0, quantity(self.head()["number"]) + step))
+                return hex(max(self.first, quantity(self.head()["number"]) + step))
             case {"$": "time", "value": step}:
                 return quantity(self.head()["timestamp"]) + step
+            case {"$": "state", "value": count}:
+                return "0x" + json.dumps(steps.large_state(count)).encode().hex()
             case {"$": "base fee"}:
                 return self.head()["baseFeePerGas"]
             case {"$": kind, "value": age}:
@@ -115,6 +121,8 @@ class Pair:
         method, params = call
         if call == steps.ALIGN:
             return self.align()
+        if method == "batch":
+            return self.batch(params)
         resolved = [self.resolve(node, params) for node in self.nodes]
         responses = [node.ask(method, own) for node, own in zip(self.nodes, resolved, strict=True)]
         kind = NAMES.get(method)
@@ -134,14 +142,26 @@ class Pair:
         is_left = method.endswith("_dropTransaction") and self.anvil.result("txpool_status")["queued"] != "0x0"
         if is_left and kept("`anvil_dropTransaction`"):
             return None
+        if self.is_fork and method == "eth_getFilterChanges" and kept("a filter from a block below a fork"):
+            for response in (response for response in responses if "result" in response):
+                changes = response["result"]
+                response["result"] = [it for it in changes if isinstance(it, str) or quantity(it["blockNumber"]) > self.first]
+        is_before_first = self.is_fork or (self.first > 0 and responses[0] == {"result": None})
+        if is_before_first and params[:1] in (["safe"], ["finalized"]) and kept("`safe` and `finalized`"):
+            return None
         if kind == "transaction":
             self.wait_for_anvil()
             if all("error" in response for response in responses) and has_several_faults(*responses):
                 return None
-        self.compare(f"{method}{json.dumps(resolved[0])}", method.replace("anvil_", "evm_"), *responses)
+        self.compare(f"{method}{json.dumps(resolved[0])[:600]}", method.replace("anvil_", "evm_"), *responses)
         if kind == "transaction" and self.would_anvil_lose_one() and kept("a sender's later transactions"):
             self.call(steps.DROP_ALL)
         return None
+
+    def batch(self, calls: list[Call]) -> None:
+        """Compares a batch with the same calls made one by one on anvil, which does not order all calls of a batch."""
+        assert kept("calls in one batch")
+        self.compare(json.dumps(calls), "", [self.anvil.ask(*call) for call in calls], self.ours.ask_batch(calls))
 
     def would_anvil_lose_one(self) -> bool:
         """Returns whether a transaction in the pool fills a block, or offers more than its sender's one before."""
@@ -196,7 +216,7 @@ class Pair:
         """Raises `DifferenceError` unless two values are the same."""
         if isinstance(theirs, dict) and isinstance(ours, dict):
             if theirs.keys() == ours.keys() or "result" not in theirs | ours:
-                is_block_0 = theirs.get("number") == "0x0" and kept("block 0")
+                is_block_0 = theirs.get("number") == hex(self.first) and kept("block 0")
                 for field in sorted((theirs | ours).keys() - (self.ignored_in_block_0 if is_block_0 else [])):
                     if not (field in theirs and field in ours and field in IGNORED and kept(IGNORED[field])):
                         inner = key if field == "result" else field
@@ -218,6 +238,8 @@ class Pair:
             return False
         if key == "currentBlockTimestamp" and theirs == 1:
             return kept("`anvil_nodeInfo`")
+        if self.is_fork and key in ("difficulty", "evm_getGenesisTime"):
+            return kept("a fork's own blocks")
         if key in TIMES:
             return abs(quantity(theirs) - quantity(ours)) < TIME_STEP // 2
         if key == "eth_getFilterChanges":
@@ -235,7 +257,7 @@ class Pair:
 
     def compare_chains(self) -> None:
         """Compares every block, and the notifications of one more."""
-        for number in range(1, quantity(self.head()["number"]) + 1):
+        for number in range(self.first + 1, quantity(self.head()["number"]) + 1):
             self.call(("eth_getBlockByNumber", [hex(number), True]))
             self.call(("eth_getBlockReceipts", [hex(number)]))
         self.compare_accounts()
@@ -248,9 +270,25 @@ class Pair:
             self.compare(str(kind), "", theirs.take(1), ours.take(1))
 
 
+def start_upstream(command: list[str], stack: ExitStack) -> str:
+    """Starts a chain with contracts, transactions and logs for both nodes to fork, and returns its URL."""
+    node = Node([*command, "--no-mining", "--hardfork", "prague", "--timestamp", str(steps.START_TIME)])
+    stack.callback(node.stop)
+    wait_for(node.is_up, "the upstream does not start")
+    for method, params in steps.SETUP:
+        node.result(method, *params)
+    for index, sender in enumerate(SIGNERS):
+        node.result("eth_sendTransaction", {"from": sender, "to": CONTRACTS[0], "data": "0x" + steps.word(index + 1)})
+        node.result("evm_mine")
+    return f"http://127.0.0.1:{node.port}"
+
+
 def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> str | None:
     """Runs a sequence on new nodes, then has each program load the other's state. Returns the first difference."""
     with ExitStack() as stack:
+        if steps.UPSTREAM in flags:
+            url = start_upstream(commands[0], stack)
+            flags = [url if flag == steps.UPSTREAM else flag for flag in flags]
         pair = Pair(commands, flags, stack)
         try:
             for step in [steps.SETUP, *sequence]:
@@ -261,7 +299,8 @@ def run(commands: list[list[str]], flags: list[str], sequence: list[Step]) -> st
                     continue
             pair.compare_chains()
             crossed = Pair(commands, flags, stack)
-            for source, target in zip(pair.nodes, reversed(crossed.nodes), strict=True):
+            targets = crossed.nodes if pair.is_fork and kept("a fork's saved state") else crossed.nodes[::-1]
+            for source, target in zip(pair.nodes, targets, strict=True):
                 target.result("anvil_loadState", source.result("anvil_dumpState"))
                 target.named = source.named
             assert kept("saved states")
@@ -296,13 +335,16 @@ def main() -> int:
     first, count = [int(text) for text in numbers] + [0, 1 if numbers else SEED_COUNT][len(numbers) :]
     for seed in range(first, first + count):
         rng = Random(seed)
-        flags, sequence = steps.flags(rng), steps.sequence(rng, STEP_COUNT)
-        if difference := run(commands, flags, sequence):
-            print(f"seed {seed}, with {' '.join(flags)}: {difference}\nshrinking ...", flush=True)
-            sequence = shrink(commands, flags, sequence)
-            print("\n".join(json.dumps(step) for step in sequence))
-            print(run(commands, flags, sequence))
-            return 1
+        runs = [(steps.flags(rng), steps.sequence(rng, STEP_COUNT))]
+        if seed % 2 == 0:
+            runs.append(steps.scenario(rng, steps.SCENARIOS[seed // 2 % len(steps.SCENARIOS)], STEP_COUNT))
+        for flags, sequence in runs:
+            if difference := run(commands, flags, sequence):
+                print(f"seed {seed}, with {' '.join(flags)}: {difference}\nshrinking ...", flush=True)
+                shortest = shrink(commands, flags, sequence)
+                print("\n".join(json.dumps(step) for step in shortest))
+                print(run(commands, flags, shortest))
+                return 1
         if (seed - first) % 100 == 99:
             print(f"seed {seed}: no difference so far", flush=True)
     print(f"{count} seeds of {STEP_COUNT} steps: no unlisted difference")

@@ -7,7 +7,7 @@ import socket
 import struct
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import cycle, islice
 from typing import Any
@@ -17,9 +17,9 @@ PATIENCE_SECONDS = 30
 PORTS = islice(cycle(range(10_000, 14_000)), os.getpid() % 4 * 1_000, None)
 
 
-def wait_for(condition: Callable[[], bool], what: str) -> None:
+def wait_for(condition: Callable[[], bool], what: str, seconds: float = PATIENCE_SECONDS) -> None:
     """Polls until the condition holds."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(what)
@@ -33,6 +33,11 @@ def free_port() -> int:
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
+
+
+def outcome(response: Json) -> Json:
+    """Returns a response without its envelope."""
+    return {key: response[key] for key in ("result", "error") if key in response}
 
 
 class Node:
@@ -57,10 +62,16 @@ class Node:
 
     def ask(self, method: str, params: list[Json]) -> Json:
         """Returns `{"result": ..}` or `{"error": ..}`."""
-        request = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params})
-        self.http.request("POST", "/", request.encode(), {"Content-Type": "application/json"})
-        response = json.loads(self.http.getresponse().read())
-        return {key: response[key] for key in ("result", "error") if key in response}
+        return outcome(self._post({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}))
+
+    def ask_batch(self, calls: Sequence[tuple[str, list[Json]]]) -> list[Json]:
+        """Returns the outcomes of calls that are sent as one batch."""
+        batch = [{"jsonrpc": "2.0", "id": index, "method": call[0], "params": call[1]} for index, call in enumerate(calls)]
+        return [outcome(response) for response in sorted(self._post(batch), key=lambda response: response["id"])]
+
+    def _post(self, request: Json) -> Json:
+        self.http.request("POST", "/", json.dumps(request).encode(), {"Content-Type": "application/json"})
+        return json.loads(self.http.getresponse().read())
 
     def result(self, method: str, *params: Json) -> Json:
         """Returns the result of a call that must succeed."""

@@ -17,6 +17,10 @@ SIGNERS = [
     "0x70997970c51812dc3a010c7d01b50e0d17dc79c8",
     "0x3c44cdddb6a900fa2b585dd299e03d12fa4293bc",
 ]
+SCENARIOS = ("large state", "first block", "fork")
+LARGE_ACCOUNT_COUNT = 2000
+# Stands for the URL of the node that the pair forks.
+UPSTREAM = "UPSTREAM"
 STRANGERS = ["0x" + "a1" * 20, "0x" + "a2" * 20]
 
 
@@ -236,3 +240,60 @@ def sequence(rng: Random, length: int) -> list[Step]:
     """Returns random steps."""
     kinds: list[Callable[[Random], Step]] = [send, edit, mine, move_time, go_back, look]
     return [kind(rng) for kind in rng.choices(kinds, [6, 2, 3, 1, 2, 10], k=length)]
+
+
+def batch(rng: Random) -> Step:
+    """Sends edits, blocks and reads as one batch."""
+    calls: Step = []
+    for _ in range(rng.randrange(2, 8)):
+        address, slot = rng.choice(ACCOUNTS), hex(rng.choice([0, 10]))
+        pairs: list[Step] = [
+            [("anvil_setBalance", [address, hex(rng.randrange(10**20, 10**21))]), ("eth_getBalance", [address, "latest"])],
+            [
+                ("anvil_setStorageAt", [CONTRACTS[0], slot, "0x" + word(rng.randrange(3))]),
+                ("eth_getStorageAt", [CONTRACTS[0], slot, "latest"]),
+            ],
+            [MINE, ("eth_blockNumber", [])],
+            [(spelled(rng, "impersonateAccount"), [STRANGERS[1]]), ("eth_getCode", [address, "latest"])],
+        ]
+        calls += rng.choice(pairs)
+    return [("batch", list(calls))]
+
+
+def numbered(index: int) -> str:
+    """Returns the address of an account of a large state."""
+    return f"0x{0x10000 + index:040x}"
+
+
+def large_state(account_count: int) -> Json:
+    """Returns a saved state of contracts with one slot each."""
+    account = {"nonce": 1, "balance": "0x1", "code": "0x" + LOGGER}
+    storage = ({"storage": {"0x" + word(0): "0x" + word(index + 1)}} for index in range(account_count))
+    accounts = {numbered(index): account | slots for index, slots in enumerate(storage)}
+    return {"block": None, "best_block_number": None, "accounts": accounts}
+
+
+def use_large_state(rng: Random) -> Step:
+    """Changes one account of the large state, and reads it and another."""
+    changed, other = (numbered(rng.randrange(LARGE_ACCOUNT_COUNT)) for _ in range(2))
+    ways: list[Call] = [
+        ("anvil_setStorageAt", [changed, "0x0", "0x" + word(rng.randrange(3))]),
+        ("eth_sendTransaction", [{"from": SIGNERS[0], "to": changed, "data": "0x" + word(7)}]),
+    ]
+    return [rng.choice(ways), *(("eth_getStorageAt", [address, "0x0", "latest"]) for address in (changed, other))]
+
+
+def scenario(rng: Random, name: str, length: int) -> tuple[list[str], list[Step]]:
+    """Returns the flags and steps of one of `SCENARIOS`."""
+    kinds: list[Callable[[Random], Step]] = [send, edit, mine, batch, look]
+    weights, first = [6, 2, 2, 2, 10], []
+    options = flags(rng)
+    match name:
+        case "large state":
+            kinds, weights = [*kinds, go_back, use_large_state], [*weights, 1, 6]
+            first = [[("anvil_loadState", [late("state", LARGE_ACCOUNT_COUNT)])]]
+        case "first block":
+            options += ["--number", str(rng.choice([100, 20_000_000]))]
+        case "fork":
+            options = ["--fork-url", UPSTREAM, "--no-storage-caching", "--hardfork", "prague"]
+    return options, first + [kind(rng) for kind in rng.choices(kinds, weights, k=length)]
