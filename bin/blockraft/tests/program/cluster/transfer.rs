@@ -6,6 +6,7 @@ use crate::cluster::{
 };
 use alloy_primitives::{Address, B256};
 use jsonrpsee::http_client::HttpClient;
+use serde_json::json;
 use std::{fs, time::Duration};
 
 const SHORT_LOG: [(&str, &str); 2] =
@@ -62,8 +63,53 @@ async fn a_member_behind_the_log_pulls_the_state_from_a_follower_once() {
 
     let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
     assert_eq!(log.matches("snapshot installed").count(), 1, "{log}");
-    assert!(log.contains(&format!("donor={follower}")), "{log}");
+    assert!(log.contains(&format!("donor={follower}")) && log.contains("keeps=State"), "{log}");
     assert!(net.nodes.iter().all(|node| !node.datadir.join("snapshots").exists()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_cannot_unwind_pulls_the_state_while_it_runs_and_at_its_start() {
+    for is_away in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
+        let (leader, short) = (net.node(net.leader).client(), net.leader % 3 + 1);
+        let ask = async |method, params| call(&leader, method, params).await.unwrap();
+        let pay = async |key| {
+            let (hash, raw) = transfer(key, 0, RECIPIENT);
+            ask("eth_sendRawTransaction", vec![raw.into()]).await;
+            hash
+        };
+        let keys = net.keys.clone();
+        let node = net.node(short);
+        node.set("BLOCKRAFT_HISTORY", "2".to_owned());
+        node.replace().await;
+        let client = node.client();
+        let kept = pay(&keys[0]).await;
+        receipt(&client, kept).await;
+        let snapshot = ask("evm_snapshot", vec![]).await;
+        let reverted = pay(&keys[1]).await;
+        let is_pruned = async || {
+            ask("anvil_mine", vec![json!(2)]).await;
+            call(&client, "eth_getBalance", vec![json!(RECIPIENT), json!("0x1")]).await.err()
+        };
+        eventually("the member prunes the snapshot's state", PATIENCE, is_pruned).await;
+        if is_away {
+            node.kill();
+        }
+        assert_eq!(ask("evm_revert", vec![snapshot]).await, true);
+        let later = pay(&keys[2]).await;
+        if is_away {
+            node.restart();
+        }
+        receipt(&client, later).await;
+        receipt(&client, pay(&keys[3]).await).await;
+        receipt(&client, kept).await;
+        let found = call(&client, "eth_getTransactionReceipt", vec![json!(reverted)]).await;
+        assert!(found.unwrap().is_null());
+        assert_eq!(assert_same_chain(&[leader.clone(), client]).await, 3);
+        let log = fs::read_to_string(node.datadir.join("node.log")).unwrap();
+        assert!(log.contains("unwound below this member's history"), "{log}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
