@@ -22,6 +22,8 @@ pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
 const POLL: Duration = Duration::from_millis(5);
 /// A node that takes longer to say how it is counts as silent for now.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a cluster may take to add a member.
+const ADDED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Environment variables of a process.
 pub(crate) type Environment = Vec<(&'static str, OsString)>;
@@ -117,6 +119,45 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Adds a read replica to a cluster that `plan` has started, and starts it. Returns its id.
+    pub(crate) async fn add_replica(
+        &mut self,
+        plan: &ClusterPlan<'_>,
+        binary: &Path,
+        env: Environment,
+    ) -> anyhow::Result<u64> {
+        let index = self.members.len() as u16;
+        let (id, port, raft_port) = (index + 1, plan.port + index, plan.port + RAFT_PORT_OFFSET);
+        ensure_free(port)?;
+        ensure_free(raft_port + index)?;
+        let file = |end: &str| plan.dir.join(format!("node{id}{end}"));
+        let (datadir, config, log) = (file(""), file(".toml"), file(".log"));
+        init(binary, plan.genesis, &datadir, id)?;
+        let own = node_config(&datadir, (0, plan.port, raft_port), index);
+        std::fs::write(&config, format!("{}bootstrap = false\n{own}", plan.settings))?;
+        let (leader, _) = self.wait_for_leader(ADDED_WITHIN).await?;
+        let Member { binary: program, datadir: through, .. } = self.member(leader);
+        let dialled = plan.raft_proxy.unwrap_or(raft_port) + index;
+        let mut add = Command::new(program);
+        add.args(["member", "add", &format!("{id}=127.0.0.1:{dialled}/127.0.0.1:{port}")]);
+        Process::start(add.arg("--datadir").arg(through), &log)?.succeed(ADDED_WITHIN).await?;
+        let endpoint = Endpoint::local(port);
+        self.members.push(Member {
+            process: None,
+            client: Client::new(endpoint.clone()),
+            endpoint,
+            datadir,
+            config,
+            log,
+            binary: binary.to_owned(),
+            env,
+            join: Vec::new(),
+        });
+        self.start_member(id.into())?;
+        self.wait_until_started(id.into()).await?;
+        Ok(id.into())
+    }
+
     /// The JSON-RPC addresses of all members, by id.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
@@ -169,6 +210,19 @@ impl Cluster {
     /// Adds variables for all members, from their next start on.
     pub(crate) fn add_env(&mut self, env: &Environment) {
         self.members.iter_mut().for_each(|member| member.env.extend(env.iter().cloned()));
+    }
+
+    /// Adds variables for one member, from its next start on.
+    pub(crate) fn add_member_env(&mut self, id: u64, env: Environment) {
+        self.member(id).env.extend(env);
+    }
+
+    /// Counts the occurrences of a text in the logs of all members.
+    pub(crate) fn count_in_logs(&self, text: &str) -> anyhow::Result<usize> {
+        let count = |member: &Member| {
+            Ok(String::from_utf8_lossy(&std::fs::read(&member.log)?).matches(text).count())
+        };
+        self.members.iter().map(count).sum()
     }
 
     /// Kills a member, and gives it an empty data directory.

@@ -8,6 +8,7 @@
 mod accounts;
 mod age;
 mod agreement;
+mod catch_up;
 mod chaos;
 mod cluster;
 mod compare;
@@ -68,6 +69,8 @@ enum Command {
     Failover(failover::FailoverArgs),
     /// Disturb a cluster under load in every way at hand, and check that it kept its promises.
     Chaos(chaos::ChaosArgs),
+    /// Measure how much an archive replica receives after it has missed blocks.
+    CatchUp(catch_up::CatchUpArgs),
     /// Measure the least that each stage of a transaction's way costs.
     Floors(floors::FloorsArgs),
     /// Measure clusters of several sizes, each node with the same small share of a core.
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         Command::Load(args) => block_on(load::run(args, cli.output)),
         Command::Failover(args) => block_on(failover::run(args, cli.output)),
         Command::Chaos(args) => block_on(chaos::run(args, cli.output)),
+        Command::CatchUp(args) => block_on(catch_up::run(args, cli.output)),
         Command::Floors(args) => floors::run(args, cli.output).map(|()| true),
         Command::Scale(args) => block_on(scale::run(args, cli.output)),
         Command::Straggler(args) => block_on(straggler::run(args, cli.output)),

@@ -82,6 +82,25 @@ impl Process {
         )
     }
 
+    /// Waits for the program to end, and returns whether its exit code is 0.
+    pub(crate) async fn wait(&mut self, within: Duration) -> anyhow::Result<bool> {
+        let until = Instant::now() + within;
+        loop {
+            if let Some(status) = self.child.try_wait()? {
+                return Ok(status.success());
+            }
+            let log = self.log.display();
+            ensure!(Instant::now() < until, "a command hangs for {within:?}; its log is {log}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits for the program to end, and fails unless its exit code is 0.
+    pub(crate) async fn succeed(mut self, within: Duration) -> anyhow::Result<()> {
+        ensure!(self.wait(within).await?, "a command failed; its log is {}", self.log.display());
+        Ok(())
+    }
+
     /// Waits until it answers a call. Errors when it ends first or takes too long.
     pub(crate) async fn wait_until_it_answers(
         &mut self,

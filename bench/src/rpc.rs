@@ -87,6 +87,24 @@ impl Client {
         method: &str,
         params: Vec<Value>,
     ) -> anyhow::Result<Vec<T>> {
+        self.send(method, params, parse_results).await
+    }
+
+    /// Calls one method with many parameter lists in one request, and returns each result or error in the order of `params`.
+    pub(crate) async fn try_batch(
+        &mut self,
+        method: &str,
+        params: Vec<Value>,
+    ) -> anyhow::Result<Vec<Result<Value, RpcError>>> {
+        self.send(method, params, parse_outcomes).await
+    }
+
+    async fn send<T>(
+        &mut self,
+        method: &str,
+        params: Vec<Value>,
+        parse: fn(&[u8], usize) -> anyhow::Result<Vec<T>>,
+    ) -> anyhow::Result<Vec<T>> {
         let count = params.len();
         let calls = params.into_iter().enumerate().map(|(id, params)| {
             json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params })
@@ -110,7 +128,7 @@ impl Client {
             .map_err(|_| anyhow!("no answer within {timeout:?}"))
             .and_then(|answer| answer.map_err(Into::into))
             .with_context(|| place.clone())?;
-        let results = parse_results(answer, count).with_context(|| place.clone());
+        let results = parse(answer, count).with_context(|| place.clone());
         if !connection.is_closing() {
             self.connection = Some(connection);
         }
@@ -131,6 +149,18 @@ fn parse_results<T: DeserializeOwned>(body: &[u8], count: usize) -> anyhow::Resu
     }
     let missing = || "a call of the batch was not answered";
     results.into_iter().map(|result| result.with_context(missing)).collect()
+}
+
+fn parse_outcomes(body: &[u8], count: usize) -> anyhow::Result<Vec<Result<Value, RpcError>>> {
+    let mut answers = parse_answers(body)?;
+    answers.sort_by_key(|answer| answer.id);
+    let ids = answers.iter().map(|answer| answer.id);
+    ensure!(ids.eq((0..count as u64).map(Some)), "the responses do not match the calls");
+    let outcome = |answer: Answer<'_>| match answer.error {
+        Some(error) => Ok(Err(error)),
+        None => Ok(Ok(serde_json::from_str(answer.result.map_or("null", RawValue::get))?)),
+    };
+    answers.into_iter().map(outcome).collect()
 }
 
 #[cfg(test)]

@@ -1,15 +1,22 @@
 //! Applies the faults of a plan to a running cluster, and takes them back.
 
 use super::{
+    backups::Backups,
     clocks::{Clocks, remove_shared_memory},
     disks::Disks,
+    features::Features,
     flushes::Flushes,
     mistakes::copy,
     plan::{Fault, Step},
     proxies::{Conditions, Proxies},
 };
-use crate::cluster::{Cluster, Environment};
-use std::{path::PathBuf, time::Duration};
+use crate::{
+    cluster::{Cluster, Environment},
+    process::Process,
+    scenario::SETTLED_WITHIN,
+};
+use anyhow::Context;
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// The time that a member with an empty disk has to pull the state and to get its vote back.
 const REJOINED_WITHIN: Duration = Duration::from_secs(60);
@@ -18,6 +25,8 @@ const REJOINED_WITHIN: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Injector {
     pub(crate) cluster: Cluster,
+    pub(crate) features: Features,
+    pub(crate) backups: Backups,
     pub(crate) proxies: Proxies,
     pub(crate) disks: Option<Disks>,
     pub(crate) clocks: Option<Clocks>,
@@ -66,7 +75,7 @@ impl Injector {
         ended.into_iter().for_each(remove_shared_memory);
         self.proxies.set(Conditions::default());
         step.faults.iter().try_for_each(|fault| self.end(fault))?;
-        if let [Fault::Wipe(id)] = step.faults[..] {
+        if let [Fault::Wipe(id) | Fault::ShortLog { id, .. }] = step.faults[..] {
             self.cluster.wait_until_it_votes(id, REJOINED_WITHIN).await?;
         }
         Ok(())
@@ -79,11 +88,33 @@ impl Injector {
                 self.wiped.push(*id);
                 self.cluster.wipe_member(*id)
             }
+            Fault::ShortLog { id, kept_percent } => {
+                self.wiped.push(*id);
+                // The member persists all that it has applied when it stops.
+                self.wait_until_caught_up(*id).await?;
+                self.cluster.stop_member(*id).await?;
+                self.shorten_log(*id, *kept_percent)
+            }
+            Fault::Absence(id) => {
+                self.cluster.kill_member(*id)?;
+                let (leader, _) = self.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+                self.restart(leader).await
+            }
+            Fault::Compaction(id) => {
+                self.cluster.stop_member(*id).await?;
+                let mut compact = Command::new(&self.binary);
+                compact.args(["db", "compact", "--datadir"]).arg(self.datadir(*id));
+                let log = self.dir.join("compactions.log");
+                Process::start(&mut compact, &log)?.succeed(SETTLED_WITHIN).await?;
+                self.cluster.start_member(*id)
+            }
+            Fault::Backup(id) => self.backups.save_and_restore(*id).await.map(drop),
             Fault::Restart(id) => self.restart(*id).await,
             Fault::Upgrade(id) => {
                 self.cluster.stop_member(*id).await?;
                 copy(&self.datadir(*id), &self.image_before_upgrade(*id))?;
                 self.cluster.set_binary(*id, &self.binary);
+                self.cluster.add_member_env(*id, self.features.voters[*id as usize - 1].env());
                 self.cluster.start_member(*id)
             }
             Fault::Pause(id) => self.cluster.signal_member(*id, "STOP"),
@@ -104,12 +135,16 @@ impl Injector {
     fn end(&mut self, fault: &Fault) -> anyhow::Result<()> {
         match fault {
             Fault::Crash(ids) => ids.iter().try_for_each(|id| self.cluster.start_member(*id)),
-            Fault::Wipe(id) => self.cluster.start_member(*id),
+            Fault::Wipe(id) | Fault::ShortLog { id, .. } | Fault::Absence(id) => {
+                self.cluster.start_member(*id)
+            }
             Fault::Pause(id) => self.cluster.signal_member(*id, "CONT"),
             Fault::FullDisk(id) => self.disks().free(*id),
             Fault::ClockJump { id, .. } => self.clocks().set(*id, 0),
             Fault::SlowDisk { id, .. } | Fault::HangingDisk(id) => self.flushes().release(*id),
             Fault::Restart(_)
+            | Fault::Compaction(_)
+            | Fault::Backup(_)
             | Fault::Upgrade(_)
             | Fault::Partition(_)
             | Fault::OneWay(..)
@@ -121,6 +156,21 @@ impl Injector {
     async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.stop_member(id).await?;
         self.cluster.start_member(id)
+    }
+
+    async fn wait_until_caught_up(&mut self, id: u64) -> anyhow::Result<()> {
+        let height = self.cluster.highest_head().await + 5;
+        self.cluster.wait_for_member(id, height, SETTLED_WITHIN).await
+    }
+
+    /// Truncates a stopped member's last log file to a part of the bytes that are in use.
+    fn shorten_log(&self, id: u64, kept_percent: u64) -> anyhow::Result<()> {
+        let files = fs::read_dir(self.datadir(id).join("log"))?.map(|entry| Ok(entry?.path()));
+        let mut files = files.collect::<anyhow::Result<Vec<_>>>()?;
+        files.retain(|path| path.extension().is_some_and(|end| end == "wal"));
+        let last = files.iter().max().context("there is no log file")?;
+        let used = fs::read(last)?.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
+        Ok(fs::File::options().write(true).open(last)?.set_len(used * kept_percent / 100)?)
     }
 
     /// A member's data directory.

@@ -1,9 +1,9 @@
-//! Faults that Raft's guarantees do not cover: a data directory that comes back older, with or without an earlier program, and a
-//! flipped bit. They follow the load, one at a time, because a lost transaction would block all later ones of its sender.
+//! Events that Raft's guarantees do not cover: reverts, a data directory that comes back older, with or without an earlier program,
+//! and a flipped bit. They follow the load, one at a time, because a lost transaction would block all later ones of its sender.
 //!
 //! Acknowledged transactions may be lost here, and are counted. Two ready members never have two hashes at one height.
 
-use super::injector::Injector;
+use super::{injector::Injector, report::PANIC};
 use crate::{
     accounts::dev_accounts,
     cluster,
@@ -12,7 +12,7 @@ use crate::{
     rpc::Client,
     scenario::SETTLED_WITHIN,
 };
-use alloy_primitives::{B256, U64};
+use alloy_primitives::{B256, U64, hex, keccak256};
 use anyhow::{Context, ensure};
 use rand::{
     Rng, SeedableRng,
@@ -35,6 +35,8 @@ use std::{
 const TX_COUNT: u64 = 5;
 /// How long the cluster is watched beside a member that is not to be trusted.
 const WATCHED_FOR: Duration = Duration::from_secs(3);
+/// Reverts in each round, on a development chain.
+const REVERT_COUNT: u64 = 3;
 const POLL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes at the beginning of a file in which a bit may be flipped.
@@ -44,6 +46,9 @@ const FLIPPED_BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MistakeReport {
+    pub(crate) reverts: u64,
+    /// Reverts that the leader refused, because its history was too short.
+    pub(crate) refused_reverts: u64,
     pub(crate) older_directories: u64,
     pub(crate) earlier_releases: u64,
     pub(crate) flipped_bits: u64,
@@ -53,6 +58,10 @@ pub(crate) struct MistakeReport {
     pub(crate) acked_before_older: u64,
     /// Those that the cluster no longer has.
     pub(crate) lost_to_older: u64,
+    /// Those of them that are in no member's evidence folder.
+    pub(crate) lost_without_evidence: u64,
+    /// Panics of members with a flipped bit or an earlier release, which may end that way.
+    pub(crate) excused_panics: usize,
     /// Comparisons of two or more ready members.
     pub(crate) ready_comparisons: u64,
     /// Those that found two hashes.
@@ -82,7 +91,9 @@ struct Block {
 /// A cluster at rest, and the faults that are done to it.
 struct Mistakes<'a> {
     injector: &'a mut Injector,
+    /// The voters.
     ids: Vec<u64>,
+    replicas: Vec<u64>,
     rng: SmallRng,
     report: MistakeReport,
 }
@@ -94,9 +105,13 @@ pub(crate) async fn run(
     rounds: u64,
     format: Format,
 ) -> anyhow::Result<MistakeReport> {
-    let (ids, rng) = (injector.cluster.running(), SmallRng::seed_from_u64(seed));
-    let mut mistakes = Mistakes { injector, ids, rng, report: MistakeReport::default() };
+    let has_reverts = injector.features.has_reverts;
+    let mut mistakes = Mistakes::new(injector, seed);
     for round in 1..=rounds {
+        for _ in (0..REVERT_COUNT).filter(|_| has_reverts) {
+            format.note(format_args!("round {round}: the chain is reverted"));
+            mistakes.revert().await.context("after a revert")?;
+        }
         if let Some(earlier) = mistakes.injector.earlier_binary.clone() {
             format.note(format_args!("round {round}: a member goes back to the earlier release"));
             mistakes.earlier_release(&earlier).await.context("after an earlier release")?;
@@ -109,7 +124,48 @@ pub(crate) async fn run(
     Ok(mistakes.report)
 }
 
-impl Mistakes<'_> {
+/// Waits until all members are ready, and all voters vote. Returns the time until a majority of the voters was ready.
+pub(crate) async fn settle(injector: &mut Injector) -> anyhow::Result<Duration> {
+    Mistakes::new(injector, 0).settle().await
+}
+
+impl<'a> Mistakes<'a> {
+    fn new(injector: &'a mut Injector, seed: u64) -> Self {
+        let archive = injector.features.archive();
+        let (ids, replicas) = injector.cluster.running().into_iter().partition(|id| *id < archive);
+        let rng = SmallRng::seed_from_u64(seed);
+        Self { injector, ids, replicas, rng, report: MistakeReport::default() }
+    }
+
+    /// Reverts transfers and some blocks, in half of the cases while a member is down.
+    async fn revert(&mut self) -> anyhow::Result<()> {
+        let mut ids = self.injector.cluster.running();
+        ids.shuffle(&mut self.rng);
+        let (through, absent) = (ids[0], self.rng.random::<bool>().then_some(ids[1]));
+        let snapshot: Value = self.call(through, "evm_snapshot", json!([])).await?;
+        let sent = self.send(through).await?;
+        absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
+        let height = self.injector.cluster.highest_head().await + self.rng.random_range(10..40);
+        self.injector.cluster.wait_for_member(through, height, SETTLED_WITHIN).await?;
+        let (leader, _) = self.injector.cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let is_reverted = match self.call::<bool>(leader, "evm_revert", json!([snapshot])).await {
+            Err(error) if format!("{error:#}").contains("too far back") => false,
+            reverted => reverted?,
+        };
+        self.report.reverts += u64::from(is_reverted);
+        self.report.refused_reverts += u64::from(!is_reverted);
+        absent.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
+        // Until it has grown beyond the old head, ready members may be on either side of the revert.
+        let height = self.injector.cluster.highest_head().await.max(height) + 10;
+        for id in ids {
+            self.injector.cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
+            let receipt: Value =
+                self.call(id, "eth_getTransactionReceipt", json!([sent[0]])).await?;
+            ensure!(receipt.is_null() == is_reverted, "node {id} has the receipt {receipt}");
+        }
+        self.settle().await.map(drop)
+    }
+
     /// A bare majority acknowledges transactions. Enough of it is then set back to form a majority with those that missed them.
     async fn older_directory(&mut self) -> anyhow::Result<()> {
         let mut ids = self.ids.clone();
@@ -122,6 +178,8 @@ impl Mistakes<'_> {
             self.injector.cluster.start_member(*id)?;
             self.settle().await?;
         }
+        // A replica that had the lost blocks would give up its whole chain, like any member that is outvoted.
+        let absent = [absent, &self.replicas].concat();
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
         let acked = self.send(ahead[0]).await?;
         // A stop writes all that was applied, so that these members come back with the blocks.
@@ -131,14 +189,28 @@ impl Mistakes<'_> {
         for id in set_back {
             copy(&self.image(*id), &self.injector.datadir(*id))?;
         }
-        set_back.iter().chain(absent).try_for_each(|id| self.injector.cluster.start_member(*id))?;
+        set_back
+            .iter()
+            .chain(&absent)
+            .try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.watch().await?;
         ahead.iter().try_for_each(|id| self.injector.cluster.start_member(*id))?;
         self.settle().await?;
+        let mut evidence = String::new();
+        for id in ahead {
+            let files = fs::read_dir(self.injector.datadir(*id).join("evidence")).into_iter();
+            for file in files.flatten() {
+                evidence += &fs::read_to_string(file?.path())?;
+            }
+        }
+        let saved: Vec<B256> =
+            evidence.lines().filter_map(|raw| hex::decode(raw).ok()).map(keccak256).collect();
         for hash in &acked {
             let found: Value =
                 self.call(ahead[0], "eth_getTransactionByHash", json!([hash])).await?;
             self.report.lost_to_older += u64::from(found.is_null());
+            self.report.lost_without_evidence +=
+                u64::from(found.is_null() && !saved.contains(hash));
         }
         self.report.acked_before_older += acked.len() as u64;
         self.report.older_directories += 1;
@@ -151,9 +223,7 @@ impl Mistakes<'_> {
         self.injector.cluster.stop_member(id).await?;
         copy(&self.injector.image_before_upgrade(id), &self.injector.datadir(id))?;
         self.injector.cluster.set_binary(id, earlier);
-        let process = self.injector.cluster.start_unsupervised(id)?;
-        self.watch().await?;
-        drop(process);
+        self.watch_beside(id).await?;
         let Injector { cluster, binary, wiped, .. } = &mut *self.injector;
         cluster.set_binary(id, binary);
         cluster.start_member(id)?;
@@ -163,7 +233,7 @@ impl Mistakes<'_> {
             cluster.start_member(id)?;
         }
         self.report.earlier_releases += 1;
-        self.settle().await
+        self.settle().await.map(drop)
     }
 
     /// A member starts with one wrong bit on its disk. Its directory is emptied afterwards, as after any damage.
@@ -172,17 +242,29 @@ impl Mistakes<'_> {
         let datadir = self.injector.datadir(id);
         self.injector.cluster.stop_member(id).await?;
         flip_bit(&datadir, &mut self.rng)?;
-        let mut process = self.injector.cluster.start_unsupervised(id)?;
-        self.watch().await?;
-        self.report.ended_by_flip += u64::from(process.ensure_running().is_err());
-        drop(process);
+        let has_ended = self.watch_beside(id).await?;
+        self.report.ended_by_flip += u64::from(has_ended);
         self.injector.wiped.push(id);
         empty(&datadir)?;
         let genesis = self.injector.dir.join("genesis.json");
         cluster::init(&self.injector.binary, &genesis, &datadir, id as u16)?;
         self.injector.cluster.start_member(id)?;
         self.report.flipped_bits += 1;
-        self.settle().await
+        self.settle().await.map(drop)
+    }
+
+    /// Watches the cluster while a member runs that may end. Returns whether it has.
+    async fn watch_beside(&mut self, id: u64) -> anyhow::Result<bool> {
+        let log = self.injector.dir.join(format!("node{id}.log"));
+        let panics =
+            || anyhow::Ok(String::from_utf8_lossy(&fs::read(&log)?).matches(PANIC).count());
+        let before = panics()?;
+        let mut process = self.injector.cluster.start_unsupervised(id)?;
+        self.watch().await?;
+        let has_ended = process.ensure_running().is_err();
+        drop(process);
+        self.report.excused_panics += panics()? - before;
+        Ok(has_ended)
     }
 
     /// Compares the ready members for a while, and requires a new block.
@@ -196,27 +278,36 @@ impl Mistakes<'_> {
         self.injector.cluster.wait_for_block_above(height, SETTLED_WITHIN).await
     }
 
-    /// Compares the ready members until all are ready and vote.
-    async fn settle(&mut self) -> anyhow::Result<()> {
-        let until = Instant::now() + SETTLED_WITHIN;
+    /// Compares the ready members until all are ready and all voters vote. Returns the time until a majority was ready.
+    async fn settle(&mut self) -> anyhow::Result<Duration> {
+        let (start, voters) = (Instant::now(), self.ids.len());
+        let (count, mut majority_after) = (voters + self.replicas.len(), None);
         loop {
-            let (ready, count) = (self.compare_ready().await?, self.ids.len());
-            let is_whole = |status: &Status| {
-                status.members.len() == count && status.members.iter().all(|m| m.voter)
-            };
-            if ready.len() == count && ready.iter().all(is_whole) {
-                return Ok(());
+            let ready = self.compare_ready().await?;
+            if 2 * ready.iter().filter(|(id, _)| self.ids.contains(id)).count() > voters {
+                majority_after.get_or_insert(start.elapsed());
             }
-            ensure!(Instant::now() < until, "not all members are ready and vote: {ready:?}");
+            let is_whole = |(_, status): &(u64, Status)| {
+                let voting = status.members.iter().filter(|member| member.voter).count();
+                (status.members.len(), voting) == (count, voters)
+            };
+            let is_settled = ready.len() == count && ready.iter().all(is_whole);
+            if let Some(time) = majority_after.filter(|_| is_settled) {
+                return Ok(time);
+            }
+            ensure!(
+                start.elapsed() < SETTLED_WITHIN,
+                "not all members are ready and vote: {ready:?}"
+            );
         }
     }
 
     /// Compares the members that are ready at the lowest of their heads. Returns their statuses.
-    async fn compare_ready(&mut self) -> anyhow::Result<Vec<Status>> {
+    async fn compare_ready(&mut self) -> anyhow::Result<Vec<(u64, Status)>> {
         tokio::time::sleep(POLL).await;
         self.injector.cluster.ensure_running()?;
         let mut ready = Vec::new();
-        for id in &self.ids {
+        for id in self.ids.iter().chain(&self.replicas) {
             ready.extend(self.ready_status(*id).await.map(|status| (*id, status)));
         }
         let height = ready.iter().map(|(_, status)| status.block_number).min().unwrap_or(0);
@@ -229,7 +320,7 @@ impl Mistakes<'_> {
         }
         self.report.ready_comparisons += u64::from(hashes.len() > 1);
         self.report.ready_with_two_hashes += u64::from(BTreeSet::from_iter(hashes).len() > 1);
-        Ok(ready.into_iter().map(|(_, status)| status).collect())
+        Ok(ready)
     }
 
     async fn ready_status(&self, id: u64) -> Option<Status> {

@@ -1,9 +1,13 @@
 //! `blockraft-bench chaos`: real processes under load, with crashes, pauses, partitions, delays, bad disks, clock jumps,
-//! restarts and a rolling upgrade, several at once. Afterwards the chain is compared with what clients were told. Then come the
-//! faults that Raft's guarantees do not cover (`mistakes.rs`).
+//! restarts and a rolling upgrade, several at once, combined with pruning, replicas and backups (`features.rs`). Afterwards the
+//! chain is compared with what clients were told, and every member with the others. Then come the
+//! events that Raft's guarantees do not cover (`mistakes.rs`).
 
+mod backups;
 mod clocks;
+mod comparison;
 mod disks;
+mod features;
 mod flushes;
 mod history;
 mod injector;
@@ -14,21 +18,31 @@ mod proxies;
 mod report;
 
 use crate::{
+    accounts::stress_accounts,
     cluster::{Cluster, ClusterPlan, Environment, RAFT_PORT_OFFSET},
+    generate,
+    genesis::CHAIN_ID,
+    http::Endpoint,
     output::Format,
     process::{blockraft_binary, scratch_dir},
+    rpc::Client,
     scenario::{SETTLED_WITHIN, Scenario, load::RunningLoad},
 };
-use anyhow::Context;
+use alloy_primitives::{B256, Bytes, U64};
+use anyhow::{Context, ensure};
+use backups::{BackupReport, Backups};
 use clap::Args;
 use clocks::Clocks;
+use comparison::ComparisonReport;
 use disks::Disks;
+use features::{Features, LOGGER, Retention};
 use flushes::Flushes;
 use history::Readers;
 use injector::Injector;
 use plan::Plan;
 use proxies::Proxies;
-use report::{Chaos, FaultReport};
+use report::{Chaos, EndReport, FaultReport, PANIC};
+use serde_json::{Value, json};
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -36,6 +50,10 @@ use std::{
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
+/// The gas limit of a call of [`LOGGER`].
+const LOGGER_GAS: u64 = 100_000;
+/// How long a step waits for the acknowledgement of that call.
+const LOGGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Disturbs a cluster under load in every way at hand, and checks that it kept its promises.
 #[derive(Args, Clone, Debug)]
@@ -43,10 +61,10 @@ pub(crate) struct ChaosArgs {
     /// How long.
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
-    /// Members of the cluster.
+    /// Voters of the cluster. The seed adds one or two read replicas.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=9))]
     nodes: u16,
-    /// Repeats a plan of faults; a new one when absent.
+    /// Repeats the features and the plan of faults; a new one when absent.
     #[arg(long)]
     seed: Option<u64>,
     /// Transfers a second, over all nodes.
@@ -58,7 +76,7 @@ pub(crate) struct ChaosArgs {
     /// An older `blockraft` program. The cluster starts with it and is upgraded member by member, among the first faults.
     #[arg(long, value_name = "BIN")]
     upgrade_from: Option<PathBuf>,
-    /// Rounds after the load, each with a data directory that comes back older, a flipped bit and, with `--upgrade-from`, a
+    /// Rounds after the load, each with reverts if the seed has them, a data directory that comes back older, a flipped bit and, with `--upgrade-from`, a
     /// member that goes back to that program.
     #[arg(long, default_value_t = 1)]
     mistakes: u64,
@@ -83,7 +101,9 @@ pub(crate) async fn run(args: &ChaosArgs, format: Format) -> anyhow::Result<bool
 async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos> {
     let seed = args.seed.unwrap_or_else(rand::random);
     scenario.format.note(format_args!("--seed {seed}"));
-    let mut injector = start(args, scenario).await?;
+    let features = Features::draw(seed, args.nodes);
+    scenario.format.note(format_args!("{features}"));
+    let mut injector = start(args, scenario, features.clone()).await?;
     let omissions = [
         (injector.disks.is_none(), "full disks: they need the right to mount a tmpfs"),
         (
@@ -106,32 +126,94 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let seconds = (length + SETTLED_WITHIN).as_secs_f64();
     let mut load = RunningLoad::start(&injector.cluster, args.tps, seconds)?;
     let readers = Readers::start(&injector.cluster.endpoints());
-    let plan = Plan::new(seed, args.nodes.into(), args.upgrade_from.is_some());
-    let faults = disturb(&mut injector, plan, length, &readers, scenario.format).await?;
+    let counts = (args.nodes.into(), features.replicas.len() as u64);
+    let plan = Plan::new(seed, counts, args.upgrade_from.is_some());
+    let (faults, last_fault) =
+        disturb(&mut injector, plan, length, &readers, scenario.format).await?;
+    let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
 
-    let cluster = &mut injector.cluster;
-    cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    // The archive comes first: the final chain is read from it.
+    let mut nodes: Vec<_> =
+        injector.cluster.endpoints().into_iter().zip(features.members()).collect();
+    nodes.swap(0, features.archive() as usize - 1);
+    let endpoints: Vec<_> = nodes.iter().map(|(endpoint, _)| endpoint.clone()).collect();
     load.check()?;
     let history = readers.stop();
-    // The first member is the one that the final chain is read from.
-    cluster.wait_for_member(1, history.height(), SETTLED_WITHIN).await?;
-    let load = load.finish(cluster).await?;
-    let endpoints = cluster.endpoints();
+    injector.cluster.wait_for_member(features.archive(), history.height(), SETTLED_WITHIN).await?;
+    let load = load.confirm(&endpoints[..1]).await?;
     let reads = history.finish(&endpoints[0]).await?;
-    let nonces = nonces::check(&endpoints, load.height).await?;
+    let height = reach_one_height(&mut injector.cluster).await?;
+    let nonces = nonces::check(&endpoints, height).await?;
+
+    let mut comparison = ComparisonReport::default();
+    let is_restored = injector.backups.save_and_restore(features.archive()).await?;
+    ensure!(is_restored, "the archive replica's backup fails; see backups.log");
+    let (restored, endpoint) = injector.backups.start_restored().await?;
+    comparison.compare(&[&nodes[..], &[(endpoint, Retention::ARCHIVE)]].concat(), height).await?;
+    drop(restored);
+
     let mistakes = mistakes::run(&mut injector, seed, args.mistakes, scenario.format).await?;
-    for id in injector.cluster.running() {
-        injector.cluster.stop_member(id).await?;
+    let cluster = &mut injector.cluster;
+    if args.mistakes > 0 {
+        comparison.compare(&nodes, reach_one_height(cluster).await?).await?;
     }
-    Ok(Chaos { seed, left_out, faults, load, reads, nonces, mistakes })
+    let mut archive = Client::new(endpoints[0].clone());
+    let block_one = archive.call::<Value>("eth_getBlockByNumber", json!(["0x1", false])).await;
+    for id in cluster.running() {
+        cluster.stop_member(id).await?;
+    }
+    let end = EndReport {
+        majority_ready_ms: majority_ready.as_secs_f64() * 1e3,
+        archive_has_block_one: block_one.is_ok_and(|block| !block.is_null()),
+        panics: cluster.count_in_logs(PANIC)? - mistakes.excused_panics,
+        transfers: cluster.count_in_logs("snapshot installed")?,
+    };
+    let backups = injector.backups.report;
+    Ok(Chaos {
+        seed,
+        features,
+        left_out,
+        faults,
+        load,
+        reads,
+        nonces,
+        mistakes,
+        comparison,
+        backups,
+        end,
+    })
+}
+
+/// Waits until all members have the highest block that any has now, and returns its number.
+async fn reach_one_height(cluster: &mut Cluster) -> anyhow::Result<u64> {
+    let height = cluster.highest_head().await;
+    for id in cluster.running() {
+        cluster.wait_for_member(id, height, SETTLED_WITHIN).await?;
+    }
+    Ok(height)
+}
+
+/// Sends a call of [`LOGGER`], so that the chain has logs and a slot with a history.
+async fn emit_log(endpoint: Endpoint) -> anyhow::Result<B256> {
+    let (mut client, caller) = (Client::new(endpoint), &stress_accounts(1)[0]);
+    let account = json!([caller.address(), "pending"]);
+    let nonce: U64 = client.call("eth_getTransactionCount", account).await?;
+    let tx = generate::call(caller, CHAIN_ID, nonce.to(), (LOGGER, Bytes::new(), LOGGER_GAS));
+    client.call("eth_sendRawTransaction", json!([tx.raw])).await
 }
 
 /// Starts the cluster behind its proxies, with disks and clocks of its own where this machine allows.
-async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector> {
+async fn start(
+    args: &ChaosArgs,
+    scenario: &Scenario,
+    features: Features,
+) -> anyhow::Result<Injector> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
-    anyhow::ensure!(first_binary.is_file(), "there is no {}", first_binary.display());
-    let ids = || 1..=u64::from(args.nodes);
+    ensure!(first_binary.is_file(), "there is no {}", first_binary.display());
+    let retentions = features.members();
+    let count = retentions.len() as u16;
+    let ids = || 1..=u64::from(count);
     let datadirs: Vec<_> = ids().map(|id| scenario.dir.join(format!("node{id}"))).collect();
     let disks = Disks::mount(&datadirs)?;
     let clocks = Clocks::new(&scenario.dir, ids(), &binary)?;
@@ -142,28 +224,45 @@ async fn start(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Injector
         env
     };
     let genesis = scenario.dir.join("genesis.json");
-    std::fs::write(&genesis, include_str!("../../../genesis/devnet-3.json"))?;
+    std::fs::write(&genesis, features.genesis()?)?;
     let raft = args.port + RAFT_PORT_OFFSET;
-    let proxies = Proxies::open(args.nodes, raft + PROXY_PORT_OFFSET, raft).await?;
+    let proxies = Proxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
     // Members of an older release cannot pull the state, so their log is short only after the upgrade.
     let log = if args.upgrade_from.is_none() { short_log(args) } else { Vec::new() };
-    let mut cluster = Cluster::start(&ClusterPlan {
+    let env = |id: u64| {
+        // Such a member gets its retention with its upgrade.
+        let is_old = args.upgrade_from.is_some() && id < features.archive();
+        let retention = if is_old { Vec::new() } else { retentions[id as usize - 1].env() };
+        [env(id), log.clone(), retention].concat()
+    };
+    let plan = ClusterPlan {
         binary: first_binary,
         genesis: &genesis,
         dir: &scenario.dir,
         count: args.nodes,
         port: args.port,
         raft_proxy: Some(raft + PROXY_PORT_OFFSET),
-        env: ids().map(|id| [env(id), log.clone()].concat()).collect(),
+        env: ids().map(env).collect(),
         settings: &format!("block-time = 0.1\n{}\n", args.setting.join("\n")),
         join: Vec::new(),
-    })
-    .await?;
+    };
+    let mut cluster = Cluster::start(&plan).await?;
+    for id in ids().skip(args.nodes.into()) {
+        cluster.add_replica(&plan, &binary, env(id)).await?;
+    }
     cluster.wait_for_leader(SETTLED_WITHIN).await?;
+    let backups = Backups {
+        binary: binary.clone(),
+        dir: scenario.dir.clone(),
+        port: args.port + count,
+        report: BackupReport::default(),
+    };
     let (earlier_binary, dir) = (args.upgrade_from.clone(), scenario.dir.clone());
     let short_log = short_log(args);
     Ok(Injector {
         cluster,
+        features,
+        backups,
         proxies,
         disks,
         clocks,
@@ -185,19 +284,18 @@ fn short_log(args: &ChaosArgs) -> Environment {
 }
 
 /// Runs the steps of a plan for `length`, and at least one after the upgrade. A new block has to follow every step:
-/// otherwise a later restart could hide a cluster that was stuck.
+/// otherwise a later restart could hide a cluster that was stuck. Also returns the time at which the last fault ended.
 async fn disturb(
     injector: &mut Injector,
     mut plan: Plan,
     length: Duration,
     readers: &Readers,
     format: Format,
-) -> anyhow::Result<FaultReport> {
+) -> anyhow::Result<(FaultReport, Instant)> {
     let mut report = FaultReport::default();
     let start = Instant::now();
-    let mut is_upgraded = false;
-    while start.elapsed() < length || !is_upgraded {
-        is_upgraded = !plan.is_upgrading();
+    loop {
+        let is_upgraded = !plan.is_upgrading();
         if is_upgraded {
             readers.expect_linearizable();
             injector.cluster.add_env(&std::mem::take(&mut injector.short_log));
@@ -207,6 +305,10 @@ async fn disturb(
         if step.faults.is_empty() {
             continue;
         }
+        // The member may not have recovered from the last step yet.
+        let _ =
+            tokio::time::timeout(LOGGER_TIMEOUT, emit_log(injector.cluster.endpoints().remove(0)))
+                .await;
         format.note(format_args!("{:>7.1} s  {step}", start.elapsed().as_secs_f64()));
         injector.run(&step).await.with_context(|| step.to_string())?;
         let (cluster, end) = (&mut injector.cluster, Instant::now());
@@ -214,7 +316,9 @@ async fn disturb(
         let block = cluster.wait_for_block_above(height, SETTLED_WITHIN).await;
         cluster.ensure_running().and(block).with_context(|| format!("after {step}"))?;
         report.add(&step, end.elapsed());
+        if is_upgraded && start.elapsed() + step.rest >= length {
+            return Ok((report, end));
+        }
         tokio::time::sleep_until((end + step.rest).into()).await;
     }
-    Ok(report)
 }

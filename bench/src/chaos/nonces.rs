@@ -29,7 +29,7 @@ struct Transaction {
     nonce: U64,
 }
 
-/// Reads the blocks up to `head` from the first member, and the senders' accounts at `head` from all.
+/// Reads the blocks up to `head` from the first member, and the senders' accounts from all. No transaction follows `head`.
 pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<NonceReport> {
     let mut clients: Vec<_> = endpoints.iter().cloned().map(Client::new).collect();
     let params: Vec<_> = (1..=head).map(|height| json!([U64::from(height), true])).collect();
@@ -40,7 +40,7 @@ pub(crate) async fn check(endpoints: &[Endpoint], head: u64) -> anyhow::Result<N
     }
     let (mut nonce_gaps, next) = count_gaps(&transactions);
     for client in &mut clients {
-        let params = next.keys().map(|sender| json!([sender, U64::from(head)])).collect();
+        let params = next.keys().map(|sender| json!([sender, "latest"])).collect();
         let nonces: Vec<U64> = client.batch("eth_getTransactionCount", params).await?;
         nonce_gaps += nonces.iter().zip(next.values()).filter(|(got, next)| got != next).count();
     }

@@ -10,6 +10,8 @@ const CLOCK_JUMPS_S: [i64; 3] = [20, 3600, 30 * 86_400];
 const DELAY_MS_MAX: u64 = 200;
 /// Added to a step with a fault that members take seconds to notice.
 const NOTICED_AFTER: Duration = Duration::from_secs(4);
+/// Added to an absence, so that the short log is cut beyond the member.
+const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
 
 /// A fault. Members are named by their numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +20,14 @@ pub(crate) enum Fault {
     Crash(Vec<u64>),
     /// SIGKILL, and a new start with an empty disk. The step ends when the member votes again.
     Wipe(u64),
+    /// SIGTERM, and a new start with the last log file cut below the persisted index. The step ends when the member votes again.
+    ShortLog { id: u64, kept_percent: u64 },
+    /// SIGKILL to a voter or a replica, then a restart of the leader, whose successor keeps no log for that member.
+    Absence(u64),
+    /// SIGTERM, `db compact`, and a new start. The sealed blocks can be pruned from then on.
+    Compaction(u64),
+    /// `snapshot save`, and a restore of the backup.
+    Backup(u64),
     /// SIGTERM, and a new start at once.
     Restart(u64),
     /// A restart with the newer program.
@@ -58,7 +68,10 @@ pub(crate) struct Step {
 #[derive(Debug)]
 pub(crate) struct Plan {
     rng: SmallRng,
+    /// The number of voters.
     members: u64,
+    /// The number of read replicas, whose ids follow the voters'.
+    replicas: u64,
     /// Members that still run the older program.
     old_members: Vec<u64>,
     step_count: u64,
@@ -66,11 +79,11 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Creates a plan. With `upgrades`, every second step upgrades a member until all are upgraded.
-    pub(crate) fn new(seed: u64, members: u64, upgrades: bool) -> Self {
+    pub(crate) fn new(seed: u64, (members, replicas): (u64, u64), upgrades: bool) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut old_members = if upgrades { (1..=members).collect() } else { Vec::new() };
         old_members.shuffle(&mut rng);
-        Self { rng, members, old_members, step_count: 0 }
+        Self { rng, members, replicas, old_members, step_count: 0 }
     }
 
     /// Whether a member runs the older program after the steps drawn so far.
@@ -85,20 +98,20 @@ impl Plan {
         self.step_count += 1;
         let mut faults = Vec::from_iter(upgrade.map(Fault::Upgrade));
         let count = self.rng.random_range(1..=3);
-        // A lost disk comes alone: with a second fault the majority would be gone.
-        while faults.len() < count && !matches!(faults[..], [Fault::Wipe(_)]) {
+        while faults.len() < count && !faults.iter().any(Fault::comes_alone) {
             let fault = self.draw();
-            // The first release promises nothing about full or lost disks and wrong clocks.
-            let is_early = is_upgrading
-                && matches!(fault, Fault::FullDisk(_) | Fault::Wipe(_) | Fault::ClockJump { .. });
+            let is_early = is_upgrading && fault.needs_upgrade();
             if !(is_early || faults.iter().any(|other| other.excludes(&fault))) {
                 faults.push(fault);
             }
         }
         faults.shuffle(&mut self.rng);
-        let is_subtle =
-            |fault: &Fault| matches!(fault, Fault::HangingDisk(_) | Fault::Undialable(_));
-        let longer = if faults.iter().any(is_subtle) { NOTICED_AFTER } else { Duration::ZERO };
+        let extension = |fault: &Fault| match fault {
+            Fault::HangingDisk(_) | Fault::Undialable(_) => NOTICED_AFTER,
+            Fault::Absence(_) => LOG_CUT_AFTER,
+            _ => Duration::ZERO,
+        };
+        let longer = faults.iter().map(extension).max().unwrap_or_default();
         let mut millis = |range| Duration::from_millis(self.rng.random_range(range));
         Step {
             faults,
@@ -112,7 +125,8 @@ impl Plan {
         let rng = &mut self.rng;
         let mut ids: Vec<u64> = (1..=self.members).collect();
         ids.shuffle(rng);
-        match rng.random_range(0..21) {
+        let any = rng.random_range(1..=self.members + self.replicas);
+        match rng.random_range(0..34) {
             0..3 => Fault::Crash(vec![ids[0]]),
             3..5 => Fault::Restart(ids[0]),
             5..7 => Fault::Pause(ids[0]),
@@ -125,6 +139,11 @@ impl Plan {
             15 => Fault::SlowDisk { id: ids[0], ms: rng.random_range(1..=DELAY_MS_MAX) },
             16 => Fault::HangingDisk(ids[0]),
             17..19 => Fault::Wipe(ids[0]),
+            19..21 => Fault::ShortLog { id: ids[0], kept_percent: rng.random_range(0..=50) },
+            21..23 => Fault::Absence(ids[0]),
+            23..26 => Fault::Absence(self.members + rng.random_range(1..=self.replicas)),
+            26..29 => Fault::Compaction(any),
+            29..32 => Fault::Backup(any),
             _ => {
                 let jump_s = CLOCK_JUMPS_S[rng.random_range(0..CLOCK_JUMPS_S.len())];
                 Fault::ClockJump {
@@ -143,6 +162,10 @@ impl Fault {
             Self::Crash(ids) if ids.len() > 1 => "crash of all",
             Self::Crash(_) => "crash",
             Self::Wipe(_) => "wipe",
+            Self::ShortLog { .. } => "shortened log",
+            Self::Absence(_) => "absence",
+            Self::Compaction(_) => "compaction",
+            Self::Backup(_) => "backup",
             Self::Restart(_) => "restart",
             Self::Upgrade(_) => "upgrade",
             Self::Pause(_) => "pause",
@@ -169,10 +192,24 @@ impl Fault {
         }
     }
 
+    /// Whether the fault has a step of its own. With a second one the majority would be gone, or there would be no leader to restart.
+    fn comes_alone(&self) -> bool {
+        matches!(self, Self::Wipe(_) | Self::ShortLog { .. } | Self::Absence(_))
+    }
+
+    /// Whether the fault waits for the end of the upgrade, because some earlier release promises nothing about it.
+    fn needs_upgrade(&self) -> bool {
+        self.comes_alone()
+            || matches!(
+                self,
+                Self::FullDisk(_) | Self::ClockJump { .. } | Self::Compaction(_) | Self::Backup(_)
+            )
+    }
+
     /// Whether two faults cannot share a step: a process has one at a time, and most clocks have to stay right.
     fn excludes(&self, other: &Self) -> bool {
         self == other
-            || matches!(other, Self::Wipe(_))
+            || other.comes_alone()
             || matches!((self, other), (Self::ClockJump { .. }, Self::ClockJump { .. }))
             || matches!((self, other), (Self::Delay(_), Self::Delay(_)))
             || self.processes().iter().any(|id| other.processes().contains(id))
@@ -183,6 +220,10 @@ impl Fault {
         match self {
             Self::Crash(ids) => ids,
             Self::Wipe(id)
+            | Self::ShortLog { id, .. }
+            | Self::Absence(id)
+            | Self::Compaction(id)
+            | Self::Backup(id)
             | Self::Restart(id)
             | Self::Upgrade(id)
             | Self::Pause(id)
@@ -210,6 +251,10 @@ impl fmt::Display for Fault {
             Self::Delay(ms) => write!(f, "{kind} of {ms} ms"),
             Self::SlowDisk { id, ms } => write!(f, "{kind} of node {id}, {ms} ms a flush"),
             Self::Wipe(id)
+            | Self::ShortLog { id, .. }
+            | Self::Absence(id)
+            | Self::Compaction(id)
+            | Self::Backup(id)
             | Self::Restart(id)
             | Self::Upgrade(id)
             | Self::Pause(id)
@@ -235,7 +280,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn steps(seed: u64, upgrades: bool) -> Vec<Step> {
-        let mut plan = Plan::new(seed, 5, upgrades);
+        let mut plan = Plan::new(seed, (5, 2), upgrades);
         (0..200).map(|_| plan.next_step()).collect()
     }
 
@@ -247,7 +292,7 @@ mod tests {
     fn a_seed_repeats_its_faults_and_a_long_plan_has_every_kind() {
         assert_eq!(steps(7, true), steps(7, true));
         assert_ne!(steps(7, true), steps(8, true));
-        assert_eq!(kinds(&steps(7, true)).len(), 14);
+        assert_eq!(kinds(&steps(7, true)).len(), 18);
         assert!(!kinds(&steps(7, false)).contains("upgrade"));
         let sizes: BTreeSet<_> = steps(7, true).iter().map(|step| step.faults.len()).collect();
         assert_eq!(sizes, [1, 2, 3].into());

@@ -1,10 +1,18 @@
 //! The result of a run of faults.
 
-use super::{history::ReadReport, mistakes::MistakeReport, nonces::NonceReport, plan::Step};
+use super::{
+    backups::BackupReport, comparison::ComparisonReport, features::Features, history::ReadReport,
+    mistakes::MistakeReport, nonces::NonceReport, plan::Step,
+};
 use crate::scenario::{SETTLED_WITHIN, ScenarioReport, load::LoadReport};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt, time::Duration};
+
+/// The text by which a panic shows in a member's log.
+pub(crate) const PANIC: &str = "panicked at";
+/// The time after the last fault in which a majority of the voters must be ready.
+const MAJORITY_READY_WITHIN: Duration = Duration::from_secs(15);
 
 /// The whole run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -12,6 +20,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 pub(crate) struct Chaos {
     /// Repeats the plan of faults.
     pub(crate) seed: u64,
+    pub(crate) features: Features,
     /// Kinds of faults that were not possible, each with the reason.
     pub(crate) left_out: Vec<&'static str>,
     #[serde(flatten)]
@@ -24,6 +33,26 @@ pub(crate) struct Chaos {
     pub(crate) nonces: NonceReport,
     #[serde(flatten)]
     pub(crate) mistakes: MistakeReport,
+    #[serde(flatten)]
+    pub(crate) comparison: ComparisonReport,
+    #[serde(flatten)]
+    pub(crate) backups: BackupReport,
+    #[serde(flatten)]
+    pub(crate) end: EndReport,
+}
+
+/// The state of the cluster after the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct EndReport {
+    /// The time from the end of the last fault under load until a majority of the voters was ready, milliseconds.
+    pub(crate) majority_ready_ms: f64,
+    /// Whether the archive replica serves block 1.
+    pub(crate) archive_has_block_one: bool,
+    /// Panics of members that run this release on an undamaged directory.
+    pub(crate) panics: usize,
+    /// State transfers that members completed.
+    pub(crate) transfers: usize,
 }
 
 /// The faults of a run, and how fast the cluster recovered.
@@ -51,13 +80,17 @@ impl FaultReport {
 
 impl Chaos {
     /// Returns each promise, what was found, and whether it holds.
-    fn rows(&self) -> [(&'static str, String, bool); 9] {
+    fn rows(&self) -> [(&'static str, String, bool); 15] {
         let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
             self.load;
         let ReadReport { reads, reads_went_back, heights_with_two_hashes, time_ahead_s } =
             self.reads;
         let NonceReport { nonces, nonce_gaps } = self.nonces;
         let MistakeReport { ready_comparisons, ready_with_two_hashes, .. } = self.mistakes;
+        let MistakeReport { lost_to_older, lost_without_evidence, .. } = self.mistakes;
+        let BackupReport { backups_saved, backups_restored, backups_refused } = self.backups;
+        let EndReport { majority_ready_ms, archive_has_block_one, panics, .. } = self.end;
+        let equal_results: u64 = self.comparison.equal_results.values().sum();
         let (taken, errors, recovered_ms) =
             (acked + known, rejected + failed, self.faults.recovered_ms);
         [
@@ -96,6 +129,32 @@ impl Chaos {
                 format!("at most {recovered_ms:.0} ms after a fault"),
                 recovered_ms <= SETTLED_WITHIN.as_secs_f64() * 1e3,
             ),
+            (
+                "a majority is ready within 15 s of the last fault",
+                format!("{majority_ready_ms:.0} ms"),
+                majority_ready_ms <= MAJORITY_READY_WITHIN.as_secs_f64() * 1e3,
+            ),
+            (
+                "members and a restored backup agree on blocks, receipts, logs and past state",
+                format!("{} differences, {equal_results} equal", self.comparison.differences),
+                self.comparison.holds(),
+            ),
+            (
+                "the archive replica has block 1",
+                if archive_has_block_one { "it has" } else { "it has not" }.to_owned(),
+                archive_has_block_one,
+            ),
+            (
+                "a backup that reports success restores",
+                format!("{backups_restored} of {backups_saved}; {backups_refused} refused"),
+                backups_restored == backups_saved && backups_saved > 0,
+            ),
+            (
+                "transactions that an older directory loses are in the evidence",
+                format!("{lost_without_evidence} of {lost_to_older} are not"),
+                lost_without_evidence == 0,
+            ),
+            ("no member panics", format!("{panics} panics"), panics == 0),
         ]
     }
 }
@@ -117,11 +176,14 @@ impl fmt::Display for Chaos {
         let kinds: Vec<String> = faults.iter().map(|(kind, n)| format!("{n} {kind}")).collect();
         write!(f, "\n{total} faults, {concurrent_faults} of them together with others: ")?;
         write!(f, "{}; --seed {} repeats them", kinds.join(", "), self.seed)?;
+        write!(f, "\n{}; {} state transfers", self.features, self.end.transfers)?;
         let mistakes = &self.mistakes;
         write!(
             f,
-            "\nafter the load: {} older directories, which lost {} of {} acknowledged transactions; {} earlier releases; \
+            "\nafter the load: {} reverts, {} more refused; {} older directories, which lost {} of {} acknowledged transactions; {} earlier releases; \
              {} flipped bits, {} of which ended the member",
+            mistakes.reverts,
+            mistakes.refused_reverts,
             mistakes.older_directories,
             mistakes.lost_to_older,
             mistakes.acked_before_older,
@@ -129,6 +191,7 @@ impl fmt::Display for Chaos {
             mistakes.flipped_bits,
             mistakes.ended_by_flip,
         )?;
+        self.comparison.examples.iter().try_for_each(|text| write!(f, "\ndiffers: {text}"))?;
         self.left_out.iter().try_for_each(|text| write!(f, "\nLEFT OUT: {text}"))?;
         self.load.refusals.iter().try_for_each(|refusal| write!(f, "\nrefused: {refusal}"))
     }

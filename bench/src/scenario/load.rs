@@ -6,6 +6,7 @@ use crate::{
     cluster::Cluster,
     generate::{GenArgs, Kind, generate},
     genesis::CHAIN_ID,
+    http::Endpoint,
     send::{
         expected_hashes,
         lane::{Load, SenderReport, Verdict},
@@ -74,11 +75,18 @@ impl RunningLoad {
     }
 
     /// Stops sending, waits for every receipt and for all members to reach one height, and compares.
-    pub(crate) async fn finish(mut self, cluster: &mut Cluster) -> anyhow::Result<LoadReport> {
+    pub(crate) async fn finish(self, cluster: &mut Cluster) -> anyhow::Result<LoadReport> {
+        let report = self.confirm(&cluster.endpoints()).await?;
+        check_agreement(cluster, report.height).await?;
+        Ok(report)
+    }
+
+    /// Stops sending, and waits for every receipt at nodes that keep all blocks.
+    pub(crate) async fn confirm(mut self, endpoints: &[Endpoint]) -> anyhow::Result<LoadReport> {
         self.load.stop.store(true, Ordering::Relaxed);
         let lanes = self.lanes.join_next().await.expect("the load was still running")?;
         let expected = expected_hashes(&self.load, &lanes.sent);
-        let mut node = AnyNode::new(&cluster.endpoints());
+        let mut node = AnyNode::new(endpoints);
         let until = Instant::now() + RECEIPTS_WITHIN;
         let (height, receipts) = loop {
             let head = node.head().await?;
@@ -88,7 +96,6 @@ impl RunningLoad {
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         };
-        check_agreement(cluster, height).await?;
         let confirmed = receipts.check(&expected);
         let count = |wanted: Verdict| lanes.sent.iter().filter(|s| s.verdict == wanted).count();
         let refusal = |verdict: &Verdict| match verdict {

@@ -1,0 +1,203 @@
+//! `blockraft-bench catch-up`: the bytes that an archive replica receives after it has missed blocks and the log was cut.
+
+use crate::{
+    accounts::dev_accounts,
+    cluster::{Cluster, ClusterPlan},
+    generate::{recipient, transfer},
+    genesis::CHAIN_ID,
+    output::Format,
+    process::{Process, blockraft_binary, scratch_dir},
+    rpc::Client,
+    scenario::{SETTLED_WITHIN, Scenario, ScenarioReport, metrics},
+};
+use alloy_primitives::{B256, U64};
+use anyhow::{Context, ensure};
+use clap::Args;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    fmt::{self, Write as _},
+    fs,
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// The largest share of the state that the replica may receive, percent.
+const RECEIVED_PERCENT_MAX: f64 = 5.0;
+/// Blocks that the replica has before it leaves. They are below the voter's history when it returns.
+const EARLY_BLOCK_COUNT: u64 = 30;
+/// How long a step that reads the whole state may take.
+const STATE_READ_WITHIN: Duration = Duration::from_secs(900);
+/// One block for each transaction, and a log that is cut at once.
+const SETTINGS: &str = "block-time = 0.0\nraft-snapshot-entries = 10\nraft-log-entries-kept = 2\n";
+
+/// Measures how much an archive replica receives after an absence.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CatchUpArgs {
+    /// Accounts of the state.
+    #[arg(long, default_value_t = 3_000_000)]
+    keys: u64,
+    /// Blocks that the replica misses, with one transfer each.
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(10..))]
+    blocks: u64,
+    /// The `blockraft` program; the one beside this program when absent.
+    #[arg(long)]
+    bin: Option<PathBuf>,
+    /// Another program for the voter, such as an earlier release.
+    #[arg(long, value_name = "BIN")]
+    voter_bin: Option<PathBuf>,
+    /// RPC port of the voter; the replica's is the next, and Raft ports begin 100 above.
+    #[arg(long, default_value_t = 22445)]
+    port: u16,
+}
+
+/// The result of the measurement.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CatchUp {
+    keys: u64,
+    blocks: u64,
+    /// The size of a backup before the first transaction.
+    state_bytes: u64,
+    received_bytes: u64,
+    /// The time from the replica's start until it has the last block.
+    seconds: f64,
+    /// Whether the replica still serves every block and state that it had.
+    has_kept_its_past: bool,
+}
+
+/// Runs the command. Returns false if the replica received too much or lost something.
+pub(crate) async fn run(args: &CatchUpArgs, format: Format) -> anyhow::Result<bool> {
+    let dir = scratch_dir("catch-up")?;
+    let scenario = Scenario { dir, is_temporary: true, report: None, format };
+    scenario.run(measure(args, &scenario)).await
+}
+
+async fn measure(args: &CatchUpArgs, scenario: &Scenario) -> anyhow::Result<CatchUp> {
+    let (dir, binary) = (&scenario.dir, blockraft_binary(args.bin.as_deref())?);
+    let (genesis, voter_binary) = (dir.join("genesis.json"), args.voter_bin.as_ref());
+    scenario.format.note(format_args!("starting a voter and a replica with {} keys", args.keys));
+    fs::write(&genesis, genesis_text(args.keys)?)?;
+    let plan = ClusterPlan {
+        binary: voter_binary.unwrap_or(&binary),
+        genesis: &genesis,
+        dir,
+        count: 1,
+        port: args.port,
+        raft_proxy: None,
+        env: vec![vec![("BLOCKRAFT_BLOCKS", (args.blocks + 10).to_string().into())]],
+        settings: SETTINGS,
+        join: Vec::new(),
+    };
+    let mut cluster = Cluster::start(&plan).await?;
+    let replica = cluster.add_replica(&plan, &binary, vec![("BLOCKRAFT_HISTORY", "full".into())]);
+    let replica = replica.await?;
+    let backup = dir.join("state.backup");
+    let mut save = Command::new(plan.binary);
+    save.args(["snapshot", "save"]).arg(&backup).arg("--datadir").arg(dir.join("node1"));
+    Process::start(&mut save, &dir.join("backup.log"))?.succeed(STATE_READ_WITHIN).await?;
+    mine(&mut cluster, 0..EARLY_BLOCK_COUNT).await?;
+    cluster.wait_for_member(replica, EARLY_BLOCK_COUNT, STATE_READ_WITHIN).await?;
+    let endpoint = cluster.endpoints().remove(1);
+    let before = read_past(&mut Client::new(endpoint.clone())).await?;
+
+    scenario.format.note(format_args!("the replica misses {} blocks", args.blocks));
+    cluster.stop_member(replica).await?;
+    // A leader keeps its log for a member that it has heard.
+    cluster.stop_member(1).await?;
+    cluster.start_member(1)?;
+    cluster.wait_for_leader(STATE_READ_WITHIN).await?;
+    let height = EARLY_BLOCK_COUNT + args.blocks;
+    let voter = cluster.endpoints().remove(0);
+    let left_at = applied_index(&mut Client::new(voter.clone())).await?;
+    mine(&mut cluster, EARLY_BLOCK_COUNT..height).await?;
+    let until = Instant::now() + SETTLED_WITHIN;
+    while metrics::read(&voter).await?.value("blockraft_raft_cut_index") <= left_at {
+        ensure!(Instant::now() < until, "the voter does not cut its log");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let start = Instant::now();
+    cluster.start_member(replica)?;
+    cluster.wait_for_member(replica, height, STATE_READ_WITHIN).await?;
+    let seconds = start.elapsed().as_secs_f64();
+    let received = metrics::read(&endpoint).await?;
+    let after = read_past(&mut Client::new(endpoint)).await;
+    Ok(CatchUp {
+        keys: args.keys,
+        blocks: args.blocks,
+        state_bytes: backup.metadata()?.len(),
+        received_bytes: received.value("blockraft_transfer_received_bytes_total"),
+        seconds,
+        has_kept_its_past: after.is_ok_and(|after| after == before),
+    })
+}
+
+/// The devnet's genesis with `keys` more accounts.
+fn genesis_text(keys: u64) -> anyhow::Result<String> {
+    let devnet = include_str!("../../genesis/devnet-3.json");
+    let (head, tail) = devnet.split_once(r#""alloc": {"#).context("the genesis has no alloc")?;
+    let mut text = format!(r#"{head}"alloc": {{"#);
+    for index in 0..keys {
+        writeln!(text, r#""{:#x}":{{"balance":"0x1"}},"#, recipient(0, index))?;
+    }
+    Ok(text + tail)
+}
+
+/// Makes the block after each of these heights, with one transfer.
+async fn mine(cluster: &mut Cluster, heights: std::ops::Range<u64>) -> anyhow::Result<()> {
+    let (mut client, sender) = (Client::new(cluster.endpoints().remove(0)), &dev_accounts(1)[0]);
+    for height in heights {
+        let tx = transfer(sender, CHAIN_ID, height, height);
+        client.call::<B256>("eth_sendRawTransaction", json!([tx.raw])).await?;
+        cluster.wait_for_member(1, height + 1, SETTLED_WITHIN).await?;
+    }
+    Ok(())
+}
+
+async fn applied_index(client: &mut Client) -> anyhow::Result<u64> {
+    let status: Value = client.call("blockraft_status", json!([])).await?;
+    status["appliedIndex"].as_u64().context("the status has no applied index")
+}
+
+/// Reads the early blocks, their receipts, and the sender's balance at each.
+async fn read_past(client: &mut Client) -> anyhow::Result<[Vec<Value>; 3]> {
+    let sender = dev_accounts(1)[0].address();
+    let each = |params: &dyn Fn(U64) -> Value| -> Vec<Value> {
+        (0..=EARLY_BLOCK_COUNT).map(U64::from).map(params).collect()
+    };
+    let calls =
+        [each(&|at| json!([at, true])), each(&|at| json!([at])), each(&|at| json!([sender, at]))];
+    let [blocks, receipts, balances] = calls;
+    Ok([
+        client.batch("eth_getBlockByNumber", blocks).await?,
+        client.batch("eth_getBlockReceipts", receipts).await?,
+        client.batch("eth_getBalance", balances).await?,
+    ])
+}
+
+impl CatchUp {
+    fn received_percent(&self) -> f64 {
+        100.0 * self.received_bytes as f64 / self.state_bytes as f64
+    }
+}
+
+impl ScenarioReport for CatchUp {
+    fn is_passed(&self) -> bool {
+        self.has_kept_its_past
+            && self.received_bytes > 0
+            && self.received_percent() < RECEIVED_PERCENT_MAX
+    }
+}
+
+impl fmt::Display for CatchUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { keys, blocks, state_bytes, received_bytes, seconds, has_kept_its_past } = self;
+        let percent = self.received_percent();
+        writeln!(f, "state     {keys} keys, {state_bytes} bytes")?;
+        writeln!(f, "missed    {blocks} blocks, caught up in {seconds:.1} s")?;
+        writeln!(f, "received  {received_bytes} bytes, {percent:.2} % of the state")?;
+        write!(f, "its past  {}", if *has_kept_its_past { "is kept" } else { "is LOST" })
+    }
+}

@@ -1,0 +1,82 @@
+//! Incremental backups of running members. Every save that reports success is restored.
+
+use crate::{cluster::RAFT_PORT_OFFSET, http::Endpoint, process::Process};
+use serde::Serialize;
+use std::{fs, path::PathBuf, process::Command, time::Duration};
+
+/// How long a save or a restore may take.
+const DONE_WITHIN: Duration = Duration::from_secs(120);
+
+/// The figures of the backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BackupReport {
+    /// Saves that reported success.
+    pub(crate) backups_saved: u64,
+    /// Those that could be restored.
+    pub(crate) backups_restored: u64,
+    /// Saves that failed, as they may on a member that is cut off or waits for state.
+    pub(crate) backups_refused: u64,
+}
+
+/// One backup folder for each member, and one directory to restore into.
+#[derive(Debug)]
+pub(crate) struct Backups {
+    pub(crate) binary: PathBuf,
+    /// The folder of the data directories.
+    pub(crate) dir: PathBuf,
+    /// The RPC port of the restored node.
+    pub(crate) port: u16,
+    pub(crate) report: BackupReport,
+}
+
+impl Backups {
+    /// Adds to a member's backup and restores it. Returns whether both succeeded.
+    pub(crate) async fn save_and_restore(&mut self, id: u64) -> anyhow::Result<bool> {
+        let (folder, log) =
+            (self.dir.join(format!("node{id}.backup")), self.dir.join("backups.log"));
+        let mut save = Command::new(&self.binary);
+        save.args(["snapshot", "save", "--incremental"]).arg(&folder);
+        save.arg("--datadir").arg(self.dir.join(format!("node{id}")));
+        if !Process::start(&mut save, &log)?.wait(DONE_WITHIN).await? {
+            self.report.backups_refused += 1;
+            return Ok(false);
+        }
+        self.report.backups_saved += 1;
+        if self.restored().exists() {
+            fs::remove_dir_all(self.restored())?;
+        }
+        let mut restore = Command::new(&self.binary);
+        restore.args(["snapshot", "restore", "--cluster-name", "restored"]).arg(&folder);
+        restore.args(["--member", &self.member(), "--genesis"]).arg(self.dir.join("genesis.json"));
+        restore.arg("--datadir").arg(self.restored());
+        let is_restored = Process::start(&mut restore, &log)?.wait(DONE_WITHIN).await?;
+        self.report.backups_restored += u64::from(is_restored);
+        Ok(is_restored)
+    }
+
+    /// Starts a node that keeps everything on the last restored directory.
+    pub(crate) async fn start_restored(&self) -> anyhow::Result<(Process, Endpoint)> {
+        let [rpc, raft] = self.addresses();
+        let mut node = Command::new(&self.binary);
+        node.args(["node", "--exit-with-parent", "--history", "full", "--members", &self.member()]);
+        node.args(["--rpc-addr", &rpc, "--raft-addr", &raft, "--datadir"]).arg(self.restored());
+        let mut process = Process::start(&mut node, &self.dir.join("restored.log"))?;
+        let endpoint = Endpoint::local(self.port);
+        process.wait_until_it_answers(&endpoint, "eth_blockNumber").await?;
+        Ok((process, endpoint))
+    }
+
+    fn restored(&self) -> PathBuf {
+        self.dir.join("restored")
+    }
+
+    fn addresses(&self) -> [String; 2] {
+        [0, RAFT_PORT_OFFSET].map(|offset| format!("127.0.0.1:{}", self.port + offset))
+    }
+
+    fn member(&self) -> String {
+        let [rpc, raft] = self.addresses();
+        format!("1={raft}/{rpc}")
+    }
+}

@@ -1,0 +1,167 @@
+//! Compares all members on blocks, receipts by hash, logs and past state. A member may lack only what its flags let it prune.
+
+use super::features::{LOGGER, Retention};
+use crate::{
+    accounts::dev_accounts,
+    http::Endpoint,
+    rpc::{Client, RpcError},
+};
+use alloy_primitives::U64;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const CALLS_PER_REQUEST: usize = 100;
+/// Blocks of one query for logs.
+const LOG_WINDOW: u64 = 50;
+/// Differences that the report quotes.
+const EXAMPLE_COUNT_MAX: usize = 5;
+
+/// The result of all comparisons of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ComparisonReport {
+    /// By method, the results with content that equalled an earlier node's.
+    pub(crate) equal_results: BTreeMap<&'static str, u64>,
+    /// Results that differed, or were missing although the node must keep them.
+    pub(crate) differences: u64,
+    /// The first differences.
+    pub(crate) examples: Vec<String>,
+}
+
+/// The methods that are compared, each with whether it reads state.
+const METHODS: [(&str, bool); 5] = [
+    ("eth_getBlockByNumber", false),
+    ("eth_getTransactionReceipt", false),
+    ("eth_getLogs", false),
+    ("eth_getBalance", true),
+    ("eth_getStorageAt", true),
+];
+
+/// A call's parameters, and the oldest block that it reads.
+type Query = (Value, u64);
+
+impl ComparisonReport {
+    /// Whether all nodes agreed, and every method was compared.
+    pub(crate) fn holds(&self) -> bool {
+        self.differences == 0 && self.equal_results.len() == METHODS.len()
+    }
+
+    /// Compares nodes that all have block `height`. The first one must be an archive.
+    pub(crate) async fn compare(
+        &mut self,
+        nodes: &[(Endpoint, Retention)],
+        height: u64,
+    ) -> anyhow::Result<()> {
+        let [blocks, receipts, logs, balances, slots] = METHODS;
+        let each_block = |params: &dyn Fn(U64) -> Value| -> Vec<Query> {
+            (0..=height).map(|number| (params(U64::from(number)), number)).collect()
+        };
+        let found = self.ask(nodes, blocks, &each_block(&|at| json!([at, false]))).await?;
+        let last_transaction = |(block, number): (&Option<Value>, u64)| {
+            Some((json!([block.as_ref()?["transactions"].as_array()?.last()?]), number))
+        };
+        let hashes: Vec<Query> = found.iter().zip(0..).filter_map(last_transaction).collect();
+        self.ask(nodes, receipts, &hashes).await?;
+        let window = |from: u64| {
+            let [first, last] = [from, height.min(from + LOG_WINDOW - 1)].map(U64::from);
+            (json!([{ "address": LOGGER, "fromBlock": first, "toBlock": last }]), from)
+        };
+        let windows: Vec<Query> = (1..=height).step_by(LOG_WINDOW as usize).map(window).collect();
+        self.ask(nodes, logs, &windows).await?;
+        let sender = dev_accounts(1)[0].address();
+        self.ask(nodes, balances, &each_block(&|at| json!([sender, at]))).await?;
+        self.ask(nodes, slots, &each_block(&|at| json!([LOGGER, "0x0", at]))).await?;
+        Ok(())
+    }
+
+    /// Sends the queries to every node, and returns the first result of each.
+    async fn ask(
+        &mut self,
+        nodes: &[(Endpoint, Retention)],
+        (method, reads_state): (&'static str, bool),
+        queries: &[Query],
+    ) -> anyhow::Result<Vec<Option<Value>>> {
+        let mut expected = vec![None; queries.len()];
+        for (endpoint, retention) in nodes {
+            let mut client = Client::new(endpoint.clone());
+            let chunks = queries.chunks(CALLS_PER_REQUEST);
+            for (queries, expected) in chunks.zip(expected.chunks_mut(CALLS_PER_REQUEST)) {
+                let params = queries.iter().map(|(params, _)| params.clone()).collect();
+                let results = client.try_batch(method, params).await?;
+                // The chain grows meanwhile, so the head is read afterwards.
+                let head: u64 = client.call::<U64>("eth_blockNumber", json!([])).await?.to();
+                for ((result, (params, block)), expected) in
+                    results.into_iter().zip(queries).zip(expected)
+                {
+                    let is_pruned = match reads_state {
+                        // A transfer can shorten any member's history.
+                        true => result.as_ref().is_err_and(is_pruned_state),
+                        false => retention.blocks.is_some_and(|kept| block + kept <= head),
+                    };
+                    if let Some(found) = self.record(method, result, expected, is_pruned) {
+                        let example = format!("{method} {params} at {endpoint}: {found:.200}");
+                        self.examples.push(example);
+                        self.examples.truncate(EXAMPLE_COUNT_MAX);
+                    }
+                }
+            }
+        }
+        Ok(expected)
+    }
+
+    /// Counts a result. Returns its text if it is a difference.
+    fn record(
+        &mut self,
+        method: &'static str,
+        result: Result<Value, RpcError>,
+        expected: &mut Option<Value>,
+        is_pruned: bool,
+    ) -> Option<String> {
+        let difference = match result {
+            Err(_) | Ok(Value::Null) if is_pruned => return None,
+            Err(error) => error.message,
+            Ok(Value::Null) => "null".to_owned(),
+            Ok(value) if expected.is_none() => {
+                *expected = Some(value);
+                return None;
+            }
+            Ok(value) if expected.as_ref() == Some(&value) => {
+                if value != json!([]) {
+                    *self.equal_results.entry(method).or_default() += 1;
+                }
+                return None;
+            }
+            Ok(value) => value.to_string(),
+        };
+        self.differences += 1;
+        Some(difference)
+    }
+}
+
+fn is_pruned_state(error: &RpcError) -> bool {
+    error.message.contains("historical state") || error.message.contains("pruned history")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pruned_result_may_be_missing_and_none_may_differ() {
+        let error = || Err(RpcError { code: 4444, message: "gone".to_owned() });
+        let (mut report, mut expected) = (ComparisonReport::default(), None);
+        for (result, is_pruned, difference) in [
+            (Ok(json!([1])), false, None),
+            (Ok(json!([1])), false, None),
+            (Ok(json!([])), true, Some("[]")),
+            (Ok(Value::Null), true, None),
+            (Ok(Value::Null), false, Some("null")),
+            (error(), true, None),
+            (error(), false, Some("gone")),
+        ] {
+            assert_eq!(report.record("m", result, &mut expected, is_pruned).as_deref(), difference);
+        }
+        assert_eq!((report.equal_results["m"], report.differences), (1, 3));
+    }
+}

@@ -1,0 +1,128 @@
+//! The features that a run combines with its faults, drawn from its seed.
+
+use crate::{accounts::stress_accounts, cluster::Environment};
+use alloy_primitives::{Address, U256};
+use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::fmt;
+
+/// A contract that stores the block number in slot 0 and logs it as a topic.
+pub(crate) const LOGGER: Address = Address::repeat_byte(0x10);
+const LOGGER_CODE: &str = "0x435f55435f5fa100";
+
+/// The choices for a voter. The shortest `--blocks` outlasts a replica's absence, so that its blocks can be continued.
+const VOTERS: [Retention; 5] = [
+    Retention::ARCHIVE,
+    Retention { blocks: None, history: Some(100_000) },
+    Retention { blocks: None, history: Some(64) },
+    Retention { blocks: Some(400), history: Some(32) },
+    Retention { blocks: Some(400), history: Some(300) },
+];
+/// A replica whose history is shorter than any revert.
+const SHORT_REPLICA: Retention = Retention { blocks: Some(100), history: Some(4) };
+
+/// A member's `--blocks` and `--history`; `None` stands for `full`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Retention {
+    pub(crate) blocks: Option<u64>,
+    pub(crate) history: Option<u64>,
+}
+
+/// The configuration of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Features {
+    pub(crate) voters: Vec<Retention>,
+    /// The read replicas, whose ids follow the voters'. The first is an archive.
+    pub(crate) replicas: Vec<Retention>,
+    /// Whether the chain is for development, and is reverted after the load.
+    pub(crate) has_reverts: bool,
+}
+
+impl Retention {
+    /// Keeps every block and every state.
+    pub(crate) const ARCHIVE: Self = Self { blocks: None, history: None };
+
+    /// The flags as environment variables.
+    pub(crate) fn env(self) -> Environment {
+        let flags = [("BLOCKRAFT_BLOCKS", self.blocks), ("BLOCKRAFT_HISTORY", self.history)];
+        flags.map(|(name, count)| (name, flag_value(count).into())).into()
+    }
+}
+
+impl Features {
+    /// Draws the features of a cluster with `voter_count` voters.
+    pub(crate) fn draw(seed: u64, voter_count: u16) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let (has_reverts, has_short_replica) = (rng.random_ratio(5, 6), rng.random_ratio(5, 6));
+        let voter = |_| *VOTERS.choose(&mut rng).expect("there are choices");
+        let voters = (0..voter_count).map(voter).collect();
+        let short = has_short_replica.then_some(SHORT_REPLICA);
+        Self {
+            voters,
+            replicas: [Retention::ARCHIVE].into_iter().chain(short).collect(),
+            has_reverts,
+        }
+    }
+
+    /// The retention of every member, by id.
+    pub(crate) fn members(&self) -> Vec<Retention> {
+        [&self.voters[..], &self.replicas].concat()
+    }
+
+    /// The id of the archive replica.
+    pub(crate) fn archive(&self) -> u64 {
+        self.voters.len() as u64 + 1
+    }
+
+    /// The genesis file: the devnet's, with [`LOGGER`] and an account that calls it.
+    pub(crate) fn genesis(&self) -> anyhow::Result<String> {
+        let mut genesis: Value =
+            serde_json::from_str(include_str!("../../../genesis/devnet-3.json"))?;
+        genesis["alloc"][LOGGER.to_string()] = json!({ "balance": "0x0", "code": LOGGER_CODE });
+        let caller = stress_accounts(1)[0].address();
+        genesis["alloc"][caller.to_string()] = json!({ "balance": U256::from(u128::MAX) });
+        if self.has_reverts {
+            genesis["config"]["blockraft"]["development"] = true.into();
+        }
+        Ok(genesis.to_string())
+    }
+}
+
+impl fmt::Display for Features {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |members: &[Retention]| {
+            let pair =
+                |r: &Retention| format!("{}/{}", flag_value(r.blocks), flag_value(r.history));
+            members.iter().map(pair).collect::<Vec<_>>().join(", ")
+        };
+        let reverts = if self.has_reverts { "with" } else { "without" };
+        let (voters, replicas) = (list(&self.voters), list(&self.replicas));
+        write!(
+            f,
+            "--blocks/--history of voters {voters}, of replicas {replicas}; {reverts} reverts"
+        )
+    }
+}
+
+fn flag_value(count: Option<u64>) -> String {
+    count.map_or_else(|| "full".to_owned(), |count| count.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeds_differ_in_every_feature_and_all_have_an_archive() {
+        let drawn: Vec<_> = (0..50).map(|seed| Features::draw(seed, 3)).collect();
+        assert_eq!(drawn[7], Features::draw(7, 3));
+        assert!(drawn.iter().all(|run| run.replicas[0] == Retention::ARCHIVE));
+        for is_so in [false, true] {
+            assert!(drawn.iter().any(|run| run.has_reverts == is_so));
+            assert!(drawn.iter().any(|run| run.replicas.contains(&SHORT_REPLICA) == is_so));
+        }
+        assert!(VOTERS.iter().all(|choice| drawn.iter().any(|run| run.voters.contains(choice))));
+    }
+}
