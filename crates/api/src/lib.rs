@@ -34,9 +34,9 @@ pub use quantity::Quantity;
 pub use replay::{ReplayBlock, ReplayPart, ReplayTurn};
 pub use report::{
     BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
-    PartReport, QueueReport, StageReport,
+    PartReport, PartitionMapReport, QueueReport, StageReport,
 };
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, SyncRange, Transfer};
 pub use submit::{Submission, SubmitError, Verdict};
-pub use timeline::{StageTimes, TxTimeline};
+pub use timeline::{LocalReason, StageTimes, TxTimeline};
 pub use tx_status::{QueueReason, TxDropReason, TxStatus};

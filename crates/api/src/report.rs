@@ -1,7 +1,7 @@
 //! The whole cluster at work, as one node sees it and as its members report it (`blockraft_clusterReport`, `blockraft_txTimelines`):
 //! what the live page and `blockraft top` show.
 
-use crate::NodeStatus;
+use crate::{LocalReason, NodeStatus};
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,21 @@ pub struct ClusterReport {
     pub blocks: Vec<BlockReport>,
     /// The last changes of the leader that this node saw, oldest first.
     pub elections: Vec<ElectionReport>,
+    /// The map by which the leader planned its last block; `None` if it has none or does not respond.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_map: Option<PartitionMapReport>,
+}
+
+/// The members that own the 256 partitions of the accounts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PartitionMapReport {
+    /// The version of the map, counted from 1 in each term.
+    pub epoch: u64,
+    /// The owner of each partition.
+    pub owners: Vec<NodeId>,
+    /// Whether every transaction goes to the owner of its sender's partition. Otherwise owners are only preferred.
+    pub is_binding: bool,
 }
 
 /// A member.
@@ -108,7 +123,7 @@ pub struct StageReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HelpReport {
-    /// Transactions that it ran for blocks of others.
+    /// Transactions that it ran for blocks of others, without probes.
     pub transactions: u64,
     /// Senders that it recovered for the gateway of another member.
     pub senders: u64,
@@ -140,6 +155,9 @@ pub struct BlockReport {
     pub builder_id: Option<NodeId>,
     /// How it was built; `None` where its builder does not say.
     pub build: Option<BuildReport>,
+    /// The partitions whose state it changed. They are recorded only while reports are being requested.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changed_partitions: Vec<u8>,
 }
 
 /// How a block was built.
@@ -158,6 +176,9 @@ pub struct BuildReport {
     pub replicate_us: u64,
     /// The parts that members ran before the block was put together. Without parts the builder ran all.
     pub parts: Vec<PartReport>,
+    /// Why no transaction was dispatched to another member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_reason: Option<LocalReason>,
 }
 
 /// The part of a block that one member ran.
@@ -168,6 +189,9 @@ pub struct PartReport {
     pub node_id: NodeId,
     /// Number of transactions.
     pub transaction_count: u64,
+    /// Number of those whose outcomes went into the block; `None` from a builder of an earlier release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept_count: Option<u64>,
 }
 
 /// A change of the leader.
@@ -194,11 +218,12 @@ impl ClusterReport {
     /// Leaves the blocks after a [sequence number](BlockReport::sequence).
     pub fn with_blocks_after(&self, sequence: u64) -> Self {
         let newer = self.blocks.partition_point(|block| block.sequence <= sequence);
-        let Self { members, elections, .. } = self;
+        let Self { members, elections, partition_map, .. } = self;
         Self {
             blocks: self.blocks[newer..].to_vec(),
             members: members.clone(),
             elections: elections.clone(),
+            partition_map: partition_map.clone(),
             ..*self
         }
     }

@@ -61,6 +61,9 @@ pub enum SubmitError {
     /// The node's queue of submissions is full.
     #[error("too many transactions wait for admission")]
     Busy,
+    /// The leader could not read the sender's account. Nothing was written.
+    #[error("the leader could not read the state to check the transaction; its log has the cause")]
+    StateRead,
     /// The node is going down.
     #[error("the node is shutting down")]
     ShuttingDown,

@@ -104,7 +104,7 @@ pub(crate) fn run_transactions<'s>(
         }
         let Committer { transactions, progress, remote_kept, .. } = &*committer;
         let is_early = progress.index < transactions.len() / CHAIN_EARLY_PART;
-        if is_early && *remote_kept == 0 && call_one_account(&transactions[progress.index..]) {
+        if is_early && remote_kept.is_empty() && call_one_account(&transactions[progress.index..]) {
             return Ok(false);
         }
         committer.commit(state, MissingOutcome::RunBelow(committer.progress.index + chain_len));

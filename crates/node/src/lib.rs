@@ -29,7 +29,9 @@ mod peers;
 mod sharing;
 
 pub use admin::{backup, operator};
-pub use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
+pub use blockraft_protocol::{
+    Distribution, PartitionId, PartitionMap, RecoveryPolicy, SubmissionRules,
+};
 pub use blockraft_raft::{Member, Security, TlsOptions};
 pub use blockraft_rpc::{
     Certificate, CertificateSource, Drain, JwtSecret, JwtSecretError, MemberCalls,

@@ -291,4 +291,8 @@ pub enum Refusal {
     /// safe, because a transaction that is in the pool answers [`PoolError::AlreadyKnown`].
     #[error("the outcome is unknown")]
     OutcomeUnknown,
+    /// The leader could not read the senders' accounts: nothing was proposed. A gateway of an earlier release cannot decode this
+    /// variant, and treats it as [`Self::OutcomeUnknown`].
+    #[error("the state could not be read")]
+    StateRead,
 }

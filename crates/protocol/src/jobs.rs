@@ -34,7 +34,7 @@ use self::open_job::{AnswerCheck, Attempt, OpenJob};
 use crate::{
     partition::PartitionMap,
     plan::{Distribution, LocalReason, Worker},
-    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusalReply, UnitWork},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply, UnitWork},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{NodeId, PartitionSet, limits};
@@ -45,7 +45,7 @@ use std::{
     fmt,
 };
 pub use workers::Readmission;
-use workers::WorkerTable;
+use workers::{Patience, WorkerTable};
 
 /// Microseconds on a node's own monotonic clock, counted from its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -68,6 +68,16 @@ impl Micros {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct JobId(pub u64);
+
+impl JobId {
+    /// Set in the numbers of probes. Earlier releases repeat a job's number without interpreting it.
+    const PROBE_BIT: u64 = 1 << 63;
+
+    /// Returns whether the job only measures members, so that its results are discarded.
+    pub const fn is_probe(self) -> bool {
+        self.0 & Self::PROBE_BIT != 0
+    }
+}
 
 /// Counters since the start, by name, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -453,7 +463,7 @@ impl<K: JobKind> JobTracker<K> {
             return;
         }
         let (id, fence) = self.next_id(target);
-        let mut open = OpenJob::probe(id, fence, block);
+        let mut open = OpenJob::new(JobId(id.0 | JobId::PROBE_BIT), fence, block);
         if self.lacks_parent(target.height) {
             open.wait_for_parent(now);
         }
@@ -532,6 +542,12 @@ impl<K: JobKind> JobTracker<K> {
         self.counters.count_unit("refused");
         self.counters.count_refusal(refused.refusal.name());
         self.on_unit_failed(now, refused.executor, &refused.echo, out);
+        // A member that is already past the unit's block or map is healthy, and keeps its partitions.
+        let is_ahead =
+            matches!(refused.refusal, UnitRefusal::Passed { .. } | UnitRefusal::Epoch { .. });
+        if is_ahead && self.workers.patience == Patience::Owners {
+            self.workers.readmit(refused.executor);
+        }
     }
 
     fn on_unit_lost(

@@ -5,7 +5,7 @@
 //! epoch (decision 0014).
 
 use alloy_primitives::{Address, keccak256};
-use blockraft_primitives::NodeId;
+use blockraft_primitives::{NodeId, node_number};
 use std::collections::BTreeMap;
 
 /// Partitions of the accounts.
@@ -41,6 +41,26 @@ impl PartitionMap {
         let members = sort_members(members);
         let owner = |partition: usize| members[partition * members.len() / PARTITION_COUNT];
         Self { epoch: 1, owners: (0..PARTITION_COUNT).map(owner).collect() }
+    }
+
+    /// Returns the map that follows this one when only the `ready` members can take work: the even split among all `members`, with
+    /// the range of each other member divided among the ready ones. A member that returns gets its range back. The epoch changes
+    /// only with the owners. Neither list is empty.
+    pub fn reassign(&self, members: &[NodeId], ready: &[NodeId]) -> Self {
+        let ready = sort_members(ready);
+        let mut owners = Self::split_evenly(members).owners;
+        for range in owners.chunk_by_mut(|a, b| a == b).filter(|range| !ready.contains(&range[0])) {
+            let len = range.len();
+            for (offset, owner) in range.iter_mut().enumerate() {
+                *owner = ready[offset * ready.len() / len];
+            }
+        }
+        Self { epoch: self.epoch + u64::from(owners != self.owners), owners }
+    }
+
+    /// The owners of all partitions, in the order of the partitions.
+    pub fn owners(&self) -> &[NodeId] {
+        &self.owners
     }
 
     /// Counts up from 1 in each term.
@@ -103,9 +123,10 @@ impl PartitionMap {
     }
 }
 
+/// Sorts by the numbers that operators see, so that node 1 owns the first range.
 fn sort_members(members: &[NodeId]) -> Vec<NodeId> {
     let mut members = members.to_vec();
-    members.sort_unstable();
+    members.sort_unstable_by_key(|id| (node_number(*id), *id));
     members.dedup();
     members
 }
@@ -142,6 +163,19 @@ mod tests {
         assert_eq!(counts(&PartitionMap::split_evenly(&[3, 1, 2]), &[1, 2, 3]), [86, 85, 85]);
         let map = PartitionMap::split_evenly(&[2, 1]);
         assert_eq!((map.owner(PartitionId(0)), map.owner(PartitionId(255))), (1, 2));
+    }
+
+    #[test]
+    fn only_the_range_of_an_absent_member_is_reassigned_and_it_comes_back() {
+        let members = [1, 2, 3];
+        let even = PartitionMap::split_evenly(&members);
+        assert_eq!(even.reassign(&members, &members), even);
+        let without = even.reassign(&members, &[3, 1]);
+        assert_eq!((without.epoch(), counts(&without, &members)), (2, vec![129, 0, 127]));
+        assert!(even.owners().iter().zip(without.owners()).all(|(a, b)| a == b || *a == 2));
+        assert_eq!(without.reassign(&members, &[1, 3]), without);
+        let back = without.reassign(&members, &members);
+        assert_eq!((back.epoch(), back.owners()), (3, even.owners()));
     }
 
     #[test]

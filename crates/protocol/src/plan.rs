@@ -4,6 +4,8 @@
 //! a transaction's cost and writes from earlier ones of its kind. [`Planner::plan`] keeps likely conflicts together, assigns the
 //! groups largest first, and compares the result with running the block alone.
 //!
+//! [`Planner::plan_by_partition`] predicts no gain: it gives each transaction to the owner of its sender's partition.
+//!
 //! **Terms**: a transaction's *main account* is the contract that it calls, or its sender if it calls none; its *kind* is callee
 //! and selector; a *worker* is a member that may get work, this node included.
 
@@ -16,7 +18,8 @@ use crate::partition::{PARTITION_COUNT, PartitionId, PartitionMap};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Address;
 use blockraft_primitives::{NodeId, Transaction};
-use place::{Item, Piece, Placement, place, stale_cost};
+use place::{Item, PIECE_NS_MIN, Piece, Placement, place, stale_cost};
+use std::collections::BTreeMap;
 
 /// Predicted work below which a block is not worth a message, nanoseconds.
 const WORK_NS_MIN: u64 = 1_000_000;
@@ -62,8 +65,19 @@ pub enum Distribution {
     /// If that is predicted to save time.
     #[default]
     Auto,
-    /// Whenever another member is there, for tests and measurements.
+    /// Whenever another member is available. Transactions of the pool go to the owners of their senders' partitions.
     Always,
+}
+
+impl Distribution {
+    /// Returns the value as flags and configuration files spell it.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Auto => "auto",
+            Self::Always => "always",
+        }
+    }
 }
 
 /// Why a node does a block's work alone.
@@ -79,11 +93,14 @@ pub enum LocalReason {
     NoGain,
     /// This node does not lead in the term that the block is built in.
     Deposed,
+    /// This node owns the partitions of all transactions.
+    OwnPartition,
 }
 
 impl LocalReason {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Off, Self::Alone, Self::Light, Self::NoGain, Self::Deposed];
+    pub const ALL: [Self; 6] =
+        [Self::Off, Self::Alone, Self::Light, Self::NoGain, Self::Deposed, Self::OwnPartition];
 
     /// The reason in one word, for metrics.
     pub const fn name(self) -> &'static str {
@@ -93,6 +110,7 @@ impl LocalReason {
             Self::Light => "light",
             Self::NoGain => "no_gain",
             Self::Deposed => "deposed",
+            Self::OwnPartition => "own_partition",
         }
     }
 }
@@ -163,6 +181,34 @@ impl Planner {
             return Plan::Local(LocalReason::NoGain);
         }
         shares(placement, workers)
+    }
+
+    /// Gives each transaction to the owner of its sender's partition, which keeps a sender's nonces together. An owner gets at
+    /// most `slots` shares, so it can begin all of them at once and no share waits for another member to take it.
+    pub fn plan_by_partition(
+        &self,
+        transactions: &[Transaction],
+        map: &PartitionMap,
+        slots: usize,
+    ) -> Vec<Share> {
+        let mut by_owner: BTreeMap<NodeId, Vec<(usize, PartitionId, u64)>> = BTreeMap::new();
+        for (index, tx) in transactions.iter().enumerate() {
+            let partition = PartitionId::of(tx.signer());
+            let owned = by_owner.entry(map.owner(partition)).or_default();
+            owned.push((index, partition, self.cost_ns(tx)));
+        }
+        let split = |(node, owned): (NodeId, Vec<(usize, PartitionId, u64)>)| {
+            let total_ns: u64 = owned.iter().map(|(_, _, cost_ns)| cost_ns).sum();
+            let count = (total_ns / PIECE_NS_MIN).clamp(1, slots.max(1) as u64) as usize;
+            let mut shares = vec![Share { node, indices: Vec::new(), cost_ns: 0 }; count];
+            for (index, partition, cost_ns) in owned {
+                let share = &mut shares[usize::from(partition.0) % count];
+                share.indices.push(index);
+                share.cost_ns += cost_ns;
+            }
+            shares
+        };
+        by_owner.into_iter().flat_map(split).filter(|share| !share.indices.is_empty()).collect()
     }
 
     fn items(&self, transactions: &[Transaction], map: &PartitionMap) -> Vec<Item> {

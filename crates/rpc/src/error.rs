@@ -225,7 +225,9 @@ impl From<SubmitError> for RpcError {
             SubmitError::OutcomeUnknown { hash } | SubmitError::Behind { hash } => {
                 Self::new(UNAVAILABLE, message).with_data(&serde_json::json!({ "hash": hash }))
             }
-            SubmitError::Busy | SubmitError::ShuttingDown => Self::new(UNAVAILABLE, message),
+            SubmitError::Busy | SubmitError::StateRead | SubmitError::ShuttingDown => {
+                Self::new(UNAVAILABLE, message)
+            }
         }
     }
 }

@@ -27,10 +27,18 @@ use revm::primitives::hardfork::SpecId;
 pub struct BlockResult<B> {
     /// [`ExecutedBlock`] or [`BuiltBlock`], equal to that of serial execution.
     pub block: B,
-    /// Outcomes of other members that were valid.
+    /// Number of the [remote outcomes](ExecutionOptions::remote_outcomes) that were valid.
     pub remote_outcomes_kept: usize,
+    /// Ascending indices of the transactions that those outcomes belong to.
+    pub kept_indices: Vec<usize>,
     /// Transactions that ran again because their outcome was stale.
     pub executed_again: usize,
+}
+
+impl<B> BlockResult<B> {
+    const fn new(block: B, kept_indices: Vec<usize>, executed_again: usize) -> Self {
+        Self { block, remote_outcomes_kept: kept_indices.len(), kept_indices, executed_again }
+    }
 }
 
 /// Executes a given block and checks its header as [`execute_block`](crate::execute_block) does.
@@ -41,15 +49,15 @@ pub fn execute(
 ) -> Result<BlockResult<ExecutedBlock>, ExecutionError> {
     let runner_options = RunnerOptions::fast(input.transactions.len(), &options);
     match run(input, state, None, options)? {
-        Some(Run { mut output, roots, remote_outcomes_kept, executed_again, .. }) => {
+        Some(Run { mut output, roots, kept_indices, executed_again, .. }) => {
             let roots = roots.expect("a given block has all its transactions");
             let list = output.access_list.take().map(AccessListBuilder::seal);
             let block = serial::check_result(input.spec, input.header, output, roots, list)?;
-            Ok(BlockResult { block, remote_outcomes_kept, executed_again })
+            Ok(BlockResult::new(block, kept_indices, executed_again))
         }
         None => {
             let block = serial::run(input, state, runner_options)?;
-            Ok(BlockResult { block, remote_outcomes_kept: 0, executed_again: 0 })
+            Ok(BlockResult::new(block, Vec::new(), 0))
         }
     }
 }
@@ -79,14 +87,14 @@ pub fn build(
         run => run?,
     };
     match run {
-        Some(Run { output, selection, remote_outcomes_kept, executed_again, .. }) => {
+        Some(Run { output, selection, kept_indices, executed_again, .. }) => {
             let selection = selection.expect("it was passed in above");
             let block = assemble(spec, header, &attributes.withdrawals, selection, output);
-            Ok(BlockResult { block, remote_outcomes_kept, executed_again })
+            Ok(BlockResult::new(block, kept_indices, executed_again))
         }
         None => {
             let block = build::run(input, state, runner_options, deadline.as_ref())?;
-            Ok(BlockResult { block, remote_outcomes_kept: 0, executed_again: 0 })
+            Ok(BlockResult::new(block, Vec::new(), 0))
         }
     }
 }
@@ -97,7 +105,7 @@ struct Run {
     /// Only of a given block.
     roots: Option<ReceiptRoots>,
     selection: Option<Selection>,
-    remote_outcomes_kept: usize,
+    kept_indices: Vec<usize>,
     executed_again: usize,
 }
 
@@ -142,7 +150,7 @@ fn run(
         output,
         roots,
         selection: progress.selection,
-        remote_outcomes_kept: remote_kept,
+        kept_indices: remote_kept,
         executed_again,
     }))
 }

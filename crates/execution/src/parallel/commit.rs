@@ -43,8 +43,8 @@ pub(crate) struct Committer<'a> {
     /// By transaction.
     outcomes: Vec<Option<Outcome>>,
     attempts: Vec<Attempt>,
-    /// Outcomes of other members that were valid.
-    pub(crate) remote_kept: usize,
+    /// Ascending indices of the transactions whose remote outcomes were valid.
+    pub(crate) remote_kept: Vec<usize>,
     /// Transactions whose outcome was stale.
     pub(crate) executed_again: usize,
     /// `progress.index` and `executed_again` when the present workers started.
@@ -82,7 +82,7 @@ impl<'a> Committer<'a> {
         remote_outcomes: Vec<(usize, Outcome)>,
         access_list: Option<AccessListBuilder>,
     ) -> Self {
-        let count = transactions.len();
+        let (count, remote_count) = (transactions.len(), remote_outcomes.len());
         let mut outcomes: Vec<Option<Outcome>> = repeat_with(|| None).take(count).collect();
         let mut attempts = vec![Attempt::None; count];
         for (index, outcome) in remote_outcomes {
@@ -99,7 +99,7 @@ impl<'a> Committer<'a> {
             access_list,
             outcomes,
             attempts,
-            remote_kept: 0,
+            remote_kept: Vec::with_capacity(remote_count),
             executed_again: 0,
             start: (0, 0),
             stale_calls: AddressMap::default(),
@@ -220,7 +220,9 @@ impl<'a> Committer<'a> {
             let Outcome { result, rwset, codes } = outcome;
             state.add_codes(codes);
             progress.include(tx, blob_gas, result);
-            self.remote_kept += usize::from(self.attempts[index] == Attempt::Remote);
+            if self.attempts[index] == Attempt::Remote {
+                self.remote_kept.push(index);
+            }
             if let Some(list) = &mut self.access_list {
                 list_accesses(list, progress.tx_count, &rwset, self.env, state)?;
             }

@@ -12,7 +12,7 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_api::{
     BlockReport, BuildReport, ClusterReport, ClusterStatus, MemberReport, NodeReport, NodeStatus,
-    QueueReport, Submission, TxTimeline,
+    PartitionMapReport, QueueReport, Submission, TxTimeline,
 };
 use blockraft_primitives::{
     NodeId,
@@ -56,6 +56,8 @@ enum Question {
 struct NodeAnswer {
     report: NodeReport,
     builds: Vec<(B256, BuildReport)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_map: Option<PartitionMapReport>,
 }
 
 /// Sends [`Question::Node`].
@@ -167,6 +169,10 @@ impl Reporter {
         last.blocks.drain(..surplus);
 
         let own = self.cluster_status();
+        let mut answers = nodes.values_mut().map(|(answer, _)| answer);
+        let leaders =
+            answers.find(|answer| Some(answer.report.status.cluster.node_id) == own.leader);
+        let partition_map = leaders.and_then(|answer| answer.partition_map.take());
         last.report = Arc::new(ClusterReport {
             node_id: own.node_id,
             unix_ms: BlockClock::wall_clock_ms(),
@@ -177,6 +183,7 @@ impl Reporter {
             members: members(&raft, own.leader, nodes),
             blocks: last.blocks.iter().cloned().collect(),
             elections: self.chain.timelines.elections(),
+            partition_map,
         });
         last.made_at = Some(Instant::now());
         last.report.clone()
@@ -256,7 +263,12 @@ impl Reporter {
             cpu_ms,
             memory_bytes,
         };
-        NodeAnswer { report, builds: self.chain.timelines.builds_from(blocks_from) }
+        let timelines = &self.chain.timelines;
+        NodeAnswer {
+            report,
+            builds: timelines.builds_from(blocks_from),
+            partition_map: timelines.partition_map(),
+        }
     }
 
     /// Returns the milliseconds of CPU that the process has used, and its resident bytes.
@@ -328,7 +340,7 @@ mod tests {
         let mut report = NodeReport::default();
         report.status.cluster.node_id = id;
         report.heard_ms = heard.iter().copied().collect();
-        NodeAnswer { report, builds: Vec::new() }
+        NodeAnswer { report, ..NodeAnswer::default() }
     }
 
     #[test]

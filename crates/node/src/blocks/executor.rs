@@ -159,9 +159,12 @@ fn do_work(builder: &BlockBuilder, unit: &Unit, executor: NodeId) -> Result<Resp
         return Ok(Response::Hashed(answer));
     }
     let answer = answer(builder.run_unit(unit)?.into(), "unit");
-    let count = unit.work.transaction_count() as u64;
-    metrics::counter!("blockraft_execution_units_run_total").increment(1);
-    metrics::counter!("blockraft_execution_unit_txs_total").increment(count);
-    SharedWorkTotals::add(&builder.chain.shared_work.transactions, unit.work.transaction_count());
+    // A probe's outcomes are discarded, so it is not work for another member.
+    let is_probe = unit.id.job.is_probe();
+    let count = if is_probe { 0 } else { unit.work.transaction_count() };
+    metrics::counter!("blockraft_execution_probes_run_total").increment(is_probe.into());
+    metrics::counter!("blockraft_execution_units_run_total").increment((!is_probe).into());
+    metrics::counter!("blockraft_execution_unit_txs_total").increment(count as u64);
+    SharedWorkTotals::add(&builder.chain.shared_work.transactions, count);
     Ok(Response::Executed(answer))
 }

@@ -155,9 +155,9 @@ impl Gateway {
     ) -> (DecodedBatch, Option<DeferredBatch>) {
         let (rules, received) = (self.rules(), self.chain.timelines.now());
         let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
-        let results = self.recovery.decode(raw, rules, turn).await;
+        let (results, recovered_by) = self.recovery.decode(raw, rules, turn).await;
         let (decoded, transactions) = answer_refusals(batch, results);
-        self.chain.timelines.record_arrival(&decoded.transactions, received);
+        self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
         (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))
     }
 
@@ -195,7 +195,7 @@ impl Gateway {
         let mut results: Vec<_> = Vec::new();
         if rules != doubtful.rules {
             let turn = self.recovery.turn().await;
-            results = self.recovery.decode(raw, rules, turn).await;
+            (results, _) = self.recovery.decode(raw, rules, turn).await;
         }
         let mut results = results.into_iter();
         for (error, reply) in refused {
@@ -290,7 +290,10 @@ impl Gateway {
                 Ok(verdicts) => return self.answer(part, verdicts, deadline).await,
                 Err(Refusal::NotLeader { .. }) => {}
                 Err(Refusal::OutcomeUnknown) => maybe_proposed = true,
-                Err(Refusal::QueueFull | Refusal::BatchTooLarge) => return refuse(part),
+                Err(Refusal::QueueFull | Refusal::BatchTooLarge) => {
+                    return refuse(part, || SubmitError::Busy);
+                }
+                Err(Refusal::StateRead) => return refuse(part, || SubmitError::StateRead),
             }
             if Instant::now() >= deadline {
                 break;
@@ -364,10 +367,10 @@ fn has_blobs(submission: &Submission) -> bool {
     submission.raw.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
 }
 
-/// The leader has no room: the client may try again.
-fn refuse(part: DecodedBatch) {
+/// Responds to all transactions of a batch that the leader did not check.
+fn refuse(part: DecodedBatch, error: fn() -> SubmitError) {
     for reply in part.replies {
-        reply.send(Err(SubmitError::Busy));
+        reply.send(Err(error()));
     }
 }
 

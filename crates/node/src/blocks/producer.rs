@@ -375,7 +375,7 @@ impl Producer {
             Err(error) => {
                 tracing::error!(%error, "transactions could not be checked against the state");
                 // The gateway may have gone.
-                let _ = reply.send(Err(Refusal::QueueFull));
+                let _ = reply.send(Err(Refusal::StateRead));
                 return;
             }
         };

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     clock::Stopwatch,
     error::NodeError,
-    observe::timeline::{BlockParts, BuildStages},
+    observe::{dispatch::Dispatch, timeline::BuildStages},
     sharing::{
         distributor::{CostSamples, Distributor},
         root_distributor::RootDistributor,
@@ -21,7 +21,7 @@ use crate::{
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip4895::Withdrawal};
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_api::Disagreement;
+use blockraft_api::{Disagreement, LocalReason};
 use blockraft_execution::{
     BlockAttributes, BlockInput, BlockResult, BuildInput, BuiltBlock, CodeCache, Deadline,
     ExecutedBlock, ExecutionError, ExecutionOptions, Outcome, RingBuffers, Watchdog, build,
@@ -426,12 +426,13 @@ impl BlockBuilder {
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
         let source = (access == ParentAccess::Everywhere).then_some(&source as _);
-        let (remote_outcomes, samples) = self.run_remotely(&input, source, state);
+        let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);
         let threads = self.threads();
         let options = ExecutionOptions { threads, remote_outcomes, ..self.code_options() };
         let running = Stopwatch::start();
         let result = self.workers.install(|| execute(&input, state, options))?;
-        count_run(result.remote_outcomes_kept, result.executed_again);
+        let (kept, included) = (result.kept_indices, (0..transactions.len()).collect());
+        self.record_run(header, Dispatch { kept, included, ..dispatch }, result.executed_again);
         let gas_used: Vec<_> = gas_used_of(&result.block.receipts).enumerate().collect();
         self.learn(transactions, &gas_used, samples, running.elapsed_ns());
         Ok(result.block)
@@ -452,7 +453,7 @@ impl BlockBuilder {
         let shared = &transactions[..self.gas_ratio.fitting_count(transactions, header.gas_limit)];
         let block =
             BlockInput { spec, header, transactions: shared, ommers: &[], withdrawals: &[] };
-        let (remote_outcomes, samples) = self.run_remotely(&block, source, state);
+        let (remote_outcomes, samples, dispatch) = self.run_remotely(&block, source, state);
         let watchdog = Some(self.watchdog.clone());
         let threads = self.threads();
         // The time begins here, so that outcomes which other members have computed are not thrown away.
@@ -470,8 +471,12 @@ impl BlockBuilder {
             [] | [_] => build(input, state, options),
             _ => self.workers.install(|| build(input, state, options)),
         }?;
-        let BlockResult { block, remote_outcomes_kept, executed_again } = result;
-        count_run(remote_outcomes_kept, executed_again);
+        if dispatch.local_reason.is_none() {
+            running.record_stage("commit");
+        }
+        let BlockResult { block, kept_indices: kept, executed_again, .. } = result;
+        let included = block.included.clone();
+        self.record_run(header, Dispatch { kept, included, ..dispatch }, executed_again);
         let gas_used = gas_used_of(&block.receipts);
         let gas_used: Vec<_> = block.included.iter().copied().zip(gas_used).collect();
         self.learn(transactions, &gas_used, samples, running.elapsed_ns());
@@ -494,9 +499,11 @@ impl BlockBuilder {
         input: &BlockInput<'_>,
         source: Option<SourceOf<'_>>,
         state: &impl StateReader,
-    ) -> (Vec<(usize, Outcome)>, CostSamples) {
+    ) -> (Vec<(usize, Outcome)>, CostSamples, Dispatch) {
         let (Some(distributor), Some(source)) = (self.distributor.get(), source) else {
-            return <(Vec<(usize, Outcome)>, CostSamples)>::default();
+            let reason = if source.is_none() { LocalReason::LocalState } else { LocalReason::Off };
+            let dispatch = Dispatch::local(self.chain.store.identity().node_id, reason);
+            return (Vec::new(), CostSamples::default(), dispatch);
         };
         let work = || BlockWork {
             height: input.header.number,
@@ -505,13 +512,16 @@ impl BlockBuilder {
             transactions: input.transactions.to_vec(),
         };
         let run_own = |indices: &[usize]| execute_share(input, state, indices, self.code_options());
-        let mut outcomes = distributor.run(work, &self.workers, run_own);
-        let parts = std::mem::take(&mut outcomes.parts);
-        if !parts.is_empty() {
-            let parts = BlockParts { candidate_count: input.transactions.len(), parts };
-            self.chain.timelines.record_parts(input.header.parent_hash, parts);
-        }
-        self.workers.install(|| outcomes.decode())
+        let (outcomes, dispatch) = distributor.run(work, &self.workers, run_own);
+        let (outcomes, samples) = self.workers.install(|| outcomes.decode());
+        (outcomes, samples, dispatch)
+    }
+
+    /// Records which members executed a block, and counts the transactions that ran again.
+    fn record_run(&self, header: &Header, dispatch: Dispatch, executed_again: usize) {
+        self.chain.timelines.record_dispatch(header.parent_hash, dispatch);
+        metrics::counter!("blockraft_execution_executed_again_txs_total")
+            .increment(executed_again as u64);
     }
 
     fn learn(
@@ -601,14 +611,6 @@ impl BlockBuilder {
         };
         (base_fee_falls && plan.waits_for_base_fee) || plan.candidates.iter().any(is_helped)
     }
-}
-
-/// Counts outcomes that were used and transactions that ran again.
-fn count_run(remote_outcomes_kept: usize, executed_again: usize) {
-    metrics::counter!("blockraft_execution_seeds_kept_total")
-        .increment(remote_outcomes_kept as u64);
-    metrics::counter!("blockraft_execution_executed_again_txs_total")
-        .increment(executed_again as u64);
 }
 
 /// The gas that each transaction of a block used.

@@ -15,11 +15,7 @@ use crate::{
     chain::own_entries::OwnEntries,
     clock::Stopwatch,
     error::NodeError,
-    observe::{
-        origin::origin_of,
-        shared_work::SharedWorkTotals,
-        timeline::{Timelines, TransactionTimes},
-    },
+    observe::{origin::origin_of, shared_work::SharedWorkTotals, timeline::Timelines},
 };
 use alloy_consensus::{Sealed, Transaction as _};
 use alloy_eips::{eip4895::Withdrawals, eip7702::constants::EIP7702_DELEGATION_DESIGNATOR};
@@ -29,9 +25,9 @@ use blockraft_fork::Base;
 use blockraft_primitives::{
     Account, AccountProof, AdmitBatch, AppliedPosition, BlockEntry, CommittedBlock,
     DevelopmentReply, Finality, LogEntry, NodeId, SealedBlock, StateDiff, StateError, StateReader,
-    Transaction, node_number,
+    Transaction,
 };
-use blockraft_protocol::{PayloadStore, Pool, PoolError, PrecheckedBatch};
+use blockraft_protocol::{PartitionId, PayloadStore, Pool, PoolError, PrecheckedBatch};
 use blockraft_storage::{AppliedStep, StateView, StorageError, Store, transfer::Staged};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
@@ -141,7 +137,9 @@ impl Chain {
     ) -> Result<Outcome, NodeError> {
         let index = applied.position.map_or(0, |p| p.index);
         let stopwatch = Stopwatch::start();
-        let entry = match self.own_entries.take(bytes) {
+        let own_entry = self.own_entries.take(bytes);
+        let is_own = own_entry.is_some();
+        let entry = match own_entry {
             Some(entry) => entry,
             None => match LogEntry::decode(bytes) {
                 Ok(entry) => entry,
@@ -154,7 +152,7 @@ impl Chain {
             },
         };
         let outcome = match entry {
-            LogEntry::Admit(batch) => self.apply_admit(applied, index, &batch),
+            LogEntry::Admit(batch) => self.apply_admit(applied, index, &batch, is_own),
             LogEntry::Block(entry) => self.apply_block(applied, index, *entry),
             LogEntry::Payload(entry) => self.apply_payload(applied, index, *entry),
             LogEntry::Forkchoice(entry) => self.apply_forkchoice(applied, index, &entry),
@@ -189,6 +187,7 @@ impl Chain {
         mut applied: AppliedPosition,
         index: u64,
         batch: &AdmitBatch,
+        is_own: bool,
     ) -> Result<Outcome, NodeError> {
         self.read_ahead.senders(&batch.transactions);
         self.read_ahead.recipients(&batch.transactions);
@@ -209,7 +208,7 @@ impl Chain {
         self.store.apply(step);
         let pairs = batch.transactions.iter().zip(&admitted.verdicts);
         let entered = pairs.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| tx);
-        self.timelines.record_admission(entered);
+        self.timelines.record_admission(entered, index, is_own);
         if self.pending.receiver_count() > 0 && !admitted.readied.is_empty() {
             // Without a subscriber the message is dropped.
             let _ = self.pending.send(admitted.readied.into());
@@ -272,7 +271,7 @@ impl Chain {
             return Ok(Outcome::Block { accepted: false });
         }
         self.read_ahead.diff(&entry.diff);
-        let committed = self.timelines.now();
+        let committed = self.timelines.committed(index, &entry.diff);
         let hash = entry.header.hash_slow();
         let roots = roots_in_entry(&entry.subtrie_roots, entry.header.state_root);
         let (header, diff) = (&entry.header, &entry.diff);
@@ -322,25 +321,22 @@ impl Chain {
         Ok(Outcome::Block { accepted: true })
     }
 
-    /// The times of a transaction in one of the last blocks, as this node saw them.
+    /// Returns the path of a transaction in one of the last blocks, as this node saw it.
     pub(crate) fn timeline(
         &self,
         transaction: B256,
         node_id: NodeId,
     ) -> Result<Option<TxTimeline>, StorageError> {
         let Some(place) = self.store.transaction(&transaction)? else { return Ok(None) };
-        let Some(header) = self.store.header(place.block)? else { return Ok(None) };
-        let found = self.timelines.find(&header.hash(), place.index);
-        Ok(found.map(|TransactionTimes { start_unix_micros, stages, executor }| TxTimeline {
+        let Some(block) = self.store.block(place.block)? else { return Ok(None) };
+        let Some(tx) = block.transactions.get(place.index) else { return Ok(None) };
+        let partition = PartitionId::of(tx.signer());
+        let found = self.timelines.find(&block.hash(), place.index, partition, node_id);
+        Ok(found.map(|timeline| TxTimeline {
             transaction_hash: transaction,
-            block_number: place.block,
-            block_hash: header.hash(),
-            transaction_index: place.index as u64,
-            node_id,
-            builder_id: origin_of(&header).map(|(_, builder)| builder),
-            executor_id: executor.map(node_number),
-            start_unix_micros,
-            stages,
+            shard: Some(self.store.shard_of(partition.0) as u64),
+            state_root: Some(block.header.state_root),
+            ..timeline
         }))
     }
 

@@ -48,7 +48,7 @@ impl Chain {
         hash: B256,
         entry: PayloadEntry,
     ) -> Result<Arc<SealedBlock>, NodeError> {
-        let committed = self.timelines.now();
+        let committed = self.timelines.committed(index, &entry.diff);
         let (header, diff) = (&entry.header, &entry.diff);
         self.read_ahead.diff(diff);
         let trie = self.trie.apply(TrieUpdate { hash, header, diff, roots: None })?;

@@ -1,7 +1,7 @@
 //! A block of another chain that is replayed beside this one, with the state that it reads in memory.
 
 use super::{BlockBuilder, build::gas_used_of};
-use crate::{clock::Stopwatch, sharing::distributor::Distributor};
+use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::{B256, keccak256};
@@ -83,8 +83,7 @@ impl BlockBuilder {
         let dispatch = Stopwatch::start();
         let run_own =
             |indices: &[usize]| execute_share(&input, state, indices, self.code_options());
-        let mut outcomes = distributor.run(work, &self.workers, run_own);
-        let mut parts = std::mem::take(&mut outcomes.parts);
+        let (outcomes, Dispatch { mut parts, .. }) = distributor.run(work, &self.workers, run_own);
         let (remote_outcomes, samples) = self.workers.install(|| outcomes.decode());
         let (dispatch, outcome_count) = (dispatch.elapsed(), remote_outcomes.len());
 

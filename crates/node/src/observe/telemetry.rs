@@ -32,12 +32,14 @@ blockraft_clock_difference_seconds Time by which the clock of the voter that dif
 blockraft_engine_unwound_blocks_total Blocks that a consensus client took back.
 blockraft_execution_decisions_total Blocks by what was decided about sharing their execution out, and why.
 blockraft_execution_executed_again_txs_total Transactions of own blocks that ran again, because what they had read was stale.
+blockraft_execution_outcomes_kept_total Transactions of own blocks whose dispatched outcome was kept, by the member that ran them; the leader is one of them.
 blockraft_execution_partition_map_epoch Version of the map from partitions to members for execution.
-blockraft_execution_seeds_kept_total Transactions of own blocks whose outcome on another member counted.
-blockraft_execution_unit_txs_total Transactions that this member ran for others.
+blockraft_execution_probes_run_total Probes that this member ran for a leader; their outcomes are discarded.
+blockraft_execution_seeds_kept_total Transactions of own blocks that another member ran and whose outcome was kept.
+blockraft_execution_unit_txs_total Transactions that this member ran for others, without probes.
 blockraft_execution_units_not_run_total Units of work that this member refused to run, by reason.
 blockraft_execution_units_refused_total Answers of other members to units of work that did not count, by reason.
-blockraft_execution_units_run_total Units of work that this member ran for others.
+blockraft_execution_units_run_total Units of work that this member ran for others, without probes.
 blockraft_execution_units_total Units of work given to other members, by what became of them.
 blockraft_fork_base_values Values of the forked chain that are in memory; on a fork that lasts, those that wait for the log.
 blockraft_fork_calls_total Calls to the upstream of a fork, by method and outcome.

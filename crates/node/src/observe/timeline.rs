@@ -5,18 +5,27 @@
 
 mod report;
 
-pub(crate) use report::BlockParts;
-
-use crate::{clock::MicroClock, observe::origin::origin_of};
-use alloy_primitives::{B256, map::B256Map};
-use blockraft_api::StageTimes;
-use blockraft_primitives::{
-    NodeId, SealedBlock, Transaction,
-    limits::{PIPELINE_BLOCK_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX, TIMELINE_TX_COUNT_MAX},
+use crate::{
+    clock::MicroClock,
+    observe::{
+        dispatch::{Dispatch, PlannedMap},
+        origin::origin_of,
+    },
 };
+use alloy_primitives::{B256, map::B256Map};
+use blockraft_api::{LocalReason, StageTimes, TxTimeline};
+use blockraft_primitives::{
+    NodeId, PartitionSet, SealedBlock, StateDiff, Transaction,
+    limits::{PIPELINE_BLOCK_COUNT_MAX, TIMELINE_BLOCK_COUNT_MAX, TIMELINE_TX_COUNT_MAX},
+    node_number,
+};
+use blockraft_protocol::PartitionId;
 use parking_lot::Mutex;
 use report::Elections;
-use std::collections::VecDeque;
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 /// Microseconds on this process's clock; zero if not measured.
 pub(crate) type Micros = u64;
@@ -36,15 +45,13 @@ pub(crate) struct BuildStages {
     pub(crate) proposed: Micros,
 }
 
-/// The times of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TransactionTimes {
-    /// Microseconds since 1970.
-    pub(crate) start_unix_micros: u64,
-    /// After the start.
-    pub(crate) stages: StageTimes,
-    /// The member that ran it, as far as this node had it run.
-    pub(crate) executor: Option<NodeId>,
+/// A committed block that is about to be applied.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BlockCommit {
+    committed: Micros,
+    log_index: u64,
+    /// The partitions that it changes; empty unless reports are being requested.
+    changed: PartitionSet,
 }
 
 /// The times at which recent blocks and transactions passed each stage.
@@ -54,8 +61,12 @@ pub(crate) struct Timelines {
     arrivals: Mutex<Arrivals>,
     /// Blocks of this node that are proposed and not applied.
     proposed: Mutex<VecDeque<(B256, BuildStages)>>,
-    /// What members run of blocks that this node is building, by the parent's hash.
-    shared: Mutex<VecDeque<(B256, BlockParts)>>,
+    /// The executions of blocks that are not applied yet, by the parent's hash.
+    dispatches: Mutex<VecDeque<(B256, Dispatch)>>,
+    /// The map of the last block that this node planned.
+    partition_map: Mutex<Option<PlannedMap>>,
+    /// The time until which changed partitions are recorded; each report extends it.
+    watched_until: AtomicU64,
     blocks: Mutex<VecDeque<BlockTimes>>,
     elections: Mutex<Elections>,
 }
@@ -72,6 +83,12 @@ struct Arrivals {
 struct Arrival {
     received: Micros,
     admitted: Micros,
+    /// Raft id of the member that recovered the sender for this node's gateway; valid if `received` is set.
+    recovered_by: NodeId,
+    /// Index of the `Admit` entry; valid if `admitted` is set.
+    log_index: u64,
+    /// Whether this node proposed that entry.
+    is_admitted_here: bool,
 }
 
 #[derive(Debug)]
@@ -87,9 +104,12 @@ struct BlockTimes {
     builder: Option<NodeId>,
     /// The term in which it was built.
     term: Option<u64>,
-    parts: BlockParts,
+    /// `None` unless this node executed the block.
+    dispatch: Option<Dispatch>,
     build: BuildStages,
     committed: Micros,
+    log_index: u64,
+    changed: PartitionSet,
     applied: Micros,
     /// One a transaction.
     arrivals: Vec<Arrival>,
@@ -119,7 +139,9 @@ impl Timelines {
             clock: MicroClock::start(),
             arrivals: Mutex::default(),
             proposed: Mutex::default(),
-            shared: Mutex::default(),
+            dispatches: Mutex::default(),
+            partition_map: Mutex::default(),
+            watched_until: AtomicU64::new(0),
             blocks: Mutex::default(),
             elections: Mutex::default(),
         }
@@ -129,24 +151,38 @@ impl Timelines {
         self.clock.now()
     }
 
-    /// A client's transactions came in here.
-    pub(crate) fn record_arrival(&self, transactions: &[Transaction], at: Micros) {
+    /// Records that this node's gateway received transactions, and which member recovered their senders.
+    pub(crate) fn record_arrival(
+        &self,
+        transactions: &[Transaction],
+        at: Micros,
+        recovered_by: NodeId,
+    ) {
         let mut arrivals = self.arrivals.lock();
         for tx in transactions {
             // Sent again: the first time counts.
             arrivals.note(tx.tx_hash(), |arrival| {
                 if arrival.received == 0 {
-                    arrival.received = at;
+                    (arrival.received, arrival.recovered_by) = (at, recovered_by);
                 }
             });
         }
     }
 
-    /// Transactions entered the pool.
-    pub(crate) fn record_admission<'a>(&self, transactions: impl Iterator<Item = &'a Transaction>) {
-        let now = self.now();
+    /// Records that transactions entered the pool with the entry at `log_index`, which this node may have proposed.
+    pub(crate) fn record_admission<'a>(
+        &self,
+        transactions: impl Iterator<Item = &'a Transaction>,
+        log_index: u64,
+        is_admitted_here: bool,
+    ) {
+        let admitted = self.now();
         let mut arrivals = self.arrivals.lock();
-        transactions.for_each(|tx| arrivals.note(tx.tx_hash(), |arrival| arrival.admitted = now));
+        for tx in transactions {
+            arrivals.note(tx.tx_hash(), |arrival| {
+                *arrival = Arrival { admitted, log_index, is_admitted_here, ..*arrival };
+            });
+        }
     }
 
     /// A block of this node is given to Raft.
@@ -163,17 +199,31 @@ impl Timelines {
         self.proposed.lock().len()
     }
 
-    /// Members have run parts of a block on this parent.
-    pub(crate) fn record_parts(&self, parent: B256, parts: BlockParts) {
-        let mut shared = self.shared.lock();
-        if shared.len() > PIPELINE_BLOCK_COUNT_MAX {
-            shared.pop_front();
+    /// Records the execution of a block on this parent.
+    pub(crate) fn record_dispatch(&self, parent: B256, dispatch: Dispatch) {
+        if dispatch.map.is_some() || dispatch.local_reason == Some(LocalReason::Alone) {
+            self.partition_map.lock().clone_from(&dispatch.map);
         }
-        shared.push_back((parent, parts));
+        let mut dispatches = self.dispatches.lock();
+        if dispatches.len() > PIPELINE_BLOCK_COUNT_MAX {
+            dispatches.pop_front();
+        }
+        dispatches.push_back((parent, dispatch));
     }
 
-    /// A block became visible; this node learnt at `committed` that it is committed.
-    pub(crate) fn applied(&self, block: &SealedBlock, committed: Micros) {
+    /// Notes that this node has learnt of the Raft commit of a block with these changes.
+    pub(crate) fn committed(&self, log_index: u64, diff: &StateDiff) -> BlockCommit {
+        let committed = self.now();
+        // Hashing the addresses delays the block, so it is done only for a watcher.
+        let is_watched = committed < self.watched_until.load(Ordering::Relaxed);
+        let accounts = if is_watched { &diff.accounts[..] } else { &[] };
+        let changed = accounts.iter().map(|account| PartitionId::of(account.address).0).collect();
+        BlockCommit { committed, log_index, changed }
+    }
+
+    /// Records that a block has become visible.
+    pub(crate) fn applied(&self, block: &SealedBlock, commit: BlockCommit) {
+        let BlockCommit { committed, log_index, changed } = commit;
         let applied = self.now();
         let hash = block.hash();
         let build = {
@@ -189,13 +239,16 @@ impl Timelines {
             let known = self.arrivals.lock();
             block.transactions.iter().map(|tx| known.get(tx.tx_hash())).collect()
         };
-        let build = build.unwrap_or_default();
-        let parts = {
-            let mut shared = self.shared.lock();
-            let at = shared.iter().rposition(|(parent, _)| *parent == block.header.parent_hash);
-            at.and_then(|at| shared.drain(..=at).next_back()).map(|(_, parts)| parts)
-        };
         let origin = origin_of(&block.header);
+        // This node may have executed another block on the same parent.
+        let dispatch = self.take_dispatch(block.header.parent_hash).filter(|dispatch| {
+            (build.is_some() || origin.is_none())
+                && dispatch.included.len() == block.transactions.len()
+        });
+        if let Some(dispatch) = &dispatch {
+            dispatch.count_kept();
+        }
+        let build = build.unwrap_or_default();
         let mut blocks = self.blocks.lock();
         let sequence = blocks.back().map_or(0, |block| block.sequence) + 1;
         blocks.push_back(BlockTimes {
@@ -207,9 +260,11 @@ impl Timelines {
             gas_limit: block.header.gas_limit,
             builder: origin.map(|(_, builder)| builder),
             term: origin.map(|(term, _)| term),
-            parts: parts.unwrap_or_default(),
+            dispatch,
             build,
             committed,
+            log_index,
+            changed,
             applied,
             arrivals,
         });
@@ -224,8 +279,21 @@ impl Timelines {
         }
     }
 
-    /// The times of the transaction at `index` of a block.
-    pub(crate) fn find(&self, block: &B256, index: usize) -> Option<TransactionTimes> {
+    fn take_dispatch(&self, parent: B256) -> Option<Dispatch> {
+        let mut dispatches = self.dispatches.lock();
+        let at = dispatches.iter().rposition(|(of, _)| *of == parent)?;
+        dispatches.drain(..=at).next_back().map(|(_, dispatch)| dispatch)
+    }
+
+    /// Returns what the node with the number `node_id` recorded of the transaction at `index` of a block. The caller adds the
+    /// fields that come from the store.
+    pub(crate) fn find(
+        &self,
+        block: &B256,
+        index: usize,
+        partition: PartitionId,
+        node_id: u64,
+    ) -> Option<TxTimeline> {
         let blocks = self.blocks.lock();
         let times = blocks.iter().rev().find(|times| times.hash == *block)?;
         let arrival = times.arrivals.get(index)?;
@@ -254,11 +322,24 @@ impl Timelines {
             committed: after(times.committed),
             applied: after(times.applied),
         };
-        let executor = times.parts.executor_of(index, times.arrivals.len());
-        Some(TransactionTimes {
+        let executed = times.dispatch.as_ref().and_then(|d| d.executor_of(index, partition));
+        let (executor, local_reason) = executed.unzip();
+        Some(TxTimeline {
+            block_number: times.number,
+            block_hash: times.hash,
+            transaction_index: index as u64,
+            node_id,
+            builder_id: times.builder,
+            executor_id: executor.map(node_number),
+            local_reason: local_reason.flatten(),
+            partition: Some(partition.0),
+            recovered_by: stages.received.map(|_| node_number(arrival.recovered_by)),
+            admitted_by: arrival.is_admitted_here.then_some(node_id),
+            admit_log_index: stages.admitted.map(|_| arrival.log_index),
+            block_log_index: Some(times.log_index),
             start_unix_micros: self.clock.unix_micros(start),
             stages,
-            executor,
+            ..TxTimeline::default()
         })
     }
 }
@@ -311,13 +392,33 @@ mod tests {
         }
     }
 
+    /// Applies a block that changes no state, as log entry 43.
+    pub(super) fn apply(timelines: &Timelines, block: &SealedBlock) {
+        timelines.applied(block, timelines.committed(43, &StateDiff::default()));
+    }
+
+    fn find(timelines: &Timelines, block: &B256, index: usize) -> Option<TxTimeline> {
+        timelines.find(block, index, PartitionId(0), 1)
+    }
+
+    #[test]
+    fn a_deposed_leaders_execution_is_not_reported_for_its_successors_block() {
+        let timelines = Timelines::new();
+        let dispatch = Dispatch::local(1, LocalReason::Light);
+        timelines.record_dispatch(B256::ZERO, Dispatch { included: vec![0], ..dispatch });
+        let successors = block(1, Some(2), vec![transaction(0)]);
+        apply(&timelines, &successors);
+        let path = find(&timelines, &successors.hash(), 0).unwrap();
+        assert_eq!((path.executor_id, path.local_reason), (None, None));
+    }
+
     #[test]
     fn stages_come_in_order_and_are_those_that_this_node_saw() {
         let timelines = Timelines::new();
         let (own, foreign) =
             (block(1, Some(1), vec![transaction(0)]), block(2, None, vec![transaction(1)]));
-        timelines.record_arrival(&own.transactions, timelines.now());
-        timelines.record_admission(own.transactions.iter());
+        timelines.record_arrival(&own.transactions, timelines.now(), 3);
+        timelines.record_admission(own.transactions.iter(), 41, true);
         let now = || timelines.now();
         let stages = BuildStages {
             begun: now(),
@@ -330,10 +431,14 @@ mod tests {
         // One that was built and came to nothing is forgotten.
         timelines.record_proposal(B256::repeat_byte(1), stages);
         timelines.record_proposal(own.hash(), stages);
-        timelines.applied(&own, now());
-        timelines.applied(&foreign, now());
+        apply(&timelines, &own);
+        apply(&timelines, &foreign);
 
-        let found = timelines.find(&own.hash(), 0).unwrap().stages;
+        let path = find(&timelines, &own.hash(), 0).unwrap();
+        let members = (path.recovered_by, path.admitted_by);
+        assert_eq!(members, (Some(3), Some(1)));
+        assert_eq!((path.admit_log_index, path.block_log_index), (Some(41), Some(43)));
+        let found = path.stages;
         let seen = [
             found.received,
             found.admitted,
@@ -349,24 +454,24 @@ mod tests {
         assert!(seen.iter().all(Option::is_some) && seen.is_sorted(), "{found:?}");
         assert!(timelines.proposed.lock().is_empty());
 
-        let found = timelines.find(&foreign.hash(), 0).unwrap().stages;
+        let found = find(&timelines, &foreign.hash(), 0).unwrap().stages;
         let applied = found.applied;
         assert_eq!(found, StageTimes { committed: Some(0), applied, ..StageTimes::default() });
-        assert_eq!(timelines.find(&foreign.hash(), 1), None);
-        assert_eq!(timelines.find(&B256::ZERO, 0), None);
+        assert_eq!(find(&timelines, &foreign.hash(), 1), None);
+        assert_eq!(find(&timelines, &B256::ZERO, 0), None);
     }
 
     #[test]
     fn what_is_kept_is_bounded() {
         let timelines = Timelines::new();
         for number in 0..TIMELINE_BLOCK_COUNT_MAX as u64 + 1 {
-            timelines.applied(&block(number, None, vec![transaction(number)]), timelines.now());
+            apply(&timelines, &block(number, None, vec![transaction(number)]));
         }
-        assert_eq!(timelines.find(&block(0, None, Vec::new()).hash(), 0), None);
-        assert!(timelines.find(&block(1, None, Vec::new()).hash(), 0).is_some());
+        assert_eq!(find(&timelines, &block(0, None, Vec::new()).hash(), 0), None);
+        assert!(find(&timelines, &block(1, None, Vec::new()).hash(), 0).is_some());
         let many: Vec<_> = (0..TIMELINE_TX_COUNT_MAX as u64).map(transaction).collect();
-        timelines.record_admission(many.iter());
-        timelines.record_admission(many.iter());
+        timelines.record_admission(many.iter(), 1, false);
+        timelines.record_admission(many.iter(), 1, false);
         let arrivals = timelines.arrivals.lock();
         assert!(arrivals.young.len() + arrivals.old.len() <= TIMELINE_TX_COUNT_MAX);
     }

@@ -2,6 +2,7 @@
 
 use crate::{
     clock::Stopwatch,
+    observe::dispatch::{Dispatch, PlannedMap},
     sharing::{
         job_runner::{JobMetrics, JobRunner},
         watcher::ClusterWatcher,
@@ -42,8 +43,6 @@ pub(crate) struct RemoteOutcomes {
     /// Of this node.
     own: Vec<(usize, Outcome)>,
     samples: CostSamples,
-    /// The members that ran them, with the ascending indices; empty if the block was not shared out.
-    pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
 }
 
 /// A share that this node has run.
@@ -65,7 +64,7 @@ pub(crate) struct CostSamples {
 impl RemoteOutcomes {
     /// Decodes the outcomes, by index in the block, on the rayon pool of the caller.
     pub(crate) fn decode(self) -> (Vec<(usize, Outcome)>, CostSamples) {
-        let Self { remote, own, mut samples, parts: _ } = self;
+        let Self { remote, own, mut samples } = self;
         let mut outcomes = decode(remote);
         outcomes.extend(own);
         samples.writes = sample_writes(&outcomes);
@@ -113,7 +112,8 @@ impl Distributor {
         self.0.event(JobEvent::Role { leading: None, others });
     }
 
-    /// Runs a block's transactions on this node and other members, if sharing them out pays; else returns no outcomes.
+    /// Runs a block's transactions on this node and other members, if sharing them out pays; else returns no outcomes. Also
+    /// returns which member ran what.
     /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members do not delay the return
     /// beyond a limit.
     pub(crate) fn run(
@@ -121,15 +121,24 @@ impl Distributor {
         work: impl FnOnce() -> BlockWork,
         workers: &ThreadPool,
         run_own: impl Fn(&[usize]) -> Result<Vec<(usize, Outcome)>, ExecutionError> + Sync,
-    ) -> RemoteOutcomes {
-        if self.0.with_tracker(|tracker| tracker.decline()).is_some() {
-            return RemoteOutcomes::default();
+    ) -> (RemoteOutcomes, Dispatch) {
+        let builder = self.0.node_id;
+        if let Some(reason) = self.0.with_tracker(|tracker| tracker.decline()) {
+            return (RemoteOutcomes::default(), Dispatch::local(builder, reason.into()));
         }
         let planning = Stopwatch::start();
         let work = work();
-        let job = self.0.begin(|tracker, now| tracker.begin(now, work));
+        let planned_count = work.transactions.len();
+        let mut dispatch = Dispatch { builder, planned_count, ..Dispatch::default() };
+        let job = self.0.begin(|tracker, now| {
+            let is_binding = tracker.is_by_partition(&work);
+            let commands = tracker.begin(now, work);
+            dispatch.map = tracker.map().map(|map| PlannedMap { map: map.clone(), is_binding });
+            commands
+        });
         planning.record_stage("plan");
-        let Some(job) = job else { return RemoteOutcomes::default() };
+        dispatch.local_reason = job.err().map(Into::into);
+        let Ok(job) = job else { return (RemoteOutcomes::default(), dispatch) };
 
         let mut outcomes = RemoteOutcomes::default();
         while self.wait(job) {
@@ -139,9 +148,9 @@ impl Distributor {
                 outcomes.samples.own.push((share.indices, share.took_ns));
             }
         }
-        outcomes.parts = self.0.executors(job);
+        dispatch.parts = self.0.executors(job);
         outcomes.remote = self.0.take_results(job);
-        outcomes
+        (outcomes, dispatch)
     }
 
     /// Waits on the thread that makes the block, not on a worker.

@@ -4,8 +4,8 @@
 use crate::{clock::Clock, peers, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::{
-    Evidence, EvidenceSubject, JobCommand, JobEvent, JobId, JobKind, JobTracker, Micros,
-    PartitionMap, Request, Response, Unit, UnitId,
+    Evidence, EvidenceSubject, JobCommand, JobEvent, JobId, JobKind, JobTracker, LocalReason,
+    Micros, PartitionMap, Request, Response, Unit, UnitId,
 };
 use blockraft_raft::{Spawner, Transport};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 /// Runs the jobs of one kind.
 pub(crate) struct JobRunner<K: JobKind> {
-    node_id: NodeId,
+    pub(super) node_id: NodeId,
     transport: Transport,
     spawner: Spawner,
     runtime: Handle,
@@ -80,17 +80,21 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
         act(&mut self.state.lock().tracker)
     }
 
-    /// Begins with a block and returns its job; `None` if the block is not shared out.
+    /// Begins a block and returns its job, or the reason why the block is not shared out.
     pub(crate) fn begin(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut JobTracker<K>, Micros) -> Vec<JobCommand<K::Part>>,
-    ) -> Option<JobId> {
+    ) -> Result<JobId, LocalReason> {
         let mut state = self.state.lock();
         let commands = plan(&mut state.tracker, self.clock.micros());
+        let reason = commands.iter().find_map(|command| match command {
+            JobCommand::RunAlone { reason } => Some(*reason),
+            _ => None,
+        });
         self.carry_out(&mut state, self.node_id, commands);
         // A thread that waits for an earlier job must not wait any longer.
         self.changed.notify_all();
-        Some(state.job.as_ref()?.id)
+        state.job.as_ref().map(|job| job.id).ok_or_else(|| reason.unwrap_or(LocalReason::Alone))
     }
 
     /// The next share of a job for this node, if there is one now.

@@ -66,7 +66,7 @@ impl RootDistributor {
         work: &RootWork,
         encode: impl Fn(&PartitionSet) -> Bytes,
     ) -> Option<RootJob> {
-        let id = self.0.begin(|tracker, now| tracker.begin(now, work, encode))?;
+        let id = self.0.begin(|tracker, now| tracker.begin(now, work, encode)).ok()?;
         let (share, own) = self.0.next_own(id)?;
         Some(RootJob { id, share, own })
     }

@@ -86,27 +86,29 @@ impl Recovery {
         self.turns.clone().acquire_owned().await.ok()
     }
 
-    /// Decodes, checks and recovers. What the process is too late for, because it is stopping, has no result.
+    /// Decodes, checks and recovers. Also returns the member that recovered the senders. There are no results if the process is
+    /// stopping.
     pub(crate) async fn decode(
         &self,
         raw: Vec<Bytes>,
         rules: AdmissionRules,
         turn: CorePermit,
-    ) -> Results {
+    ) -> (Results, NodeId) {
         let Some(peer) = self.choose(raw.len()) else {
             if raw.len() <= INLINE_COUNT_MAX
                 && raw.iter().map(|raw| raw.len()).sum::<usize>() <= INLINE_BYTES_MAX
             {
-                return decode_here(&raw, &rules);
+                return (decode_here(&raw, &rules), self.node_id);
             }
-            return self.work(move || decode_here(&raw, &rules)).await;
+            return (self.work(move || decode_here(&raw, &rules)).await, self.node_id);
         };
         let parsed = self.work(move || parse_all(&raw, &rules)).await;
         drop(turn);
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;
         self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());
-        let place = if senders.is_some() { "peer" } else { "here_after_all" };
+        let (place, recovered_by) =
+            if senders.is_some() { ("peer", peer) } else { ("here_after_all", self.node_id) };
         metrics::counter!("blockraft_gateway_recovered_total", "where" => place)
             .increment(parsed.len() as u64);
         let finish = move || {
@@ -114,7 +116,7 @@ impl Recovery {
             let senders = senders.unwrap_or_else(here);
             attach_senders(parsed, senders, &rules)
         };
-        self.work(finish).await
+        (self.work(finish).await, recovered_by)
     }
 
     fn choose(&self, count: usize) -> Option<NodeId> {

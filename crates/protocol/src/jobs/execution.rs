@@ -5,7 +5,8 @@
 //! commands and events stand in `jobs.rs`.
 
 use super::{
-    EvidenceSubject, JobCommand, JobKind, JobTarget, JobTracker, Micros, workers::Readmission,
+    EvidenceSubject, JobCommand, JobKind, JobTarget, JobTracker, Micros,
+    workers::{Patience, Readmission},
 };
 use crate::{
     partition::PartitionMap,
@@ -136,14 +137,18 @@ impl JobTracker<Execution> {
     /// Creates the tracker of a node that does not lead yet and runs blocks on `threads` threads.
     pub fn new(node: NodeId, cluster: B256, threads: usize, distribution: Distribution) -> Self {
         let kind = Execution { threads, planner: Planner::default(), blocks: 0 };
-        Self::with_kind(kind, (node, cluster), threads, distribution)
+        let mut tracker = Self::with_kind(kind, (node, cluster), threads, distribution);
+        if distribution == Distribution::Always {
+            tracker.workers.patience = Patience::Owners;
+        }
+        tracker
     }
 
     /// Creates a tracker for measurements of all members: each gets a share of every block however slow it has been, and is
     /// waited for as long as a unit may take. Only a member that fails is left out.
     pub fn for_measuring(node: NodeId, cluster: B256, threads: usize) -> Self {
         let mut tracker = Self::new(node, cluster, threads, Distribution::Always);
-        tracker.workers.be_patient();
+        tracker.workers.patience = Patience::Measuring;
         tracker
     }
 
@@ -151,7 +156,11 @@ impl JobTracker<Execution> {
     pub fn begin(&mut self, now: Micros, work: BlockWork) -> Vec<JobCommand<Vec<usize>>> {
         let mut out = Vec::new();
         self.close(&mut out);
-        let plan = self.plan(now, &work);
+        let is_by_partition = self.is_by_partition(&work);
+        let plan = match is_by_partition {
+            true => self.plan_by_partition(now, &work),
+            false => self.plan(now, &work),
+        };
         let target = JobTarget {
             term: work.term().unwrap_or_default(),
             height: work.height,
@@ -160,7 +169,13 @@ impl JobTracker<Execution> {
         let shares = match plan {
             Plan::Shares(shares) => shares,
             Plan::Local(reason) => {
-                if matches!(reason, LocalReason::NoGain | LocalReason::Alone) {
+                let may_probe = match reason {
+                    LocalReason::NoGain | LocalReason::Alone | LocalReason::OwnPartition => true,
+                    // The map follows the members on an idle chain, too.
+                    LocalReason::Light => is_by_partition,
+                    LocalReason::Off | LocalReason::Deposed => false,
+                };
+                if may_probe {
                     let all = 0..work.transactions.len();
                     self.probe(now, target, self.probe_sample(&work, all), &mut out);
                 }
@@ -181,6 +196,12 @@ impl JobTracker<Execution> {
         self.probe(now, target, sample, &mut out);
         self.close_or_wake(&mut out);
         out
+    }
+
+    /// Returns whether each transaction of a block goes to the owner of its sender's partition. Payloads are placed by predicted
+    /// conflicts under every distribution.
+    pub fn is_by_partition(&self, work: &BlockWork) -> bool {
+        self.distribution == Distribution::Always && work.term().is_some()
     }
 
     /// Updates the cost model with a block that was built.
@@ -206,7 +227,8 @@ impl JobTracker<Execution> {
         Some(reason)
     }
 
-    /// The first of some transactions as a block of their own, for a probe: the block, its indices and its predicted cost.
+    /// The first of some transactions as a block of their own, for a probe: the block, its indices and its predicted cost. A probe
+    /// of an owner is empty, because only its response matters and not its speed.
     fn probe_sample(
         &self,
         work: &BlockWork,
@@ -214,7 +236,8 @@ impl JobTracker<Execution> {
     ) -> Option<(SharedBlock, Vec<usize>, u64)> {
         let mut cost_ns = 0;
         let mut taken = Vec::new();
-        for index in indices.take(PROBE_TX_COUNT_MAX) {
+        let count_max = if self.is_by_partition(work) { 0 } else { PROBE_TX_COUNT_MAX };
+        for index in indices.take(count_max) {
             taken.push(index);
             cost_ns += self.kind.planner.cost_ns(&work.transactions[index]);
             if cost_ns >= PROBE_NS {
@@ -231,7 +254,32 @@ impl JobTracker<Execution> {
             payload @ BlockSource::Payload(_) => payload.clone(),
         };
         let all = (0..transactions.len()).collect();
-        (!taken.is_empty()).then_some((SharedBlock { source, transactions }, all, cost_ns / 1000))
+        let sample = (SharedBlock { source, transactions }, all, cost_ns / 1000);
+        (count_max == 0 || !taken.is_empty()).then_some(sample)
+    }
+
+    /// Updates the map and dispatches by it. A member that has failed, or still owes a unit of an earlier block, owns nothing.
+    fn plan_by_partition(&mut self, now: Micros, work: &BlockWork) -> Plan {
+        let ready: Vec<NodeId> = match self.available_workers(now, work.term(), work.height) {
+            Ok(workers) => {
+                let nodes = workers.iter().map(|worker| worker.node);
+                nodes.filter(|node| !self.workers.has_units(*node, None)).collect()
+            }
+            Err(LocalReason::Alone) => vec![self.node],
+            Err(reason) => return Plan::Local(reason),
+        };
+        let map = self.map.take().unwrap_or_else(|| PartitionMap::split_evenly(&self.members));
+        let map = self.map.insert(map.reassign(&self.members, &ready));
+        if ready.len() < 2 {
+            return Plan::Local(LocalReason::Alone);
+        }
+        match self.kind.planner.plan_by_partition(&work.transactions, map, self.slots) {
+            shares if shares.is_empty() => Plan::Local(LocalReason::Light),
+            shares if shares.iter().all(|share| share.node == self.node) => {
+                Plan::Local(LocalReason::OwnPartition)
+            }
+            shares => Plan::Shares(shares),
+        }
     }
 
     fn plan(&mut self, now: Micros, work: &BlockWork) -> Plan {

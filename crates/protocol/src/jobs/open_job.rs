@@ -23,8 +23,6 @@ pub(super) struct OpenJob<K: JobKind> {
     fence: Fence,
     block: K::Block,
     shares: Vec<OpenShare<K::Part>>,
-    /// The job only measures members: its results are not used.
-    is_probe: bool,
     /// When the job was opened, as long as this node has not applied the block's parent: until then no other member can
     /// begin.
     parent_awaited: Option<Micros>,
@@ -99,14 +97,7 @@ pub(super) enum AnswerCheck<P> {
 
 impl<K: JobKind> OpenJob<K> {
     pub(super) const fn new(id: JobId, fence: Fence, block: K::Block) -> Self {
-        let shares = Vec::new();
-        let (is_probe, parent_awaited, is_node_idle) = (false, None, false);
-        Self { id, fence, block, shares, is_probe, parent_awaited, is_node_idle }
-    }
-
-    /// Creates a job that only measures how fast members are.
-    pub(super) fn probe(id: JobId, fence: Fence, block: K::Block) -> Self {
-        Self { is_probe: true, ..Self::new(id, fence, block) }
+        Self { id, fence, block, shares: Vec::new(), parent_awaited: None, is_node_idle: false }
     }
 
     pub(super) const fn id(&self) -> JobId {
@@ -247,7 +238,7 @@ impl<K: JobKind> OpenJob<K> {
             sent_at: sent.sent_at,
             cost_us: share.cost_us,
             is_first_reply: !sent.ended,
-            is_probe: self.is_probe,
+            is_probe: self.id.is_probe(),
         })
     }
 

@@ -22,6 +22,8 @@ pub(super) const SAMPLE_RUN_US_MIN: u64 = 500;
 const EXCLUSION_US: u64 = 250_000;
 /// The longest pause is this many doublings.
 const EXCLUSION_DOUBLINGS_MAX: u32 = 7;
+/// The longest pause of an owner of partitions is this many doublings, so that it gets them back soon after a restart.
+const OWNER_EXCLUSION_DOUBLINGS_MAX: u32 = 2;
 /// A slower member gets no work: the little that it would do is not worth the wait.
 const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
 /// Time without a unit after which a member is probed.
@@ -36,13 +38,23 @@ pub enum Readmission {
     AfterProbe,
 }
 
+/// How a member's speed affects its work and its deadlines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// Both follow its measured speed.
+    Adaptive,
+    /// Every member counts as equally fast, and has the longest allowance for a round trip.
+    Owners,
+    /// Every member counts as equally fast, and has the longest timeout.
+    Measuring,
+}
+
 /// A record for each member.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerRecord>,
     readmission: Readmission,
-    /// Every member counts as equally fast, and has the longest timeout.
-    is_patient: bool,
+    pub(super) patience: Patience,
 }
 
 #[derive(Clone, Debug)]
@@ -76,12 +88,7 @@ impl Default for WorkerRecord {
 impl WorkerTable {
     /// Creates an empty table.
     pub(super) const fn new(readmission: Readmission) -> Self {
-        Self { records: BTreeMap::new(), readmission, is_patient: false }
-    }
-
-    /// Stops judging members by their speed.
-    pub(super) const fn be_patient(&mut self) {
-        self.is_patient = true;
+        Self { records: BTreeMap::new(), readmission, patience: Patience::Adaptive }
     }
 
     /// Removes the records of former members.
@@ -103,7 +110,7 @@ impl WorkerTable {
             if self.readmission == Readmission::AfterPause {
                 record.reset_after_pause(now);
             }
-            if self.is_patient {
+            if self.patience != Patience::Adaptive {
                 record.slowness_permille = EQUAL_PERMILLE;
             }
             if record.is_trusted(self.readmission, now) {
@@ -129,10 +136,13 @@ impl WorkerTable {
 
     /// How long to wait for a member's answer before the unit is repeated elsewhere.
     pub(super) fn timeout_us(&self, node: NodeId, cost_us: u64) -> u64 {
-        if self.is_patient {
-            return UNIT_RUN_US_MAX + HEDGE_US_MAX;
+        match self.patience {
+            Patience::Adaptive => {
+                self.records.get(&node).map_or(HEDGE_US_MAX, |record| record.timeout_us(cost_us))
+            }
+            Patience::Owners => cost_us.saturating_mul(2).min(UNIT_RUN_US_MAX) + HEDGE_US_MAX,
+            Patience::Measuring => UNIT_RUN_US_MAX + HEDGE_US_MAX,
         }
-        self.records.get(&node).map_or(HEDGE_US_MAX, |record| record.timeout_us(cost_us))
     }
 
     /// The trusted member with the shortest timeout, and that timeout.
@@ -247,9 +257,20 @@ impl WorkerTable {
     /// Excludes a member that was too late, refused, or could not be reached.
     pub(super) fn record_failure(&mut self, node: NodeId, now: Micros) {
         let Some(record) = self.records.get_mut(&node) else { return };
-        let pause_us = EXCLUSION_US << record.failures.min(EXCLUSION_DOUBLINGS_MAX);
+        let doublings_max = match self.patience {
+            Patience::Owners => OWNER_EXCLUSION_DOUBLINGS_MAX,
+            Patience::Adaptive | Patience::Measuring => EXCLUSION_DOUBLINGS_MAX,
+        };
+        let pause_us = EXCLUSION_US << record.failures.min(doublings_max);
         record.failures += 1;
         record.excluded_until = Some(now.after(pause_us));
+    }
+
+    /// Ends a member's exclusion.
+    pub(super) fn readmit(&mut self, node: NodeId) {
+        if let Some(record) = self.records.get_mut(&node) {
+            record.excluded_until = None;
+        }
     }
 
     /// Moves measured overhead and slowness towards the defaults. Called when a block stays here because the members seem too

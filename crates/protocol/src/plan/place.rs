@@ -5,7 +5,7 @@ use alloy_primitives::map::HashMap;
 use blockraft_primitives::NodeId;
 
 /// Work below which a piece is not worth a message of its own, nanoseconds.
-const PIECE_NS_MIN: u64 = 10_000_000;
+pub(super) const PIECE_NS_MIN: u64 = 10_000_000;
 /// Most pieces of one thread's work. The last piece delays the end by at most 1 / `PIECE_COUNT_MAX`.
 const PIECE_COUNT_MAX: u64 = 8;
 

@@ -455,6 +455,7 @@ fn responses_keep_their_bytes() {
         ("response_not_leader", Response::Refused(Refusal::NotLeader { leader: Some(3) })),
         ("response_no_leader", Response::Refused(Refusal::NotLeader { leader: None })),
         ("response_queue_full", Response::Refused(Refusal::QueueFull)),
+        ("response_state_read", Response::Refused(Refusal::StateRead)),
         ("response_batch_too_large", Response::Refused(Refusal::BatchTooLarge)),
         ("response_outcome_unknown", Response::Refused(Refusal::OutcomeUnknown)),
         ("response_status", Response::Status(status)),

@@ -251,16 +251,16 @@ fn timeline(hash: B256) -> Option<TxTimeline> {
         transaction_index: 1,
         node_id: 2,
         builder_id: Some(1),
-        executor_id: None,
         start_unix_micros: 1_700_000_000_000_000,
         stages: StageTimes { admitted: Some(0), applied: Some(250), ..StageTimes::default() },
+        ..TxTimeline::default()
     })
 }
 
 /// Two blocks, one of which was shared out.
 pub(crate) fn cluster_report() -> ClusterReport {
     let block = |number: u64| BlockReport { sequence: number, number, ..BlockReport::default() };
-    let part = PartReport { node_id: 2, transaction_count: 7 };
+    let part = PartReport { node_id: 2, transaction_count: 7, kept_count: None };
     let build = BuildReport { execute_us: 900, parts: vec![part], ..BuildReport::default() };
     let blocks = vec![block(4), BlockReport { build: Some(build), ..block(5) }];
     let member = MemberReport { id: 1, node: Some(NodeReport::default()), ..Default::default() };

@@ -2,50 +2,20 @@
 //! when its leader changed.
 
 use super::{Arrival, BlockTimes, Micros, Timelines};
+use crate::observe::dispatch::{Dispatch, PlannedMap};
 use alloy_primitives::B256;
-use blockraft_api::{BlockReport, BuildReport, ElectionReport, PartReport, StageReport};
+use blockraft_api::{BlockReport, BuildReport, ElectionReport, PartitionMapReport, StageReport};
 use blockraft_primitives::{
-    NodeId,
     limits::{ELECTION_COUNT_MAX, REPORT_SAMPLE_COUNT_MAX},
     node_number,
 };
 use blockraft_raft::LeaderChange;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::atomic::Ordering};
 
 /// Blocks count for the stages for so long, microseconds.
 const STAGE_WINDOW_US: Micros = 10_000_000;
-
-/// The transactions of a block that members ran before it was put together.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BlockParts {
-    /// Transactions that were to go into the block. Fewer may have come into it.
-    pub(crate) candidate_count: usize,
-    /// Members with the ascending indices of what they ran.
-    pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
-}
-
-impl BlockParts {
-    /// The member that ran the transaction at `index` of a block of `count` transactions.
-    pub(super) fn executor_of(&self, index: usize, count: usize) -> Option<NodeId> {
-        // If one was left out, the indices are others.
-        let mut parts = self.parts.iter().filter(|_| count == self.candidate_count);
-        let found = parts.find(|(_, indices)| indices.binary_search(&index).is_ok());
-        found.map(|(node, _)| *node)
-    }
-
-    fn report(&self) -> Vec<PartReport> {
-        let mut reports: Vec<PartReport> = Vec::new();
-        for (node, indices) in self.parts.iter().filter(|(_, indices)| !indices.is_empty()) {
-            let (node_id, count) = (node_number(*node), indices.len() as u64);
-            match reports.iter_mut().find(|report| report.node_id == node_id) {
-                Some(report) => report.transaction_count += count,
-                None => reports.push(PartReport { node_id, transaction_count: count }),
-            }
-        }
-        reports.sort_by_key(|report| report.node_id);
-        reports
-    }
-}
+/// Time after a report during which changed partitions are recorded, microseconds.
+const WATCH_US: Micros = 10_000_000;
 
 /// The last changes of the leader.
 #[derive(Debug, Default)]
@@ -116,8 +86,14 @@ impl Timelines {
         self.elections.lock().0.iter().map(report).collect()
     }
 
+    /// Returns the map of the last block that this node planned.
+    pub(crate) fn partition_map(&self) -> Option<PartitionMapReport> {
+        self.partition_map.lock().as_ref().map(PlannedMap::report)
+    }
+
     /// The kept blocks that became visible after the one with this sequence number.
     pub(crate) fn blocks_after(&self, sequence: u64) -> Vec<BlockReport> {
+        self.watched_until.store(self.now() + WATCH_US, Ordering::Relaxed);
         let blocks = self.blocks.lock();
         let first = blocks.partition_point(|block| block.sequence <= sequence);
         let report = |block: &BlockTimes| BlockReport {
@@ -131,6 +107,7 @@ impl Timelines {
             gas_limit: block.gas_limit,
             builder_id: block.builder,
             build: None,
+            changed_partitions: block.changed.iter().collect(),
         };
         blocks.range(first..).map(report).collect()
     }
@@ -193,13 +170,18 @@ fn build_report(block: &BlockTimes) -> BuildReport {
         root_us: took(build.executed, build.rooted),
         propose_us: took(build.rooted, build.proposed),
         replicate_us: took(build.proposed, block.committed),
-        parts: block.parts.report(),
+        parts: block.dispatch.as_ref().map(Dispatch::report).unwrap_or_default(),
+        local_reason: block.dispatch.as_ref().and_then(|dispatch| dispatch.local_reason),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::block, *};
+    use super::{
+        super::tests::{apply, block},
+        *,
+    };
+    use blockraft_primitives::NodeId;
     use std::time::Duration;
 
     fn change(term: u64, from: Option<NodeId>, to: NodeId) -> LeaderChange {
@@ -209,9 +191,7 @@ mod tests {
     #[test]
     fn a_gap_lies_between_the_blocks_of_two_leaders() {
         let timelines = Timelines::new();
-        let apply = |number, term| {
-            timelines.applied(&block(number, Some(term), Vec::new()), timelines.now());
-        };
+        let apply = |number, term| apply(&timelines, &block(number, Some(term), Vec::new()));
         timelines.record_election(change(1, None, 1));
         (1..=3).for_each(|number| apply(number, 1));
         timelines.record_election(change(2, Some(1), 3));
@@ -238,16 +218,5 @@ mod tests {
         assert_eq!((report.count, report.p50_us, report.p99_us), (600, 100, 198));
         assert_eq!(stage_report("cut", vec![7], 1).unwrap().p99_us, 7);
         assert_eq!(stage_report("cut", Vec::new(), 1), None);
-    }
-
-    #[test]
-    fn parts_name_the_member_unless_the_indices_have_moved() {
-        let parts = vec![(1, vec![0, 2]), (2, vec![1]), (1, vec![3]), (3, Vec::new())];
-        let parts = BlockParts { candidate_count: 4, parts };
-        let executors = [0, 1, 2, 3, 4].map(|index| parts.executor_of(index, 4));
-        assert_eq!(executors, [Some(1), Some(2), Some(1), Some(1), None]);
-        assert_eq!(parts.executor_of(0, 3), None);
-        let part = |node_id, transaction_count| PartReport { node_id, transaction_count };
-        assert_eq!(parts.report(), [part(1, 3), part(2, 1)]);
     }
 }

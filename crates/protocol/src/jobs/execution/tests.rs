@@ -510,6 +510,7 @@ fn a_stopped_member_is_readmitted_by_a_probe() {
     let again = block(&mut tracker, later.after(1_000_000));
     let [Send { to: 2, unit: again }, RunAlone { .. }] = &again[..] else { panic!("{again:?}") };
     assert_ne!(again.id, probe.id);
+    assert!(probe.id.job.is_probe() && !units[&2].id.job.is_probe());
     // Nothing is kept of what it answers, but it is back.
     let now = later.after(1_001_900);
     assert_eq!(tracker.step(now, answer(again, 2, b"x")), []);
@@ -602,4 +603,5 @@ fn a_measurement_waits_for_a_slow_member_in_every_block() {
     }
 }
 
+mod owners;
 mod property;

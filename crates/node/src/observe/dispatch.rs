@@ -1,0 +1,166 @@
+//! The record of which members executed the transactions of a block, and whose outcomes were kept.
+
+use blockraft_api::{LocalReason, PartReport, PartitionMapReport};
+use blockraft_primitives::{NodeId, node_number};
+use blockraft_protocol::{PartitionId, PartitionMap};
+use std::collections::BTreeMap;
+
+/// The partition map that a block was planned with.
+#[derive(Clone, Debug)]
+pub(crate) struct PlannedMap {
+    pub(crate) map: PartitionMap,
+    /// Whether each transaction was dispatched to the owner of its sender's partition.
+    pub(crate) is_binding: bool,
+}
+
+impl PlannedMap {
+    /// Returns the map with the members' numbers.
+    pub(crate) fn report(&self) -> PartitionMapReport {
+        PartitionMapReport {
+            epoch: self.map.epoch(),
+            owners: self.map.owners().iter().copied().map(node_number).collect(),
+            is_binding: self.is_binding,
+        }
+    }
+}
+
+/// The execution of a block on the node that built it. Indices are those of the block's candidates.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Dispatch {
+    /// The Raft id of this node.
+    pub(crate) builder: NodeId,
+    /// Why no transaction went to another member; `None` if some did.
+    pub(crate) local_reason: Option<LocalReason>,
+    pub(crate) map: Option<PlannedMap>,
+    /// Number of candidates that the plan covered.
+    pub(crate) planned_count: usize,
+    /// The members that ran shares, each with the ascending indices of one share.
+    pub(crate) parts: Vec<(NodeId, Vec<usize>)>,
+    /// Ascending indices of the outcomes that went into the block.
+    pub(crate) kept: Vec<usize>,
+    /// The index of each transaction of the block.
+    pub(crate) included: Vec<usize>,
+}
+
+impl Dispatch {
+    /// Returns the record of a block that `builder` executes alone.
+    pub(crate) fn local(builder: NodeId, reason: LocalReason) -> Self {
+        Self { builder, local_reason: Some(reason), ..Self::default() }
+    }
+
+    /// Returns the member whose execution of the block's transaction at `position` counted, and the reason if that is the
+    /// builder.
+    pub(super) fn executor_of(
+        &self,
+        position: usize,
+        partition: PartitionId,
+    ) -> Option<(NodeId, Option<LocalReason>)> {
+        let index = *self.included.get(position)?;
+        if self.local_reason.is_some() {
+            return Some((self.builder, self.local_reason));
+        }
+        let part = self.parts.iter().find(|(_, indices)| indices.binary_search(&index).is_ok());
+        let binding = self.map.as_ref().filter(|planned| planned.is_binding);
+        let is_owner = binding.map(|planned| planned.map.owner(partition) == self.builder);
+        let is_kept = self.kept.binary_search(&index).is_ok();
+        let reason = match (part, is_owner) {
+            _ if index >= self.planned_count => LocalReason::Unplanned,
+            (Some((member, _)), _) if *member != self.builder && is_kept => {
+                return Some((*member, None));
+            }
+            (Some((member, _)), _) if *member != self.builder => LocalReason::RunAgain,
+            (_, Some(true)) => LocalReason::OwnPartition,
+            (Some(_), None) => LocalReason::OwnShare,
+            (None, None) | (_, Some(false)) => LocalReason::Late,
+        };
+        Some((self.builder, Some(reason)))
+    }
+
+    /// Returns how many transactions each member ran and how many of its outcomes were kept, by member number.
+    pub(super) fn report(&self) -> Vec<PartReport> {
+        let mut counts: BTreeMap<u64, (usize, usize)> = BTreeMap::new();
+        if self.local_reason == Some(LocalReason::OwnPartition) {
+            counts.insert(node_number(self.builder), (self.included.len(), self.included.len()));
+        }
+        for (member, indices) in &self.parts {
+            let (ran, kept) = counts.entry(node_number(*member)).or_default();
+            *ran += indices.len();
+            *kept += indices.iter().filter(|index| self.kept.binary_search(index).is_ok()).count();
+        }
+        let report = |(node_id, (ran, kept))| PartReport {
+            node_id,
+            transaction_count: ran as u64,
+            kept_count: Some(kept as u64),
+        };
+        counts.into_iter().filter(|(_, (ran, _))| *ran > 0).map(report).collect()
+    }
+
+    /// Adds the kept outcomes to the metrics. Call it once the block is applied, so that discarded blocks do not count.
+    pub(super) fn count_kept(&self) {
+        let mut of_others = 0;
+        for PartReport { node_id, kept_count, .. } in self.report() {
+            let kept = kept_count.unwrap_or_default();
+            metrics::counter!("blockraft_execution_outcomes_kept_total", "member" => node_id.to_string())
+                .increment(kept);
+            if node_id != node_number(self.builder) {
+                of_others += kept;
+            }
+        }
+        metrics::counter!("blockraft_execution_seeds_kept_total").increment(of_others);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use LocalReason::{Late, Light, OwnPartition, OwnShare, RunAgain, Unplanned};
+
+    const OWN: PartitionId = PartitionId(0);
+    const OTHER: PartitionId = PartitionId(255);
+
+    /// Candidate 1 was left out of the block, so later positions differ from their indices.
+    fn shared(is_binding: bool) -> Dispatch {
+        Dispatch {
+            builder: 1,
+            local_reason: None,
+            map: Some(PlannedMap { map: PartitionMap::split_evenly(&[1, 2]), is_binding }),
+            planned_count: 6,
+            parts: vec![(1, vec![0]), (2, vec![1, 2, 3]), (1, vec![4]), (3, Vec::new())],
+            kept: vec![0, 2, 4],
+            included: vec![0, 2, 3, 4, 5, 6],
+        }
+    }
+
+    #[test]
+    fn each_transaction_has_its_executor_and_the_builders_have_a_reason() {
+        let rows = [
+            (true, 0, OWN, Some((1, Some(OwnPartition)))),
+            (true, 1, OTHER, Some((2, None))),
+            (true, 2, OTHER, Some((1, Some(RunAgain)))),
+            (true, 3, OTHER, Some((1, Some(Late)))),
+            (true, 4, OTHER, Some((1, Some(Late)))),
+            (true, 5, OTHER, Some((1, Some(Unplanned)))),
+            (true, 6, OTHER, None),
+            (false, 3, OTHER, Some((1, Some(OwnShare)))),
+            (false, 4, OWN, Some((1, Some(Late)))),
+        ];
+        for (is_binding, position, partition, expected) in rows {
+            assert_eq!(shared(is_binding).executor_of(position, partition), expected, "{position}");
+        }
+        let local = Dispatch { included: vec![0], ..Dispatch::local(1, Light) };
+        assert_eq!(local.executor_of(0, OTHER), Some((1, Some(Light))));
+    }
+
+    #[test]
+    fn kept_outcomes_are_counted_by_member() {
+        let part = |node_id, transaction_count, kept| PartReport {
+            node_id,
+            transaction_count,
+            kept_count: Some(kept),
+        };
+        assert_eq!(shared(true).report(), [part(1, 2, 2), part(2, 3, 1)]);
+        let local = |reason| Dispatch { included: vec![0, 1], ..Dispatch::local(1, reason) };
+        assert_eq!(local(OwnPartition).report(), [part(1, 2, 2)]);
+        assert_eq!(local(Light).report(), []);
+    }
+}

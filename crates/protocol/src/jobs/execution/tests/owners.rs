@@ -1,0 +1,144 @@
+//! Dispatch by partition under [`Distribution::Always`].
+
+use super::*;
+use crate::partition::PartitionId;
+
+const SECOND_US: u64 = 1_000_000;
+
+fn leader(threads: usize) -> JobTracker<Execution> {
+    let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, threads, Distribution::Always);
+    tracker.step(Micros(0), role_event(4, &[2, 3]));
+    tracker.step(Micros(0), JobEvent::Applied { height: 8 });
+    tracker
+}
+
+/// Runs a block to its end, with `respond` in the place of the other members. Returns the executor of each transaction that
+/// has an outcome, and the time at the end.
+fn run_block(
+    tracker: &mut JobTracker<Execution>,
+    mut now: Micros,
+    count: u64,
+    respond: impl Fn(NodeId, &Unit) -> Option<JobEvent>,
+) -> (BTreeMap<usize, NodeId>, Micros) {
+    let commands = tracker.begin(now, work(4, 9, count));
+    let mut commands: VecDeque<_> = commands.into_iter().map(|command| (1, command)).collect();
+    let (mut executors, mut wake) = (BTreeMap::new(), None);
+    loop {
+        let (from, event) = match commands.pop_front() {
+            Some((_, Send { to, unit })) => (to, respond(to, &unit)),
+            Some((_, RunOwn { job, share, part })) => {
+                executors.extend(part.into_iter().map(|index| (index, 1)));
+                (1, Some(JobEvent::OwnDone { job, share, took_us: 10 }))
+            }
+            Some((from, Keep { part, .. })) => {
+                executors.extend(part.into_iter().map(|index| (index, from)));
+                continue;
+            }
+            Some((_, RunAlone { .. })) => {
+                executors.extend((0..count as usize).map(|index| (index, 1)));
+                continue;
+            }
+            Some((_, Wake { at })) => {
+                wake = Some(at);
+                continue;
+            }
+            Some((_, Close { .. })) => {
+                wake = None;
+                continue;
+            }
+            Some((_, other)) => panic!("{other:?}"),
+            None => {
+                let Some(at) = wake.take() else { return (executors, now) };
+                now = at;
+                (1, Some(JobEvent::Timer))
+            }
+        };
+        let next = event.map(|event| tracker.step(now, event)).unwrap_or_default();
+        commands.extend(next.into_iter().map(|command| (from, command)));
+    }
+}
+
+fn healthy(to: NodeId, unit: &Unit) -> Option<JobEvent> {
+    Some(answer(unit, to, b"x"))
+}
+
+fn owners(tracker: &JobTracker<Execution>) -> BTreeSet<NodeId> {
+    tracker.map().unwrap().owners().iter().copied().collect()
+}
+
+/// The owner of each transaction of a block in the tracker's present map.
+fn by_map(tracker: &JobTracker<Execution>, count: u64) -> BTreeMap<usize, NodeId> {
+    let owner = |from| tracker.map().unwrap().owner(PartitionId::of(sender(from)));
+    (0..count).map(owner).enumerate().collect()
+}
+
+#[test]
+fn every_transaction_goes_to_the_owner_of_its_senders_partition() {
+    for threads in [1, 4] {
+        let mut tracker = leader(threads);
+        for (second, count) in (0..).zip([1, 2, 3, 20, 3_000].repeat(10)) {
+            let (executors, _) =
+                run_block(&mut tracker, Micros(second * SECOND_US), count, healthy);
+            assert_eq!(executors, by_map(&tracker, count), "{threads} threads, {count} calls");
+            let blocks = work(4, 9, count).transactions;
+            tracker.learn(&blocks, &BlockFeedback { shared: true, ..BlockFeedback::default() });
+        }
+        assert_eq!(tracker.map(), Some(&PartitionMap::split_evenly(&[1, 2, 3])));
+    }
+}
+
+#[test]
+fn a_slow_member_keeps_its_partitions() {
+    let mut tracker = leader(1);
+    let slow = |executor, unit: &Unit| {
+        let result = Bytes::from_static(b"x");
+        Some(JobEvent::Answered(UnitAnswer { echo: unit.id, executor, run_us: 200_000, result }))
+    };
+    for second in 0..40 {
+        run_block(&mut tracker, Micros(second * SECOND_US), 60, slow);
+    }
+    assert_eq!(tracker.map().unwrap().epoch(), 1);
+}
+
+#[test]
+fn a_stopped_member_costs_one_wait() {
+    let mut tracker = leader(1);
+    let stopped = |to, unit: &Unit| healthy(to, unit).filter(|_| to != 3);
+    let (_, end) = run_block(&mut tracker, Micros(0), 60, stopped);
+    assert!((limits::HEDGE_US_MAX..2 * limits::HEDGE_US_MAX).contains(&end.0), "{end:?}");
+    let (executors, next_end) = run_block(&mut tracker, end, 60, stopped);
+    assert_eq!((owners(&tracker), next_end), ([1, 2].into(), end));
+    assert_eq!(executors, by_map(&tracker, 60));
+}
+
+#[test]
+fn the_map_of_an_idle_chain_follows_a_member_that_dies_and_returns() {
+    let mut tracker = leader(1);
+    let dead = |to, unit: &Unit| match to {
+        3 => Some(JobEvent::Lost { to, unit: unit.id }),
+        _ => healthy(to, unit),
+    };
+    for second in 0..60 {
+        run_block(&mut tracker, Micros(second * SECOND_US), 0, dead);
+    }
+    assert_eq!(owners(&tracker), [1, 2].into());
+    for second in 60..62 {
+        run_block(&mut tracker, Micros(second * SECOND_US), 0, healthy);
+    }
+    assert_eq!(owners(&tracker), [1, 2, 3].into());
+}
+
+/// An empty block may be applied before its probe runs.
+#[test]
+fn a_member_that_is_past_the_probed_block_keeps_its_partitions() {
+    let mut tracker = leader(1);
+    let ahead = |executor, unit: &Unit| {
+        assert_eq!((unit.id.job.is_probe(), unit.work.transaction_count()), (true, 0));
+        let refusal = UnitRefusal::Passed { height: 9 };
+        Some(JobEvent::Refused(UnitRefusalReply { echo: unit.id, executor, refusal }))
+    };
+    for second in 0..3 {
+        run_block(&mut tracker, Micros(second * SECOND_US), 0, ahead);
+    }
+    assert_eq!((units_counted(&tracker, "refused"), tracker.map().unwrap().epoch()), (6, 1));
+}
