@@ -1,8 +1,8 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, TestKeyArg, parse_history,
-    parse_seconds, parse_wei,
+    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, TestKeyArg, node::DistributionArg,
+    parse_history, parse_seconds, parse_wei,
 };
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
@@ -87,6 +87,10 @@ pub(crate) struct DevnetArgs {
     /// Port of the first node for other nodes; the RPC port + 100 when absent.
     #[arg(long, env = "BLOCKRAFT_RAFT_PORT")]
     pub(crate) raft_port: Option<u16>,
+    /// Whether the leader dispatches transactions to other nodes. When absent, `always` with a block time, which sends each
+    /// transaction to the owner of its sender's partition, and `auto` with `--block-time 0`.
+    #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
+    pub(crate) distribution: Option<DistributionArg>,
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,

@@ -1,4 +1,4 @@
-//! What a newcomer sees: accounts, addresses, and a line that works when pasted.
+//! The banner of `dev` and `devnet`: accounts, addresses, and commands that work when pasted.
 
 use crate::{
     accounts::{DEV_MNEMONIC, DevAccount},
@@ -6,8 +6,9 @@ use crate::{
     commands::engine_api,
 };
 use alloy_primitives::{U256, utils::format_ether};
+use blockraft_node::{Distribution, PartitionId, PartitionMap};
 use blockraft_primitives::{ClusterGenesis, NodeId};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::{
     fmt::Write as _,
     path::{Path, PathBuf},
@@ -32,7 +33,65 @@ pub(crate) struct Banner {
     pub(crate) fork: Option<String>,
 }
 
-/// A node of it.
+/// The banner of a devnet, which also says where transactions are executed.
+#[derive(Debug, Serialize)]
+pub(crate) struct ClusterBanner {
+    #[serde(flatten)]
+    pub(crate) banner: Banner,
+    #[serde(serialize_with = "serialize_distribution")]
+    pub(crate) distribution: Distribution,
+    pub(crate) shards: u8,
+}
+
+fn serialize_distribution<S: Serializer>(value: &Distribution, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(value.name())
+}
+
+impl ClusterBanner {
+    /// Returns the banner as text.
+    pub(crate) fn text(&self) -> String {
+        let mut out = String::new();
+        write_banner(&mut out, &self.banner, Some(self))
+            .expect("writing to a string does not fail");
+        out
+    }
+
+    /// Returns the map by which the leader dispatches while all nodes are up, or else a description of what it does.
+    fn partition_map(&self) -> Result<PartitionMap, &'static str> {
+        let nodes = &self.banner.nodes;
+        match self.distribution {
+            _ if nodes.len() < 2 => Err("on the only node"),
+            _ if self.banner.fork.is_some() => Err("on the leader, which fetches the forked state"),
+            Distribution::Off => {
+                Err("on the leader (--distribution always dispatches by partition)")
+            }
+            _ if nodes[0].engine_api.is_some() => Err("payloads are split by predicted conflicts"),
+            Distribution::Auto => {
+                Err("shared where that is faster (--distribution always dispatches by partition)")
+            }
+            Distribution::Always => {
+                let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
+                Ok(PartitionMap::split_evenly(&ids))
+            }
+        }
+    }
+
+    fn execution(&self) -> String {
+        let map = match self.partition_map() {
+            Ok(map) => map,
+            Err(description) => return description.to_owned(),
+        };
+        let range = |(index, node): (usize, &RunningNode)| {
+            let owned = map.partitions_of(node.id);
+            let verb = if index == 0 { "has " } else { "" };
+            Some(format!("node {} {verb}{:02x}-{:02x}", node.id, owned.first()?.0, owned.last()?.0))
+        };
+        let ranges: Vec<_> = self.banner.nodes.iter().enumerate().filter_map(range).collect();
+        format!("by partition: {} (--distribution auto shares only what pays)", ranges.join(", "))
+    }
+}
+
+/// A node of that chain.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RunningNode {
     pub(crate) id: NodeId,
@@ -65,14 +124,18 @@ pub(crate) fn hardfork(genesis: &ClusterGenesis) -> String {
     format!("{:?}", genesis.spec.fork_of(&genesis.header))
 }
 
-/// The banner for people.
+/// Returns the banner of a single node as text.
 pub(crate) fn text(banner: &Banner) -> String {
     let mut out = String::new();
-    write_banner(&mut out, banner).expect("writing to a string does not fail");
+    write_banner(&mut out, banner, None).expect("writing to a string does not fail");
     out
 }
 
-fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
+fn write_banner(
+    out: &mut String,
+    banner: &Banner,
+    cluster: Option<&ClusterBanner>,
+) -> std::fmt::Result {
     writeln!(
         out,
         "\nBlockRaFT {}: one chain, {} node(s)\n",
@@ -112,7 +175,13 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
         0 => "as soon as there is a transaction".to_owned(),
         millis => format!("every {millis} ms"),
     };
-    writeln!(out, "Blocks      {block_time}\n")?;
+    writeln!(out, "Blocks      {block_time}")?;
+    if let Some(cluster) = cluster {
+        writeln!(out, "Execution   {}", cluster.execution())?;
+        let plural = if cluster.shards == 1 { "" } else { "s" };
+        writeln!(out, "State       {} MDBX shard{plural} on every node", cluster.shards)?;
+    }
+    writeln!(out)?;
     for node in &banner.nodes {
         let role = if banner.leader == Some(node.id) { "leader" } else { "follower" };
         writeln!(
@@ -136,7 +205,13 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
             first.rpc
         )?;
     }
-    let from = banner.accounts.iter().find(|account| !account.balance.is_zero());
+    let map = cluster.and_then(|cluster| cluster.partition_map().ok());
+    let is_followers = |account: &&DevAccount| {
+        let partition = PartitionId::of(account.address);
+        map.as_ref().is_some_and(|map| Some(map.owner(partition)) != banner.leader)
+    };
+    let mut funded = banner.accounts.iter().filter(|account| !account.balance.is_zero());
+    let from = funded.clone().find(is_followers).or_else(|| funded.next());
     let to =
         banner.accounts.iter().find(|account| Some(account.address) != from.map(|a| a.address));
     let (Some(first), Some(from), Some(to)) = (banner.nodes.first(), from, to) else {
@@ -159,7 +234,7 @@ fn write_banner(out: &mut String, banner: &Banner) -> std::fmt::Result {
     write!(out, "\nCtrl-C stops {}.", if banner.nodes.len() == 1 { "it" } else { "all of them" })
 }
 
-/// Ether, its thousands set apart, without zeros that say nothing.
+/// Formats wei as ether, with thousands separators and without trailing zeros.
 fn ether_text(wei: U256) -> String {
     let ether = format_ether(wei);
     let (whole, fraction) = ether.split_once('.').unwrap_or((&ether, ""));
@@ -201,6 +276,54 @@ mod tests {
         let text = text(&banner);
         let bare = text.replace(&format!(" {}  {}", Address::ZERO, B256::ZERO), "");
         bare.split("\n\n").nth(1).unwrap().to_owned()
+    }
+
+    fn devnet(leader: NodeId, distribution: Distribution) -> ClusterBanner {
+        let node = |id| RunningNode {
+            id,
+            rpc: String::new(),
+            raft: String::new(),
+            datadir: PathBuf::new(),
+            pid: 0,
+            engine_api: None,
+        };
+        let mut accounts =
+            crate::accounts::derive(DEV_MNEMONIC, crate::accounts::DERIVATION_PATH, 3).unwrap();
+        accounts.iter_mut().for_each(|account| account.balance = U256::ONE);
+        let banner = Banner {
+            chain_id: 1,
+            hardfork: String::new(),
+            accounts,
+            mnemonic: String::new(),
+            block_time_ms: 250,
+            nodes: (1..=3).map(node).collect(),
+            leader: Some(leader),
+            read_only: false,
+            fork: None,
+        };
+        ClusterBanner { banner, distribution, shards: 4 }
+    }
+
+    #[test]
+    fn the_partitions_are_named_only_where_the_leader_dispatches_by_them() {
+        let mut cluster = devnet(1, Distribution::Always);
+        let expected = "\nExecution   by partition: node 1 has 00-55, node 2 56-aa, node 3 ab-ff \
+            (--distribution auto shares only what pays)\nState       4 MDBX shards on every node\n";
+        assert!(cluster.text().contains(expected), "{}", cluster.text());
+        cluster.banner.fork = Some(String::new());
+        for other in [cluster, devnet(1, Distribution::Auto), devnet(1, Distribution::Off)] {
+            assert!(!other.text().contains("00-55"), "{}", other.text());
+        }
+    }
+
+    #[test]
+    fn the_suggested_sender_belongs_to_a_follower() {
+        // The first two accounts are in the partitions 0xe9 and 0x00.
+        for (leader, sender) in [(1, 0), (2, 0), (3, 1)] {
+            let cluster = devnet(leader, Distribution::Always);
+            let key = cluster.banner.accounts[sender].private_key;
+            assert!(cluster.text().contains(&format!("--private-key {key} ")), "leader {leader}");
+        }
     }
 
     #[test]

@@ -10,16 +10,19 @@ use crate::{
         status,
     },
     development::{
-        banner::{self, Banner, RunningNode},
+        banner::{self, Banner, ClusterBanner, RunningNode},
         dev::{datadir_or_fresh, reachable, virtual_hosts},
         fork::LastingFork,
     },
     system::{
+        client::Endpoint,
         output::{self, OutputFormat},
         ports, signals,
     },
 };
 use anyhow::Context;
+use blockraft_api::BlockraftApiClient;
+use blockraft_node::Distribution;
 use blockraft_primitives::{ClusterGenesis, NodeId};
 use serde::Serialize;
 use std::{
@@ -30,10 +33,18 @@ use std::{
     process::{ExitCode, Stdio},
     time::Duration,
 };
-use tokio::process::{Child, Command};
+use tokio::{
+    net::TcpStream,
+    process::{Child, Command},
+    time::Instant,
+};
 
 /// How long the cluster may take to come up.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the banner waits for every node to own partitions.
+const OWNERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the devnet outlives its last node, so that a user can start one again.
+const RESTART_GRACE: Duration = Duration::from_secs(8);
 /// How long a node may take to hand over, flush and exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Milliseconds between blocks when neither flag nor genesis file says: quick, yet visibly a chain.
@@ -67,6 +78,7 @@ struct Plan {
     nodes: Vec<PlannedNode>,
     history: History,
     blocks: Option<History>,
+    distribution: Distribution,
     client_name: Option<String>,
     /// The banner's line about the forked chain.
     fork: Option<String>,
@@ -82,6 +94,12 @@ struct PlannedNode {
     raft_addr: SocketAddr,
     rpc_addr: SocketAddr,
     authrpc: AuthRpcArgs,
+}
+
+impl PlannedNode {
+    fn url(&self) -> String {
+        format!("http://{}", reachable(self.rpc_addr))
+    }
 }
 
 impl Plan {
@@ -131,6 +149,9 @@ impl Plan {
                 })
             })
             .collect::<anyhow::Result<_>>()?;
+        // A round trip to the owners is hidden by the wait for the next block.
+        let has_block_time = genesis.options.block_time_ms > 0 && !args.authrpc.is_on();
+        let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
         Ok(Self {
             root,
             genesis,
@@ -139,6 +160,7 @@ impl Plan {
             nodes,
             history: History::within(args.chain.history, args.chain.blocks, History::Full)?,
             blocks: args.chain.blocks,
+            distribution: args.distribution.map_or(default, Distribution::from),
             client_name: args.client_name.clone(),
             fork,
             variables,
@@ -165,6 +187,7 @@ struct ConfigFile<'a> {
     block_time: f64,
     history: History,
     blocks: Option<History>,
+    distribution: &'a str,
     members: Vec<MemberArg>,
     client_name: Option<&'a str>,
     /// Any page may ask a development chain.
@@ -200,6 +223,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         block_time: plan.genesis.options.block_time_ms as f64 / 1000.0,
         history: plan.history,
         blocks: plan.blocks,
+        distribution: plan.distribution.name(),
         client_name: plan.client_name.as_deref(),
         members: plan.nodes.iter().map(member).collect(),
         http_corsdomain: ["*"],
@@ -221,6 +245,11 @@ fn config_path(datadir: &Path) -> PathBuf {
 
 fn log_path(datadir: &Path) -> PathBuf {
     datadir.join("node.log")
+}
+
+fn log_paths(plan: &Plan) -> String {
+    let paths = plan.nodes.iter().map(|node| log_path(&node.datadir).display().to_string());
+    paths.collect::<Vec<_>>().join(", ")
 }
 
 async fn run_cluster(plan: Plan, format: OutputFormat) -> anyhow::Result<ExitCode> {
@@ -251,9 +280,16 @@ fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
         .with_context(|| format!("cannot open {}", log_path(&node.datadir).display()))?;
     let mut command = Command::new(std::env::current_exe()?);
     // Each node has its own in its file, which a variable would override. The image sets the first.
-    for name in
-        ["DATADIR", "GENESIS", "NODE_ID", "MEMBERS", "RPC_ADDR", "RAFT_ADDR", "AUTHRPC_PORT"]
-    {
+    for name in [
+        "DATADIR",
+        "GENESIS",
+        "NODE_ID",
+        "MEMBERS",
+        "RPC_ADDR",
+        "RAFT_ADDR",
+        "AUTHRPC_PORT",
+        "DISTRIBUTION",
+    ] {
         command.env_remove(format!("BLOCKRAFT_{name}"));
     }
     command
@@ -269,7 +305,8 @@ fn spawn(node: &PlannedNode, plan: &Plan) -> anyhow::Result<Child> {
         .with_context(|| format!("cannot start node {}", node.id))
 }
 
-/// Waits until the cluster is ready, tells the user, and then for a signal or the first broken start.
+/// Waits until the cluster is ready, prints the banner, and then waits for a signal. Fails if a node does not start, or once all
+/// nodes have stopped.
 async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> anyhow::Result<()> {
     // One for all the time: a signal that comes while nothing listens would be lost.
     let mut stop = pin!(signals::stop_requested(plan.exit_with_parent));
@@ -289,17 +326,27 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
         read_only: false,
         fork: plan.fork.clone(),
     };
+    let banner = ClusterBanner {
+        banner,
+        distribution: plan.distribution,
+        shards: plan.genesis.options.shards,
+    };
     match format {
-        OutputFormat::Text => output::print(&banner::text(&banner)),
+        OutputFormat::Text => output::print(&banner.text()),
         OutputFormat::Json => output::print_json(&banner),
     }
-    // A node that dies later is what clusters are for: it is told, and the others go on.
+    tokio::select! {
+        stop = &mut stop => Ok(stop?),
+        error = watch_nodes(plan, running) => Err(error),
+    }
+}
+
+/// Reports each node that stops. Completes when all have stopped and none was started again by hand.
+async fn watch_nodes(plan: &Plan, running: &mut [Child]) -> anyhow::Error {
     let mut gone = vec![false; running.len()];
-    loop {
-        tokio::select! {
-            stop = &mut stop => return Ok(stop?),
-            () = tokio::time::sleep(Duration::from_millis(500)) => {}
-        }
+    let mut alive_at = Instant::now();
+    while alive_at.elapsed() < RESTART_GRACE {
+        tokio::time::sleep(Duration::from_millis(500)).await;
         for ((node, child), gone) in plan.nodes.iter().zip(running.iter_mut()).zip(&mut gone) {
             if let (false, Ok(Some(status))) = (*gone, child.try_wait()) {
                 *gone = true;
@@ -311,13 +358,33 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
                 ));
             }
         }
+        if gone.contains(&false) || is_any_listening(plan).await {
+            alive_at = Instant::now();
+        }
     }
+    anyhow::anyhow!(
+        "all nodes have stopped; their logs: {}; continue the chain with --datadir {}",
+        log_paths(plan),
+        output::shell_word(&plan.root)
+    )
+}
+
+/// Returns whether a process listens on the RPC port of a node.
+async fn is_any_listening(plan: &Plan) -> bool {
+    for node in &plan.nodes {
+        let connecting = TcpStream::connect(reachable(node.rpc_addr));
+        // A paused process with a full backlog neither accepts nor refuses.
+        if !matches!(tokio::time::timeout(Duration::from_secs(1), connecting).await, Ok(Err(_))) {
+            return true;
+        }
+    }
+    false
 }
 
 fn running_node(node: &PlannedNode, child: &Child) -> RunningNode {
     RunningNode {
         id: node.id,
-        rpc: format!("http://{}", reachable(node.rpc_addr)),
+        rpc: node.url(),
         raft: node.raft_addr.to_string(),
         engine_api: banner::EngineEndpoint::of(&node.authrpc, &node.datadir),
         datadir: node.datadir.clone(),
@@ -331,8 +398,7 @@ async fn ready(plan: &Plan) -> anyhow::Result<NodeId> {
         loop {
             let mut leaders = Vec::new();
             for node in &plan.nodes {
-                let url = format!("http://{}", reachable(node.rpc_addr));
-                let cluster = status::fetch(&url).await.ok().map(|status| status.cluster);
+                let cluster = status::fetch(&node.url()).await.ok().map(|status| status.cluster);
                 let ready = cluster.filter(|cluster| cluster.unready_reasons().is_empty());
                 leaders.push(ready.and_then(|cluster| cluster.leader));
             }
@@ -344,11 +410,26 @@ async fn ready(plan: &Plan) -> anyhow::Result<NodeId> {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(READY_TIMEOUT, poll).await.with_context(|| {
-        let logs: Vec<_> =
-            plan.nodes.iter().map(|n| log_path(&n.datadir).display().to_string()).collect();
-        format!("the cluster did not become ready; its logs: {}", logs.join(", "))
-    })
+    let leader = tokio::time::timeout(READY_TIMEOUT, poll).await.with_context(|| {
+        format!("the cluster did not become ready; its logs: {}", log_paths(plan))
+    })?;
+    // The leader may have probed a node before it was up. The cluster serves either way.
+    let _ = tokio::time::timeout(OWNERS_TIMEOUT, all_own_partitions(plan)).await;
+    Ok(leader)
+}
+
+/// Completes once the leader's partition map, if it dispatches by one, includes every node.
+async fn all_own_partitions(plan: &Plan) -> anyhow::Result<()> {
+    if plan.distribution != Distribution::Always {
+        return Ok(());
+    }
+    let client = Endpoint::new(&plan.nodes[0].url(), None)?.client(OWNERS_TIMEOUT)?;
+    while let Some(map) = client.cluster_report(None).await?.partition_map
+        && !plan.nodes.iter().all(|node| map.owners.contains(&node.id))
+    {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
 }
 
 /// Completes when a node exits before the cluster was ready: why, from the end of its log.
