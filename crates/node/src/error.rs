@@ -64,6 +64,19 @@ pub enum NodeError {
         /// The first height at which the chains may differ.
         from: u64,
     },
+    /// The log of the only voter lacks entries that its database has applied.
+    #[error(
+        "the raft log in {0}/log is missing or has lost entries: it lacks entry {applied}, which the database has applied, and \
+         no other voter has a copy. Nothing was changed. Put the log back, or continue without the last transactions: \
+         blockraft recover --datadir {0} --accept-log-loss",
+        datadir.display()
+    )]
+    LogLost {
+        /// The data directory.
+        datadir: PathBuf,
+        /// The index of the last entry in the database.
+        applied: u64,
+    },
     /// The id leaves no room to tell the logs of one machine apart.
     #[error("node id {0} is too great for a new log: choose one below 4294967296")]
     NodeIdTooGreat(u64),

@@ -1,11 +1,57 @@
 //! A Raft id belongs to one log: what it has acknowledged or voted for is in that log, or it must not be asked again.
 
-use crate::log::{LogDevice, open_cache};
-use blockraft_primitives::{NodeId, node_number};
+use crate::{
+    codec::encode,
+    log::{LogDevice, open_cache, read_log_id},
+    types::log_id,
+};
+use blockraft_primitives::{AppliedPosition, NodeId, node_number};
 use blockraft_storage::StorageError;
 
+/// Whether the log lacks the last entry that the application has persisted, and no interrupted installation explains that.
+///
+/// The application persists only entries that are durable in the log. Such a log has therefore lost its end, with an unknown
+/// number of acknowledged entries and votes.
+pub fn has_lost_entries(
+    log: &dyn LogDevice,
+    applied: &AppliedPosition,
+) -> Result<bool, StorageError> {
+    let Some(applied) = applied.position.as_ref().map(log_id) else { return Ok(false) };
+    if log.installing() == Some(applied.index) {
+        return Ok(false);
+    }
+    let bounds = log.bounds()?;
+    if bounds.first.zip(bounds.last).is_some_and(|(a, b)| (a..=b).contains(&applied.index)) {
+        // An older copy of the log may hold an entry that a later leader replaced.
+        return Ok(read_log_id(log, applied.index)? != applied);
+    }
+    Ok(open_cache(log)?.last().is_none_or(|last| last.index < applied.index))
+}
+
+/// Empties a log that [has lost entries](has_lost_entries), so that it continues behind the application's position. This hides
+/// the loss, so the member must have its new id first.
+pub fn skip_lost_entries(
+    log: &dyn LogDevice,
+    applied: &AppliedPosition,
+) -> Result<(), StorageError> {
+    match applied.position {
+        Some(position) if has_lost_entries(log, applied)? => {
+            log.truncate_from(position.index)?;
+            log.purge_to(position.index, &encode(&log_id(&position)))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Whether the member with this log needs a new id before it starts, because the log is new or has lost entries.
-pub fn needs_new_id(log: &dyn LogDevice, id: NodeId) -> Result<bool, StorageError> {
+pub fn needs_new_id(
+    log: &dyn LogDevice,
+    applied: &AppliedPosition,
+    id: NodeId,
+) -> Result<bool, StorageError> {
+    if has_lost_entries(log, applied)? {
+        return Ok(true);
+    }
     let cache = open_cache(log)?;
     let is_of_first_release = node_number(id) == id;
     let Some(last) = cache.last() else {
@@ -25,31 +71,56 @@ pub fn needs_new_id(log: &dyn LogDevice, id: NodeId) -> Result<bool, StorageErro
 mod tests {
     use super::*;
     use crate::{
-        codec::{encode, encode_entry},
+        codec::encode_entry,
         tests::MemoryLog,
         types::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote},
     };
-    use blockraft_primitives::raft_id;
+    use blockraft_primitives::{LogPosition, raft_id};
     use blockraft_storage::LogRecord;
 
-    fn check(entries: u64, needed: Option<u64>, id: NodeId, expected: bool) {
+    fn log_of(entries: u64) -> MemoryLog {
         let log = MemoryLog::default();
         for index in 0..entries {
             let log_id = LogId::new(CommittedLeaderId::new(1), index);
             let bytes = encode_entry(&Entry { log_id, payload: EntryPayload::Blank });
             log.append(&[LogRecord { index, bytes }]).unwrap();
         }
+        log
+    }
+
+    fn check(entries: u64, needed: Option<u64>, id: NodeId, expected: bool) {
+        let log = log_of(entries);
         needed.into_iter().for_each(|needed| log.save_needed(needed).unwrap());
-        let got = needs_new_id(&log, id).unwrap();
+        let got = needs_new_id(&log, &AppliedPosition::default(), id).unwrap();
         assert_eq!(got, expected, "{entries} entries, {needed:?} needed, id {id}");
+    }
+
+    #[test]
+    fn a_log_must_hold_the_applied_entry_unless_an_installation_was_interrupted() {
+        // The log holds the entries 0 to 4 of term 1.
+        for (term, index, installing, is_lost) in [
+            (1, 3, None, false),
+            (1, 4, None, false),
+            (1, 5, None, true),
+            (2, 4, None, true),
+            (2, 9, Some(9), false),
+            (2, 10, Some(9), true),
+        ] {
+            let log = log_of(5);
+            installing.into_iter().for_each(|index| log.begin_install(index).unwrap());
+            let position = Some(LogPosition { term, leader: 0, index });
+            let applied = AppliedPosition { position, ..AppliedPosition::default() };
+            let got = needs_new_id(&log, &applied, raft_id(3, 9).unwrap()).unwrap();
+            assert_eq!(got, is_lost, "{position:?}, installing {installing:?}");
+        }
     }
 
     #[test]
     fn a_log_with_a_vote_and_no_entries_keeps_its_id() {
         let log = MemoryLog::default();
         log.save_vote(&encode(&Vote::new_committed(1, 2))).unwrap();
-        assert!(!needs_new_id(&log, raft_id(3, 9).unwrap()).unwrap());
-        assert!(needs_new_id(&log, 3).unwrap());
+        assert!(!needs_new_id(&log, &AppliedPosition::default(), raft_id(3, 9).unwrap()).unwrap());
+        assert!(needs_new_id(&log, &AppliedPosition::default(), 3).unwrap());
     }
 
     #[test]

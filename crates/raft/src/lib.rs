@@ -17,6 +17,8 @@
 //!   restart it sees again what [`Application::applied`] does not cover.
 //! - A Raft id belongs to one log. A member whose log is new or has lost entries starts under a new id ([`needs_new_id`]),
 //!   so that no vote and no acknowledgement of an id is ever forgotten.
+//! - A member whose committed entries a leader contradicts neither acknowledges nor votes until a majority confirms its log
+//!   ([`RaftStatus::is_quarantined`]).
 //! - The log is cut only behind [`Application::persisted`], and not behind a member that is on its way ([`StateTransfer`]).
 //! - The first failed write to the log device, and the first failed apply, end the node:
 //!   [`RaftNode::failed`] resolves, and nothing is acknowledged afterwards.
@@ -39,6 +41,7 @@ mod log;
 mod metric;
 mod network;
 mod node;
+mod quarantine;
 mod runtime;
 mod state_machine;
 mod state_transfer;
@@ -51,9 +54,10 @@ pub use application::{Application, ApplicationError, AppliedEntry, ApplyResponse
 pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};
-pub use identity::needs_new_id;
+pub use identity::{has_lost_entries, needs_new_id, skip_lost_entries};
 pub use log::LogDevice;
 pub use node::{Proposal, RaftNode};
+pub use quarantine::StateRelation;
 pub use state_transfer::{
     TransferStatus,
     receiver::{PulledState, StateTransfer, pull},

@@ -10,5 +10,8 @@ mod reader;
 mod store;
 mod writer;
 
+pub(crate) use cache::LogCache;
 pub use device::LogDevice;
-pub(crate) use store::{LogStore, corrupt, open_cache};
+#[cfg(test)]
+pub(crate) use store::open_cache_with_terms;
+pub(crate) use store::{LogStore, corrupt, open_cache, read_log_id};

@@ -13,16 +13,17 @@ pub use propose::Proposal;
 
 use crate::{
     Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
-    RaftStatus, Spawner, StateTransfer, Transport,
+    RaftStatus, Spawner, StateRelation, StateTransfer, Transport,
     log::LogStore,
     network::{Contact, NetworkFactory, Probes, RaftHandler, Receiver, SnapshotHandler},
+    quarantine::{Quarantine, Review},
     runtime,
     state_machine::StateMachine,
     state_transfer::{
         Transfers,
         retention::{Holds, Retention},
     },
-    types::TypeConfig,
+    types::{TypeConfig, log_id},
 };
 use blockraft_primitives::NodeId;
 use failover::Failover;
@@ -44,6 +45,7 @@ pub struct RaftNode {
     snapshots: Arc<SnapshotHandler>,
     contact: Arc<Contact>,
     probes: Arc<Probes>,
+    quarantine: Arc<Quarantine>,
     /// The lock for changes of the membership, which take two steps.
     change: Arc<Mutex<()>>,
     /// Has a token for each read barrier that is under way; the network looks at it.
@@ -84,9 +86,17 @@ impl RaftNode {
         };
         let hold_lifetime = Duration::from_millis(config.hold_ms);
         let (holds, transfers) = (Arc::new(Holds::new(hold_lifetime)), Arc::<Transfers>::default());
-        let machine =
-            StateMachine::start(application.clone(), holds.clone(), &spawner, failure.clone());
+        let machine = StateMachine::start(
+            application.clone(),
+            log.clone(),
+            holds.clone(),
+            &spawner,
+            failure.clone(),
+        );
         let (log_writer, state_machine) = (store.activity.clone(), machine.activity.clone());
+        let applied = application.applied().position.as_ref().map(log_id);
+        let quarantine =
+            Arc::new(Quarantine::new(store.cache.clone(), applied, log.is_quarantined()));
         let barriers = TaskTracker::new();
         let network = NetworkFactory {
             barriers: barriers.clone(),
@@ -94,6 +104,7 @@ impl RaftNode {
             append_timeout: config.append_timeout(),
             holds: Arc::clone(&holds),
             transfers: Arc::clone(&transfers),
+            quarantine: Arc::clone(&quarantine),
         };
         let raft = Raft::new(id, openraft_config, network, store, machine)
             .await
@@ -113,28 +124,57 @@ impl RaftNode {
         let retention = Retention {
             raft: raft.clone(),
             application: Arc::clone(&application),
-            log,
+            log: Arc::clone(&log),
             holds: Arc::clone(&holds),
             config: config.clone(),
         };
         spawner.spawn_critical("log retention task", retention.run());
         let transfer = StateTransfer::new(transport.clone(), transfers.clone(), hold_lifetime);
-        let (seen, election_min) = (
-            (contact.clone(), probes.clone(), transfers),
-            Duration::from_millis(config.election_min_ms),
+        let sources = watch::Sources {
+            contact: Arc::clone(&contact),
+            probes: Arc::clone(&probes),
+            transfers,
+            quarantine: Arc::clone(&quarantine),
+        };
+        let election_min = Duration::from_millis(config.election_min_ms);
+        let status = watch::spawn(
+            &raft,
+            transport.clone(),
+            sources,
+            failure.clone(),
+            election_min,
+            &spawner,
         );
-        let status = watch::spawn(&raft, transport, seen, failure.clone(), election_min, &spawner);
+        let review = Review {
+            quarantine: Arc::clone(&quarantine),
+            log,
+            transport,
+            status: status.clone(),
+            spawner: spawner.clone(),
+        };
+        spawner.spawn_critical("quarantine task", review.run());
         let files = Receiver::new(Arc::clone(&application), spawner.clone());
         let snapshots = Arc::new(SnapshotHandler {
             application,
             transfer,
             holds,
             files,
+            quarantine: Arc::clone(&quarantine),
             spawner: spawner.clone(),
         });
         let change = Arc::default();
-        let node =
-            Self { raft, status, snapshots, contact, probes, change, barriers, failure, config };
+        let node = Self {
+            raft,
+            status,
+            snapshots,
+            contact,
+            probes,
+            quarantine,
+            change,
+            barriers,
+            failure,
+            config,
+        };
         let health = Health { node: node.clone(), log_writer, state_machine };
         spawner.spawn_critical("health task", health.run());
         Ok(node)
@@ -144,7 +184,8 @@ impl RaftNode {
     pub fn handler(&self, data: Arc<dyn Handler>) -> Arc<dyn Handler> {
         let snapshots = Arc::clone(&self.snapshots);
         let (contact, probes) = (Arc::clone(&self.contact), Arc::clone(&self.probes));
-        Arc::new(RaftHandler { raft: self.raft.clone(), snapshots, contact, probes, data })
+        let (raft, quarantine) = (self.raft.clone(), Arc::clone(&self.quarantine));
+        Arc::new(RaftHandler { raft, snapshots, contact, probes, quarantine, data })
     }
 
     /// Forms a cluster of `members`, all voters. One of them calls it; the others get the log from the leader that it
@@ -165,6 +206,12 @@ impl RaftNode {
     /// This node's view of the cluster, now and whenever it changes.
     pub fn status(&self) -> tokio_watch::Receiver<RaftStatus> {
         self.status.clone()
+    }
+
+    /// Reports the application's comparison of its state with that of each responding member. A member whose state differs gets
+    /// no vote, and puts this one in quarantine if it leads. Only members that are listed here can end a quarantine.
+    pub fn set_state_relations(&self, relations: BTreeMap<NodeId, StateRelation>) {
+        self.quarantine.set_relations(relations);
     }
 
     /// How long ago each other member was heard: a leader hears all of them, any other node its leader.

@@ -4,8 +4,8 @@
 //! to it holds one piece of work: openraft waits, and what it reads ahead stays bounded.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, Payload, PulledState, RaftError,
-    Spawner,
+    Application, ApplicationError, AppliedEntry, ApplyResponse, LogDevice, Payload, PulledState,
+    RaftError, Spawner,
     codec::{decode, encode, entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
     metric,
@@ -40,11 +40,13 @@ pub(crate) enum SnapshotData {
 /// The state machine as openraft sees it.
 pub(crate) struct StateMachine {
     application: Arc<dyn Application>,
+    log: Arc<dyn LogDevice>,
     work: mpsc::Sender<Work>,
     /// That of the worker.
     pub(crate) activity: runtime::Activity,
     holds: Arc<Holds>,
     failure: Failure,
+    spawner: Spawner,
 }
 
 impl fmt::Debug for StateMachine {
@@ -62,6 +64,7 @@ impl StateMachine {
     /// Starts the worker. It ends when the state machine is dropped.
     pub(crate) fn start(
         application: Arc<dyn Application>,
+        log: Arc<dyn LogDevice>,
         holds: Arc<Holds>,
         spawner: &Spawner,
         failure: Failure,
@@ -70,7 +73,7 @@ impl StateMachine {
         let worker = Worker { application: Arc::clone(&application), failure: failure.clone() };
         let activity =
             runtime::spawn_worker(&spawner.tasks, queue, move |work, _| worker.step(work));
-        Self { application, work, activity, holds, failure }
+        Self { application, log, work, activity, holds, failure, spawner: spawner.clone() }
     }
 
     async fn perform<T>(
@@ -192,6 +195,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
+        if let Some(LogId { index, .. }) = meta.last_log_id {
+            // The log is purged after the installation. A crash in between must not look like a log that has lost entries.
+            let log = Arc::clone(&self.log);
+            let marked =
+                runtime::run_blocking(&self.spawner.tasks, move || log.begin_install(index));
+            marked.await?.map_err(io::Error::other)?;
+        }
         let (done, installed) = oneshot::channel();
         let work = Work::Install { snapshot, done };
         let applied = self.perform(work, installed).await?;

@@ -42,6 +42,11 @@ pub struct RaftStatus {
     pub leader_change: Option<LeaderChange>,
     /// The work of this node that has made no progress for seconds.
     pub stall: Option<Stall>,
+    /// Whether a leader has contradicted this node's committed entries, and no majority has confirmed them since. The node then
+    /// neither acknowledges entries nor votes.
+    pub is_quarantined: bool,
+    /// A leader that, with a majority of the voters, contradicts the committed entries of this quarantined node.
+    pub outvoted_by: Option<NodeId>,
     /// Why Raft stopped, if it did.
     pub stopped: Option<String>,
 }
@@ -158,6 +163,8 @@ impl RaftStatus {
             is_changing: membership.get_joint_config().len() > 1,
             leader_change: None,
             stall: None,
+            is_quarantined: false,
+            outvoted_by: None,
             stopped: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }

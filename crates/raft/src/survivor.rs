@@ -6,6 +6,7 @@ use crate::{
     codec::{decode, decode_entry, encode, encode_entry},
     config::APPLY_BYTES_MAX,
     log::{LogDevice, corrupt, open_cache},
+    skip_lost_entries,
     types::{Entry, EntryPayload, StoredMembership, Vote, log_id, position},
 };
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
@@ -19,6 +20,8 @@ pub struct Survivor {
     pub last: LogPosition,
     /// The members of its cluster.
     pub members: BTreeMap<NodeId, Member>,
+    /// The members that vote.
+    pub voters: BTreeSet<NodeId>,
 }
 
 /// Looks at the log of a member that is stopped. `applied` is how far its state machine has come.
@@ -36,7 +39,8 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
         }
     }
     let members = membership.membership().nodes().map(|(id, member)| (*id, member.clone()));
-    Ok(Survivor { last: last.unwrap_or_default(), members: members.collect() })
+    let voters = membership.membership().voter_ids().collect();
+    Ok(Survivor { last: last.unwrap_or_default(), members: members.collect(), voters })
 }
 
 /// The members as of what is applied.
@@ -89,6 +93,8 @@ pub fn go_alone(
     id: NodeId,
     member: Member,
 ) -> Result<(), StorageError> {
+    skip_lost_entries(log, applied)?;
+    log.set_quarantined(false)?;
     let cache = open_cache(log)?;
     let logged = cache.last().as_ref().map(position);
     let last = logged.max(applied.position);
@@ -137,7 +143,8 @@ mod tests {
     fn the_entry_follows_all_that_the_member_has() {
         let members = BTreeMap::from([(7, Member::default())]);
         let expected = |first, term, index| {
-            (Some(first), Survivor { last: position(term, index), members: members.clone() })
+            let (members, voters) = (members.clone(), BTreeSet::from([7]));
+            (Some(first), Survivor { last: position(term, index), members, voters })
         };
         assert_eq!(alone(5, Some(position(1, 3))), expected(0, 2, 5));
         // A snapshot was installed, and the log not yet cut.

@@ -171,6 +171,21 @@ pub enum StorageError {
         /// The last block.
         head: u64,
     },
+    /// The log ends before the last entry that the database has applied.
+    #[error(
+        "{}: the raft log has lost entries: it ends before entry {next}, and the database has applied entry {applied}. Put the \
+         log back if it still exists. Otherwise a member of a cluster gets the entries from the others when it starts, and an \
+         only voter continues without them after `blockraft recover --accept-log-loss`",
+        path.display()
+    )]
+    LogBehind {
+        /// The log's last file, or its folder if it has none.
+        path: PathBuf,
+        /// The index of the first missing entry.
+        next: u64,
+        /// The index of the last entry in the database.
+        applied: u64,
+    },
     /// Entries must be appended without gaps.
     #[error("log entry {got} does not follow the log, expected {expected}")]
     LogGap {

@@ -218,6 +218,9 @@ pub(crate) struct RecoverArgs {
     /// Make it the only member of a new cluster with the same chain; without this flag nothing is changed.
     #[arg(long, requires = "cluster_name")]
     pub(crate) force_new_cluster: bool,
+    /// Let the only voter continue from its database after its Raft log has lost entries; those entries are given up.
+    #[arg(long, conflicts_with = "force_new_cluster")]
+    pub(crate) accept_log_loss: bool,
     /// Name of the new cluster. It must be new, so that old members that come back are refused.
     #[arg(long, env = "BLOCKRAFT_CLUSTER_NAME")]
     pub(crate) cluster_name: Option<String>,

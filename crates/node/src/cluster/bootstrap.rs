@@ -11,11 +11,13 @@ use crate::{
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number, raft_id};
 use blockraft_raft::{
-    Member, MembershipChangeError, RaftNode, Transport, members_at, members_ever, survey,
+    Member, MembershipChangeError, RaftNode, Transport, has_lost_entries, members_at, members_ever,
+    needs_new_id, skip_lost_entries, survey,
 };
 use blockraft_storage::Store;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -33,6 +35,30 @@ pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
     let number = node_number(store.identity().node_id);
     let random = u64::from_be_bytes(*B256::random().last_chunk().expect("it has 32 bytes"));
     Ok(store.set_node_id(raft_id(number, random).ok_or(NodeError::NodeIdTooGreat(number))?)?)
+}
+
+/// Gives the member a new Raft id if its log is new or has lost entries, so that it votes only after it has caught up.
+///
+/// # Errors
+/// [`NodeError::LogLost`] for the only voter, which has no source for lost entries. Its directory stays as it is.
+pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
+    let (log, applied, id) = (store.raft_log(), store.applied(), store.identity().node_id);
+    if has_lost_entries(&log, &applied)? {
+        let (log_path, index) = (datadir.join("log"), applied.position.unwrap_or_default().index);
+        if survey(&log, &applied)?.voters.iter().eq([&id]) {
+            return Err(NodeError::LogLost { datadir: datadir.to_owned(), applied: index });
+        }
+        tracing::error!(
+            "the raft log in {} has lost entries: it lacks entry {index}, which the database has applied. This member gets \
+             them from the others, and votes again once it has caught up",
+            log_path.display()
+        );
+    }
+    if needs_new_id(&log, &applied, id)? {
+        give_new_id(store)?;
+        skip_lost_entries(&log, &applied)?;
+    }
+    Ok(())
 }
 
 /// Refuses to start over a log of a cluster that never had the nodes of `--members`. Those that it had may have been removed

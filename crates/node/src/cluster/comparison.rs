@@ -3,19 +3,19 @@
 //! Raft keeps chains equal only while no disk forgets. After one is set back to an older image, a majority can go on without
 //! entries that another member has applied. So members keep exchanging their heads:
 //!
-//! - A member whose chain is not its leader's is not ready.
+//! - A member whose chain is not its leader's is not ready. Raft puts it in quarantine, as it does when log ids contradict.
 //! - While any voter has another chain, a member leads only if a majority has its own.
 //! - A member whose chain differs from that of a leader which a majority confirms gives its chain up ([`super::outvoted`]).
 
 use super::{
     faults::{Fault, Faults},
-    probe::Details,
+    probe::{Details, Probe},
 };
 use crate::chain::ChainMode;
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::NodeStatus;
-use blockraft_raft::RaftStatus;
+use blockraft_raft::{RaftNode, RaftStatus, StateRelation};
 use blockraft_storage::Store;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -114,9 +114,20 @@ struct PeerChain {
     suspect: Option<ChainPoint>,
     /// Whether a majority confirms the other member; `None` if its release does not report that.
     is_confirmed: Option<bool>,
+    /// Whether a round of probes has included the other member.
+    is_probed: bool,
 }
 
 impl PeerChain {
+    /// Returns the relation for Raft. Only a probe may report agreement, because it asks for the hash at this member's head.
+    fn state_relation(&self) -> Option<StateRelation> {
+        match self.relation {
+            Relation::Differs { .. } => Some(StateRelation::Differs),
+            Relation::Same { .. } => self.is_probed.then_some(StateRelation::Same),
+            Relation::Unknown => self.is_probed.then_some(StateRelation::Unknown),
+        }
+    }
+
     fn observe(&mut self, own: &OwnChain<'_>, point: ChainPoint) {
         let reached = self.pending.take_if(|pending| pending.index <= own.now.index);
         if point.index > own.now.index {
@@ -179,9 +190,11 @@ impl State {
 
     /// The leader, if its chain differs and a majority stands behind it.
     fn outvoted_by(&self, raft: &RaftStatus) -> Option<NodeId> {
-        let (leader, _) = self.differing_leader(raft)?;
-        let most_differ =
-            || is_majority(raft, |id| matches!(self.relation(id), Relation::Differs { .. }));
+        let leader = raft.outvoted_by.or_else(|| Some(self.differing_leader(raft)?.0))?;
+        let most_differ = || {
+            raft.outvoted_by.is_some()
+                || is_majority(raft, |id| matches!(self.relation(id), Relation::Differs { .. }))
+        };
         let is_confirmed = self.peers.get(&leader)?.is_confirmed.unwrap_or_else(most_differ);
         is_confirmed.then_some(leader)
     }
@@ -197,6 +210,7 @@ fn is_majority(raft: &RaftStatus, counts: impl Fn(NodeId) -> bool) -> bool {
 pub(crate) struct ChainComparison {
     store: Store,
     mode: ChainMode,
+    node: RaftNode,
     raft: watch::Receiver<RaftStatus>,
     faults: Faults,
     state: Mutex<State>,
@@ -204,13 +218,23 @@ pub(crate) struct ChainComparison {
 }
 
 impl ChainComparison {
-    pub(crate) fn new(
-        store: Store,
-        mode: ChainMode,
-        raft: watch::Receiver<RaftStatus>,
-        faults: Faults,
-    ) -> Self {
-        Self { store, mode, raft, faults, state: Mutex::default(), outvoted: Default::default() }
+    pub(crate) fn new(store: Store, mode: ChainMode, node: RaftNode, faults: Faults) -> Self {
+        let (raft, state, outvoted) = (node.status(), Mutex::default(), Default::default());
+        let comparison = Self { store, mode, node, raft, faults, state, outvoted };
+        comparison.report(&State::default());
+        comparison
+    }
+
+    /// Returns the next probe. A member in quarantine never reaches the others' heads, so it asks for their hash at its own.
+    pub(crate) fn probe(&self) -> Probe {
+        let asks = self.raft.borrow().is_quarantined && !self.can_unwind();
+        Probe { block: asks.then(|| self.store.head_number()) }
+    }
+
+    fn can_unwind(&self) -> bool {
+        !self.mode.builds_blocks()
+            || self.store.settings().is_for_development()
+            || self.store.unwind_count() > 0
     }
 
     /// Compares a member's head with this chain.
@@ -220,9 +244,7 @@ impl ChainComparison {
             true => Some(now.hash),
             false => Some(self.store.header(number).ok()??.hash()),
         };
-        let can_unwind = !self.mode.builds_blocks()
-            || self.store.settings().is_for_development()
-            || self.store.unwind_count() > 0;
+        let can_unwind = self.can_unwind();
         let mut state = self.state.lock();
         let own =
             OwnChain { now, earlier: state.earlier, hash_at: (!can_unwind).then_some(&hash_at) };
@@ -231,18 +253,29 @@ impl ChainComparison {
     }
 
     /// Compares a member's response to a probe with this chain.
-    pub(crate) fn observe_details(&self, peer: NodeId, details: &Details) {
+    pub(crate) fn observe_details(&self, peer: NodeId, probe: Probe, details: &Details) {
         self.observe(peer, details.point);
+        let own = probe.block.and_then(|number| self.store.header(number).ok()?);
         let leads = self.raft.borrow().leader == Some(peer);
         let mut state = self.state.lock();
         let earlier = state.earlier;
         let chain = state.peers.entry(peer).or_default();
         chain.is_confirmed = Some(details.is_confirmed);
+        match own.zip(details.block_hash) {
+            Some((own, hash)) if own.hash() != hash => {
+                chain.relation = Relation::Differs { number: own.number };
+            }
+            // Equal blocks do not refute a difference in the entries behind them, and say nothing about a log index.
+            Some(_) if chain.relation == Relation::Unknown => {
+                chain.relation = Relation::Same { index: 0 };
+            }
+            _ => {}
+        }
         // A leader's log holds every committed entry.
         if leads && details.is_confirmed && details.last_log_index < earlier.index {
             chain.relation = Relation::Differs { number: earlier.number };
-            self.report(&state);
         }
+        self.report(&state);
     }
 
     /// Forgets the chain of a member that does not respond.
@@ -257,6 +290,7 @@ impl ChainComparison {
         let raft = self.raft.borrow().clone();
         let mut state = self.state.lock();
         state.peers.retain(|id, _| raft.members.iter().any(|member| member.id == *id));
+        state.peers.values_mut().for_each(|peer| peer.is_probed = true);
         state.is_confirmed = state.has_majority(&raft, state.earlier.index);
         state.earlier = ChainPoint::of(&self.store);
         let leader = state.outvoted_by(&raft);
@@ -280,10 +314,16 @@ impl ChainComparison {
     }
 
     fn report(&self, state: &State) {
-        let (leader, contested) = {
+        let (leader, contested, is_quarantined) = {
             let raft = self.raft.borrow();
-            (state.differing_leader(&raft), state.contested_by(&raft))
+            (state.differing_leader(&raft), state.contested_by(&raft), raft.is_quarantined)
         };
+        let relations = state.peers.iter();
+        let relations = relations.filter_map(|(id, peer)| Some((*id, peer.state_relation()?)));
+        self.node.set_state_relations(relations.collect());
+        let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
+                          has decided: start the members that are down";
+        self.faults.set(Fault::Quarantine, is_quarantined.then(|| quarantine.to_owned()));
         let differs = |(id, number): (NodeId, u64)| {
             format!(
                 "this node's chain is not node {}'s, at block {number} or before",

@@ -20,6 +20,8 @@ pub(crate) enum Fault {
     ContestedChain,
     /// The leader has another chain. Either of the two may be the wrong one.
     LeadersChain,
+    /// Raft keeps this member in quarantine, because a leader has contradicted its committed entries.
+    Quarantine,
     /// The search for a second cluster has not finished.
     Searching,
 }
@@ -33,6 +35,7 @@ impl Fault {
                 | Self::Transfer
                 | Self::SecondCluster
                 | Self::ContestedChain
+                | Self::Quarantine
         )
     }
 }

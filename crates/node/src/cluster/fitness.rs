@@ -253,15 +253,16 @@ impl Fitness {
     /// silent.
     async fn probe(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
         let sent_ms = self.clock.unix_ms(reading);
+        let probe = self.comparison.probe();
         let probed = match self.programs.is_still_first_release(peer) {
             true => Probed::FirstRelease,
-            false => self.programs.probe(peer).await,
+            false => self.programs.probe(peer, probe).await,
         };
         let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
         let found = match probed {
             Probed::Response(ProbeResponse { condition, details }) => {
                 match details {
-                    Some(details) => self.comparison.observe_details(peer, &details),
+                    Some(details) => self.comparison.observe_details(peer, probe, &details),
                     None => _ = self.compare_status(peer).await,
                 }
                 let ahead_ms = condition.unix_ms.cast_signed() - middle_ms.cast_signed();

@@ -62,9 +62,9 @@ impl Programs {
     }
 
     /// Probes a member, and records the features of its program.
-    pub(crate) async fn probe(&self, peer: NodeId) -> Probed {
+    pub(crate) async fn probe(&self, peer: NodeId, probe: Probe) -> Probed {
         let sent_at = Instant::now();
-        let (probed, capabilities) = match self.peers.ask(peer, &Probe::default()).await {
+        let (probed, capabilities) = match self.peers.ask(peer, &probe).await {
             Ok(response) => {
                 let reported = response.details.as_ref().map(|d| d.capabilities.clone());
                 (Probed::Response(response), reported.unwrap_or_else(Capabilities::unreported))
@@ -200,7 +200,7 @@ impl Handler for ProgramGate {
             return async move {
                 let sent_at = Instant::now();
                 if matches!(
-                    timeout(CHECK_WAIT, programs.probe(peer)).await,
+                    timeout(CHECK_WAIT, programs.probe(peer, Probe::default())).await,
                     Err(_) | Ok(Probed::Silent)
                 ) {
                     // Later messages on this connection do not wait again.

@@ -309,8 +309,8 @@ impl SettingsService {
     async fn probe_members(&self) -> Vec<ProbedMember> {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
-            let is_silent =
-                id != status.id && matches!(self.programs.probe(id).await, Probed::Silent);
+            let is_silent = id != status.id
+                && matches!(self.programs.probe(id, Default::default()).await, Probed::Silent);
             (id, self.programs.capabilities(id).filter(|_| !is_silent))
         };
         futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await

@@ -4,13 +4,13 @@ use super::chain_mode;
 use crate::{
     NodeConfig,
     chain::{self, BlockBuilder, BlockOptions, ChainMode, persister::Persistence, trie},
-    cluster::bootstrap::{check_members, give_new_id},
+    cluster::bootstrap::{check_members, settle_id},
     development::fork::BaseUpkeep,
     error::NodeError,
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
 use blockraft_protocol::Distribution;
-use blockraft_raft::{Spawner, needs_new_id};
+use blockraft_raft::Spawner;
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
@@ -39,9 +39,7 @@ pub(super) async fn open(
         if let Some(expected) = config.node_id.filter(|expected| *expected != got) {
             return Err(NodeError::WrongNodeId { got, expected });
         }
-        if needs_new_id(&store.raft_log(), store.identity().node_id)? {
-            give_new_id(&mut store)?;
-        }
+        settle_id(&mut store, &config.datadir)?;
         check_members(&config.raft.members.iter().cloned().collect(), &store)?;
         let is_driven = chain_mode(&config, &store) == ChainMode::ConsensusClient;
         if is_driven && options.history_blocks < ENGINE_REORG_BLOCK_COUNT_MAX {

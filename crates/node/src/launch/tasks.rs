@@ -106,7 +106,7 @@ impl Tasks {
         let comparison = Arc::new(ChainComparison::new(
             chain.store.clone(),
             mode,
-            peers.raft.status(),
+            peers.raft.clone(),
             faults.clone(),
         ));
         let launcher = Launcher { config, builder, chain, peers: &peers, spawner, mode, faults };

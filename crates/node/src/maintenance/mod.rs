@@ -21,7 +21,7 @@ pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
 pub use restore::restore;
 pub use scrub::{Progress, ScrubReport, scrub};
-pub use survivor::{Survivor, found_cluster, survey};
+pub use survivor::{Survivor, accept_log_loss, found_cluster, has_lost_log, survey};
 
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,9 @@ pub(crate) struct LogCache {
     /// As last saved.
     pub(crate) vote: Option<Vote>,
     /// As last saved.
-    pub(super) committed: Option<LogId>,
+    pub(crate) committed: Option<LogId>,
+    /// The first entry of each term in the log, ascending. The first of them may have been purged.
+    pub(super) term_starts: Vec<LogId>,
 }
 
 impl LogCache {
@@ -42,15 +44,28 @@ impl LogCache {
         let durable_next = next_index(&last);
         let first = first.unwrap_or(durable_next);
         let (entries, bytes) = (VecDeque::new(), 0);
-        Self { entries, bytes, durable_next, first, last, purged, vote, committed }
+        let term_starts = Vec::new();
+        Self { entries, bytes, durable_next, first, last, purged, vote, committed, term_starts }
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {
         self.last
     }
 
-    pub(super) fn purged(&self) -> Option<LogId> {
+    pub(crate) fn purged(&self) -> Option<LogId> {
         self.purged
+    }
+
+    /// Returns the id of the entry at `index`, if it is in the log or was purged last.
+    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+        let in_log = || Some(LogId::new(*self.term_start(index)?.committed_leader_id(), index));
+        self.purged.filter(|purged| purged.index == index).or_else(in_log)
+    }
+
+    /// Returns the first known entry of the term of the entry at `index`, if that entry is in the log.
+    pub(crate) fn term_start(&self, index: u64) -> Option<LogId> {
+        let start = self.term_starts.iter().rev().find(|start| start.index <= index);
+        start.copied().filter(|_| (self.first..next_index(&self.last)).contains(&index))
     }
 
     /// Index of the first entry in memory: everything from here on is.
@@ -69,6 +84,10 @@ impl LogCache {
         // An empty log that was never purged begins anywhere.
         if self.last.is_none() {
             self.first = entry.log_id.index;
+        }
+        let term = entry.log_id.committed_leader_id();
+        if self.term_starts.last().is_none_or(|start| start.committed_leader_id() != term) {
+            self.term_starts.push(entry.log_id);
         }
         self.last = Some(entry.log_id);
         self.bytes += entry_bytes(&entry);
@@ -109,6 +128,7 @@ impl LogCache {
             self.bytes -= entry_bytes(&entry);
         }
         self.durable_next = self.durable_next.min(next);
+        self.term_starts.retain(|start| start.index < next);
         if next < next_index(&self.last) {
             self.last = last.or(self.purged);
         }
@@ -124,6 +144,8 @@ impl LogCache {
         }
         self.purged = Some(upto);
         self.first = upto.index + 1;
+        let begun = self.term_starts.partition_point(|start| start.index <= self.first);
+        self.term_starts.drain(..begun.saturating_sub(1));
         if next_index(&self.last) <= upto.index {
             self.last = Some(upto);
             self.durable_next = upto.index + 1;

@@ -60,6 +60,24 @@ pub trait LogDevice: Send + Sync + 'static {
 
     /// The index of [`Self::save_needed`], if one was stored.
     fn read_needed(&self) -> Option<u64>;
+
+    /// Announces that the entries up to `last` will be appended. They may be applied earlier, but must not be persisted.
+    fn announce_append(&self, _last: u64) {}
+
+    /// Reports that announced entries will not be appended any more.
+    fn abandon_appends(&self) {}
+
+    /// Records that a snapshot at `index` is about to be installed, which may put the application ahead of the log.
+    fn begin_install(&self, index: u64) -> Result<(), StorageError>;
+
+    /// The index of [`Self::begin_install`], at least until the log has been purged up to it.
+    fn installing(&self) -> Option<u64>;
+
+    /// Stores whether the member is in quarantine.
+    fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError>;
+
+    /// The value of [`Self::set_quarantined`].
+    fn is_quarantined(&self) -> bool;
 }
 
 impl LogDevice for RaftLog {
@@ -125,5 +143,29 @@ impl LogDevice for RaftLog {
 
     fn read_needed(&self) -> Option<u64> {
         self.read_needed()
+    }
+
+    fn announce_append(&self, last: u64) {
+        self.announce_append(last);
+    }
+
+    fn abandon_appends(&self) {
+        self.abandon_appends();
+    }
+
+    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
+        self.begin_install(index)
+    }
+
+    fn installing(&self) -> Option<u64> {
+        self.installing()
+    }
+
+    fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {
+        self.set_quarantined(is_quarantined)
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.is_quarantined()
     }
 }

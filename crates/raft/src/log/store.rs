@@ -30,7 +30,7 @@ const DIRECT_WRITE_BYTES_MAX: usize = 64 * 1024;
 /// The log of one member. Dropping it ends its writer.
 pub(crate) struct LogStore {
     reader: LogReader,
-    cache: Arc<Mutex<LogCache>>,
+    pub(crate) cache: Arc<Mutex<LogCache>>,
     jobs: mpsc::Sender<Job>,
     device: Arc<dyn LogDevice>,
     spawner: Spawner,
@@ -57,7 +57,7 @@ impl LogStore {
         failure: Failure,
         flushes_in_place: bool,
     ) -> Result<Self, StorageError> {
-        let mut cache = open_cache(&*device)?;
+        let mut cache = open_cache_with_terms(&*device)?;
         // Disks that were set back may have elected another leader in the same term. openraft cannot order two committed votes
         // of one term, and would follow that leader without ever committing, so that the two chains are never compared.
         cache.vote.iter_mut().for_each(|vote| vote.committed = false);
@@ -143,6 +143,27 @@ pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageErro
     Ok(LogCache::opened(bounds.first, last, purged, vote, committed))
 }
 
+/// Like [`open_cache`], and also finds the first entry of each term by bisection.
+pub(crate) fn open_cache_with_terms(device: &dyn LogDevice) -> Result<LogCache, StorageError> {
+    let mut cache = open_cache(device)?;
+    let Some((first, last)) = device.bounds()?.first.zip(cache.last()) else { return Ok(cache) };
+    let mut start = read_log_id(device, first)?;
+    cache.term_starts.push(start);
+    while start.committed_leader_id() != last.committed_leader_id() {
+        let (mut low, mut high) = (start.index, last);
+        while low + 1 < high.index {
+            let middle = read_log_id(device, low.midpoint(high.index))?;
+            match middle.committed_leader_id() == start.committed_leader_id() {
+                true => low = middle.index,
+                false => high = middle,
+            }
+        }
+        start = high;
+        cache.term_starts.push(start);
+    }
+    Ok(cache)
+}
+
 fn read_mark<T: serde::de::DeserializeOwned>(
     name: &'static str,
     bytes: Option<Vec<u8>>,
@@ -150,7 +171,8 @@ fn read_mark<T: serde::de::DeserializeOwned>(
     bytes.map(|bytes| decode(&bytes)).transpose().map_err(|error| corrupt(name, &error))
 }
 
-fn read_log_id(device: &dyn LogDevice, index: u64) -> Result<LogId, StorageError> {
+/// Reads the id of an entry that the log must hold.
+pub(crate) fn read_log_id(device: &dyn LogDevice, index: u64) -> Result<LogId, StorageError> {
     let place = format!("log entry {index}");
     let records = device.read(index..index + 1, usize::MAX)?;
     let Some(record) = records.first() else {
@@ -213,9 +235,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             records
         };
+        if let Some(last) = records.last() {
+            self.device.announce_append(last.index);
+        }
         let committed = self.unsaved_committed.take();
         match self.write_at_once(&records, committed) {
-            Ok(false) => return self.enqueue(Job::Append { records, committed, callback }).await,
+            Ok(false) => {
+                return self.enqueue(Job::Append { records, committed, callback }).await;
+            }
             Ok(true) => callback.io_completed(Ok(())),
             Err(error) => {
                 callback.io_completed(Err(io::Error::other(report(&self.failure, error))))

@@ -165,6 +165,12 @@ impl Writer {
     }
 }
 
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.device.abandon_appends();
+    }
+}
+
 /// Ends Raft for a failed write, and returns the error's text.
 pub(super) fn report(failure: &Failure, error: StorageError) -> String {
     tracing::error!(%error, "the raft log failed, raft stops");

@@ -7,6 +7,7 @@ use super::{
 use crate::{
     Member, Plane, Transport, TransportError,
     config::APPEND_PIPELINE_LEN,
+    quarantine::{Quarantine, refusal},
     state_machine::SnapshotData,
     state_transfer::{
         Transfers,
@@ -46,6 +47,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) append_timeout: Duration,
     pub(crate) holds: Arc<Holds>,
     pub(crate) transfers: Arc<Transfers>,
+    pub(crate) quarantine: Arc<Quarantine>,
     /// The read barriers that are under way.
     pub(crate) barriers: TaskTracker,
 }
@@ -104,6 +106,9 @@ impl Network {
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
+        if self.factory.quarantine.is_active() {
+            return Err(RPCError::Unreachable(Unreachable::new(&refusal())));
+        }
         let payload = request.into_bytes();
         self.ask(RPCTypes::Vote, Plane::Control, kind, payload, option.hard_ttl()).await
     }

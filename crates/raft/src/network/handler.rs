@@ -3,8 +3,8 @@
 use super::{
     Contact, Probes,
     message::{
-        APPEND, HOLD, OFFER, PRE_VOTE, PROBE, PULL, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, SNAPSHOT_END,
-        SNAPSHOT_PING, TRANSFER, VOTE, decode_append, decode_chunk,
+        APPEND, COMPARE, HOLD, OFFER, PRE_VOTE, PROBE, PULL, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK,
+        SNAPSHOT_END, SNAPSHOT_PING, TRANSFER, VOTE, decode_append, decode_chunk,
     },
     snapshot::Receiver,
     wire::Wire,
@@ -12,19 +12,16 @@ use super::{
 use crate::{
     Application, Handler, HandlerError, Plane, Spawner, StateTransfer,
     codec::{decode, encode},
+    quarantine::{Admission, Quarantine, refusal},
     runtime,
     state_machine::StateMachine,
-    state_transfer::retention::Holds,
-    types::{LogId, TypeConfig},
+    state_transfer::{offer::Offer, retention::Holds},
+    types::{LogId, SnapshotMeta, TypeConfig, Vote},
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
-use openraft::{
-    Raft,
-    async_runtime::watch::WatchReceiver,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
-};
+use openraft::{Raft, raft::AppendEntriesResponse};
 use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
@@ -34,6 +31,7 @@ pub(crate) struct RaftHandler {
     pub(crate) snapshots: Arc<SnapshotHandler>,
     pub(crate) contact: Arc<Contact>,
     pub(crate) probes: Arc<Probes>,
+    pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) data: Arc<dyn Handler>,
 }
 
@@ -47,9 +45,23 @@ impl Handler for RaftHandler {
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         match plane {
             Plane::Data | Plane::Execution => self.data.handle(peer, plane, kind, payload),
-            Plane::Control if kind == PROBE => ready(Ok(self.probes.respond())).boxed(),
+            Plane::Control if kind == PROBE => {
+                ready(Ok(self.probes.respond(self.quarantine.is_active()))).boxed()
+            }
+            Plane::Control if kind == COMPARE => {
+                let ids = decode::<Vec<LogId>>(&payload);
+                ready(answer(ids.map(|ids| self.quarantine.compare(&ids)))).boxed()
+            }
             Plane::Control | Plane::Replication => {
-                raft_request(self.raft.clone(), Arc::clone(&self.contact), kind, payload).boxed()
+                let (raft, contact) = (self.raft.clone(), Arc::clone(&self.contact));
+                let quarantine = Arc::clone(&self.quarantine);
+                async move {
+                    match kind {
+                        APPEND => append(&raft, &contact, &quarantine, payload).await,
+                        _ => election_request(&raft, &quarantine, peer, kind, payload).await,
+                    }
+                }
+                .boxed()
             }
             Plane::Snapshot => {
                 let (raft, handler) = (self.raft.clone(), Arc::clone(&self.snapshots));
@@ -59,25 +71,45 @@ impl Handler for RaftHandler {
     }
 }
 
-async fn raft_request(
-    raft: Raft<TypeConfig, StateMachine>,
-    contact: Arc<Contact>,
+async fn append(
+    raft: &Raft<TypeConfig, StateMachine>,
+    contact: &Contact,
+    quarantine: &Quarantine,
+    payload: Bytes,
+) -> Result<Bytes, HandlerError> {
+    let mut request = decode_append(payload).map_err(refused)?;
+    let entries = request.entries.iter().map(|entry| entry.log_id);
+    let ids = request.prev_log_id.into_iter().chain(entries).chain(request.leader_commit);
+    let admission = quarantine.admit(&request.vote, ids);
+    match admission {
+        Admission::Follow => {}
+        Admission::Observe => {
+            (request.prev_log_id, request.leader_commit) = (None, None);
+            request.entries.clear();
+        }
+        Admission::Ignore => return Err(refusal()),
+    }
+    let leader = request.vote.leader_id().voted_for;
+    let response = raft.append_entries(request).await;
+    if !matches!(response, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
+        contact.hear(leader);
+        if admission == Admission::Observe {
+            return Err(refusal());
+        }
+    }
+    respond(response)
+}
+
+async fn election_request(
+    raft: &Raft<TypeConfig, StateMachine>,
+    quarantine: &Quarantine,
+    peer: NodeId,
     kind: u8,
     payload: Bytes,
 ) -> Result<Bytes, HandlerError> {
     match kind {
-        APPEND => {
-            let mut request = decode_append(payload).map_err(refused)?;
-            if let Some(committed) = raft.metrics().borrow_watched().local_committed {
-                keep_committed(&mut request, committed);
-            }
-            let leader = request.vote.leader_id().voted_for;
-            let answered = raft.append_entries(request).await;
-            if !matches!(answered, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
-                contact.hear(leader);
-            }
-            respond(answered)
-        }
+        VOTE | PRE_VOTE if !quarantine.may_vote_for(peer) => Err(refusal()),
+        TRANSFER if quarantine.is_active() => Err(refusal()),
         VOTE => respond(raft.vote(Wire::from_bytes(&payload).map_err(refused)?).await),
         PRE_VOTE => respond(raft.pre_vote(Wire::from_bytes(&payload).map_err(refused)?).await),
         TRANSFER => {
@@ -87,27 +119,13 @@ async fn raft_request(
     }
 }
 
-/// Takes out of a request what contradicts the entries that this member has committed.
-///
-/// Only a leader that was elected from disks that forgot sends an id of a later term at a committed index. openraft orders ids
-/// by their term first, so it would move the committed index back and cut off applied entries. Which of the two chains stays is
-/// decided above Raft, by members that must be running for it.
-fn keep_committed(request: &mut AppendEntriesRequest<TypeConfig>, committed: LogId) {
-    let contradicts = |id: &LogId| id.index <= committed.index && *id > committed;
-    request.leader_commit.take_if(|id| contradicts(id));
-    let entries = request.entries.iter().map(|entry| &entry.log_id);
-    if request.prev_log_id.iter().chain(entries).any(contradicts) {
-        request.prev_log_id = Some(committed);
-        request.entries.retain(|entry| entry.log_id.index > committed.index);
-    }
-}
-
 /// Responds on the snapshot plane.
 pub(crate) struct SnapshotHandler {
     pub(crate) application: Arc<dyn Application>,
     pub(crate) transfer: StateTransfer,
     pub(crate) holds: Arc<Holds>,
     pub(crate) files: Receiver,
+    pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) spawner: Spawner,
 }
 
@@ -121,13 +139,15 @@ impl SnapshotHandler {
     ) -> Result<Bytes, HandlerError> {
         match kind {
             OFFER => {
-                let offer = decode(&payload).map_err(refused)?;
+                let offer: Offer = decode(&payload).map_err(refused)?;
+                self.admit(&offer.vote, &offer.meta)?;
                 answer(self.transfer.respond(raft, &*self.application, offer).await)
             }
             HOLD => {
                 self.holds.renew(peer, decode(&payload).map_err(refused)?);
                 Ok(Bytes::new())
             }
+            PULL if self.quarantine.is_active() => Err(refusal()),
             PULL => {
                 let application = Arc::clone(&self.application);
                 let serve = move || application.serve_transfer(peer, &payload);
@@ -140,9 +160,18 @@ impl SnapshotHandler {
             SNAPSHOT_PING if payload.is_empty() => Ok(Bytes::new()),
             SNAPSHOT_END => {
                 let (vote, snapshot) = self.files.end().await.map_err(refused)?;
+                self.admit(&vote, &snapshot.meta)?;
                 answer(raft.install_full_snapshot(vote, snapshot).await)
             }
             unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
+        }
+    }
+
+    /// Refuses a snapshot that contradicts this member's committed entries, and any snapshot during a quarantine.
+    fn admit(&self, vote: &Vote, meta: &SnapshotMeta) -> Result<(), HandlerError> {
+        match self.quarantine.admit(vote, meta.last_log_id.into_iter()) {
+            Admission::Follow => Ok(()),
+            Admission::Observe | Admission::Ignore => Err(refusal()),
         }
     }
 }

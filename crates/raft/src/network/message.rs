@@ -16,6 +16,8 @@ pub(crate) const PRE_VOTE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 /// Empty; the response is a [`Report`](super::Report). Earlier releases refuse it.
 pub(super) const PROBE: u8 = 16;
+/// Ids of committed entries; the response is a [`LogMatch`](crate::quarantine::LogMatch). Earlier releases refuse it.
+pub(crate) const COMPARE: u8 = 17;
 
 /// Kinds on the snapshot plane. The first four come from leaders of earlier releases.
 pub(crate) const SNAPSHOT_BEGIN: u8 = 1;
@@ -78,7 +80,7 @@ pub(crate) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes
     out.freeze()
 }
 
-pub(super) fn decode_append(
+pub(crate) fn decode_append(
     mut bytes: Bytes,
 ) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {
     let header: AppendHeader = decode(&take_piece(&mut bytes)?)?;

@@ -71,12 +71,12 @@ impl Probes {
         report
     }
 
-    /// The response to another member's probe.
-    pub(super) fn respond(&self) -> Bytes {
+    /// The response to another member's probe. A member in quarantine reports a stall, so that no leader hands over to it.
+    pub(super) fn respond(&self, is_quarantined: bool) -> Bytes {
         let state = self.state.lock();
         let unreached = state.peers.iter().filter(|(_, peer)| peer.report.is_none());
         let report = Report {
-            is_stalled: state.stall.is_some(),
+            is_stalled: state.stall.is_some() || is_quarantined,
             applied_index: state.applied_index,
             unreached: unreached.map(|(id, _)| *id).collect(),
         };

@@ -4,6 +4,7 @@ use super::Failure;
 use crate::{
     LeaderChange, RaftError, RaftStatus, Spawner, Transport, metric,
     network::{Contact, Probes},
+    quarantine::Quarantine,
     runtime::{self, Instant, timeout},
     state_machine::StateMachine,
     state_transfer::Transfers,
@@ -22,17 +23,26 @@ const BURST_LEN_MAX: u32 = 16;
 /// The longest time by which the published indexes lag under load. A change of vote, role or members never waits.
 const BURST_WINDOW: Duration = Duration::from_millis(25);
 
+/// The parts of the status that openraft's metrics lack.
+pub(super) struct Sources {
+    pub(super) contact: Arc<Contact>,
+    pub(super) probes: Arc<Probes>,
+    pub(super) transfers: Arc<Transfers>,
+    pub(super) quarantine: Arc<Quarantine>,
+}
+
 /// Starts the task that publishes the status. It ends when Raft does.
 pub(super) fn spawn(
     raft: &Raft<TypeConfig, StateMachine>,
     transport: Transport,
-    (contact, probes, transfers): (Arc<Contact>, Arc<Probes>, Arc<Transfers>),
+    Sources { contact, probes, transfers, quarantine }: Sources,
     failure: Failure,
     election_min: Duration,
     spawner: &Spawner,
 ) -> watch::Receiver<RaftStatus> {
     let (mut metrics, mut roles) = (raft.metrics(), raft.server_metrics());
-    let first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
+    let mut first = RaftStatus::from_metrics(&metrics.borrow_watched(), contact.silence());
+    first.is_quarantined = quarantine.is_active();
     learn_addresses(&transport, &first);
     let (sender, status) = watch::channel(first);
     let mut leaders = Leaders { last: None, election_min };
@@ -69,6 +79,8 @@ pub(super) fn spawn(
             now.leader_change = leaders.last;
             now.stall = probes.stall();
             now.transfers = transfers.all();
+            now.is_quarantined = quarantine.is_active();
+            now.outvoted_by = quarantine.outvoted_by();
             learn_addresses(&transport, &now);
             sender.send_if_modified(|before| {
                 let changed = *before != now;

@@ -153,6 +153,8 @@ pub(crate) struct MemoryLog {
     records: Mutex<Vec<LogRecord>>,
     vote: Mutex<Option<Vec<u8>>>,
     needed: Mutex<Option<u64>>,
+    installing: Mutex<Option<u64>>,
+    is_quarantined: AtomicBool,
     /// What was written, in order, in words.
     pub(super) writes: Mutex<Vec<String>>,
     held: Mutex<bool>,
@@ -288,5 +290,23 @@ impl LogDevice for MemoryLog {
 
     fn read_needed(&self) -> Option<u64> {
         *self.needed.lock()
+    }
+
+    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
+        *self.installing.lock() = Some(index);
+        Ok(())
+    }
+
+    fn installing(&self) -> Option<u64> {
+        *self.installing.lock()
+    }
+
+    fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {
+        self.is_quarantined.store(is_quarantined, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.is_quarantined.load(Ordering::Relaxed)
     }
 }

@@ -11,6 +11,7 @@ mod failover;
 mod faults;
 mod health;
 mod history;
+mod lost_entries;
 mod mutants;
 pub(super) mod network;
 mod process;
@@ -42,6 +43,10 @@ enum Mutant {
     NoBarrier,
     /// Members cut their logs whatever a transfer holds.
     HoldsIgnored,
+    /// A member does not compare its log with its database, so a shortened log keeps its id.
+    ShortenedLogKeepsId,
+    /// A member appends a leader's entries behind committed ones that the leader contradicts.
+    ContradictionSpliced,
 }
 
 /// The result of a seed.

@@ -29,10 +29,10 @@ impl StoreBuilder<TypeConfig, LogStore, Pulling, TempDir> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(open_log(dir.path()));
         let (spawner, failure) = (Spawner::default(), Failure::default());
-        let store = LogStore::open(log, spawner.clone(), failure.clone(), false).unwrap();
+        let store = LogStore::open(log.clone(), spawner.clone(), failure.clone(), false).unwrap();
         let application = Arc::new(MemoryApplication::with_gaps());
         let holds = Arc::new(Holds::new(Duration::ZERO));
-        let machine = StateMachine::start(application.clone(), holds, &spawner, failure);
+        let machine = StateMachine::start(application.clone(), log, holds, &spawner, failure);
         Ok((dir, store, Pulling(machine, application)))
     }
 }

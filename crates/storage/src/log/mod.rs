@@ -5,20 +5,26 @@ mod files;
 mod format;
 mod frame;
 mod index;
+mod markers;
+mod pending;
 mod recovery;
 
-use crate::{LogBounds, LogRecord, StorageError, StoreOptions, datadir::DirLock};
+use crate::{
+    LogBounds, LogRecord, StorageError, StoreOptions,
+    datadir::{self, DirLock},
+};
 use bytes::Bytes;
-use files::{Appender, FILE_BYTES, Folder};
+use files::{Appender, FILE_BYTES, FIRST_FILE, Folder};
 use frame::{Action, EntryInfo, Frame, Marks, entry_checksum};
 use index::{Index, Location};
 use parking_lot::{Mutex, RwLock};
+use pending::PendingAppends;
 use std::{
     fs::{self, File},
     io,
     ops::Range,
     os::unix::fs::FileExt,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -42,6 +48,10 @@ struct Inner {
     index: RwLock<Index>,
     /// The commit mark, which may be newer than the disk's.
     committed: Mutex<Option<Bytes>>,
+    pending: PendingAppends,
+    /// The folder or first file that opening had to create. It is removed again if nothing is written, so that a missing
+    /// original can be put back.
+    created: Option<PathBuf>,
     /// Keeps other processes away as long as the log is open.
     _lock: Arc<DirLock>,
 }
@@ -71,17 +81,29 @@ impl RaftLog {
         options: StoreOptions,
         lock: Arc<DirLock>,
     ) -> Result<Self, StorageError> {
+        let is_new = !path.exists();
         Self::prepare(path, options)?;
-        Self::recover(folder(path, options), lock)
+        let folder = folder(path, options);
+        let created = match is_new {
+            true => Some(path.to_owned()),
+            false => folder.numbers()?.is_empty().then(|| folder.file(FIRST_FILE)),
+        };
+        Self::recover(folder, created, lock)
     }
 
-    fn recover(folder: Folder, lock: Arc<DirLock>) -> Result<Self, StorageError> {
+    fn recover(
+        folder: Folder,
+        created: Option<PathBuf>,
+        lock: Arc<DirLock>,
+    ) -> Result<Self, StorageError> {
         let (index, appender) = recovery::recover(&folder)?;
         let inner = Inner {
             folder,
             writer: Mutex::new(Writer { appender, has_written: false }),
             committed: Mutex::new(index.marks.committed.clone()),
             index: RwLock::new(index),
+            pending: PendingAppends::default(),
+            created,
             _lock: lock,
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -202,6 +224,7 @@ impl RaftLog {
     /// Deletes `index` and everything after it, durably.
     pub fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
+        self.inner.pending.truncate_from(index);
         if self.bounds()?.last.is_none_or(|last| index > last) {
             return Ok(());
         }
@@ -225,7 +248,8 @@ impl RaftLog {
         marks.first_file =
             first_kept.map_or_else(|| writer.appender.file_number(), |first| first.place.file);
         marks.purged = Some((index, Bytes::copy_from_slice(purged)));
-        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])
+        self.inner.write(&mut writer, Frame { marks, ..Frame::default() }, &[])?;
+        self.end_install(index)
     }
 
     /// Deletes the files that hold only purged entries. Writes go on meanwhile.
@@ -288,10 +312,11 @@ impl Inner {
         frame: Frame,
         entries: &[LogRecord],
     ) -> Result<(), StorageError> {
-        let place = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]))?;
-        writer.has_written = true;
-        self.index.write().apply(frame, place);
-        Ok(())
+        let place = writer.appender.append(&frame, entries.iter().map(|entry| &entry.bytes[..]));
+        let written = place.map(|place| self.index.write().apply(frame, place));
+        writer.has_written |= written.is_ok();
+        self.pending.record_write(written.as_ref().is_err_and(StorageError::is_full));
+        written
     }
 }
 
@@ -304,6 +329,11 @@ impl Drop for Inner {
             && let Err(error) = writer.appender.close(&frame)
         {
             tracing::debug!(%error, "the log was not closed; it opens as after a kill");
+        }
+        if let Some(created) = self.created.as_ref().filter(|_| !writer.has_written)
+            && let Err(error) = datadir::remove_dir(created)
+        {
+            tracing::debug!(%error, "an empty log was not removed");
         }
     }
 }

@@ -10,7 +10,7 @@ pub(super) fn small_files(dir: &Path) -> Folder {
 }
 
 pub(super) fn try_open(folder: &Folder) -> Result<RaftLog, StorageError> {
-    RaftLog::recover(folder.clone(), Arc::new(DirLock::take(&folder.path).unwrap()))
+    RaftLog::recover(folder.clone(), None, Arc::new(DirLock::take(&folder.path).unwrap()))
 }
 
 fn open(dir: &TempDir) -> RaftLog {

@@ -1,7 +1,7 @@
 //! One generation of chain and state: what is on disk, and what is applied on top of it in memory.
 
 use crate::{
-    AppliedStep, Backlog, StorageError, StoreOptions, TransactionLocation,
+    AppliedStep, Backlog, RaftLog, StorageError, StoreOptions, TransactionLocation,
     chain::{Chain, ChainMeta, recent::RecentBlocks},
     datadir::{DirLock, Generation},
     state::{
@@ -49,6 +49,8 @@ pub(crate) struct Database {
     pub(crate) history_holds: AtomicU64,
     /// The state of the chain that a fork continues.
     pub(crate) base: OnceLock<ForkBase>,
+    /// The log that the queued steps come from. No step is persisted before its entry is durable there.
+    pub(crate) log: OnceLock<RaftLog>,
     /// Keeps other processes away as long as an environment is open.
     _lock: Arc<DirLock>,
 }
@@ -157,6 +159,7 @@ impl Database {
             unwinds: Unwinds::default(),
             history_holds: AtomicU64::new(0),
             base: OnceLock::new(),
+            log: OnceLock::new(),
             _lock: lock,
         })
     }

@@ -244,8 +244,11 @@ impl Maintenance {
         damage
     }
 
-    /// Reads every entry of the log up to the first that is not as it was written.
+    /// Checks that the log reaches the database, and reads its entries up to the first damaged one.
     fn check_log(&self) -> Result<(), StorageError> {
+        if let Some(applied) = self.meta.applied.position {
+            self.log.check_reaches(applied.index)?;
+        }
         let bounds = self.log.bounds()?;
         let Some((mut next, last)) = bounds.first.zip(bounds.last) else { return Ok(()) };
         while next <= last {

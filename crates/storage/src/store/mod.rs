@@ -248,7 +248,7 @@ impl Store {
     /// When the block does not follow the head, its diff is not sorted, or the settings are none.
     pub fn apply(&self, step: AppliedStep) {
         let (settings, development) = (step.settings.clone(), step.development.clone());
-        self.database().apply(step);
+        self.database_with_log().apply(step);
         self.set_development(development);
         if let Some(record) = settings {
             let settings = Settings::new(&self.genesis(), SettingsRecord::clone(&record));
@@ -271,7 +271,7 @@ impl Store {
     /// [`StorageError::Unwind`] when the history does not reach so far, or there is no such block.
     pub fn unwind(&self, to: u64, step: AppliedStep) -> Result<(), StorageError> {
         let development = step.development.clone();
-        self.database().unwind(to, step)?;
+        self.database_with_log().unwind(to, step)?;
         self.set_development(development);
         Ok(())
     }
@@ -511,6 +511,13 @@ impl Store {
 
     fn database(&self) -> Arc<Database> {
         self.inner.database.read().clone()
+    }
+
+    /// Returns the database for a step of the state machine, tied to the log that the step comes from.
+    fn database_with_log(&self) -> Arc<Database> {
+        let database = self.database();
+        database.log.get_or_init(|| self.raft_log());
+        database
     }
 }
 

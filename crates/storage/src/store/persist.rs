@@ -51,11 +51,18 @@ impl Database {
         self.write_steps(&self.next_steps())
     }
 
+    /// Blocks until the step's entry is durable in the log, so that the database on disk is never ahead of the log.
+    pub(crate) fn wait_for_log(&self, step: &AppliedStep) -> Result<(), StorageError> {
+        let logged = self.log.get().zip(step.applied.position);
+        logged.map_or(Ok(()), |(log, position)| log.wait_until_durable(position.index))
+    }
+
     fn write_steps(&self, steps: &[Arc<AppliedStep>]) -> Result<PersistReport, StorageError> {
         let durable = self.durable.read().clone();
         let Some(last) = steps.last() else {
             return Ok(PersistReport { applied: durable.applied, blocks: 0, keys: 0 });
         };
+        self.wait_for_log(last)?;
         let committed = || steps.iter().filter_map(|step| step.block.as_ref());
         let blocks: Vec<&CommittedBlock> = committed().collect();
         let diffs: Vec<(u64, &StateDiff)> =

@@ -82,6 +82,7 @@ impl Database {
         if to >= self.durable.read().head.0 {
             return self.unwind_in_memory(to, &step);
         }
+        self.wait_for_log(&step)?;
         while !self.live.read().queue.is_empty() {
             self.persist_locked()?;
         }

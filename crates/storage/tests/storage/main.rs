@@ -7,6 +7,7 @@ mod common;
 mod crash;
 mod full_disk;
 mod lock;
+mod log_end;
 mod retry;
 mod segments;
 mod snapshots;

@@ -57,6 +57,12 @@ async fn pay(net: &mut Devnet, id: u64, key: usize) -> (B256, String) {
     (hash, raw)
 }
 
+/// Makes a member persist what it has applied, by taking a backup.
+fn persist(node: &Node) {
+    let backup = node.datadir.with_extension("backup");
+    run(&node.datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+}
+
 fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
@@ -88,9 +94,7 @@ async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_
     signal(net.node(2).pid, "CONT");
     kill(net.node(3)).await;
     let (lost, raw) = pay(&mut net, 1, 1).await;
-    // A backup makes the member write what it has applied.
-    let backup = dir.path().join("backup");
-    run(&net.node(1).datadir, &["snapshot", "save", backup.to_str().unwrap()]).unwrap();
+    persist(net.node(1));
     kill(net.node(1)).await;
     kill(net.node(2)).await;
     fs::remove_dir_all(&net.node(2).datadir).unwrap();
@@ -111,6 +115,102 @@ async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_
     assert_eq!(saved, [format!("{raw}\n")]);
     pay(&mut net, 1, 1).await;
     assert_same_chain(&net.nodes.iter().map(Node::client).collect::<Vec<_>>()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_joins_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0");
+    pay(&mut net, 1, 0).await;
+    lead(&mut net, 1).await;
+    let image = dir.path().join("image");
+    kill(net.node(3)).await;
+    signal(net.node(2).pid, "STOP");
+    copy(&net.node(2).datadir, &image);
+    signal(net.node(2).pid, "CONT");
+    pay(&mut net, 1, 1).await;
+    persist(net.node(1));
+    kill(net.node(1)).await;
+    kill(net.node(2)).await;
+    fs::remove_dir_all(&net.node(2).datadir).unwrap();
+    fs::rename(&image, &net.node(2).datadir).unwrap();
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(2)).await;
+    let (kept, _) = pay(&mut net, 2, 2).await;
+
+    kill(net.node(3)).await;
+    net.node(1).restart();
+    let marker = net.node(1).datadir.join("log/QUARANTINE");
+    eventually("it is in quarantine", PATIENCE, async || marker.exists().then_some(())).await;
+    kill(net.node(2)).await;
+    kill(net.node(1)).await;
+    net.node(1).restart();
+    until_fault(net.node(1), "neither acknowledges nor votes").await;
+
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(1)).await;
+    receipt(&net.node(1).client(), kept).await;
+    assert!(!marker.exists());
+    assert_same_chain(&net.nodes.iter().map(Node::client).collect::<Vec<_>>()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_a_shortened_log_takes_a_new_id_and_loses_no_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0");
+    pay(&mut net, 1, 0).await;
+    lead(&mut net, 1).await;
+    kill(net.node(3)).await;
+    let datadir = net.node(2).datadir.clone();
+    let (file, identity) = (datadir.join("log/0000000001.wal"), datadir.join("identity"));
+    let (early, id) = (fs::read(&file).unwrap(), fs::read(&identity).unwrap());
+    let (persisted, _) = pay(&mut net, 1, 1).await;
+    receipt(&net.node(2).client(), persisted).await;
+    persist(net.node(2));
+    let (last, _) = pay(&mut net, 1, 2).await;
+    kill(net.node(1)).await;
+    kill(net.node(2)).await;
+    fs::write(&file, early).unwrap();
+
+    net.node(2).restart();
+    net.node(3).restart();
+    eventually("it serves", PATIENCE, async || status(net.node(2)).await).await;
+    assert_ne!(fs::read(&identity).unwrap(), id);
+    net.node(1).restart();
+    until_ready(net.node(2)).await;
+    receipt(&net.node(2).client(), last).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_voter_refuses_a_lost_log_until_it_is_back_or_given_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = [("BLOCKRAFT_DRAIN", "0")];
+    let mut net = Devnet::start_many(1, &dir.path().join("net"), &["--block-time", "0"], &settings);
+    let (first, _) = pay(&mut net, 1, 0).await;
+    net.stop();
+    let datadir = net.node(1).datadir.clone();
+    let (log, aside) = (datadir.join("log"), dir.path().join("log"));
+    let recover = || run(&datadir, &["recover", "--accept-log-loss"]);
+    assert!(recover().unwrap_err().contains("has lost no entries"));
+
+    fs::rename(&log, &aside).unwrap();
+    net.node(1).restart();
+    assert!(!net.node(1).ended().success());
+    let said = fs::read_to_string(datadir.join("node.log")).unwrap();
+    assert!(said.contains("--accept-log-loss") && !log.exists(), "{said}");
+    fs::rename(&aside, &log).unwrap();
+    net.node(1).restart();
+    until_ready(net.node(1)).await;
+    assert!(net.node(1).terminate().success());
+
+    fs::remove_dir_all(&log).unwrap();
+    recover().unwrap();
+    net.node(1).restart();
+    until_ready(net.node(1)).await;
+    receipt(&net.node(1).client(), first).await;
+    pay(&mut net, 1, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

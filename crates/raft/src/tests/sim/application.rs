@@ -2,6 +2,7 @@
 
 use super::{
     Host,
+    disk::Log,
     history::{self, Item},
     rng,
 };
@@ -13,13 +14,16 @@ use blockraft_primitives::{AppliedPosition, NodeId};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// Items of one response.
 const RANGE_LEN: usize = 8;
 
-#[derive(Default)]
-pub(super) struct Ledger(Mutex<Store>);
+/// The state machine, and the log that its entries come from.
+pub(super) struct Ledger(Mutex<Store>, Arc<Log>);
 
 #[derive(Default)]
 struct Store {
@@ -45,6 +49,27 @@ pub(super) enum Pull {
 }
 
 impl Ledger {
+    pub(super) fn new(log: Arc<Log>) -> Self {
+        Self(Mutex::default(), log)
+    }
+
+    /// Returns a copy of what is written behind, over a copy of the log.
+    pub(super) fn image(&self, log: Arc<Log>) -> Self {
+        let durable = self.0.lock().durable.clone();
+        Self(Mutex::new(Store { live: durable.clone(), durable, ..Store::default() }), log)
+    }
+
+    /// Writes `live` behind, unless its last entry is not durable in the log yet.
+    fn persist(&self, live: &State, durable: &mut State) {
+        if live.applied.position.is_some_and(|position| self.1.reaches(position.index)) {
+            *durable = live.clone();
+        }
+    }
+
+    pub(super) fn persisted_len(&self) -> usize {
+        self.0.lock().durable.items.len()
+    }
+
     /// Drops what was not written behind.
     pub(super) fn crash(&self) {
         let mut store = self.0.lock();
@@ -111,7 +136,7 @@ impl Application for Ledger {
             live.applied.position = Some(position);
             live.items.push(item);
             if rng::chance(100) {
-                *durable = live.clone();
+                self.persist(live, durable);
             }
         }
         Ok(responses)
@@ -125,7 +150,7 @@ impl Application for Ledger {
         let Store { live, durable, .. } = &mut *self.0.lock();
         Ok(match decode(request).unwrap() {
             Pull::Position => {
-                *durable = live.clone();
+                self.persist(live, durable);
                 encode(&durable.applied).into()
             }
             Pull::Items(from) if from < durable.items.len() => {

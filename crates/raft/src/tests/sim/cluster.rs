@@ -7,7 +7,7 @@ use super::{
     executor::{self, now},
     history, network, process, rng,
 };
-use crate::{Member, RaftConfig, RaftNode, runtime::sleep};
+use crate::{LogDevice, Member, RaftConfig, RaftNode, runtime::sleep};
 use blockraft_primitives::{NodeId, node_number};
 use std::{
     cell::{RefCell, RefMut},
@@ -30,7 +30,6 @@ pub(super) struct Cluster {
     machines: BTreeMap<Host, RefCell<Machine>>,
 }
 
-#[derive(Default)]
 pub(super) struct Machine {
     /// `None` before the first start.
     pub(super) id: Option<NodeId>,
@@ -38,6 +37,25 @@ pub(super) struct Machine {
     pub(super) ledger: Arc<Ledger>,
     /// `None` unless it serves.
     pub(super) raft: Option<RaftNode>,
+    /// Its log has been shortened since its last start.
+    pub(super) is_shortened: bool,
+}
+
+impl Default for Machine {
+    fn default() -> Self {
+        let log = Arc::<Log>::default();
+        let ledger = Arc::new(Ledger::new(Arc::clone(&log)));
+        Self { id: None, log, ledger, raft: None, is_shortened: false }
+    }
+}
+
+impl Machine {
+    /// Returns a stopped copy with what is on the disk.
+    pub(super) fn image(&self) -> Self {
+        let log = Arc::new(self.log.image());
+        let ledger = Arc::new(self.ledger.image(Arc::clone(&log)));
+        Self { id: self.id, log, ledger, raft: None, is_shortened: false }
+    }
 }
 
 pub(super) fn member(host: Host) -> Member {
@@ -84,7 +102,10 @@ impl Cluster {
     pub(super) fn is_complete(&self) -> bool {
         history::has_voters(&self.roster_ids())
             && self.replays.lock().is_empty()
-            && self.hosts().into_iter().all(|host| self.machine(host).ledger.entry_count() > 0)
+            && self.hosts().into_iter().all(|host| {
+                let machine = self.machine(host);
+                machine.ledger.entry_count() > 0 && !machine.is_shortened
+            })
     }
 
     /// Kills the process of `host`, if there is one, and starts another after `downtime`.
@@ -121,6 +142,22 @@ impl Cluster {
         if self.mutant == Some(Mutant::OldIdLeadsInReplay) {
             self.replays.lock().insert(host, history::acked_len());
         }
+    }
+
+    /// Like [`Self::restart`], and cuts the log below the database's position. Returns whether the log had such entries.
+    pub(super) fn shorten_log(self: &Rc<Self>, host: Host, downtime: Duration) -> bool {
+        self.restart(host, downtime);
+        let mut machine = self.machine(host);
+        let (first, end) =
+            (machine.log.bounds().unwrap().first, machine.ledger.persisted_len() as u64);
+        let Some(first) = first.filter(|first| *first < end && machine.log.installing().is_none())
+        else {
+            return false;
+        };
+        history::event("log shortened", host);
+        machine.log.lose_from(rng::within(first..=end - 1));
+        machine.is_shortened = true;
+        true
     }
 
     /// Waits until the roster votes, a new write is acknowledged, and every voter has applied it.

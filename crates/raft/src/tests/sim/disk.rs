@@ -102,6 +102,8 @@ struct Content {
     committed: Option<Vec<u8>>,
     purged: Option<(u64, Vec<u8>)>,
     needed: Option<u64>,
+    installing: Option<u64>,
+    is_quarantined: bool,
 }
 
 impl Log {
@@ -121,6 +123,30 @@ impl Log {
     pub(super) fn lose_tail(&self, count: usize) {
         let records = &mut self.0.lock().content.records;
         records.truncate(records.len().saturating_sub(count).max(1));
+    }
+
+    /// Drops the records from `index` on and the commit mark, although they were synced.
+    pub(super) fn lose_from(&self, index: u64) {
+        let mut log = self.0.lock();
+        log.content.records.retain(|record| record.index < index);
+        (log.committed, log.content.committed) = (None, None);
+    }
+
+    /// Returns a copy of what is synced.
+    pub(super) fn image(&self) -> Self {
+        let content = self.0.lock().content.clone();
+        Self(Mutex::new(LogState {
+            committed: content.committed.clone(),
+            content,
+            ..LogState::default()
+        }))
+    }
+
+    /// Whether the log is durable up to `index`.
+    pub(super) fn reaches(&self, index: u64) -> bool {
+        let log = &self.0.lock().content;
+        let purged = log.purged.as_ref().map(|(index, _)| *index);
+        log.records.last().map(|record| record.index).or(purged) >= Some(index)
     }
 
     fn write(&self, change: impl FnOnce(&mut Content)) -> Result<(), StorageError> {
@@ -174,6 +200,7 @@ impl LogDevice for Log {
         self.write(|log| {
             log.records.retain(|record| record.index > index);
             log.purged = log.purged.take().max(Some((index, mark.to_vec())));
+            log.installing.take_if(|installing| *installing <= index);
         })
     }
 
@@ -213,5 +240,22 @@ impl LogDevice for Log {
 
     fn read_needed(&self) -> Option<u64> {
         self.0.lock().content.needed
+    }
+
+    fn begin_install(&self, index: u64) -> Result<(), StorageError> {
+        self.write(|log| log.installing = Some(index))
+    }
+
+    fn installing(&self) -> Option<u64> {
+        self.0.lock().content.installing
+    }
+
+    fn set_quarantined(&self, is_quarantined: bool) -> Result<(), StorageError> {
+        history::event("quarantine stored", is_quarantined);
+        self.write(|log| log.is_quarantined = is_quarantined)
+    }
+
+    fn is_quarantined(&self) -> bool {
+        self.0.lock().content.is_quarantined
     }
 }

@@ -16,7 +16,7 @@ const FAULT_PHASE: Duration = Duration::from_secs(10);
 /// Strikes a machine for some time.
 type Fault = fn(&Rc<Cluster>, Host, Duration);
 
-pub(super) const FAULTS: [(&str, Fault); 17] = [
+pub(super) const FAULTS: [(&str, Fault); 18] = [
     ("kill", Cluster::restart),
     ("power cut", Cluster::cut_power),
     ("power cut in a write", tear_write),
@@ -41,6 +41,7 @@ pub(super) const FAULTS: [(&str, Fault); 17] = [
     }),
     ("hand-over", hand_over),
     ("attempt to wipe", wipe),
+    ("attempt to shorten a log", shorten_log),
     ("attempt to resize", resize),
 ];
 
@@ -140,6 +141,13 @@ fn wipe(cluster: &Rc<Cluster>, host: Host, time: Duration) {
     if cluster.is_complete() && cluster.hosts().len() >= 3 {
         history::event("disk wiped", host);
         cluster.wipe(host, time / 4);
+    }
+}
+
+/// Cuts a log below its database's position, unless the other members would be no majority.
+fn shorten_log(cluster: &Rc<Cluster>, host: Host, time: Duration) {
+    if cluster.is_complete() && cluster.hosts().len() >= 3 {
+        cluster.shorten_log(host, time / 4);
     }
 }
 

@@ -1,6 +1,6 @@
 //! What all members and clients have seen, and the invariants over it.
 
-use super::{Outcome, executor};
+use super::{Host, Outcome, executor};
 use crate::types::StoredMembership;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,8 @@ struct History {
     leaders: BTreeMap<u64, NodeId>,
     /// The last one in `log`.
     membership: StoredMembership,
+    /// After a rollback, the machine that still has the abandoned log, and that log.
+    stray: Option<(Host, Vec<Item>)>,
 }
 
 /// Counts an event of the running machine, and adds it to the trace.
@@ -95,8 +97,32 @@ pub(super) fn check_membership(membership: StoredMembership) {
     });
 }
 
+/// Abandons the entries from `len` on, which a majority of the disks has lost. Only `stray` still has them.
+pub(super) fn roll_back(len: usize, stray: Host) {
+    event("rollback", len);
+    HISTORY.with_borrow_mut(|history| {
+        history.stray = Some((stray, history.log.clone()));
+        history.log.truncate(len);
+        history.indices.retain(|_, index| *index < len);
+        history.acked_len = history.acked_len.min(len);
+        // The rolled-back disks have also forgotten their votes.
+        history.leaders.clear();
+    });
+}
+
+/// Records that no disk has the abandoned entries any more.
+pub(super) fn forget_stray() {
+    HISTORY.with_borrow_mut(|history| history.stray = None);
+}
+
 pub(super) fn check_entry(index: usize, item: Item) {
     HISTORY.with_borrow_mut(|history| match history.log.get(index) {
+        current if history.stray.as_ref().is_some_and(|(host, _)| *host == executor::host()) => {
+            let abandoned = history.stray.as_ref().and_then(|(_, log)| log.get(index));
+            if current == Some(&item) && abandoned != Some(&item) {
+                violate("no_spliced_log", format!("entry {index} follows abandoned entries"));
+            }
+        }
         Some(first) if *first == item => {}
         Some(first) => {
             let is_acked = index < history.acked_len;

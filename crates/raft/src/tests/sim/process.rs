@@ -8,13 +8,15 @@ use super::{
     transfer::Receiver,
 };
 use crate::{
-    Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode, RaftStatus,
-    Spawner, Transport, TransportConfig, needs_new_id,
-    network::{HOLD, PRE_VOTE, VOTE},
+    Application, Handler, HandlerError, MembershipChangeError, Plane, ProposeError, RaftNode,
+    RaftStatus, Spawner, StateRelation, Transport, TransportConfig, needs_new_id,
+    network::{APPEND, HOLD, PRE_VOTE, VOTE, decode_append, encode_append},
     runtime::{sleep, timeout},
+    skip_lost_entries,
     tests::harness::{CLUSTER, Echo},
+    types::{LogId, log_id},
 };
-use blockraft_primitives::{NodeId, node_number, raft_id};
+use blockraft_primitives::{AppliedPosition, NodeId, node_number, raft_id};
 use blockraft_storage::Identity;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -34,8 +36,15 @@ pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
         let mut machine = cluster.machine(host);
         let keeps_id =
             matches!(cluster.mutant, Some(Mutant::OldIdWithoutLog | Mutant::OldIdLeadsInReplay));
-        let old = machine.id.filter(|id| keeps_id || !needs_new_id(&*machine.log, *id).unwrap());
-        machine.id = old.or_else(|| raft_id(host, rng::next()));
+        let applied = match cluster.mutant {
+            Some(Mutant::ShortenedLogKeepsId) => AppliedPosition::default(),
+            _ => machine.ledger.applied(),
+        };
+        let is_valid =
+            |id: &NodeId| keeps_id || !needs_new_id(&*machine.log, &applied, *id).unwrap();
+        machine.id = machine.id.filter(is_valid).or_else(|| raft_id(host, rng::next()));
+        machine.is_shortened = false;
+        skip_lost_entries(&*machine.log, &applied).unwrap();
         (machine.id.unwrap(), Arc::clone(&machine.log), Arc::clone(&machine.ledger))
     };
     history::event("start", format_args!("as {id:x}"));
@@ -51,6 +60,7 @@ pub(super) async fn run(cluster: Rc<Cluster>, host: Host) {
         raft: raft.handler(Arc::new(Echo)),
         replays: Arc::clone(&cluster.replays),
         ignores_holds: cluster.mutant == Some(Mutant::HoldsIgnored),
+        splices: (cluster.mutant == Some(Mutant::ContradictionSpliced)).then(|| ledger.clone()),
     };
     transport.serve(listener, Arc::new(guard)).unwrap();
     cluster.machine(host).raft = Some(raft.clone());
@@ -110,6 +120,9 @@ async fn keep_up(raft: RaftNode, cluster: Rc<Cluster>) {
     loop {
         sleep(rng::millis(50..=300)).await;
         let status = raft.status().borrow().clone();
+        // The simulated application compares no states, so log ids alone decide a quarantine.
+        let relations = status.members.iter().map(|member| (member.id, StateRelation::Unknown));
+        raft.set_state_relations(relations.collect());
         if status.is_leader() {
             // The next look shows what came of it.
             let _ = timeout(Duration::from_secs(2), approach(&raft, &status, cluster.roster_ids()))
@@ -150,11 +163,12 @@ async fn approach(
 }
 
 /// For [`Mutant::OldIdLeadsInReplay`], a machine neither gives nor gets votes before it has its log again. For
-/// [`Mutant::HoldsIgnored`], holds do not arrive.
+/// [`Mutant::HoldsIgnored`], holds do not arrive. For [`Mutant::ContradictionSpliced`], appends are made to fit.
 struct MutantHandler {
     raft: Arc<dyn Handler>,
     replays: Arc<Replays>,
     ignores_holds: bool,
+    splices: Option<Arc<Ledger>>,
 }
 
 impl Handler for MutantHandler {
@@ -173,6 +187,23 @@ impl Handler for MutantHandler {
         if is_vote && (replays(executor::host()) || replays(node_number(peer))) {
             return async { Err(HandlerError("the log is not complete".to_owned())) }.boxed();
         }
+        let is_append = matches!(plane, Plane::Control | Plane::Replication) && kind == APPEND;
+        let applied = self.splices.as_ref().and_then(|ledger| ledger.applied().position);
+        let payload = match applied.filter(|_| is_append) {
+            Some(applied) => splice(payload, log_id(&applied)),
+            None => payload,
+        };
         self.raft.handle(peer, plane, kind, payload)
     }
+}
+
+/// Rewrites an append so that it continues behind `applied`, whatever the leader has up to there.
+fn splice(payload: Bytes, applied: LogId) -> Bytes {
+    let mut request = decode_append(payload).unwrap();
+    request.leader_commit.take_if(|id| id.index <= applied.index);
+    if request.prev_log_id.is_none_or(|id| id.index <= applied.index) {
+        request.entries.retain(|entry| entry.log_id.index > applied.index);
+        request.prev_log_id = request.entries.first().map(|_| applied);
+    }
+    encode_append(&request)
 }

@@ -40,10 +40,12 @@ fn every_invariant_holds_for_every_seed() {
         0,
         "replay: BLOCKRAFT_SIM_SEED=N cargo test --release --workspace --lib sim::seeds::every -- --nocapture"
     );
+    assert_eq!(total("quarantine stored"), 0, "no disk was rolled back");
     // A simulator in which nothing happens proves nothing.
     let effects = [
         "disk wiped",
         "handed over",
+        "log shortened",
         "log truncated",
         "member added",
         "member removed",

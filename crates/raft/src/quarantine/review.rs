@@ -1,0 +1,116 @@
+//! The task that stores the quarantine, and asks the voters whether it may end.
+
+use super::{LogMatch, Quarantine, StateRelation};
+use crate::{
+    LogDevice, Plane, RaftStatus, Spawner, Transport, TransportError,
+    codec::{decode, encode},
+    network::COMPARE,
+    runtime::{self, sleep},
+};
+use blockraft_primitives::NodeId;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::sync::watch;
+
+/// Pause between two rounds of comparisons.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The deadline of a comparison.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The task of every member. It is idle until a leader contradicts the member.
+pub(crate) struct Review {
+    pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) log: Arc<dyn LogDevice>,
+    pub(crate) transport: Transport,
+    pub(crate) status: watch::Receiver<RaftStatus>,
+    pub(crate) spawner: Spawner,
+}
+
+impl Review {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        let mut stored = self.log.is_quarantined();
+        loop {
+            let (is_active, has_rival) = {
+                let state = self.quarantine.state.lock();
+                (state.is_active, state.rival.is_some())
+            };
+            if is_active != stored && self.store(is_active).await {
+                stored = is_active;
+            }
+            if is_active || has_rival || stored {
+                self.decide(self.ask_voters().await);
+                sleep(PAUSE).await;
+            } else {
+                self.quarantine.entered.notified().await;
+            }
+        }
+    }
+
+    /// Writes the quarantine to disk, and returns whether that succeeded.
+    async fn store(&self, is_active: bool) -> bool {
+        let log = Arc::clone(&self.log);
+        let write = move || log.set_quarantined(is_active);
+        let written = runtime::run_blocking(&self.spawner.tasks, write).await;
+        if let Ok(Err(error)) = &written {
+            tracing::warn!(%error, "cannot store the quarantine");
+        }
+        matches!(written, Ok(Ok(())))
+    }
+
+    /// Returns the responses of the other voters to this member's fingerprint.
+    async fn ask_voters(&self) -> BTreeMap<NodeId, LogMatch> {
+        let status = self.status.borrow().clone();
+        let request = Bytes::from(encode(&self.quarantine.fingerprint()));
+        let voters = status.members.iter().filter(|member| member.voter && member.id != status.id);
+        let asked: Vec<_> = voters.map(|voter| self.ask(voter.id, request.clone())).collect();
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn ask(&self, voter: NodeId, request: Bytes) -> Option<(NodeId, LogMatch)> {
+        let sent = self.transport.request(voter, Plane::Control, COMPARE, request, COMPARE_TIMEOUT);
+        match sent.await {
+            Ok(response) => Some((voter, decode(&response).ok()?)),
+            // An earlier release cannot compare logs, so its state decides.
+            Err(TransportError::Refused { .. }) => Some((voter, LogMatch::Purged)),
+            Err(_) => None,
+        }
+    }
+
+    fn decide(&self, responses: BTreeMap<NodeId, LogMatch>) {
+        let status = self.status.borrow().clone();
+        let mut state = self.quarantine.state.lock();
+        let verdict = |(id, log)| Some((id, confirms(log, *state.relations.get(&id)?)));
+        let mut verdicts: BTreeMap<_, _> = responses.into_iter().filter_map(verdict).collect();
+        verdicts.insert(status.id, true);
+        let says = |id: NodeId, verdict: bool| verdicts.get(&id) == Some(&verdict);
+        let voters = || status.members.iter().filter(|member| member.voter);
+        let majority_says = |verdict| {
+            2 * voters().filter(|voter| says(voter.id, verdict)).count() > voters().count()
+        };
+        if state.is_active && majority_says(true) {
+            tracing::info!(
+                "a majority confirms this member's log: it acknowledges and votes again"
+            );
+            state.is_active = false;
+        }
+        state.rival.take_if(|rival| {
+            rival.leader_id.term < status.term || says(rival.leader_id.voted_for, true)
+        });
+        // Raft cannot follow a second leader of the same term, so the rival need not be the leader that it knows.
+        let mut leaders =
+            status.leader.into_iter().chain(state.rival.map(|rival| rival.leader_id.voted_for));
+        let is_outvoted = state.is_active && majority_says(false);
+        state.outvoted_by = leaders.find(|leader| is_outvoted && says(*leader, false));
+    }
+}
+
+/// Whether a voter confirms this member's history.
+fn confirms(log: LogMatch, state: StateRelation) -> bool {
+    match log {
+        LogMatch::Agrees => state != StateRelation::Differs,
+        LogMatch::Purged => state == StateRelation::Same,
+        LogMatch::Contradicts => false,
+    }
+}

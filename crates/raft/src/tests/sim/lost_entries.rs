@@ -1,0 +1,108 @@
+//! Disks that lose acknowledged entries: shortened logs and rolled-back disks.
+//!
+//! A rollback breaks Raft's guarantees, so it is no fault of the random schedule. Its scenario checks what must still hold: no
+//! member splices two histories, the majority's history continues, and the other member joins again.
+
+use super::{Host, Mutant, cluster::Cluster, history, network, rng, run};
+use crate::{LogDevice, RaftConfig, RaftStatus, runtime::sleep};
+use std::{rc::Rc, time::Duration};
+
+const SEED_COUNT: u64 = 12;
+/// The downtime of a machine that the scenario starts itself.
+const UNTIL_STARTED: Duration = Duration::from_secs(3600);
+
+/// Returns a cluster of three whose third machine is down, its leader, its running follower, and that machine.
+async fn with_one_behind(mutant: Option<Mutant>) -> (Rc<Cluster>, [Host; 3]) {
+    network::set_latency(rng::pick(&[1, 4]));
+    let config = RaftConfig { append_entry_count_max: rng::pick(&[2, 256]), ..Default::default() };
+    let cluster = Cluster::found(3, config, mutant).await;
+    let leader = cluster.leader();
+    let (follower, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    cluster.restart(behind, UNTIL_STARTED);
+    (cluster, [leader, follower, behind])
+}
+
+async fn acknowledge(cluster: &Cluster, entry_count: u64) {
+    let goal = history::acked_len() + entry_count as usize;
+    cluster.until("writes are acknowledged", || history::acked_len() >= goal).await;
+}
+
+fn status(cluster: &Cluster, host: Host) -> RaftStatus {
+    cluster.raft(host).map(|raft| raft.status().borrow().clone()).unwrap_or_default()
+}
+
+/// The only follower that has the last writes loses the end of its log, while the leader is down.
+pub(super) async fn shortened_log(mutant: Option<Mutant>) {
+    let (cluster, [leader, damaged, behind]) = with_one_behind(mutant).await;
+    acknowledge(&cluster, 30).await;
+    let persisted_len = || cluster.machine(damaged).ledger.persisted_len();
+    let is_ahead = || (1..history::acked_len()).contains(&persisted_len());
+    cluster.until("the database lags", is_ahead).await;
+    cluster.restart(leader, UNTIL_STARTED);
+    assert!(cluster.shorten_log(damaged, Duration::ZERO));
+    cluster.restart(behind, Duration::ZERO);
+    sleep(Duration::from_secs(4)).await;
+    cluster.restart(leader, Duration::ZERO);
+    cluster.settle().await;
+}
+
+/// A follower is rolled back and continues with a member that was behind. Then the former leader returns with its own history.
+pub(super) async fn rolled_back_disk(mutant: Option<Mutant>) {
+    let (cluster, [stray, imaged, behind]) = with_one_behind(mutant).await;
+    let image = cluster.machine(imaged).image();
+    acknowledge(&cluster, rng::within(10..=60)).await;
+    // With a later term the former leader can win an election against the majority's history.
+    for _ in 0..rng::pick(&[0, 6]) {
+        cluster.raft(cluster.leader()).unwrap().transfer_leadership(None).await.unwrap();
+        acknowledge(&cluster, 2).await;
+    }
+    acknowledge(&cluster, 5).await;
+    cluster.restart(stray, UNTIL_STARTED);
+    cluster.restart(imaged, Duration::ZERO);
+    *cluster.machine(imaged) = image;
+    let common_len = [imaged, behind].map(|host| cluster.machine(host).ledger.persisted_len());
+    history::roll_back(common_len[0].max(common_len[1]), stray);
+    cluster.restart(behind, Duration::ZERO);
+    acknowledge(&cluster, rng::within(20..=120)).await;
+
+    // For a while one of the two is the former leader's only peer.
+    let absent = rng::pick(&[imaged, behind]);
+    cluster.restart(absent, UNTIL_STARTED);
+    cluster.restart(stray, Duration::ZERO);
+    let present = imaged + behind - absent;
+    let quarantined =
+        || [stray, present].into_iter().find(|host| cluster.machine(*host).log.is_quarantined());
+    cluster.until("a member is in quarantine", || quarantined().is_some()).await;
+
+    // The quarantine outlasts the member's process and its rival's.
+    let quarantined = quarantined().unwrap();
+    cluster.restart(stray + present - quarantined, UNTIL_STARTED);
+    cluster.restart(quarantined, Duration::ZERO);
+    sleep(Duration::from_secs(2)).await;
+    assert!(status(&cluster, quarantined).is_quarantined);
+
+    for host in [stray, imaged, behind] {
+        cluster.restart(host, rng::millis(0..=3000));
+    }
+    cluster.until("the stray is outvoted", || status(&cluster, stray).outvoted_by.is_some()).await;
+    cluster.wipe(stray, Duration::ZERO);
+    history::forget_stray();
+    cluster.settle().await;
+}
+
+fn check<F: Future<Output = ()> + 'static>(scenario: fn(Option<Mutant>) -> F) {
+    for seed in 0..SEED_COUNT {
+        let outcome = run(seed, || scenario(None));
+        assert_eq!(outcome.violation, None, "seed {seed}:\n{}", outcome.trace.join("\n"));
+    }
+}
+
+#[test]
+fn a_member_with_a_shortened_log_loses_no_acknowledged_write() {
+    check(shortened_log);
+}
+
+#[test]
+fn after_a_rollback_the_history_of_the_majority_continues_unspliced() {
+    check(rolled_back_disk);
+}

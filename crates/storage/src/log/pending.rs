@@ -1,0 +1,75 @@
+//! Entries that Raft has submitted to the log and that are not durable yet.
+//!
+//! Raft may apply an entry that a majority has flushed before this member has. The database waits for the local flush before it
+//! persists that entry, so a log that ends before the database has lost entries.
+
+use super::RaftLog;
+use crate::StorageError;
+use parking_lot::{Condvar, Mutex};
+use std::io;
+
+/// The progress of the log's writer, for threads that wait for a flush.
+#[derive(Debug, Default)]
+pub(super) struct PendingAppends {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The index after the last submitted entry.
+    end: u64,
+    /// The last write found the disk full.
+    is_full: bool,
+    /// The writer has stopped.
+    is_abandoned: bool,
+}
+
+impl PendingAppends {
+    /// Records the result of a write, and wakes the waiting threads.
+    pub(super) fn record_write(&self, is_full: bool) {
+        self.update(|state| state.is_full = is_full);
+    }
+
+    /// Forgets the submitted entries from `index` on.
+    pub(super) fn truncate_from(&self, index: u64) {
+        self.update(|state| state.end = state.end.min(index));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.state.lock());
+        self.changed.notify_all();
+    }
+}
+
+impl RaftLog {
+    /// Announces that the entries up to `last` will be appended. The store persists none of them before that.
+    pub fn announce_append(&self, last: u64) {
+        self.inner.pending.state.lock().end = last + 1;
+    }
+
+    /// Reports that announced entries will not be appended any more. Persisting them fails from now on.
+    pub fn abandon_appends(&self) {
+        self.inner.pending.update(|state| state.is_abandoned = true);
+    }
+
+    /// Blocks until all announced entries up to `index` are durable.
+    ///
+    /// # Errors
+    /// The log's disk is full, or its writer has stopped.
+    pub(crate) fn wait_until_durable(&self, index: u64) -> Result<(), StorageError> {
+        let (pending, path) = (&self.inner.pending, &self.inner.folder.path);
+        let mut state = pending.state.lock();
+        while self.inner.index.read().next_index().unwrap_or(0) < state.end.min(index + 1) {
+            if state.is_full {
+                return Err(StorageError::DiskFull { path: path.clone() });
+            }
+            if state.is_abandoned {
+                let problem = format!("the log has stopped before entry {index} was written");
+                return Err(StorageError::io(path, io::Error::other(problem)));
+            }
+            pending.changed.wait(&mut state);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! The database on disk is never ahead of the log, and a log that ends before it is reported.
+
+use crate::common::{Chain, options};
+use blockraft_primitives::{AppliedPosition, LogPosition};
+use blockraft_storage::{AppliedStep, LogRecord, Maintenance, Store};
+use std::{fs, path::Path, thread};
+use tempfile::TempDir;
+
+fn record(index: u64) -> LogRecord {
+    LogRecord { index, bytes: b"entry".to_vec().into() }
+}
+
+fn apply(store: &Store, index: u64) {
+    let position = Some(LogPosition { term: 1, leader: 0, index });
+    store.apply(AppliedStep::blank(AppliedPosition { position, ..store.applied() }));
+}
+
+/// Returns a directory whose log and database both end at entry 0.
+fn directory() -> (TempDir, Store) {
+    let dir = TempDir::new().unwrap();
+    Chain::new(1, 1).init(dir.path());
+    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    store.raft_log().append(&[record(0)]).unwrap();
+    apply(&store, 0);
+    store.persist().unwrap();
+    (dir, store)
+}
+
+fn problems(dir: &Path) -> Vec<String> {
+    let damage = Maintenance::open(dir, options(8)).unwrap().check();
+    damage.into_iter().map(|damage| damage.problem).collect()
+}
+
+#[test]
+fn an_entry_is_persisted_only_after_a_slow_log_has_flushed_it() {
+    let (_dir, store) = directory();
+    let log = store.raft_log();
+    for index in 1..20 {
+        log.announce_append(index);
+        apply(&store, index);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let persisted = store.persist().unwrap().applied.position.unwrap().index;
+                assert_eq!((persisted, log.bounds().unwrap().last), (index, Some(index)));
+            });
+            log.append(&[record(index)]).unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_power_cut_before_the_flush_leaves_no_database_ahead_of_the_log() {
+    let (dir, store) = directory();
+    store.raft_log().announce_append(1);
+    apply(&store, 1);
+    thread::scope(|scope| {
+        let persister = scope.spawn(|| store.persist());
+        store.raft_log().abandon_appends();
+        let error = persister.join().unwrap().unwrap_err().to_string();
+        assert!(error.contains("before entry 1 was written"), "{error}");
+    });
+    drop(store);
+    assert_eq!(problems(dir.path()), [""; 0]);
+}
+
+#[test]
+fn a_log_that_ends_before_the_database_is_damage_unless_an_installation_explains_it() {
+    let (dir, store) = directory();
+    apply(&store, 7);
+    store.persist().unwrap();
+    drop(store);
+    let found = problems(dir.path());
+    let is_named = |text: &String| text.contains("0000000001.wal") && text.contains("entry 7");
+    assert!(found.len() == 1 && is_named(&found[0]), "{found:?}");
+
+    let log = || Store::open_with(dir.path(), options(8)).unwrap().raft_log();
+    log().begin_install(7).unwrap();
+    assert_eq!(problems(dir.path()), [""; 0]);
+    log().purge_to(7, b"id").unwrap();
+    assert_eq!(log().installing(), None);
+    assert_eq!(problems(dir.path()), [""; 0]);
+}
+
+#[test]
+fn a_missing_log_is_reported_and_nothing_takes_its_place() {
+    let (dir, store) = directory();
+    drop(store);
+    let aside = TempDir::new().unwrap();
+    for name in ["log", "log/0000000001.wal"] {
+        let (place, aside) = (dir.path().join(name), aside.path().join("moved"));
+        fs::rename(&place, &aside).unwrap();
+        assert_eq!(problems(dir.path()).len(), 1, "{name}");
+        assert!(!place.exists(), "{name}");
+        fs::rename(&aside, &place).unwrap();
+        assert_eq!(problems(dir.path()), [""; 0]);
+    }
+}
