@@ -65,7 +65,7 @@ pub use state_transfer::{
 pub use status::{LeaderChange, MemberStatus, RaftStatus, Role, Stall};
 pub use survivor::{Survivor, go_alone, members_at, members_ever, survey};
 pub use transport::{
-    Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Security, Spawner,
+    Guard, Handler, HandlerError, PROTOCOL_VERSION, Plane, Rejection, Resolver, Security, Spawner,
     TlsOptions, Transport, TransportConfig, TransportError,
 };
 pub use types::Member;

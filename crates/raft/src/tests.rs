@@ -4,6 +4,7 @@ mod cluster;
 mod harness;
 mod hostile;
 mod memory;
+mod names;
 mod retention;
 pub(crate) mod runtime;
 mod security;

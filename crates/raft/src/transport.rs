@@ -3,7 +3,7 @@
 //! A connection serves one [`Plane`] in one direction: the dialling side sends requests, the accepting side answers
 //! them. It opens with a [`hello`] each way, then carries [`frame`]s. [`link`] is the dialling side (one task for
 //! each peer and plane, connects on demand), [`server`] the accepting side. [`secure`] is TLS between them,
-//! with the [`credentials`] of this member.
+//! with the [`credentials`] of this member. [`resolver`] looks up host names.
 
 mod authority;
 mod client;
@@ -12,12 +12,14 @@ mod frame;
 mod hello;
 mod link;
 mod outages;
+mod resolver;
 mod secure;
 mod server;
 
 pub use client::{Transport, TransportConfig, TransportError};
 pub use credentials::TlsOptions;
 pub use hello::{PROTOCOL_VERSION, Plane, Rejection};
+pub use resolver::Resolver;
 pub use secure::Security;
 pub use server::{Handler, HandlerError};
 

@@ -6,6 +6,7 @@ use super::{
     hello::{self, HandshakeError},
     link::{self, Request},
     outages::Outages,
+    resolver::Resolver,
     secure::Security,
     server::{self, Callers},
 };
@@ -34,7 +35,9 @@ const LINK_QUEUE_LEN_MAX: usize = 1024;
 pub struct TransportConfig {
     /// Certificates.
     pub security: Security,
-    /// Connecting, and the hello that follows, on either side.
+    /// The addresses of host names.
+    pub resolver: Resolver,
+    /// Connecting, and the hello that follows, on either side. The first lookup of a name may take as long before that.
     pub handshake_timeout: Duration,
     /// The pause after the first failed attempt to connect; doubles with each further one.
     pub backoff_min: Duration,
@@ -52,6 +55,7 @@ impl Default for TransportConfig {
     fn default() -> Self {
         Self {
             security: Security::default(),
+            resolver: Resolver::default(),
             handshake_timeout: Duration::from_secs(3),
             backoff_min: Duration::from_millis(25),
             backoff_max: Duration::from_secs(1),
@@ -233,18 +237,22 @@ impl Transport {
     /// No member of this cluster listens there; the text says what does.
     pub async fn identify(&self, address: &str) -> io::Result<NodeId> {
         let TransportState { identity, config, .. } = &*self.inner;
-        let dial = async {
+        let greet = |address| async move {
             let greeted = async {
                 let mut stream = config.security.dial(address).await?;
                 hello::greet(&mut stream, *identity, Plane::Data).await
             };
-            match greeted.await {
-                Ok(id) | Err(HandshakeError::Rejected(Rejection::SameNode(id))) => Ok(id),
-                Err(HandshakeError::Rejected(rejection)) => Err(io::Error::other(rejection)),
-                Err(HandshakeError::Io(error)) => Err(error),
+            match timeout(config.handshake_timeout, greeted).await {
+                Ok(Err(HandshakeError::Rejected(Rejection::SameNode(id)))) => Ok(id),
+                Ok(result) => result,
+                Err(elapsed) => Err(HandshakeError::Io(elapsed.into())),
             }
         };
-        timeout(config.handshake_timeout, dial).await?
+        let found = config.resolver.dial(address, config.handshake_timeout, greet).await;
+        found.map_err(|error| match error {
+            HandshakeError::Rejected(rejection) => io::Error::other(rejection),
+            HandshakeError::Io(error) => error,
+        })
     }
 
     /// How long it is since another node of this cluster dialled this one; only those for which `counts` holds.

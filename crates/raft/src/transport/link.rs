@@ -15,7 +15,7 @@ use blockraft_storage::Identity;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncWriteExt, BufWriter, split},
     sync::{mpsc, oneshot},
@@ -101,24 +101,25 @@ impl Link {
 
     async fn dial(&self, address: &str) -> Result<secure::Channel, TransportError> {
         let peer = self.peer;
-        let unreachable =
-            |reason: io::Error| TransportError::Unreachable { peer, reason: reason.to_string() };
+        let (resolver, deadline) = (&self.config.resolver, self.config.handshake_timeout);
+        let dialled = resolver.dial(address, deadline, |address| self.handshake(address)).await;
+        dialled.map_err(|error| match error {
+            HandshakeError::Rejected(rejection) => TransportError::Rejected { peer, rejection },
+            HandshakeError::Io(error) => {
+                TransportError::Unreachable { peer, reason: error.to_string() }
+            }
+        })
+    }
+
+    async fn handshake(&self, address: SocketAddr) -> Result<secure::Channel, HandshakeError> {
         let attempt = async {
             let mut stream = self.config.security.dial(address).await?;
-            hello::dial(&mut stream, self.identity, peer, self.plane).await?;
+            hello::dial(&mut stream, self.identity, self.peer, self.plane).await?;
             Ok(stream)
         };
-        match timeout(self.config.handshake_timeout, attempt).await {
-            Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(HandshakeError::Rejected(rejection))) => {
-                Err(TransportError::Rejected { peer, rejection })
-            }
-            Ok(Err(HandshakeError::Io(error))) => Err(unreachable(error)),
-            Err(_) => {
-                let rejection = Rejection::Deadline(self.config.handshake_timeout);
-                Err(unreachable(io::Error::other(rejection)))
-            }
-        }
+        let deadline = self.config.handshake_timeout;
+        let late = |_| Err(HandshakeError::Io(io::Error::other(Rejection::Deadline(deadline))));
+        timeout(deadline, attempt).await.unwrap_or_else(late)
     }
 
     /// The pause after a failed attempt: requests fail at once meanwhile. It ends early when the peer dials this node: it is

@@ -16,6 +16,7 @@ use crate::{
 use blockraft_primitives::{NodeId, node_number};
 use std::{
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -88,7 +89,7 @@ impl Security {
         self.0.as_ref().unwrap().renew(node_number(id), UnixTime::now())
     }
 
-    pub(super) async fn dial(&self, address: &str) -> Result<Channel, HandshakeError> {
+    pub(super) async fn dial(&self, address: SocketAddr) -> Result<Channel, HandshakeError> {
         let stream = connect(address).await?;
         let Some(tls) = &self.0 else { return Ok(Channel::Plain { stream, is_allowed: true }) };
         // The name is checked after the hello, which tells it.
@@ -132,8 +133,8 @@ impl Security {
     }
 }
 
-async fn connect(address: &str) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(&address.to_string()).await?;
     configure(&stream)?;
     Ok(stream)
 }

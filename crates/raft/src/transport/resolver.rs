@@ -1,0 +1,191 @@
+//! Host names of members, resolved in the background so that no reconnection or election waits for a name server.
+//!
+//! Only the first connection to a name waits for a lookup. Later ones use the last result and the last address that worked, and
+//! start a lookup whose result serves the next attempt.
+
+use super::hello::HandshakeError;
+use crate::runtime::{Instant, sleep, system::spawn_detached, timeout};
+use futures::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    net::{SocketAddr, ToSocketAddrs},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::sync::watch;
+
+/// The shortest time between two lookups of a name that has addresses. A lookup that takes longer is mentioned in errors.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that one address of a name has before the next one is tried beside it (RFC 8305).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Names that are remembered. Nodes that ask to join announce theirs, so the membership is no bound.
+const NAME_COUNT_MAX: usize = 1024;
+
+type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+/// A cache of the system's resolver; cheap to clone.
+#[derive(Clone)]
+pub struct Resolver {
+    lookup: Arc<Lookup>,
+    /// By `host:port`.
+    names: Arc<Mutex<BTreeMap<String, watch::Sender<Name>>>>,
+}
+
+#[derive(Debug, Default)]
+struct Name {
+    /// The result of the last lookup that succeeded.
+    resolved: Vec<SocketAddr>,
+    last_reached: Option<SocketAddr>,
+    /// The error of the last lookup, if it failed.
+    error: Option<String>,
+    /// The start of the last lookup.
+    asked_at: Option<Instant>,
+    is_pending: bool,
+}
+
+impl Default for Resolver {
+    fn default() -> Self {
+        Self::new(|address| Ok(address.to_socket_addrs()?.collect()))
+    }
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
+}
+
+impl Resolver {
+    /// Creates a resolver over a blocking lookup function.
+    pub(crate) fn new(
+        lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { lookup: Arc::new(lookup), names: Arc::default() }
+    }
+
+    /// Runs `attempt` on the socket addresses of `address` until one succeeds. A name without known addresses first waits up to
+    /// `patience` for its lookup, which continues afterwards.
+    pub(super) async fn dial<T, F: Future<Output = Result<T, HandshakeError>>>(
+        &self,
+        address: &str,
+        patience: Duration,
+        attempt: impl Fn(SocketAddr) -> F,
+    ) -> Result<T, HandshakeError> {
+        if let Ok(literal) = address.parse() {
+            return attempt(literal).await;
+        }
+        let name = self.refresh(address);
+        let mut changes = name.subscribe();
+        let is_decided = |name: &Name| !name.is_pending || !name.resolved.is_empty();
+        let _ = timeout(patience, async { changes.wait_for(is_decided).await.is_ok() }).await;
+        let candidates = name.borrow().candidates();
+        let error = match first_success(candidates, attempt).await {
+            Ok((reached, value)) => {
+                name.send_modify(|name| name.last_reached = Some(reached));
+                return Ok(value);
+            }
+            Err(Some(rejected @ HandshakeError::Rejected(_))) => return Err(rejected),
+            Err(Some(HandshakeError::Io(error))) => Some(error),
+            Err(None) => None,
+        };
+        let error = name.borrow().explain(address, error);
+        Err(HandshakeError::Io(error))
+    }
+
+    /// Returns the entry of a name, and starts a lookup unless one is pending or recent.
+    fn refresh(&self, address: &str) -> watch::Sender<Name> {
+        let name = {
+            let mut names = self.names.lock();
+            if names.len() >= NAME_COUNT_MAX {
+                names.retain(|_, name| name.borrow().last_reached.is_some());
+            }
+            names.entry(address.to_owned()).or_default().clone()
+        };
+        let is_due = name.send_if_modified(|name| {
+            let is_due = !name.is_pending && (name.resolved.is_empty() || name.is_stale());
+            if is_due {
+                (name.asked_at, name.is_pending) = (Some(Instant::now()), true);
+            }
+            is_due
+        });
+        if is_due {
+            let (lookup, address, entry) = (self.lookup.clone(), address.to_owned(), name.clone());
+            let started = spawn_detached("name-lookup", move || {
+                let result = lookup(&address);
+                entry.send_modify(|name| name.finish(result));
+            });
+            if let Err(error) = started {
+                name.send_modify(|name| name.finish(Err(error)));
+            }
+        }
+        name
+    }
+}
+
+impl Name {
+    fn is_stale(&self) -> bool {
+        self.asked_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL)
+    }
+
+    fn finish(&mut self, result: io::Result<Vec<SocketAddr>>) {
+        self.is_pending = false;
+        match result {
+            Ok(resolved) if resolved.is_empty() => self.error = Some("no address".to_owned()),
+            Ok(resolved) => (self.resolved, self.error) = (resolved, None),
+            Err(error) => self.error = Some(error.to_string()),
+        }
+    }
+
+    /// Returns the addresses to try. The last one that worked comes first, or last if the name no longer has it.
+    fn candidates(&self) -> Vec<SocketAddr> {
+        let mut candidates = self.resolved.clone();
+        candidates.sort_by_key(|address| Some(*address) != self.last_reached);
+        candidates.extend(self.last_reached.filter(|last| !self.resolved.contains(last)));
+        candidates
+    }
+
+    /// Returns the error of a failed connection, which names the lookup if that has failed or is overdue.
+    fn explain(&self, address: &str, connecting: Option<io::Error>) -> io::Error {
+        let is_overdue = self.is_pending && self.is_stale();
+        let lookup = match &self.error {
+            Some(error) => format!("the DNS lookup of {address} failed: {error}"),
+            None => format!("the DNS lookup of {address} has not finished"),
+        };
+        match connecting {
+            None => io::Error::other(lookup),
+            Some(error) if self.error.is_none() && !is_overdue => error,
+            Some(error) => io::Error::new(
+                error.kind(),
+                format!("{lookup}; at its last known address: {error}"),
+            ),
+        }
+    }
+}
+
+/// Tries the addresses in order, each when the one before has failed or is slow. Without a success it returns the first one's
+/// error, if there is an address.
+async fn first_success<T, F: Future<Output = Result<T, HandshakeError>>>(
+    candidates: Vec<SocketAddr>,
+    attempt: impl Fn(SocketAddr) -> F,
+) -> Result<(SocketAddr, T), Option<HandshakeError>> {
+    let (first, mut first_error) = (candidates.first().copied(), None);
+    let (mut waiting, mut running) = (candidates.into_iter(), FuturesUnordered::new());
+    loop {
+        if let Some(address) = waiting.next() {
+            let attempt = attempt(address);
+            running.push(async move { (address, attempt.await) });
+        }
+        tokio::select! {
+            biased;
+            ended = running.next() => match ended {
+                Some((address, Ok(value))) => return Ok((address, value)),
+                Some((address, Err(error))) if Some(address) == first => first_error = Some(error),
+                Some((_, Err(_))) => {}
+                None => return Err(first_error),
+            },
+            () = sleep(ATTEMPT_DELAY), if waiting.len() > 0 => {}
+        }
+    }
+}
