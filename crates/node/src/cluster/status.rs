@@ -209,7 +209,8 @@ impl StatusTask {
 
     fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
         let mut status = standing.status(raft, Instant::now(), self.position());
-        status.fault = self.faults.first().or_else(|| raft.stall.map(|stall| stall.to_string()));
+        let stall = || raft.stall.map(|stall| stall.to_string());
+        status.fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
         if self.chain.store.awaits_older_blocks() {
             // It would not find old transactions that the other members find.
             let highest_block = self.chain.store.head_number();
@@ -228,6 +229,15 @@ impl StatusTask {
             .set(flag(status.leader == Some(status.node_id)));
         self.published.send_replace(status);
     }
+}
+
+/// Returns the fault of a voter that has lost its log, while its former id still holds its vote. An operator who waits for
+/// readiness before stopping the next member would otherwise lose the majority.
+fn missing_vote(raft: &RaftStatus) -> Option<String> {
+    let mut voters = raft.members.iter().filter(|member| member.voter);
+    voters
+        .any(|voter| voter.id != raft.id && node_number(voter.id) == node_number(raft.id))
+        .then(|| "this member has a new log, and does not vote again yet".to_owned())
 }
 
 fn position(chain: &Chain) -> Position {
@@ -399,6 +409,28 @@ mod tests {
         assert_eq!(seen(&standing, woken, at(10, 5)), (Some(2), Some((5, 244))));
         standing.add_answer(answer(61, 910, 245), at(910, 245));
         assert_eq!(seen(&standing, woken, at(910, 245)), (Some(2), None));
+    }
+
+    #[test]
+    fn an_emptied_voter_is_not_ready_before_it_has_replaced_its_former_id() {
+        let new = blockraft_primitives::raft_id(3, 7).unwrap();
+        let member = |&(id, voter)| blockraft_raft::MemberStatus {
+            id,
+            member: Default::default(),
+            voter,
+            matched_index: None,
+            answers: None,
+        };
+        for (claim, members, is_ready) in [
+            ("a learner beside its former id", &[(1, true), (3, true), (new, false)][..], false),
+            ("the joint membership", &[(1, true), (3, true), (new, true)], false),
+            ("a voter again", &[(1, true), (new, true)], true),
+            ("a replica", &[(1, true), (new, false)], true),
+        ] {
+            let members = members.iter().map(member).collect();
+            let status = RaftStatus { id: new, members, ..raft(Some(1)) };
+            assert_eq!(missing_vote(&status).is_none(), is_ready, "{claim}");
+        }
     }
 
     #[test]
