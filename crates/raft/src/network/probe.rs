@@ -26,6 +26,9 @@ pub(crate) struct Report {
     pub(crate) applied_index: Option<u64>,
     /// The voters that did not respond to this member's last probe.
     pub(crate) unreached: BTreeSet<NodeId>,
+    /// The member has refused the probe, so its release predates probes and state transfers, and sends snapshot files.
+    #[serde(skip)]
+    pub(crate) sends_snapshot_files: bool,
 }
 
 /// This member's condition, and the results of its probes.
@@ -60,7 +63,9 @@ impl Probes {
         let response = self.transport.request(peer, Plane::Control, PROBE, Bytes::new(), deadline);
         let report = match response.await {
             Ok(bytes) => decode(&bytes).ok(),
-            Err(TransportError::Refused { .. }) => Some(Report::default()),
+            Err(TransportError::Refused { .. }) => {
+                Some(Report { sends_snapshot_files: true, ..Report::default() })
+            }
             Err(_) => None,
         };
         let mut state = self.state.lock();
@@ -79,6 +84,7 @@ impl Probes {
             is_stalled: state.stall.is_some() || is_quarantined,
             applied_index: state.applied_index,
             unreached: unreached.map(|(id, _)| *id).collect(),
+            sends_snapshot_files: false,
         };
         encode(&report).into()
     }

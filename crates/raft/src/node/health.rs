@@ -1,15 +1,17 @@
 //! Whether this member's disk answers and the members reach each other. A leader that fails either test hands over.
 //!
 //! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, goes on sending heartbeats.
+//!
+//! A leader also hands over when a member of an earlier release needs a snapshot file, which only a leader of such a release sends.
 
 use super::RaftNode;
 use crate::{
-    RaftStatus, Stall, metric,
+    RaftStatus, Stall, TransferStatus, metric,
     network::Report,
     runtime::{Activity, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
-use futures::future::{join_all, join3};
+use futures::future::{join_all, join4};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// Time between two looks at the workers, and between two rounds of probes. Faults are timed by counting looks, so a pause of
@@ -23,6 +25,8 @@ const APPLY_STALL_LOOKS: u32 = 10;
 const UNREACHED_LOOKS: u32 = 6;
 /// Looks or rounds between two lines in the log about a lasting fault.
 const REMINDER_LOOKS: u32 = 120;
+/// Pause after a hand-over to an earlier release, in case that member is unfit and hands back.
+const YIELD_PAUSE: Duration = Duration::from_secs(15);
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,7 +54,13 @@ struct Stopwatch {
 impl Health {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        join3(self.send_heartbeats(), self.probe_voters(), self.watch()).await;
+        join4(
+            self.send_heartbeats(),
+            self.probe_voters(),
+            self.watch(),
+            self.yield_to_earlier_release(),
+        )
+        .await;
     }
 
     /// openraft's own interval is also its deadline for the response, so it is set too long to be the pace.
@@ -132,6 +142,31 @@ impl Health {
                 tracing::warn!("handing over to node {}: {fault}", node_number(target));
                 // Heartbeats end either way, so if the target does not take over, the others elect by their timers.
                 let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
+            }
+        }
+    }
+
+    /// Hands over to an up-to-date voter of an earlier release while a member waits for a snapshot file.
+    async fn yield_to_earlier_release(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            let status = self.node.status.borrow().clone();
+            let mut transfers = status.transfers.iter();
+            let stranded = transfers.find(|(_, status)| **status == TransferStatus::NeedsUpgrade);
+            let Some((stranded, _)) = stranded.filter(|_| status.is_leader()) else { continue };
+            let is_suitable = |target: NodeId, report: &Report| {
+                let member = status.members.iter().find(|member| member.id == target);
+                report.sends_snapshot_files
+                    && member.is_some_and(|member| member.matched_index >= status.committed_index)
+            };
+            if let Some(target) = self.node.choose_successor(&status, is_suitable).await {
+                tracing::warn!(
+                    "handing over to node {}: node {} needs a snapshot file, which only an earlier release sends",
+                    node_number(target),
+                    node_number(*stranded)
+                );
+                let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
+                sleep(YIELD_PAUSE).await;
             }
         }
     }

@@ -254,11 +254,17 @@ impl Node {
 
     /// Starts the node again, as the devnet tells its user to.
     pub(crate) fn restart(&mut self) {
+        self.restart_as(Path::new(BLOCKRAFT));
+    }
+
+    /// Starts the node again with the program of any release.
+    pub(crate) fn restart_as(&mut self, program: &Path) {
         let log = std::fs::OpenOptions::new()
             .append(true)
             .open(self.datadir.join("node.log"))
             .expect("the node's log");
-        let child = blockraft(&["node", "--config"])
+        let child = isolated(program)
+            .args(["node", "--config"])
             .arg(self.datadir.join("node.toml"))
             .envs(self.settings.iter().map(|(name, value)| (name, value)))
             .stderr(log)

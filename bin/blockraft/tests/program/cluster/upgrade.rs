@@ -1,7 +1,7 @@
 //! A running cluster gets this release, and then certificates, member by member under load.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, call, eventually, receipt, run, signal, transfer,
+    Devnet, assert_same_chain, block_number, call, eventually, receipt, run, signal, transfer,
 };
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
@@ -156,4 +156,43 @@ async fn nothing_new_is_written_while_a_member_of_the_first_release_is_silent() 
     net.node(3).replace().await;
     eventually("all read settings", Duration::from_secs(30), async || set().ok()).await;
     net.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_is_rolled_back_while_an_upgraded_one_leads_with_a_cut_log() {
+    const PATIENCE: Duration = Duration::from_secs(60);
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = first_release(dir.path()) else { return };
+    let short_log =
+        [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
+    let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.05"]);
+    let mut net = Devnet::start_program(&program, 3, &chain, &flags, &short_log);
+    net.node(1).replace().await;
+    net.node(2).replace().await;
+    let (leader, datadir) = (net.node(1).client(), net.node(1).datadir.clone());
+    let is_cut = async || block_number(&leader).await.filter(|number| *number > 120);
+    let height = eventually("the log is cut", PATIENCE, is_cut).await;
+
+    let node = net.node(2);
+    node.terminate();
+    let leads = async || {
+        // Refused while the members elect a leader, and when node 1 leads already.
+        let _ = run(&datadir, &["member", "move-leader", "1"]);
+        (call(&leader, "blockraft_status", vec![]).await.ok()?["leader"] == 1).then_some(())
+    };
+    eventually("an upgraded member leads", PATIENCE, leads).await;
+    let upgraded = dir.path().join("upgraded");
+    fs::rename(&node.datadir, &upgraded).unwrap();
+    let mut init = std::process::Command::new(&program);
+    init.args(["init", "--node-id", "2", "--datadir"]).arg(&node.datadir);
+    let made = init.arg("--genesis").arg(upgraded.join("genesis.json")).output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    for file in ["node.toml", "node.log"] {
+        fs::copy(upgraded.join(file), node.datadir.join(file)).unwrap();
+    }
+    node.restart_as(&program);
+    let client = node.client();
+    let has_chain = async || block_number(&client).await.filter(|number| *number > height);
+    eventually("it gets the chain again", PATIENCE, has_chain).await;
+    assert_same_chain(&[leader, client]).await;
 }
