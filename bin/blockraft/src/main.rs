@@ -26,6 +26,10 @@ fn main() -> ExitCode {
         cli::parse_command_line(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let _owner = datadir(&matches).and_then(|datadir| OwnerGuard::of(datadir));
+    if let Command::Dev(_) | Command::Anvil(_) | Command::Devnet(_) | Command::Node(_) = cli.command
+    {
+        system::signals::exit_during_start();
+    }
     let result = match cli.command {
         Command::Dev(args) => development::dev::run(*args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),

@@ -1,19 +1,69 @@
 //! SIGINT and SIGTERM, and the end of a parent process.
 
-use std::io::Read;
+use std::{
+    io::{self, Read},
+    sync::{
+        Once,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::oneshot,
+    sync::{Notify, oneshot},
 };
 
+/// Whether a node is starting, so that no task waits for [`stop_requested`] yet.
+static IS_STARTING: AtomicBool = AtomicBool::new(false);
+/// Holds a signal that arrived outside a start until [`stop_requested`] takes it.
+static SIGNALLED: Notify = Notify::const_new();
+
+/// Makes SIGINT and SIGTERM end the process at once, with exit code 0, until the next call of [`stop_requested`].
+///
+/// A start may be interrupted anywhere. The default action is not enough: the kernel drops unhandled signals to PID 1, and a
+/// process that starts its node again has replaced that action.
+pub(crate) fn exit_during_start() {
+    static WATCH: Once = Once::new();
+    IS_STARTING.store(true, Ordering::SeqCst);
+    WATCH.call_once(|| {
+        if let Err(error) = spawn_watch() {
+            tracing::warn!(%error, "cannot watch for signals during the start");
+        }
+    });
+}
+
+/// Installs the handlers, and waits for signals on a thread of its own, because a start blocks.
+fn spawn_watch() -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    let watch = async move {
+        loop {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+            if IS_STARTING.load(Ordering::SeqCst) {
+                std::process::exit(0);
+            }
+            SIGNALLED.notify_one();
+        }
+    };
+    let thread = std::thread::Builder::new().name("signal-watch".to_owned());
+    thread.spawn(move || runtime.block_on(watch)).map(drop)
+}
+
 /// Completes at the first SIGINT or SIGTERM since this call, or, if asked, when standard input ends.
-pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = std::io::Result<()>> {
+pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io::Result<()>> {
     let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    IS_STARTING.store(false, Ordering::SeqCst);
     async move {
         let (mut interrupt, mut terminate) = (interrupt?, terminate?);
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
+            () = SIGNALLED.notified() => {}
             () = parent_gone(), if exit_with_parent => {}
         }
         Ok(())
@@ -21,7 +71,7 @@ pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = std
 }
 
 /// The same, also when the terminal is closed: unless `nohup` has said that the process stays.
-pub(crate) fn stop_or_hangup() -> impl Future<Output = std::io::Result<()>> {
+pub(crate) fn stop_or_hangup() -> impl Future<Output = io::Result<()>> {
     let stop = stop_requested(false);
     let hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup()));
     async move {
@@ -49,7 +99,7 @@ fn is_hangup_ignored() -> bool {
 }
 
 /// Completes at the next SIGINT, which ends the node without a clean stop.
-pub(crate) async fn interrupted_again() -> std::io::Result<()> {
+pub(crate) async fn interrupted_again() -> io::Result<()> {
     signal(SignalKind::interrupt())?.recv().await;
     Ok(())
 }
@@ -60,7 +110,7 @@ async fn parent_gone() {
     let (gone, ended) = oneshot::channel();
     let reader = std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {
         let mut byte = [0u8; 1];
-        while matches!(std::io::stdin().read(&mut byte), Ok(n) if n > 0) {}
+        while matches!(io::stdin().read(&mut byte), Ok(n) if n > 0) {}
         // The receiver is gone if a signal came first.
         let _ = gone.send(());
     });

@@ -1,7 +1,8 @@
 //! Starting, serving, stopping, and starting again.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, block_number, call, eventually, receipt, transfer,
+    Devnet, assert_same_chain, block_number, blockraft, call, eventually, receipt, signal,
+    transfer, wait,
 };
 use alloy_primitives::Address;
 use std::time::Duration;
@@ -76,4 +77,21 @@ async fn a_leader_that_is_asked_to_stop_hands_over_and_exits_cleanly() {
         block_number(other).await.filter(|n| *n > before)
     })
     .await;
+}
+
+/// Exit code 0 shows that a handler ran. PID 1 gets no signal without one.
+#[test]
+fn a_signal_during_the_start_ends_the_process() {
+    for (command, name) in [("node", "TERM"), ("node", "INT"), ("dev", "TERM")] {
+        let dir = tempfile::tempdir().unwrap();
+        let genesis = dir.path().join("genesis.json");
+        assert!(std::process::Command::new("mkfifo").arg(&genesis).status().unwrap().success());
+        let mut start = blockraft(&[command]);
+        start.arg("--datadir").arg(dir.path().join("data")).arg("--genesis").arg(&genesis);
+        let mut child = start.env("BLOCKRAFT_NODE_ID", "1").spawn().unwrap();
+        // Opening returns when the process reads its genesis, which never arrives.
+        let _pipe = std::fs::File::options().write(true).open(&genesis).unwrap();
+        signal(child.id(), name);
+        assert_eq!(wait(&mut child, Duration::from_secs(20)).code(), Some(0), "{command}, {name}");
+    }
 }
