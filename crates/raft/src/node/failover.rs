@@ -46,8 +46,11 @@ impl Failover {
                 && peer.is_none_or(|peer| peer == leader.id)
                 && self.is_gone(&leader).await
             {
+                // Without the lease, openraft's own timer could fire during another member's turn and split the vote.
+                self.raft.runtime_config().elect(false);
                 // The status task reports a Raft that has stopped.
                 let _ = self.replace(&leader).await;
+                self.raft.runtime_config().elect(true);
             }
         }
     }

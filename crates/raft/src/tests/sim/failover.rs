@@ -21,6 +21,9 @@ fn check(limit_ms: Option<u64>, fault: fn(&Rc<Cluster>, Host)) {
             let before = history::last_leader();
             fault(&cluster, cluster.leader());
             sleep(Duration::from_millis(limit_ms.unwrap_or(2000))).await;
+            for raft in HOSTS.filter_map(|host| cluster.raft(host)) {
+                history::event("status", format_args!("{raft:?}"));
+            }
             assert_eq!(history::last_leader() != before, limit_ms.is_some(), "at {:?}", now());
         });
         assert_eq!(outcome.violation, None, "seed {seed}:\n{}", outcome.trace.join("\n"));
