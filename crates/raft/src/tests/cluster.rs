@@ -372,18 +372,12 @@ async fn failing_state_machine_ends_the_node_and_the_others_go_on() {
 /// A majority whose disks were set back elects a leader that lacks committed entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
-    let nodes = cluster(1, config()).await;
-    let node = &nodes[&leader(&nodes).await];
-    propose_all(node, 0..10).await;
-    let is_done = |status: &RaftStatus| status.committed_index == status.last_log_index;
-    let committed = node.until(|status| is_done(status) && status.applied_index >= Some(11)).await;
-    let end = committed.committed_index.unwrap();
-
     let id = |index| LogId::new(CommittedLeaderId::new(100), index);
-    let handler = node.raft.handler(Arc::new(Echo));
-    // The previous entry, the last one and the leader's committed one.
-    for (prev, last, commit) in [(5, 7, 5), (7, 7, 5), (5, 5, 7), (5, 9, 7), (9, end + 2, end + 2)]
-    {
+    // The previous entry, the last one and the leader's committed one. The member has committed the entries up to 11.
+    for (prev, last, commit) in [(5, 7, 5), (7, 7, 5), (5, 5, 7), (9, 13, 13), (20, 20, 7)] {
+        let nodes = cluster(1, config()).await;
+        let node = &nodes[&leader(&nodes).await];
+        propose_all(node, 0..10).await;
         let blank = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
         let request = AppendEntriesRequest {
             vote: Vote::new_committed(100, 2),
@@ -391,13 +385,14 @@ async fn leader_with_another_log_takes_back_nothing_that_is_committed() {
             entries: (prev + 1..=last).map(blank).collect(),
             leader_commit: Some(id(commit)),
         };
-        handler.handle(2, Plane::Replication, APPEND, encode_append(&request)).await.unwrap();
-        let status = node.until(|status| status.term == 100).await;
-        assert!(status.committed_index >= Some(end), "{status:?}");
+        let handler = node.raft.handler(Arc::new(Echo));
+        let response = handler.handle(2, Plane::Replication, APPEND, encode_append(&request)).await;
+        assert_eq!(response, Err(crate::quarantine::refusal()));
+        // The only voter is its own majority, so it leaves the quarantine and continues its log.
+        node.until(|status| status.term > 100 && status.is_leader()).await;
+        assert_eq!(node.raft.barrier().await, Ok(12));
+        assert_eq!(node.application.items(), items(0..10));
     }
-    let status = node.until(|status| status.applied_index == Some(end + 2)).await;
-    assert_eq!(status.stopped, None);
-    assert_eq!(node.application.items(), items(0..10));
 }
 
 /// A majority whose disks were set back may elect a second leader in a term.
