@@ -1,8 +1,8 @@
 //! The state after the origin: known values, and one fetch for each missing key however many readers wait for it.
 
 use crate::{
-    Call, ForkError, Key, Origin, Record, Upstream, budget, endpoint::Outcome, fetch::Fetcher,
-    holds::Holds, lasting::LogProgress, values::Values,
+    Call, ForkError, Key, Origin, Record, Retry, Upstream, budget, endpoint::Outcome,
+    fetch::Fetcher, holds::Holds, lasting::LogProgress, values::Values,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
@@ -11,12 +11,20 @@ use blockraft_primitives::{
 };
 use futures::{
     FutureExt,
-    future::{BoxFuture, Shared, try_join_all},
+    future::{BoxFuture, Shared, join_all},
 };
 use parking_lot::{Mutex, RwLock};
 use serde_json::value::RawValue;
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{runtime::Handle, sync::watch, task::block_in_place, time::timeout};
+
+/// The number of hashes that [`Base::note_local_transaction`] keeps.
+const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
 
 /// Keeps records beyond the process. It is called before a reader sees them.
 pub type Journal = Box<dyn Fn(&[Record]) + Send + Sync>;
@@ -38,6 +46,8 @@ struct Inner {
     failure: Mutex<Option<String>>,
     journal: Option<Journal>,
     holds: Holds,
+    /// The hashes of the latest transactions that were sent to this fork, oldest first.
+    local_transactions: Mutex<VecDeque<B256>>,
     /// `None` unless the values go into a log.
     progress: Option<watch::Sender<LogProgress>>,
     runtime: Handle,
@@ -74,13 +84,14 @@ impl Base {
             values.insert(Record::BlockHash(parent, origin.parent_hash));
         }
         Self(Arc::new(Inner {
+            fetcher: ArcSwap::from_pointee(Fetcher::new(&upstream, &origin)),
             origin,
-            fetcher: ArcSwap::from_pointee(Fetcher::new(upstream)),
             values: RwLock::new(values),
             in_flight: Mutex::default(),
             failure: Mutex::default(),
             journal,
             holds: Holds::default(),
+            local_transactions: Mutex::default(),
             progress,
             runtime: Handle::current(),
         }))
@@ -104,7 +115,7 @@ impl Base {
     /// Reads from another upstream from now on. Fails unless that has the same chain and origin.
     pub async fn set_upstream(&self, upstream: Arc<Upstream>) -> Result<(), ForkError> {
         self.origin().check(&upstream).await?;
-        self.0.fetcher.store(Arc::new(Fetcher::new(upstream)));
+        self.0.fetcher.store(Arc::new(Fetcher::new(&upstream, self.origin())));
         Ok(())
     }
 
@@ -115,7 +126,9 @@ impl Base {
             key => [key; 2],
         };
         let keys: BTreeSet<Key> = keys.into_iter().flat_map(with_account).collect();
-        let fetches = async { try_join_all(self.start_fetches(&keys)?).await };
+        let fetches = async {
+            join_all(self.start_fetches(&keys)?).await.into_iter().collect::<Result<(), _>>()
+        };
         let Err(error) = fetches.await else { return Ok(()) };
         let values = self.values();
         // A slot says more than its account.
@@ -126,12 +139,27 @@ impl Base {
         )))
     }
 
-    /// Blocks the thread until [`Self::fetch`] has ended, or for `patience`. The fetch goes on in any case.
-    pub fn fetch_within(
-        &self,
-        keys: impl IntoIterator<Item = Key>,
-        patience: Duration,
-    ) -> Result<(), StateError> {
+    /// Fetches the keys that a [`Trial`](crate::Trial) has guessed. Only the first one is certain to be needed, so the failure
+    /// of another is no error.
+    pub async fn fetch_guessed(&self, keys: &[Key]) -> Result<(), StateError> {
+        let fetched = self.fetch(keys.to_vec()).await;
+        if keys.first().is_some_and(|key| self.has(key)) { Ok(()) } else { fetched }
+    }
+
+    /// Returns whether a key can be read without a request.
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        let values = self.values();
+        values.has(key)
+            && !matches!(key, Key::Slot(address, _) if !values.has(&Key::Account(*address)))
+    }
+
+    /// Returns the number of calls that fetching a key takes.
+    pub(crate) fn cost(&self, key: &Key) -> usize {
+        self.0.fetcher.load().cost(key)
+    }
+
+    /// Blocks the thread until [`Self::fetch_guessed`] has ended, or for `patience`. The fetch goes on in any case.
+    pub fn fetch_within(&self, keys: &[Key], patience: Duration) -> Result<(), StateError> {
         let _runtime = self.runtime().enter();
         let late = |_| {
             StateError::Remote(format!(
@@ -139,22 +167,32 @@ impl Base {
                 self.upstream().host()
             ))
         };
-        block_in_place(|| futures::executor::block_on(timeout(patience, self.fetch(keys))))
+        block_in_place(|| futures::executor::block_on(timeout(patience, self.fetch_guessed(keys))))
             .map_err(late)?
     }
 
-    /// Blocks the thread until [`Self::fetch`] has ended.
-    pub fn fetch_blocking(&self, keys: impl IntoIterator<Item = Key>) -> Result<(), StateError> {
-        block_in_place(|| futures::executor::block_on(self.fetch(keys)))
+    /// Blocks the thread until [`Self::fetch_guessed`] has ended.
+    pub(crate) fn fetch_blocking(&self, keys: &[Key]) -> Result<(), StateError> {
+        block_in_place(|| futures::executor::block_on(self.fetch_guessed(keys)))
     }
 
     /// Makes a call whose result cannot change, and remembers a result other than `null`. `is_final` says whether it may.
     pub async fn call_cached(&self, call: Call, is_final: impl FnOnce(&str) -> bool) -> Outcome {
+        self.call_cached_with(call, Retry::Full, is_final).await
+    }
+
+    /// Makes a call as [`Self::call_cached`] does, with a choice of retries.
+    pub async fn call_cached_with(
+        &self,
+        call: Call,
+        retry: Retry,
+        is_final: impl FnOnce(&str) -> bool,
+    ) -> Outcome {
         let name = call.name();
         if let Some(result) = self.values().response(&name) {
             return Ok(result);
         }
-        let result = self.upstream().call(call).await?;
+        let result = self.upstream().call(call, retry).await?;
         let is_kept = {
             let values = self.values();
             match values.is_for_origin(&name) {
@@ -202,6 +240,20 @@ impl Base {
         self.add(vec![Record::Response(call.name(), result)]);
     }
 
+    /// Remembers that a transaction was sent to this fork, also after a revert has removed it.
+    pub fn note_local_transaction(&self, hash: B256) {
+        let mut hashes = self.0.local_transactions.lock();
+        if hashes.len() == LOCAL_TRANSACTION_COUNT_MAX {
+            hashes.pop_front();
+        }
+        hashes.push_back(hash);
+    }
+
+    /// Returns whether a transaction was recently sent to this fork.
+    pub fn is_local_transaction(&self, hash: &B256) -> bool {
+        self.0.local_transactions.lock().contains(hash)
+    }
+
     pub(crate) fn holds(&self) -> &Holds {
         &self.0.holds
     }
@@ -241,9 +293,12 @@ impl Base {
         metrics::counter!("blockraft_fork_misses_total").increment(new.len() as u64);
         let (base, own) = (self.clone(), new.clone());
         let fetch = async move {
-            let fetched = base.0.fetcher.load_full().fetch(base.origin(), &own).await;
+            let (fetcher, mut records) = (base.0.fetcher.load_full(), Vec::new());
+            let fetched = fetcher.fetch(base.origin(), own.clone(), &mut records).await;
             *base.0.failure.lock() = fetched.as_ref().err().map(ToString::to_string);
-            let fetched = fetched.map(|records| base.add(records));
+            if !records.is_empty() {
+                base.add(records);
+            }
             let mut in_flight = base.0.in_flight.lock();
             own.iter().for_each(|key| drop(in_flight.remove(key)));
             fetched
@@ -268,7 +323,7 @@ impl Base {
         if let Some(value) = known(&self.values())? {
             return Ok(value);
         }
-        self.fetch_blocking([key])?;
+        self.fetch_blocking(&[key])?;
         Ok(known(&self.values())?.expect("the fetch has succeeded"))
     }
 }

@@ -1,106 +1,42 @@
-//! One URL of the upstream, over HTTP or WebSocket: a single attempt of some calls.
+//! One address of the upstream: sends a single request, and turns the response into an outcome for each call.
 
-use crate::{Call, ForkError, RemoteError};
+use crate::{
+    Anchor, Call, EndpointUrl, ForkError, RemoteError, UpstreamOptions,
+    batching::BatchLimit,
+    error::printable,
+    transport::{Http, Reply, TransportError, WebSocket, exchange_over_ipc},
+};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
-use bytes::Bytes;
-use futures::future::join_all;
-use http::{
-    HeaderMap, HeaderValue, Request,
-    header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER},
-};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
-    rt::TokioExecutor,
-};
-use jsonrpsee::{
-    core::{ClientError, client::ClientT, traits::ToRpcParams},
-    ws_client::{WsClient, WsClientBuilder},
-};
+use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_RESPONSE_BYTES_MAX};
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json, value::RawValue};
-use std::{
-    error::Error,
-    fmt,
-    net::SocketAddr,
-    str::FromStr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
-use tokio::{sync::Mutex, time::timeout};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use std::{collections::VecDeque, path::PathBuf, time::Duration};
+use tokio::time::timeout;
 use url::Url;
 
-/// Parts of a URL or header that are shorter than this are not taken for keys.
-const SECRET_LEN_MIN: usize = 8;
+/// The number of passed checks that an endpoint remembers. A replay reads the states of several blocks at a time.
+const CHECKED_COUNT_MAX: usize = 32;
 
 /// The result of one call, as the upstream wrote it.
 pub type Outcome = Result<Box<RawValue>, ForkError>;
 
-/// The URL of an endpoint. It prints as scheme, host and port, because the rest may hold a key.
-#[derive(Clone, PartialEq, Eq)]
-pub struct EndpointUrl(Url);
-
-impl EndpointUrl {
-    /// Returns the whole URL, keys included.
-    pub fn expose(&self) -> &str {
-        self.0.as_str()
-    }
-
-    /// Returns whether the URL leads to a server of this machine that listens at `address`.
-    pub fn leads_to(&self, address: SocketAddr) -> bool {
-        let is_here = |ip: std::net::IpAddr| {
-            ip == address.ip() || (ip.is_loopback() && address.ip().is_unspecified())
-        };
-        let host = self.0.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let ip = if host == "localhost" { Ok([127, 0, 0, 1].into()) } else { host.parse() };
-        self.0.port_or_known_default() == Some(address.port()) && ip.is_ok_and(is_here)
-    }
-}
-
-impl FromStr for EndpointUrl {
-    type Err = ForkError;
-
-    /// `host:port` without a scheme is HTTP.
-    fn from_str(text: &str) -> Result<Self, ForkError> {
-        let text = text.trim();
-        let url = match (text.contains("://"), text.contains(':')) {
-            (false, true) => Url::parse(&format!("http://{text}")),
-            _ => Url::parse(text),
-        };
-        let is_known = |url: &Url| matches!(url.scheme(), "http" | "https" | "ws" | "wss");
-        url.ok().filter(is_known).map(Self).ok_or(ForkError::Url)
-    }
-}
-
-impl fmt::Display for EndpointUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.origin().ascii_serialization())
-    }
-}
-
-impl fmt::Debug for EndpointUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 pub(crate) struct Endpoint {
     pub(crate) url: EndpointUrl,
-    /// The URL without its login, which is in `headers`.
-    target: Url,
-    headers: HeaderMap,
+    pub(crate) batch_limit: Mutex<BatchLimit>,
+    transport: Transport,
     timeout: Duration,
-    tls: ClientConfig,
-    http: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
-    socket: Mutex<Option<Arc<WsClient>>>,
-    refuses_batches: AtomicBool,
+    secrets: Vec<String>,
+    /// The anchors that this endpoint is known to have, oldest first.
+    checked: Mutex<VecDeque<Anchor>>,
+}
+
+enum Transport {
+    Http(Box<Http>),
+    WebSocket(Box<WebSocket>),
+    Ipc(PathBuf),
 }
 
 #[derive(Deserialize)]
@@ -110,170 +46,148 @@ struct Response {
     /// `null` is a result; a missing one is none.
     #[serde(default, deserialize_with = "present")]
     result: Option<Box<RawValue>>,
-    error: Option<RemoteError>,
+    error: Option<Value>,
+    /// Some gateways send `code` and `message` without the envelope.
+    code: Option<Value>,
+    message: Option<Value>,
 }
 
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::deserialize(deserializer).map(Some)
 }
 
-impl ToRpcParams for &Call {
-    fn to_rpc_params(self) -> Result<Option<Box<RawValue>>, serde_json::Error> {
-        serde_json::value::to_raw_value(&self.params).map(Some)
+impl Response {
+    fn error(&self) -> Option<RemoteError> {
+        let error = match (&self.error, &self.result, &self.message) {
+            (Some(error), ..) => error.clone(),
+            (None, None, Some(message)) => {
+                json!({ "code": self.code.clone().unwrap_or_else(|| json!(0)), "message": message })
+            }
+            _ => return None,
+        };
+        Some(RemoteError::deserialize(&error).unwrap_or_else(|_| {
+            let message = error.as_str().map_or_else(|| error.to_string(), str::to_owned);
+            RemoteError { code: 0, message, data: None }
+        }))
     }
 }
 
 impl Endpoint {
-    pub(crate) fn new(url: EndpointUrl, mut headers: HeaderMap, timeout: Duration) -> Self {
-        let mut target = url.0.clone();
-        if !target.username().is_empty() || target.password().is_some() {
-            let login = format!("{}:{}", target.username(), target.password().unwrap_or_default());
-            let login = BASE64_STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>());
-            let value = HeaderValue::try_from(format!("Basic {login}")).expect("base64 is ASCII");
-            headers.entry(AUTHORIZATION).or_insert(value);
-            target
-                .set_username("")
-                .and_then(|()| target.set_password(None))
-                .expect("it has a host");
-        }
-        // The built-in authorities serve a container without certificate files; the system's add private ones.
-        let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
-        if matches!(target.scheme(), "https" | "wss") {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http();
-        let http = Client::builder(TokioExecutor::new())
-            .build(connector.enable_http1().wrap_connector(tcp));
-        let (socket, refuses_batches) = (Mutex::default(), AtomicBool::new(false));
-        Self { url, target, headers, timeout, tls, http, socket, refuses_batches }
-    }
-
-    /// Makes the calls once, in one round trip, and returns an outcome for each.
-    pub(crate) async fn send(&self, calls: &[&Call]) -> Vec<Outcome> {
-        let is_http = self.target.scheme().starts_with("http");
-        if is_http && calls.len() > 1 && !self.refuses_batches.load(Ordering::Relaxed) {
-            match self.within_timeout(self.post_batch(calls)).await {
-                Ok(outcomes) => return outcomes,
-                Err(error)
-                    if error.is_unsupported() && !matches!(error, ForkError::Refused { .. }) =>
-                {
-                    self.refuses_batches.store(true, Ordering::Relaxed);
-                }
-                Err(error) => return calls.iter().map(|_| Err(error.clone())).collect(),
+    pub(crate) fn new(
+        url: EndpointUrl,
+        mut headers: HeaderMap,
+        options: &UpstreamOptions,
+    ) -> Result<Self, ForkError> {
+        let target = move_login(url.0.clone(), &mut headers);
+        let (secrets, timeout) = (url.secrets(&headers), options.timeout);
+        let transport = match url.ipc_path() {
+            Some(path) => Transport::Ipc(path),
+            None if target.scheme().starts_with("ws") => {
+                Transport::WebSocket(Box::new(WebSocket::new(target, headers, timeout)))
             }
-        }
-        let single = async |call: &Call| match is_http {
-            true => self.outcome(self.parse(&self.post(&request(0, call)).await?)?),
-            false => self.call_socket(call).await,
+            None => Transport::Http(Box::new(
+                Http::new(target, headers, options.uses_proxy)
+                    .map_err(|error| failure(&url, &secrets, error))?,
+            )),
         };
-        join_all(calls.iter().map(|call| self.within_timeout(single(call)))).await
+        // Calls on a WebSocket share the connection anyway.
+        let len_max =
+            if matches!(transport, Transport::WebSocket(_)) { 1 } else { UPSTREAM_BATCH_LEN_MAX };
+        let (batch_limit, checked) = (Mutex::new(BatchLimit::new(len_max)), Mutex::default());
+        Ok(Self { url, batch_limit, transport, timeout, secrets, checked })
     }
 
-    async fn within_timeout<T>(
-        &self,
-        work: impl Future<Output = Result<T, ForkError>>,
-    ) -> Result<T, ForkError> {
-        timeout(self.timeout, work).await.unwrap_or_else(|_| {
+    /// Sends the calls in one request, and returns an outcome for each.
+    pub(crate) async fn send(&self, calls: &[&Call]) -> Vec<Outcome> {
+        let outcomes = timeout(self.timeout, self.exchange(calls)).await.unwrap_or_else(|_| {
             let reason = format!("no response within {} ms", self.timeout.as_millis());
             Err(ForkError::Unreachable { host: self.url.to_string(), reason })
-        })
+        });
+        outcomes.unwrap_or_else(|error| vec![Err(error); calls.len()])
     }
 
-    async fn post_batch(&self, calls: &[&Call]) -> Result<Vec<Outcome>, ForkError> {
-        let requests = calls.iter().enumerate().map(|(id, call)| request(id, call)).collect();
-        let body = self.post(&requests).await?;
-        if body.trim_ascii_start().starts_with(b"{") {
-            self.outcome(self.parse(&body)?)?;
+    pub(crate) fn is_checked(&self, anchor: &Anchor) -> bool {
+        self.checked.lock().contains(anchor)
+    }
+
+    pub(crate) fn set_checked(&self, anchor: Anchor) {
+        let mut checked = self.checked.lock();
+        checked.retain(|other| *other != anchor);
+        if checked.len() == CHECKED_COUNT_MAX {
+            checked.pop_front();
         }
-        let mut outcomes: Vec<Option<Outcome>> = calls.iter().map(|_| None).collect();
-        for response in self.parse::<Vec<Response>>(&body)? {
-            let place = response.id.as_u64().and_then(|id| outcomes.get_mut(id as usize));
-            match place {
-                Some(place) => *place = Some(self.outcome(response)),
-                None => drop(self.outcome(response)?),
+        checked.push_back(anchor);
+    }
+
+    pub(crate) fn redact(&self, text: &str) -> String {
+        redact(&self.secrets, text)
+    }
+
+    pub(crate) fn malformed(&self, reason: &str) -> ForkError {
+        ForkError::Malformed { host: self.url.to_string(), reason: printable(&self.redact(reason)) }
+    }
+
+    async fn exchange(&self, calls: &[&Call]) -> Result<Vec<Outcome>, ForkError> {
+        let failed = |error| failure(&self.url, &self.secrets, error);
+        let body = match &self.transport {
+            Transport::Http(http) => {
+                self.body_of(http.post(encode(calls)).await.map_err(failed)?)?
+            }
+            Transport::Ipc(path) => exchange_over_ipc(path, encode(calls)).await.map_err(failed)?,
+            Transport::WebSocket(socket) => {
+                assert_eq!(calls.len(), 1, "a WebSocket has a batch limit of 1");
+                let outcome = socket.call(calls[0]).await.map_err(failed)?;
+                return Ok(vec![outcome.map_err(|error| self.remote(error))]);
+            }
+        };
+        self.outcomes(&body, calls.len())
+    }
+
+    /// Returns the body of a successful HTTP response. Any other gives an error with the provider's reason.
+    fn body_of(&self, Reply { status, retry_after, body }: Reply) -> Result<Vec<u8>, ForkError> {
+        if (200..300).contains(&status) {
+            return Ok(body);
+        }
+        let error = parse(&body).ok().and_then(|all| all.iter().find_map(Response::error));
+        let text = String::from_utf8_lossy(&body);
+        let reason = error.as_ref().map_or_else(|| text.trim(), |error| error.message.as_str());
+        // An HTML page has no reason in its first lines.
+        let reason =
+            if reason.starts_with('<') { String::new() } else { printable(&self.redact(reason)) };
+        let host = self.url.to_string();
+        let by_status = match status {
+            401 | 403 => ForkError::Refused { host, status, reason },
+            _ => ForkError::Status { host, status, retry_after, reason },
+        };
+        // Providers send ordinary JSON-RPC errors with all kinds of status.
+        let is_more_specific = |error: &RemoteError| {
+            matches!(status, 400 | 404 | 413 | 422)
+                || error.is_about_the_call()
+                || (error.is_transient() && !by_status.is_transient())
+        };
+        Err(error.filter(is_more_specific).map_or(by_status, |error| self.remote(error)))
+    }
+
+    fn outcomes(&self, body: &[u8], count: usize) -> Result<Vec<Outcome>, ForkError> {
+        let responses = parse(body).map_err(|error| self.malformed(&error.to_string()))?;
+        let mut outcomes: Vec<Option<Outcome>> = vec![None; count];
+        let mut unmatched = None;
+        for response in responses {
+            let index = if count == 1 { Some(0) } else { response.id.as_u64() };
+            let outcome = match response.error() {
+                Some(error) => Err(self.remote(error)),
+                None => {
+                    response.result.ok_or_else(|| self.malformed("it has neither result nor error"))
+                }
+            };
+            match index.and_then(|index| outcomes.get_mut(usize::try_from(index).ok()?)) {
+                Some(place) => *place = Some(outcome),
+                None => unmatched = outcome.err(),
             }
         }
-        let outcomes: Option<_> = outcomes.into_iter().collect();
-        outcomes.ok_or_else(|| self.malformed("a call of the batch has no response"))
-    }
-
-    async fn post(&self, json: &Value) -> Result<Bytes, ForkError> {
-        let body = Full::new(Bytes::from(json.to_string()));
-        let mut request =
-            Request::post(self.target.as_str()).body(body).map_err(|_| ForkError::Url)?;
-        *request.headers_mut() = self.headers.clone();
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let response =
-            self.http.request(request).await.map_err(|error| self.unreachable(&error))?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, UPSTREAM_RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| self.unreachable(&*error))?.to_bytes();
-        let (host, status) = (self.url.to_string(), head.status.as_u16());
-        // Some providers send a JSON-RPC error with status 400.
-        let has_error = || serde_json::from_slice(&body).is_ok_and(|r: Response| r.error.is_some());
-        match status {
-            200..=299 => Ok(body),
-            401 | 403 => Err(ForkError::Refused { host, status }),
-            400 | 404 | 413 | 422 if has_error() => Ok(body),
-            _ => {
-                let seconds = head
-                    .headers
-                    .get(RETRY_AFTER)
-                    .and_then(|value| value.to_str().ok()?.parse().ok());
-                Err(ForkError::Status {
-                    host,
-                    status,
-                    retry_after: seconds.map(Duration::from_secs),
-                })
-            }
-        }
-    }
-
-    async fn call_socket(&self, call: &Call) -> Outcome {
-        let client = self.connected_socket().await?;
-        client.request(&call.method, call).await.map_err(|error| match error {
-            ClientError::Call(error) => {
-                let data = error.data().and_then(|data| serde_json::from_str(data.get()).ok());
-                self.remote(RemoteError {
-                    code: error.code(),
-                    message: error.message().to_owned(),
-                    data,
-                })
-            }
-            error => self.unreachable(&error),
-        })
-    }
-
-    async fn connected_socket(&self) -> Result<Arc<WsClient>, ForkError> {
-        let mut socket = self.socket.lock().await;
-        if let Some(client) = socket.clone().filter(|client| client.is_connected()) {
-            return Ok(client);
-        }
-        let builder = WsClientBuilder::default()
-            .set_headers(self.headers.clone())
-            .with_custom_cert_store(self.tls.clone())
-            .max_response_size(UPSTREAM_RESPONSE_BYTES_MAX as u32)
-            .request_timeout(self.timeout);
-        let client =
-            builder.build(self.target.as_str()).await.map_err(|error| self.unreachable(&error))?;
-        Ok(socket.insert(Arc::new(client)).clone())
-    }
-
-    fn parse<'a, T: Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T, ForkError> {
-        serde_json::from_slice(body).map_err(|error| self.malformed(&error.to_string()))
-    }
-
-    fn outcome(&self, response: Response) -> Outcome {
-        match (response.error, response.result) {
-            (Some(error), _) => Err(self.remote(error)),
-            (None, result) => {
-                result.ok_or_else(|| self.malformed("it has neither result nor error"))
-            }
-        }
+        let missing =
+            || Err(unmatched.clone().unwrap_or_else(|| self.malformed("a call has no response")));
+        Ok(outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(missing)).collect())
     }
 
     fn remote(&self, mut error: RemoteError) -> ForkError {
@@ -282,68 +196,113 @@ impl Endpoint {
         error.data = error.data.and_then(redact);
         ForkError::Remote { host: self.url.to_string(), error: Box::new(error) }
     }
+}
 
-    fn malformed(&self, reason: &str) -> ForkError {
-        ForkError::Malformed { host: self.url.to_string(), reason: self.redact(reason) }
+/// Moves a URL's login into the `Authorization` header.
+fn move_login(mut url: Url, headers: &mut HeaderMap) -> Url {
+    if !url.username().is_empty() || url.password().is_some() {
+        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let login = BASE64_STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>());
+        let value = HeaderValue::try_from(format!("Basic {login}")).expect("base64 is ASCII");
+        headers.entry(AUTHORIZATION).or_insert(value);
+        url.set_username("").and_then(|()| url.set_password(None)).expect("it has a host");
     }
+    url
+}
 
-    fn unreachable(&self, error: &(dyn Error + 'static)) -> ForkError {
-        let cause =
-            std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
-        ForkError::Unreachable {
-            host: self.url.to_string(),
-            reason: self.redact(&cause.to_string()),
+fn redact(secrets: &[String], text: &str) -> String {
+    secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "[hidden]"))
+}
+
+fn failure(url: &EndpointUrl, secrets: &[String], error: TransportError) -> ForkError {
+    let host = url.to_string();
+    match error {
+        TransportError::Connection(reason) => {
+            ForkError::Unreachable { host, reason: printable(&redact(secrets, &reason)) }
         }
-    }
-
-    /// Removes the parts of the URL and the headers that may be keys: providers repeat them in their errors.
-    fn redact(&self, text: &str) -> String {
-        let url = &self.url.0;
-        let headers = self.headers.values().filter_map(|value| value.to_str().ok());
-        let parts = [
-            url.username(),
-            url.password().unwrap_or_default(),
-            url.path(),
-            url.query().unwrap_or_default(),
-        ];
-        let words =
-            parts.into_iter().chain(headers).flat_map(|part| part.split(['/', '&', '=', ' ']));
-        words
-            .filter(|word| word.len() >= SECRET_LEN_MIN)
-            .fold(text.to_owned(), |text, word| text.replace(word, "[hidden]"))
+        TransportError::TooLarge => ForkError::Malformed {
+            host,
+            reason: format!("it exceeds the limit of {} MiB", UPSTREAM_RESPONSE_BYTES_MAX >> 20),
+        },
     }
 }
 
-fn request(id: usize, call: &Call) -> Value {
-    json!({ "jsonrpc": "2.0", "id": id, "method": call.method, "params": call.params })
+fn encode(calls: &[&Call]) -> String {
+    let request = |id: usize, call: &Call| json!({ "jsonrpc": "2.0", "id": id, "method": call.method, "params": call.params });
+    match calls {
+        [call] => request(0, call),
+        _ => calls.iter().enumerate().map(|(id, call)| request(id, call)).collect(),
+    }
+    .to_string()
+}
+
+/// Parses one response or an array of them.
+fn parse(body: &[u8]) -> serde_json::Result<Vec<Response>> {
+    match body.trim_ascii_start().starts_with(b"[") {
+        true => serde_json::from_slice(body),
+        false => serde_json::from_slice(body).map(|response| vec![response]),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn endpoint() -> Endpoint {
+        let url = "http://me:password%2D1@a/v2/0123456789?key=abcdefghij".parse().unwrap();
+        Endpoint::new(url, HeaderMap::new(), &UpstreamOptions::default()).unwrap()
+    }
+
     #[test]
-    fn only_scheme_host_and_port_are_shown() {
-        let url: EndpointUrl =
-            "https://me:password-1@rpc.example.org:8443/v2/0123456789?key=abcdefghij"
-                .parse()
-                .unwrap();
+    fn keys_are_redacted() {
         assert_eq!(
-            format!("{url} {url:?}"),
-            "https://rpc.example.org:8443 https://rpc.example.org:8443"
+            endpoint()
+                .redact("bad 0123456789, abcdefghij, password-1 or bWU6cGFzc3dvcmQtMQ== in v2"),
+            "bad [hidden], [hidden], [hidden] or [hidden]== in v2"
         );
-        let endpoint = Endpoint::new(url, HeaderMap::new(), Duration::ZERO);
-        assert_eq!(endpoint.headers[AUTHORIZATION], "Basic bWU6cGFzc3dvcmQtMQ==");
-        assert_eq!(
-            endpoint.redact("bad 0123456789, abcdefghij or password-1 in v2"),
-            "bad [hidden], [hidden] or [hidden] in v2"
-        );
-        assert_eq!(
-            "localhost:8545".parse::<EndpointUrl>().unwrap().expose(),
-            "http://localhost:8545/"
-        );
-        for wrong in ["mainnet", "ftp://a", "/tmp/geth.ipc"] {
-            assert!(wrong.parse::<EndpointUrl>().is_err(), "{wrong}");
+    }
+
+    #[test]
+    fn a_refusal_has_the_providers_reason_and_is_classified() {
+        let endpoint = endpoint();
+        let error = |code: i32, message: &str| {
+            json!({ "id": 0, "error": { "code": code, "message": message } }).to_string()
+        };
+        for (status, body, text, is_transient) in [
+            (403, error(-32000, "not enabled"), "HTTP 403: not enabled", false),
+            (403, "<html>".to_owned(), "HTTP 403: check the key in its URL or headers", false),
+            (403, error(-32000, "rate limit"), "error -32000: rate limit", true),
+            (
+                402,
+                "pay for 0123456789\n\u{1b}[0m".to_owned(),
+                r"HTTP 402: pay for [hidden]\n\u{1b}[0m",
+                false,
+            ),
+            (429, r#"{"error":"slow down"}"#.to_owned(), "HTTP 429: slow down", true),
+            (500, format!("[{}]", error(31, "3 calls")), "HTTP 500: 3 calls", true),
+            (500, error(-32601, "no such method"), "error -32601: no such method", false),
+            (200, error(-32000, "header not found"), "error -32000: header not found", true),
+            (200, error(-32005, "limit exceeded"), "error -32005: limit exceeded", true),
+            (200, error(-32005, "more than 10000 results"), "more than 10000 results", false),
+            (200, error(3, "reverted: rate limit\n"), r"error 3: reverted: rate limit\n", false),
+            (200, r#"{"code":1008,"message":"busy"}"#.to_owned(), "error 1008: busy", true),
+        ] {
+            let reply = Reply { status, retry_after: None, body: body.into_bytes() };
+            let outcome =
+                endpoint.body_of(reply).and_then(|body| endpoint.outcomes(&body, 1)?.remove(0));
+            let error = outcome.unwrap_err();
+            assert!(error.to_string().ends_with(text), "{error}");
+            assert_eq!(error.is_transient(), is_transient, "{error}");
         }
+    }
+
+    #[test]
+    fn the_served_part_of_a_batch_is_kept() {
+        let body = br#"[{"id":2,"result":null},{"id":null,"error":{"code":1,"message":"too long"}},{"id":0,"result":7}]"#;
+        let text = |outcome: Outcome| {
+            outcome.map_or_else(|error| error.to_string(), |raw| raw.get().to_owned())
+        };
+        let texts: Vec<_> = endpoint().outcomes(body, 3).unwrap().into_iter().map(text).collect();
+        assert_eq!(texts, ["7", "http://a responded with error 1: too long", "null"]);
     }
 }

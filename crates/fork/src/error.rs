@@ -1,9 +1,15 @@
-//! Why the upstream gave no value.
+//! The errors of the upstream, and which of them are worth a retry.
 
 use alloy_primitives::B256;
+use jsonrpsee::types::error::{INVALID_PARAMS_CODE, METHOD_NOT_FOUND_CODE};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
+
+/// The code of a reverted call.
+const REVERTED: i32 = 3;
+/// The number of characters of a provider's text that an error shows.
+const REASON_LEN_MAX: usize = 400;
 
 /// A JSON-RPC error of the upstream. Clients of a fork get it as it is.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -24,18 +30,49 @@ impl RemoteError {
         phrases.iter().any(|phrase| message.contains(phrase))
     }
 
-    /// Returns whether the provider asks for fewer requests. Code -32005 alone does not say so: it also refuses a range of logs.
+    /// Returns whether the provider asks for fewer requests.
     pub(crate) fn is_rate_limit(&self) -> bool {
         let phrases = [
             "rate limit",
             "rate-limit",
+            "rate exceeded",
             "too many requests",
             "request rate",
             "request limit",
             "compute units",
+            "credits",
             "request count exceeded",
+            "concurrent requests",
         ];
-        self.code == 429 || (self.code != 3 && self.mentions(&phrases))
+        match self.code {
+            REVERTED => false,
+            429 | 1008 => true,
+            // This code also refuses a range of logs, which no retry can change.
+            -32005 if !self.mentions(&["results", "block range"]) => true,
+            _ => self.mentions(&phrases),
+        }
+    }
+
+    /// Returns whether the node lacks a block, as one behind a load balancer does while it lags.
+    pub(crate) fn is_unknown_block(&self) -> bool {
+        self.code != REVERTED
+            && self.mentions(&[
+                "header not found",
+                "header for hash not found",
+                "block not found",
+                "unknown block",
+            ])
+    }
+
+    /// Returns whether the same call may succeed later. Code -32055 is a passing failure of Cloudflare's gateway.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.is_rate_limit() || self.is_unknown_block() || self.code == -32055
+    }
+
+    /// Returns whether the error is a node's verdict on the call, whatever the HTTP status.
+    pub(crate) fn is_about_the_call(&self) -> bool {
+        matches!(self.code, REVERTED | METHOD_NOT_FOUND_CODE | INVALID_PARAMS_CODE)
+            || self.mentions(&["missing trie node"])
     }
 
     /// Returns whether the node has the block and has pruned its state.
@@ -52,10 +89,14 @@ impl RemoteError {
 }
 
 /// A request to the upstream that failed, or a fork that cannot begin.
+///
+/// Members relay these as JSON, so a member of an earlier release must be able to read every variant.
 #[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
 pub enum ForkError {
     /// The text is no URL. It is not repeated, because it may hold a key.
-    #[error("the upstream's address is no URL with http, https, ws or wss")]
+    #[error(
+        "the upstream's address is neither a URL with http, https, ws or wss nor the path of an IPC socket"
+    )]
     Url,
     /// The text is no header.
     #[error("a header for the upstream must read `Name: value`")]
@@ -69,15 +110,18 @@ pub enum ForkError {
         reason: String,
     },
     /// HTTP 401 or 403.
-    #[error("{host} refused the request with HTTP {status}: check the key in its URL or headers")]
+    #[error("{host} refused the request with HTTP {status}: {}", if .reason.is_empty() { "check the key in its URL or headers" } else { .reason })]
     Refused {
         /// Scheme, host and port.
         host: String,
         /// The status code.
         status: u16,
+        /// The provider's explanation, if it gave one.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        reason: String,
     },
-    /// Another HTTP status without a JSON-RPC response.
-    #[error("{host} responded with HTTP {status}")]
+    /// Another HTTP status that is no success.
+    #[error("{host} responded with HTTP {status}{}{reason}", if .reason.is_empty() { "" } else { ": " })]
     Status {
         /// Scheme, host and port.
         host: String,
@@ -85,9 +129,12 @@ pub enum ForkError {
         status: u16,
         /// The pause that the upstream asks for.
         retry_after: Option<Duration>,
+        /// The provider's explanation, if it gave one.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        reason: String,
     },
     /// A JSON-RPC error.
-    #[error("{host} responded with error {}: {}", .error.code, .error.message)]
+    #[error("{host} responded with error {}: {}", .error.code, printable(&.error.message))]
     Remote {
         /// Scheme, host and port.
         host: String,
@@ -111,7 +158,7 @@ pub enum ForkError {
     )]
     Budget,
     /// This member has no upstream, and no other member that has one responds.
-    #[error("this member has no --fork-url, and reaches no member that has one")]
+    #[error("this node has no --fork-url, and reaches no member that has one")]
     NoRelay,
     /// The block does not exist yet.
     #[error("block {number} lies beyond the head of {host}, which is block {head}")]
@@ -144,7 +191,9 @@ pub enum ForkError {
         reason: String,
     },
     /// The upstream is on another branch.
-    #[error("{host} has another block {number}: {got}, not {expected}")]
+    #[error(
+        "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again, with --no-storage-caching"
+    )]
     OtherBlock {
         /// Scheme, host and port.
         host: String,
@@ -171,9 +220,36 @@ impl ForkError {
     /// Returns whether the same request may succeed later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } => true,
+            // A lagging node may lack the block of an anchor.
+            Self::Unreachable { .. } | Self::Missing { .. } => true,
             Self::Status { status, .. } => *status >= 500 || matches!(status, 408 | 429),
-            _ => self.is_rate_limit(),
+            _ => self.remote().is_some_and(RemoteError::is_transient),
+        }
+    }
+
+    /// Returns whether the endpoint is down or broken, as opposed to busy or behind.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Status { status: 500.., .. })
+    }
+
+    /// Returns whether the call was executed and reverted, which every endpoint would report alike.
+    pub(crate) fn is_revert(&self) -> bool {
+        self.remote().is_some_and(|error| error.code == REVERTED)
+    }
+
+    /// Returns whether the endpoint has failed the check of chain id or block hash.
+    pub(crate) fn is_other_chain(&self) -> bool {
+        matches!(self, Self::OtherChain { .. } | Self::OtherBlock { .. })
+    }
+
+    /// Returns the pause that the provider asks for.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Status { retry_after, .. } => *retry_after,
+            _ => {
+                let seconds = self.remote()?.data.as_ref()?["rate"]["backoff_seconds"].as_f64()?;
+                Duration::try_from_secs_f64(seconds).ok()
+            }
         }
     }
 
@@ -201,4 +277,16 @@ impl ForkError {
             _ => None,
         }
     }
+}
+
+/// Returns the beginning of a provider's text as one line that cannot control a terminal.
+pub(crate) fn printable(text: &str) -> String {
+    let mut escaped = String::new();
+    for c in text.chars().take(REASON_LEN_MAX) {
+        match c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            true => escaped.extend(c.escape_default()),
+            false => escaped.push(c),
+        }
+    }
+    escaped
 }

@@ -1,6 +1,9 @@
 //! Reads base values from the upstream, by the best methods that it has.
 
-use crate::{Call, ForkError, Key, Origin, Record, Upstream, endpoint::Outcome};
+use crate::{
+    Call, ForkError, Key, Origin, Record, RemoteError, Retry, Upstream, anchor::BlockHash,
+    endpoint::Outcome, error::printable,
+};
 use alloy_primitives::{B256, Bytes, U64, U256};
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -21,8 +24,8 @@ pub(crate) struct Fetcher {
 
 #[derive(Clone, Copy, Debug)]
 struct Methods {
-    /// An account is one `eth_getAccountInfo`, not three calls.
-    has_account_info: bool,
+    /// An account is one `eth_getAccountInfo`, not three calls. `None` until the upstream has served an account.
+    has_account_info: Option<bool>,
     /// The block is named by its hash (EIP-1898), so that a reorganisation cannot mix two states.
     by_hash: bool,
 }
@@ -34,50 +37,78 @@ struct AccountInfo {
     code: Bytes,
 }
 
-#[derive(Deserialize)]
-struct Hashed {
-    hash: B256,
+impl Methods {
+    fn account_methods(self) -> &'static [&'static str] {
+        match self.has_account_info {
+            Some(false) => &["eth_getTransactionCount", "eth_getBalance", "eth_getCode"],
+            _ => &["eth_getAccountInfo"],
+        }
+    }
 }
 
 impl Fetcher {
-    pub(crate) fn new(upstream: Arc<Upstream>) -> Self {
+    /// Creates a fetcher that uses only the endpoints which have `origin`.
+    pub(crate) fn new(upstream: &Upstream, origin: &Origin) -> Self {
         let methods =
-            Methods { has_account_info: true, by_hash: !upstream.options().state_by_number };
+            Methods { has_account_info: None, by_hash: !upstream.options().state_by_number };
+        let upstream = Arc::new(upstream.pinned(origin.anchor()));
         Self { upstream, methods: Mutex::new(methods), hash_checked: Mutex::new(Instant::now()) }
     }
 
-    /// Fetches keys in one round trip. Where the upstream refuses a method or a block hash, plainer requests follow, and are
-    /// used from then on if they succeed.
+    /// Returns the number of calls that fetching a key takes.
+    pub(crate) fn cost(&self, key: &Key) -> usize {
+        match key {
+            Key::Account(_) => self.methods.lock().account_methods().len(),
+            _ => 1,
+        }
+    }
+
+    /// Fetches keys concurrently, and adds what is served to `records`, also if other keys fail. Where the upstream refuses a
+    /// method or a block hash, plainer requests follow, and are used from then on if they succeed.
     pub(crate) async fn fetch(
         &self,
         origin: &Origin,
-        keys: &[Key],
-    ) -> Result<Vec<Record>, ForkError> {
+        mut keys: Vec<Key>,
+        records: &mut Vec<Record>,
+    ) -> Result<(), ForkError> {
         let mut methods = *self.methods.lock();
-        let has_accounts = keys.iter().any(|key| matches!(key, Key::Account(_)));
+        let accounts =
+            |keys: &[Key]| keys.iter().filter(|key| matches!(key, Key::Account(_))).count();
         let mut has_lost_hash = false;
         loop {
             if !methods.by_hash {
                 self.check_hash(origin, has_lost_hash).await?;
             }
-            let error = match self.fetch_by(methods, origin, keys).await {
-                Ok(records) => {
-                    *self.methods.lock() = methods;
-                    return Ok(records);
-                }
-                Err(error) => error,
-            };
-            if let Some(remote) = error.remote().filter(|remote| remote.is_pruned_state()) {
-                let (host, reason) = (self.upstream.host(), remote.message.clone());
+            // Some providers report an unknown method as a server error, which is not worth all retries.
+            let (wanted, wanted_accounts) = (keys.len(), accounts(&keys));
+            let is_probing = methods.has_account_info.is_none() && wanted_accounts > 0;
+            let retry = if is_probing { Retry::Brief } else { Retry::Full };
+            let fetched = self.fetch_by((methods, retry), origin, &mut keys, records).await;
+            if accounts(&keys) < wanted_accounts {
+                methods.has_account_info.get_or_insert(true);
+            }
+            if keys.len() < wanted {
+                *self.methods.lock() = methods;
+            }
+            let Err(error) = fetched else { return Ok(()) };
+            let remote = error.remote();
+            if let Some(remote) = remote.filter(|remote| remote.is_pruned_state()) {
+                let (host, reason) = (self.upstream.host(), printable(&remote.message));
                 return Err(ForkError::StateGone { host, number: origin.number, reason });
             }
-            match methods {
-                _ if !error.is_unsupported() => return Err(error),
-                Methods { has_account_info: true, .. } if has_accounts => {
-                    methods.has_account_info = false
-                }
-                Methods { by_hash: true, .. } => (methods.by_hash, has_lost_hash) = (false, true),
-                _ => return Err(error),
+            let may_lack_info = accounts(&keys) > 0 && methods.has_account_info != Some(false);
+            let was_cut_short = is_probing && error.is_outage();
+            if was_cut_short && methods.has_account_info.is_some() {
+                continue;
+            }
+            if may_lack_info && (was_cut_short || error.is_unsupported()) {
+                methods.has_account_info = Some(false);
+            } else if methods.by_hash
+                && (error.is_unsupported() || remote.is_some_and(RemoteError::is_unknown_block))
+            {
+                (methods.by_hash, has_lost_hash) = (false, true);
+            } else {
+                return Err(error);
             }
         }
     }
@@ -90,24 +121,37 @@ impl Fetcher {
         Ok(())
     }
 
+    /// Moves the keys that are served from `keys` to `records`. Returns the error of the first key that is not.
     async fn fetch_by(
         &self,
-        methods: Methods,
+        (methods, retry): (Methods, Retry),
         origin: &Origin,
-        keys: &[Key],
-    ) -> Result<Vec<Record>, ForkError> {
+        keys: &mut Vec<Key>,
+        records: &mut Vec<Record>,
+    ) -> Result<(), ForkError> {
         let block = match methods.by_hash {
             true => json!({ "blockHash": origin.hash }),
             false => json!(U64::from(origin.number)),
         };
         let calls: Vec<Call> =
             keys.iter().flat_map(|key| calls_for(key, methods, &block)).collect();
-        let mut outcomes = self.upstream.call_all(&calls).await.into_iter();
+        let mut outcomes = self.upstream.call_all(&calls, retry).await.into_iter();
         let mut next = || outcomes.next().expect("one outcome for each call");
-        keys.iter().map(|key| self.record(*key, methods, &mut next)).collect()
+        let mut first_error = None;
+        keys.retain(|key| match self.record(*key, methods, &mut next) {
+            Ok(record) => {
+                records.push(record);
+                false
+            }
+            Err(error) => {
+                first_error.get_or_insert(error);
+                true
+            }
+        });
+        first_error.map_or(Ok(()), Err)
     }
 
-    /// Decodes the outcomes of [`calls_for`].
+    /// Decodes the outcomes of [`calls_for`]. It takes all of them, also after an error.
     fn record(
         &self,
         key: Key,
@@ -116,20 +160,18 @@ impl Fetcher {
     ) -> Result<Record, ForkError> {
         let upstream = &self.upstream;
         Ok(match key {
+            Key::Account(address) if methods.has_account_info == Some(false) => {
+                let (nonce, balance, code) = (next(), next(), next());
+                let nonce = upstream.decode::<U64>(nonce)?.to();
+                Record::Account(address, nonce, upstream.decode(balance)?, upstream.decode(code)?)
+            }
             Key::Account(address) => {
-                let AccountInfo { nonce, balance, code } = match methods.has_account_info {
-                    true => upstream.decode(next())?,
-                    false => AccountInfo {
-                        nonce: upstream.decode(next())?,
-                        balance: upstream.decode(next())?,
-                        code: upstream.decode(next())?,
-                    },
-                };
+                let AccountInfo { nonce, balance, code } = upstream.decode(next())?;
                 Record::Account(address, nonce.to(), balance, code)
             }
             Key::Slot(address, slot) => Record::Slot(address, slot, upstream.decode(next())?),
             Key::BlockHash(number) => {
-                Record::BlockHash(number, upstream.decode::<Hashed>(next())?.hash)
+                Record::BlockHash(number, upstream.decode::<BlockHash>(next())?.hash)
             }
         })
     }
@@ -138,11 +180,8 @@ impl Fetcher {
 fn calls_for(key: &Key, methods: Methods, block: &Value) -> Vec<Call> {
     match key {
         Key::Account(address) => {
-            let names: &[&str] = match methods.has_account_info {
-                true => &["eth_getAccountInfo"],
-                false => &["eth_getTransactionCount", "eth_getBalance", "eth_getCode"],
-            };
-            names.iter().map(|name| Call::new(name, json!([address, block]))).collect()
+            let call = |name: &&str| Call::new(name, json!([address, block]));
+            methods.account_methods().iter().map(call).collect()
         }
         Key::Slot(address, slot) => {
             vec![Call::new("eth_getStorageAt", json!([address, B256::from(*slot), block]))]

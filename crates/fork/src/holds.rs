@@ -4,10 +4,7 @@ use crate::{Base, Key};
 use alloy_primitives::Address;
 use blockraft_primitives::StateError;
 use parking_lot::Mutex;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 
 /// Pause between two fetches of the values that a transaction waits for.
@@ -17,12 +14,12 @@ const ATTEMPTS: usize = 30;
 
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    /// Why each sender waits.
-    reasons: Mutex<BTreeMap<Address, String>>,
+    /// The key that each sender waits for, and the reason.
+    reasons: Mutex<BTreeMap<Address, (Key, String)>>,
 }
 
 impl Holds {
-    fn set(&self, sender: Address, reason: Option<String>) {
+    fn set(&self, sender: Address, reason: Option<(Key, String)>) {
         let mut reasons = self.reasons.lock();
         match reason {
             Some(reason) => reasons.insert(sender, reason),
@@ -33,23 +30,26 @@ impl Holds {
 }
 
 impl Base {
-    /// Keeps a sender's transactions out of blocks until `keys` are fetched.
-    pub fn hold(&self, sender: Address, keys: BTreeSet<Key>, reason: &StateError) {
+    /// Keeps a sender's transactions out of blocks until the first of the keys that a trial has guessed is fetched.
+    pub fn hold(&self, sender: Address, keys: Vec<Key>, reason: &StateError) {
+        let Some(&needed) = keys.first() else { return };
         tracing::warn!(%sender, %reason, "a transaction waits for the forked chain");
-        self.holds().set(sender, Some(reason.to_string()));
+        self.holds().set(sender, Some((needed, reason.to_string())));
         let base = self.clone();
         self.runtime().spawn(async move {
             for _ in 0..ATTEMPTS {
-                let Err(error) = base.fetch(keys.iter().copied()).await else { break };
-                base.holds().set(sender, Some(error.to_string()));
+                let Err(error) = base.fetch_guessed(&keys).await else { break };
+                base.holds().set(sender, Some((needed, error.to_string())));
                 sleep(RETRY_PAUSE).await;
             }
             base.holds().set(sender, None);
         });
     }
 
-    /// Returns the senders that are held, each with the reason.
+    /// Returns the senders that are held, each with the reason. A hold ends as soon as any reader has fetched its key.
     pub fn held(&self) -> BTreeMap<Address, String> {
-        self.holds().reasons.lock().clone()
+        let reasons = self.holds().reasons.lock().clone();
+        let waiting = reasons.into_iter().filter(|(_, (key, _))| !self.has(key));
+        waiting.map(|(sender, (_, reason))| (sender, reason)).collect()
     }
 }

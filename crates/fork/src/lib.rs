@@ -1,16 +1,19 @@
 //! Another chain's state, read over JSON-RPC as it is needed: the base of a fork, and the source of a replay.
 //!
-//! **Door**: [`Upstream`] makes requests, [`Origin::resolve`] pins a block, [`Base`] is the state after that block, and a
+//! **Public API**: [`Upstream`] makes requests, [`Origin::resolve`] pins a block, [`Base`] is the state after that block, and a
 //! [`Trial`] finds the keys that a run needs, so that they are fetched together. [`Base::lasting`] keeps its values in the log. [`WitnessState`] is the state that
 //! an execution witness holds.
 //!
 //! **Invariants**: a base value never changes once it is known, unless the log has an earlier one. A failed fetch is an error, never a value. A guess of a trial
-//! decides only what is fetched. Of a URL only scheme, host and port appear in errors and logs.
+//! decides only what is fetched. An endpoint serves a base nothing before it has shown the origin's [`Anchor`].
+//! Of a URL only scheme, host and port appear in errors and logs.
 //!
 //! **Terms**: the *upstream* is the other chain's endpoint, or endpoints; the *origin* is its block that a fork continues; a
 //! *base value* is an account, slot or block hash as it is after the origin.
 
+mod anchor;
 mod base;
+mod batching;
 mod budget;
 mod endpoint;
 mod error;
@@ -18,20 +21,25 @@ mod fetch;
 mod holds;
 mod lasting;
 mod origin;
+mod pace;
 mod rules;
+mod transport;
 mod trial;
 mod upstream;
+mod url;
 mod values;
 mod witness;
 
+pub use self::url::EndpointUrl;
+pub use anchor::Anchor;
 pub use base::{Base, Journal};
 pub use budget::Budget;
-pub use endpoint::{EndpointUrl, Outcome};
+pub use endpoint::Outcome;
 pub use error::{ForkError, RemoteError};
 pub use lasting::UnloggedValues;
 pub use origin::{Origin, OriginBlock};
 pub use rules::BlockRules;
 pub use trial::Trial;
-pub use upstream::{Call, RelayedCalls, Upstream, UpstreamOptions};
+pub use upstream::{Call, RelayedCalls, Retry, Upstream, UpstreamOptions};
 pub use values::{Key, LoggedValues, Record};
 pub use witness::WitnessState;

@@ -1,6 +1,6 @@
 //! The upstream's block that a fork continues.
 
-use crate::{ForkError, Upstream};
+use crate::{Anchor, ForkError, Upstream};
 use alloy_primitives::{Address, B256, U64, U256};
 use blockraft_primitives::ClusterGenesis;
 use serde::{Deserialize, Serialize};
@@ -80,28 +80,32 @@ impl Origin {
         })
     }
 
-    /// Pins a block. The chain id is asked for unless it is given. Every further URL must have the same chain and block.
+    /// Pins a block. The chain id is asked for unless it is given. Fails if an endpoint has another chain or block.
     pub async fn resolve(
         upstream: &Upstream,
         block: OriginBlock,
         chain_id: Option<u64>,
     ) -> Result<Self, ForkError> {
-        let mut urls = upstream.urls().cloned();
-        let alone = |url| Upstream::new(vec![url], upstream.options().clone());
-        let first = alone(urls.next().expect("an upstream has a URL"))?;
+        let upstream = upstream.unpinned();
         let chain_id = match chain_id {
             Some(chain_id) => chain_id,
-            None => request_chain_id(&first).await?,
+            None => request_chain_id(&upstream).await?,
         };
-        let origin = Self::find(&first, block, chain_id).await?;
-        for url in urls {
-            origin.check(&alone(url)?).await?;
+        let origin = Self::find(&upstream, block, chain_id).await?;
+        match upstream.endpoints() {
+            [source] => source.set_checked(origin.anchor()),
+            _ => upstream.pinned(origin.anchor()).check_endpoints().await?,
         }
         Ok(origin)
     }
 
+    /// Returns the chain id and the block that an endpoint must have to serve this origin.
+    pub fn anchor(&self) -> Anchor {
+        Anchor { chain_id: self.chain_id, block: Some((self.number, self.hash)) }
+    }
+
     /// Fails unless the upstream has this chain id and this block.
-    pub async fn check(&self, upstream: &Upstream) -> Result<(), ForkError> {
+    pub(crate) async fn check(&self, upstream: &Upstream) -> Result<(), ForkError> {
         match request_chain_id(upstream).await? {
             got if got == self.chain_id => self.check_block(upstream).await,
             got => {

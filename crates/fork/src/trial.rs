@@ -1,5 +1,11 @@
-//! Finds the keys of a run in bulk. The run takes unknown values for zero and notes their keys; these are fetched together, and
-//! the run begins again. Only a run without a guess counts.
+//! Speculative execution that finds the keys of a run in bulk.
+//!
+//! A run takes unknown values for zero and records their keys. These are fetched together, and the run is repeated. Only a run
+//! without a guess counts.
+//!
+//! A wrong guess can lead a run through thousands of keys that the real run never reads, so guesses are rationed. A key is
+//! *confirmed* when a run reads it before its first guess. The calls for unconfirmed keys never exceed [`INITIAL_CREDIT`] plus
+//! [`CREDIT_PER_CONFIRMED_CALL`] times the calls for confirmed ones.
 
 use crate::{Base, Key};
 use alloy_primitives::{Address, B256, Bytes, U256};
@@ -7,54 +13,133 @@ use blockraft_primitives::{Account, StateError, StateReader, limits::FORK_TRIAL_
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// A base that never waits.
+/// The calls that may be spent on guesses before any is confirmed, for each transaction.
+const INITIAL_CREDIT: usize = 24;
+/// The further calls that each call for a confirmed key allows.
+const CREDIT_PER_CONFIRMED_CALL: usize = 2;
+/// The calls that one run may always spend of the credit, for each transaction. It keeps one wrong loop from using all of it.
+const RUN_ALLOWANCE: usize = 8;
+/// The further calls that a run may spend for each call that it has confirmed.
+const RUN_GROWTH: usize = 4;
+
+/// A reader of a base that never waits. One trial serves all runs of a request.
 #[derive(Debug)]
 pub struct Trial {
     base: Base,
-    missing: Mutex<BTreeSet<Key>>,
+    guesses: Mutex<Guesses>,
+}
+
+/// The accounting of guesses, in calls to the upstream.
+#[derive(Debug)]
+struct Guesses {
+    /// The keys that this run has guessed, in the order of their reads.
+    missing: Vec<Key>,
+    /// The same keys, for lookup.
+    guessed: BTreeSet<Key>,
+    /// The keys that earlier runs have guessed and no run has confirmed.
+    unconfirmed: BTreeSet<Key>,
+    credit: usize,
+    /// The calls that this run may still spend.
+    allowance: usize,
+    transactions: usize,
+}
+
+impl Guesses {
+    fn new(transactions: usize) -> Self {
+        Self {
+            missing: Vec::new(),
+            guessed: BTreeSet::new(),
+            unconfirmed: BTreeSet::new(),
+            credit: INITIAL_CREDIT * transactions,
+            allowance: RUN_ALLOWANCE * transactions,
+            transactions,
+        }
+    }
+
+    /// Records the read of a known value.
+    fn confirm(&mut self, key: &Key, cost: impl FnOnce() -> usize) {
+        if self.missing.is_empty() && self.unconfirmed.remove(key) {
+            let cost = cost();
+            self.credit += (1 + CREDIT_PER_CONFIRMED_CALL) * cost;
+            self.allowance += RUN_GROWTH * cost;
+        }
+    }
+
+    /// Records the read of an unknown value, and returns whether the run may go on. The first guess of a run is always allowed.
+    fn guess(&mut self, key: Key, cost: usize) -> bool {
+        if self.guessed.contains(&key) {
+            return true;
+        }
+        let is_affordable = cost <= self.credit.min(self.allowance)
+            && self.missing.len() < FORK_TRIAL_KEY_COUNT_MAX;
+        if !is_affordable && !self.missing.is_empty() {
+            return false;
+        }
+        self.credit = self.credit.saturating_sub(cost);
+        self.allowance = self.allowance.saturating_sub(cost);
+        self.missing.push(key);
+        self.guessed.insert(key)
+    }
+
+    fn end_run(&mut self) -> Vec<Key> {
+        self.unconfirmed.append(&mut self.guessed);
+        self.allowance = RUN_ALLOWANCE * self.transactions;
+        std::mem::take(&mut self.missing)
+    }
 }
 
 impl Trial {
-    /// Begins a run on a base.
+    /// Creates the trial of one call or transaction.
     pub fn new(base: &Base) -> Arc<Self> {
-        Arc::new(Self { base: base.clone(), missing: Mutex::default() })
+        Self::of_block(base, 1)
     }
 
-    /// Returns whether a value was guessed so far.
+    /// Creates the trial of a block. Each of its transactions adds to the guesses that are allowed.
+    pub fn of_block(base: &Base, transactions: usize) -> Arc<Self> {
+        Arc::new(Self {
+            base: base.clone(),
+            guesses: Mutex::new(Guesses::new(transactions.max(1))),
+        })
+    }
+
+    /// Returns whether this run has guessed a value.
     pub fn has_guessed(&self) -> bool {
-        !self.missing.lock().is_empty()
+        !self.guesses.lock().missing.is_empty()
     }
 
-    /// Returns the keys whose values were guessed. Unless there are none, the result of the run is void.
-    pub fn take_missing(&self) -> BTreeSet<Key> {
-        std::mem::take(&mut self.missing.lock())
+    /// Ends a run, and returns the keys that it has guessed, for [`Base::fetch_guessed`]. Unless there are none, the result of
+    /// the run is void.
+    pub fn take_missing(&self) -> Vec<Key> {
+        self.guesses.lock().end_run()
     }
 
     /// Repeats `run` until it has made no guess, and blocks the thread for the fetches in between.
-    pub fn repeat<T>(base: &Base, mut run: impl FnMut(Arc<Self>) -> T) -> Result<T, StateError> {
+    pub fn repeat<T>(
+        self: Arc<Self>,
+        mut run: impl FnMut(Arc<Self>) -> T,
+    ) -> Result<T, StateError> {
         loop {
-            let trial = Self::new(base);
-            let result = run(trial.clone());
-            match trial.take_missing() {
+            let result = run(self.clone());
+            match self.take_missing() {
                 missing if missing.is_empty() => return Ok(result),
-                missing => base.fetch_blocking(missing)?,
+                missing => self.base.fetch_blocking(&missing)?,
             }
         }
     }
 
-    /// Returns the known value or the guess. A run that guesses without end is stopped by an error, as void as its result.
+    /// Returns the known value or the guess. A run that has used up its guesses is stopped by an error, as void as its result.
     fn or_guess<T: Default>(&self, key: Key, known: Option<T>) -> Result<T, StateError> {
-        if let Some(value) = known {
-            return Ok(value);
+        let mut guesses = self.guesses.lock();
+        match known {
+            Some(value) => {
+                guesses.confirm(&key, || self.base.cost(&key));
+                Ok(value)
+            }
+            None if guesses.guess(key, self.base.cost(&key)) => Ok(T::default()),
+            None => {
+                Err(StateError::Remote("the run is repeated when its keys are fetched".to_owned()))
+            }
         }
-        let mut missing = self.missing.lock();
-        if missing.len() >= FORK_TRIAL_KEY_COUNT_MAX {
-            return Err(StateError::Remote(
-                "the run begins again when its keys are fetched".to_owned(),
-            ));
-        }
-        missing.insert(key);
-        Ok(T::default())
     }
 }
 
@@ -83,5 +168,53 @@ impl StateReader for Trial {
         }
         let known = self.base.values().block_hash(number)?;
         self.or_guess(Key::BlockHash(number), known)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a program until it guesses nothing, and returns the numbers of fetches and of fetched keys. `next` gets a slot and
+    /// whether its value is known, and returns the next slot that is read.
+    fn cost_of(next: impl Fn(u64, bool) -> Option<u64>) -> (usize, usize) {
+        let (mut guesses, mut known) = (Guesses::new(1), BTreeSet::new());
+        for fetches in 0.. {
+            let mut slot = Some(0);
+            while let Some(at) = slot {
+                let key = Key::Slot(Address::ZERO, U256::from(at));
+                if known.contains(&key) {
+                    guesses.confirm(&key, || 1);
+                } else if !guesses.guess(key, 1) {
+                    break;
+                }
+                slot = next(at, known.contains(&key));
+            }
+            match guesses.end_run() {
+                missing if missing.is_empty() => return (fetches, known.len()),
+                missing => known.extend(missing),
+            }
+        }
+        unreachable!("the loop has no end")
+    }
+
+    #[test]
+    fn independent_keys_take_few_fetches() {
+        for (count, fetches_max) in [(8, 1), (200, 4), (5_000, 7)] {
+            let (fetches, keys) = cost_of(|slot, _| Some(slot + 1).filter(|next| *next < count));
+            assert!(fetches <= fetches_max && keys as u64 == count, "{count}: {fetches}");
+        }
+    }
+
+    #[test]
+    fn wrong_guesses_cost_in_proportion_to_the_real_reads() {
+        // Each of the real reads starts an endless walk while its value is unknown.
+        for count in [1, 2, 10, 500] {
+            let (_, keys) = cost_of(|slot, is_known| match is_known && slot < count {
+                true => Some(slot + 1).filter(|next| *next < count),
+                false => Some(slot + count),
+            });
+            assert!(keys <= 3 * count as usize + INITIAL_CREDIT, "{count}: {keys}");
+        }
     }
 }

@@ -1,18 +1,24 @@
-//! Requests to the other chain: batches, retries at the next URL, and a pace once the provider has complained.
+//! A JSON-RPC client of another chain, with failover between endpoints and retries.
 
 use crate::{
-    EndpointUrl, ForkError, budget,
+    Anchor, EndpointUrl, ForkError,
+    batching::{Attempt, BatchPlan},
+    budget,
     endpoint::{Endpoint, Outcome},
+    error::printable,
+    pace::Pace,
 };
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_REQUEST_COUNT_MAX};
 use futures::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     fmt,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 use tokio::{
@@ -20,11 +26,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// Compute units that providers charge for a read, on average.
-const UNITS_PER_CALL: u32 = 17;
-/// How long the pace holds after the provider's last complaint.
-const PACE_DURATION: Duration = Duration::from_secs(10);
-/// Longest pause between two attempts, whatever the upstream asks for.
+/// The longest pause between two attempts, whatever the upstream asks for.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A JSON-RPC call.
@@ -48,14 +50,23 @@ impl Call {
     }
 }
 
-/// How the upstream is asked. The defaults are anvil's.
+/// How long a failing call is retried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// Every transient failure is retried as the options say.
+    Full,
+    /// A broken connection or an HTTP server error is retried only once. For calls that have a fallback.
+    Brief,
+}
+
+/// The options of an [`Upstream`]. The defaults are anvil's.
 #[derive(Clone)]
 pub struct UpstreamOptions {
     /// `Name: value` of each header that goes with every request.
     pub headers: Vec<String>,
     /// Time for one attempt.
     pub timeout: Duration,
-    /// Further attempts after a transient failure.
+    /// Further attempts after a transient failure. An attempt in which any call is served does not count.
     pub retries: u32,
     /// First pause between attempts; later ones double.
     pub backoff: Duration,
@@ -65,6 +76,10 @@ pub struct UpstreamOptions {
     pub is_offline: bool,
     /// Reads of state name the block by number, not by hash.
     pub state_by_number: bool,
+    /// HTTP requests go through the proxy that the environment names.
+    pub uses_proxy: bool,
+    /// The user has named the chain id, so only the block hash of an [`Anchor`] is checked.
+    pub trusts_chain_id: bool,
 }
 
 impl Default for UpstreamOptions {
@@ -77,6 +92,8 @@ impl Default for UpstreamOptions {
             units_per_second: Some(330),
             is_offline: false,
             state_by_number: false,
+            uses_proxy: true,
+            trusts_chain_id: false,
         }
     }
 }
@@ -92,19 +109,40 @@ pub type RelayedCalls = (Vec<Call>, oneshot::Sender<Vec<Outcome>>);
 
 /// The endpoints of one chain.
 pub struct Upstream {
-    /// None with a relay.
+    shared: Arc<Shared>,
+    pub(crate) anchor: Option<Anchor>,
+}
+
+/// The connections and limits that an upstream shares with its pinned copies.
+struct Shared {
+    /// Empty with a relay.
     endpoints: Vec<Endpoint>,
     relay: Option<mpsc::Sender<RelayedCalls>>,
     options: UpstreamOptions,
-    /// The endpoint that the next request goes to.
+    /// The index of the endpoint that the next request tries first.
     preferred: AtomicUsize,
     requests: Semaphore,
-    pace: Mutex<Option<Pace>>,
+    pace: Pace,
 }
 
-struct Pace {
-    next_request: Instant,
-    until: Instant,
+/// The calls of one request, through its retries.
+struct Request<'a> {
+    calls: &'a [Call],
+    outcomes: Vec<Outcome>,
+    /// The indices of the calls that the next round sends.
+    open: Vec<usize>,
+    /// One plan for each endpoint.
+    plans: Vec<BatchPlan>,
+}
+
+/// The result of offering a request's open calls to each endpoint once.
+#[derive(Default)]
+struct Round {
+    has_progress: bool,
+    /// A call that was sent alone has failed. The failure of a batch does not count as an attempt.
+    has_single_failure: bool,
+    /// The transient error that decides on the pause; `None` if there is nothing to retry.
+    error: Option<ForkError>,
 }
 
 impl fmt::Debug for Upstream {
@@ -122,46 +160,59 @@ impl Upstream {
         if urls.is_empty() {
             return Err(ForkError::Url);
         }
-        let endpoint = |url| Endpoint::new(url, headers.clone(), options.timeout);
-        Ok(Self::with_endpoints(urls.into_iter().map(endpoint).collect(), options))
+        let endpoints = urls.into_iter().map(|url| Endpoint::new(url, headers.clone(), &options));
+        Ok(Self::with_endpoints(endpoints.collect::<Result<_, _>>()?, None, options))
     }
 
     /// Creates the upstream of a member without a URL, and the queue of its calls, which another member has to make.
     pub fn relayed() -> (Self, mpsc::Receiver<RelayedCalls>) {
         let (relay, queue) = mpsc::channel(UPSTREAM_REQUEST_COUNT_MAX);
-        (
-            Self {
-                relay: Some(relay),
-                ..Self::with_endpoints(Vec::new(), UpstreamOptions::default())
-            },
-            queue,
-        )
+        (Self::with_endpoints(Vec::new(), Some(relay), UpstreamOptions::default()), queue)
     }
 
-    fn with_endpoints(endpoints: Vec<Endpoint>, options: UpstreamOptions) -> Self {
-        Self {
+    fn with_endpoints(
+        endpoints: Vec<Endpoint>,
+        relay: Option<mpsc::Sender<RelayedCalls>>,
+        options: UpstreamOptions,
+    ) -> Self {
+        let shared = Shared {
             endpoints,
-            relay: None,
-            options,
+            relay,
             preferred: AtomicUsize::new(0),
             requests: Semaphore::new(UPSTREAM_REQUEST_COUNT_MAX),
-            pace: Mutex::default(),
-        }
+            pace: Pace::new(options.units_per_second),
+            options,
+        };
+        Self { shared: Arc::new(shared), anchor: None }
+    }
+
+    /// Returns a client on the same connections that uses only the endpoints which have `anchor`.
+    pub fn pinned(&self, anchor: Anchor) -> Self {
+        Self { shared: self.shared.clone(), anchor: Some(anchor) }
+    }
+
+    /// Returns a client on the same connections that checks no endpoint.
+    pub(crate) fn unpinned(&self) -> Self {
+        Self { shared: self.shared.clone(), anchor: None }
+    }
+
+    pub(crate) fn endpoints(&self) -> &[Endpoint] {
+        &self.shared.endpoints
     }
 
     /// Returns the URLs, in their order.
     pub fn urls(&self) -> impl Iterator<Item = &EndpointUrl> {
-        self.endpoints.iter().map(|endpoint| &endpoint.url)
+        self.endpoints().iter().map(|endpoint| &endpoint.url)
     }
 
-    /// Returns how it is asked.
+    /// Returns the options.
     pub fn options(&self) -> &UpstreamOptions {
-        &self.options
+        &self.shared.options
     }
 
     /// Returns scheme, host and port of the endpoint in use.
     pub fn host(&self) -> String {
-        let endpoint = self.endpoints.get(self.preferred.load(Ordering::Relaxed));
+        let endpoint = self.endpoints().get(self.shared.preferred.load(Ordering::Relaxed));
         endpoint.map_or_else(
             || "another member's upstream".to_owned(),
             |endpoint| endpoint.url.to_string(),
@@ -174,102 +225,170 @@ impl Upstream {
         method: &str,
         params: Value,
     ) -> Result<T, ForkError> {
-        self.decode(self.call(Call::new(method, params)).await)
+        self.decode(self.call(Call::new(method, params), Retry::Full).await)
     }
 
     /// Makes a call, and returns its result as the upstream wrote it.
-    pub async fn call(&self, call: Call) -> Outcome {
+    pub async fn call(&self, call: Call, retry: Retry) -> Outcome {
         budget::spend(1)?;
-        self.send(&[call]).await.pop().expect("one outcome for each call")
+        self.call_all(&[call], retry).await.pop().expect("one outcome for each call")
     }
 
-    /// Makes calls side by side, in batches, and returns an outcome for each.
-    pub async fn call_all(&self, calls: &[Call]) -> Vec<Outcome> {
-        let batches = calls.chunks(UPSTREAM_BATCH_LEN_MAX).map(|batch| self.send(batch));
-        join_all(batches).await.into_iter().flatten().collect()
+    /// Makes calls concurrently, in batches where the endpoint takes them, and returns an outcome for each.
+    pub async fn call_all(&self, calls: &[Call], retry: Retry) -> Vec<Outcome> {
+        match &self.shared.relay {
+            Some(relay) => {
+                let batches =
+                    calls.chunks(UPSTREAM_BATCH_LEN_MAX).map(|batch| self.relay(relay, batch));
+                join_all(batches).await.into_iter().flatten().collect()
+            }
+            None if self.options().is_offline => vec![Err(ForkError::Offline); calls.len()],
+            // Boxed, so that the futures of callers stay small.
+            None => Box::pin(self.send_with_retries(calls, retry)).await,
+        }
     }
 
     /// Decodes the result of a call.
     pub fn decode<T: DeserializeOwned>(&self, outcome: Outcome) -> Result<T, ForkError> {
-        let malformed = |error: serde_json::Error| ForkError::Malformed {
-            host: self.host(),
-            reason: error.to_string(),
-        };
-        serde_json::from_str(outcome?.get()).map_err(malformed)
+        serde_json::from_str(outcome?.get()).map_err(|error| {
+            // The parser quotes the result, which may repeat a key.
+            let reason = self
+                .endpoints()
+                .iter()
+                .fold(error.to_string(), |text, endpoint| endpoint.redact(&text));
+            ForkError::Malformed { host: self.host(), reason: printable(&reason) }
+        })
     }
 
-    /// Makes one batch of calls, and repeats those that fail for a while.
-    async fn send(&self, calls: &[Call]) -> Vec<Outcome> {
-        if let Some(relay) = &self.relay {
-            let _permit = self.requests.acquire().await.expect("the semaphore is never closed");
-            let (reply, outcomes) = oneshot::channel();
-            // Without a receiver, the reply is dropped.
-            let _ = relay.send((calls.to_vec(), reply)).await;
-            let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
-            return outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()]);
-        }
-        let mut outcomes: Vec<Outcome> = calls.iter().map(|_| Err(ForkError::Offline)).collect();
-        if self.options.is_offline {
-            return outcomes;
-        }
-        let mut open: Vec<usize> = (0..calls.len()).collect();
-        for attempt in 0.. {
-            let endpoint = self.preferred.load(Ordering::Relaxed);
-            let batch: Vec<&Call> = open.iter().map(|index| &calls[*index]).collect();
-            for (index, outcome) in open.iter().zip(self.attempt(endpoint, &batch).await) {
-                outcomes[*index] = outcome;
+    async fn relay(&self, relay: &mpsc::Sender<RelayedCalls>, calls: &[Call]) -> Vec<Outcome> {
+        let _permit = self.shared.requests.acquire().await.expect("the semaphore is never closed");
+        let (reply, outcomes) = oneshot::channel();
+        // Without a receiver, the reply is dropped.
+        let _ = relay.send((calls.to_vec(), reply)).await;
+        let outcomes = outcomes.await.ok().filter(|outcomes| outcomes.len() == calls.len());
+        outcomes.unwrap_or_else(|| vec![Err(ForkError::NoRelay); calls.len()])
+    }
+
+    async fn send_with_retries(&self, calls: &[Call], retry: Retry) -> Vec<Outcome> {
+        let plan =
+            |endpoint: &Endpoint| BatchPlan::new(&endpoint.batch_limit.lock(), Instant::now());
+        let mut request = Request {
+            calls,
+            outcomes: vec![Err(ForkError::Offline); calls.len()],
+            open: (0..calls.len()).collect(),
+            plans: self.endpoints().iter().map(plan).collect(),
+        };
+        let (mut failures, mut outages) = (0_u32, 0_u32);
+        loop {
+            let round = self.send_round(&mut request).await;
+            let Some(error) = round.error else { break };
+            if round.has_progress {
+                (failures, outages) = (0, 0);
+            } else if round.has_single_failure {
+                failures += 1;
+                outages += u32::from(error.is_outage());
             }
-            open.retain(|index| outcomes[*index].as_ref().is_err_and(ForkError::is_transient));
-            let Some(Err(error)) = open.first().map(|index| &outcomes[*index]) else { break };
-            self.preferred.store((endpoint + 1) % self.endpoints.len(), Ordering::Relaxed);
-            if attempt == self.options.retries {
+            if failures > self.options().retries || (retry == Retry::Brief && outages > 1) {
                 break;
             }
-            tracing::debug!(%error, attempt, "a request to the upstream is repeated");
-            sleep(self.pause_after(error, attempt)).await;
+            tracing::debug!(%error, failures, "retrying a request to the upstream");
+            // A call that always fails must not block the others as their probe.
+            request.open.rotate_left(1);
+            let backoff =
+                self.options().backoff.saturating_mul(1 << failures.saturating_sub(1).min(3));
+            sleep(error.retry_after().unwrap_or(backoff).min(PAUSE_MAX)).await;
         }
-        outcomes
+        request.outcomes
     }
 
-    async fn attempt(&self, endpoint: usize, calls: &[&Call]) -> Vec<Outcome> {
-        let _permit = self.requests.acquire().await.expect("the semaphore is never closed");
-        if let Some(turn) = self.take_turn(calls.len() as u32) {
+    /// Offers the open calls to the preferred endpoint, and those that fail in any way to the next one. Afterwards the open
+    /// calls are those that no endpoint has served and that one has failed transiently.
+    async fn send_round(&self, request: &mut Request<'_>) -> Round {
+        let (first, count) =
+            (self.shared.preferred.load(Ordering::Relaxed), self.endpoints().len());
+        let (mut round, mut is_retried) = (Round::default(), vec![false; request.calls.len()]);
+        for (turn, at) in (first..first + count).map(|at| at % count).enumerate() {
+            if request.open.is_empty() {
+                break;
+            }
+            let offered = std::mem::take(&mut request.open);
+            let calls: Vec<&Call> = offered.iter().map(|index| &request.calls[*index]).collect();
+            let (outcomes, has_single_failure) =
+                self.attempt(&self.endpoints()[at], &mut request.plans[at], &calls).await;
+            round.has_single_failure |= has_single_failure;
+            for (index, outcome) in offered.into_iter().zip(outcomes) {
+                let Some(error) = outcome.as_ref().err().filter(|error| !error.is_revert()) else {
+                    round.has_progress = true;
+                    if turn > 0 {
+                        self.shared.preferred.store(at, Ordering::Relaxed);
+                    }
+                    request.outcomes[index] = outcome;
+                    continue;
+                };
+                request.open.push(index);
+                if error.is_transient() {
+                    is_retried[index] = true;
+                    round.error = Some(error.clone());
+                }
+                // The first JSON-RPC error says more than another endpoint's failure.
+                if turn == 0
+                    || request.outcomes[index].as_ref().is_err_and(|first| first.remote().is_none())
+                {
+                    request.outcomes[index] = outcome;
+                }
+            }
+        }
+        request.open.retain(|index| is_retried[*index]);
+        round.error = round.error.filter(|_| !request.open.is_empty());
+        round
+    }
+
+    /// Sends calls to one endpoint until each has an outcome, or a transient error needs a pause. See [`Attempt::finish`].
+    async fn attempt(
+        &self,
+        endpoint: &Endpoint,
+        plan: &mut BatchPlan,
+        calls: &[&Call],
+    ) -> (Vec<Outcome>, bool) {
+        if let Err(error) = self.check(endpoint).await {
+            return (vec![Err(error); calls.len()], true);
+        }
+        let mut attempt = Attempt::new(calls, plan);
+        while let Some(wave) = attempt.next_wave() {
+            let mut requests = Vec::new();
+            for batch in &wave {
+                requests.push(
+                    self.send_once(endpoint, batch.iter().map(|index| calls[*index]).collect()),
+                );
+            }
+            let outcomes = join_all(requests).await;
+            attempt.record(
+                wave.into_iter().zip(outcomes),
+                &mut endpoint.batch_limit.lock(),
+                Instant::now(),
+            );
+        }
+        attempt.finish()
+    }
+
+    /// Sends one request, within the limit on concurrent requests and the pace.
+    pub(crate) async fn send_once(&self, endpoint: &Endpoint, calls: Vec<&Call>) -> Vec<Outcome> {
+        let Shared { requests, pace, .. } = &*self.shared;
+        let _permit = requests.acquire().await.expect("the semaphore is never closed");
+        if let Some(turn) = pace.take_turn(calls.len() as u32, Instant::now()) {
             sleep_until(turn).await;
         }
         let began = Instant::now();
-        let outcomes = self.endpoints[endpoint].send(calls).await;
+        let outcomes = endpoint.send(&calls).await;
         metrics::histogram!("blockraft_fork_request_seconds").record(began.elapsed());
         for (call, outcome) in calls.iter().zip(&outcomes) {
+            if outcome.as_ref().is_err_and(ForkError::is_rate_limit) {
+                pace.start(Instant::now());
+            }
             let outcome = if outcome.is_ok() { "ok" } else { "error" };
             metrics::counter!("blockraft_fork_calls_total", "method" => call.method.clone(), "outcome" => outcome).increment(1);
         }
         outcomes
-    }
-
-    /// Returns when a request of `count` calls may leave, while a pace holds.
-    fn take_turn(&self, count: u32) -> Option<Instant> {
-        let (units_per_second, now) = (self.options.units_per_second?.max(1), Instant::now());
-        let mut pace = self.pace.lock();
-        let pace = pace.as_mut().filter(|pace| now < pace.until)?;
-        let turn = pace.next_request.clamp(now, pace.until);
-        pace.next_request =
-            turn + Duration::from_secs(1) * (count * UNITS_PER_CALL) / units_per_second;
-        Some(turn)
-    }
-
-    /// Returns the pause before the next attempt. There is none while another endpoint has not been tried.
-    fn pause_after(&self, error: &ForkError, attempt: u32) -> Duration {
-        if error.is_rate_limit() {
-            let now = Instant::now();
-            *self.pace.lock() = Some(Pace { next_request: now, until: now + PACE_DURATION });
-        }
-        let count = self.endpoints.len() as u32;
-        let pause = match error {
-            _ if !(attempt + 1).is_multiple_of(count) => Duration::ZERO,
-            ForkError::Status { retry_after: Some(asked), .. } => *asked,
-            _ => self.options.backoff.saturating_mul(1 << (attempt / count).min(3)),
-        };
-        pause.min(PAUSE_MAX)
     }
 }
 

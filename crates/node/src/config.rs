@@ -46,6 +46,8 @@ pub struct ForkOptions {
     pub upstream: Option<Arc<Upstream>>,
     /// Values that were fetched for the genesis.
     pub known: Vec<BaseValue>,
+    /// Keys that are fetched at the start, so that transfers between local accounts never need the upstream.
+    pub preload: Vec<blockraft_fork::Key>,
 }
 
 /// Options for the connections to other members, and for Raft.

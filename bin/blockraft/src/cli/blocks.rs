@@ -1,6 +1,7 @@
 //! Arguments of the commands that read or write blocks in files: import, export, replay and the public suites.
 
-use super::{History, parse_history, settings::parse_fork};
+use super::{History, fork::RetryArgs, parse_history, settings::parse_fork};
+use blockraft_fork::OriginBlock;
 use clap::{Args, ValueEnum};
 use std::{fmt, path::PathBuf};
 
@@ -76,18 +77,18 @@ pub(crate) struct ReplayArgs {
     #[arg(long, value_name = "BLOCKS", conflicts_with_all = ["dirs", "rpc_url", "genesis", "forks"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) generate: Option<u32>,
-    /// Fetch the blocks, and what they read, from this node.
+    /// Fetch the blocks, and what they read, from this node: a URL, an IPC path or a name of foundry.toml. May be repeated.
     #[arg(long, value_name = "URL", requires = "from", conflicts_with = "dirs")]
-    pub(crate) rpc_url: Option<String>,
+    pub(crate) rpc_url: Vec<String>,
     /// A header for every request to that node; may be repeated.
-    #[arg(long, value_name = "NAME: VALUE", requires = "rpc_url")]
+    #[arg(long, alias = "fork-header", value_name = "NAME: VALUE", requires = "rpc_url")]
     pub(crate) rpc_header: Vec<String>,
-    /// First block to fetch.
-    #[arg(long, requires = "rpc_url", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) from: Option<u64>,
+    /// First block to fetch: a number, or `latest`.
+    #[arg(long, requires = "rpc_url", value_parser = parse_block)]
+    pub(crate) from: Option<OriginBlock>,
     /// Last block to fetch; the first when absent.
-    #[arg(long, requires = "rpc_url")]
-    pub(crate) to: Option<u64>,
+    #[arg(long, requires = "rpc_url", value_parser = parse_block)]
+    pub(crate) to: Option<OriginBlock>,
     /// Folder that keeps the fetched blocks. Those that it has are not fetched again.
     #[arg(long, value_name = "FOLDER", default_value = "replay-pack", requires = "rpc_url")]
     pub(crate) pack: PathBuf,
@@ -118,6 +119,19 @@ pub(crate) struct ReplayArgs {
     /// Number of measured rounds; each runs every block both ways.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) repeats: u32,
+    #[command(flatten)]
+    pub(crate) retry: RetryArgs,
+    /// Name blocks by number in reads of state, not by hash.
+    #[arg(long, requires = "rpc_url", help_heading = "Fork")]
+    pub(crate) fork_state_by_number: bool,
+}
+
+fn parse_block(text: &str) -> Result<OriginBlock, String> {
+    match text.parse() {
+        Ok(number @ 1..) => Ok(OriginBlock::Number(number)),
+        _ if text.eq_ignore_ascii_case("latest") => Ok(OriginBlock::BelowHead(0)),
+        _ => Err("a block is a number from 1 on, or `latest`".to_owned()),
+    }
 }
 
 /// How the reads of a block are found.

@@ -24,7 +24,16 @@ fn parse(text: &str) -> anyhow::Result<NodeArgs> {
     // Variables count more than the file, and are read with the flags.
     let command = command.mut_args(|arg| arg.env(Resettable::Reset));
     let mut flags = Vec::new();
-    add_table(&command, "", &text.parse::<Table>()?, &mut flags)?;
+    let table = text.parse::<Table>().map_err(|error| {
+        // The parser's own message quotes the line, which may hold a key.
+        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+        anyhow::anyhow!(
+            "line {} is not TOML: {}",
+            1 + before.matches('\n').count(),
+            error.message()
+        )
+    })?;
+    add_table(&command, "", &table, &mut flags)?;
     let matches = command.try_get_matches_from(flags).map_err(|error| {
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default();
@@ -187,6 +196,15 @@ mod tests {
         let file = parse("authrpc.port = 8552\nauthrpc.vhosts = [\"*\"]\n").unwrap().authrpc;
         assert!(file.is_on());
         assert_eq!((file.port, file.vhosts), (Some(8552), Some(vec!["*".to_owned()])));
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line_without_quoting_it() {
+        let refused = refusal("node-id = 2\ntest-key = s3cr3t-without-quotes\n");
+        assert!(
+            refused.starts_with("line 2 is not TOML") && !refused.contains("s3cr3t"),
+            "{refused}"
+        );
     }
 
     #[test]

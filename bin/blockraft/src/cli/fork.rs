@@ -14,7 +14,7 @@ const SEPARATOR: char = '\n';
 /// The other chain's endpoints, and how they are asked.
 #[derive(Clone, Default, Args)]
 pub(crate) struct UpstreamArgs {
-    /// The chain that a fork continues: its URL, or a name of `rpc_endpoints` in foundry.toml. May be repeated; the first may end
+    /// The chain that a fork continues: its URL, its IPC path, or a name of `rpc_endpoints` in foundry.toml. May be repeated; the first may end
     /// in `@BLOCK`.
     #[arg(short, long, visible_alias = "rpc-url", value_name = "URL", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_URL", hide_env_values = true, value_delimiter = SEPARATOR)]
@@ -23,10 +23,25 @@ pub(crate) struct UpstreamArgs {
     #[arg(long, value_name = "NAME: VALUE", requires = "fork_url", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
     fork_header: Vec<String>,
+    #[command(flatten)]
+    retry: RetryArgs,
+    /// Name the forked block by number in reads of state, not by hash.
+    #[arg(long, requires = "fork_url", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_STATE_BY_NUMBER", value_parser = BoolishValueParser::new())]
+    fork_state_by_number: bool,
+    /// Make no request: a value that the fork does not have yet is an error.
+    #[arg(long, requires = "fork_url", help_heading = "Fork")]
+    #[arg(env = "BLOCKRAFT_FORK_OFFLINE", value_parser = BoolishValueParser::new())]
+    fork_offline: bool,
+}
+
+/// The time limit, retries and pace of requests to another chain.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct RetryArgs {
     /// Milliseconds for one request to the other chain; 45,000 when absent.
     #[arg(long, env = "BLOCKRAFT_FORK_TIMEOUT", value_name = "MS", value_parser = value_parser!(u64).range(1..), help_heading = "Fork")]
     timeout: Option<u64>,
-    /// Further attempts of such a request that failed or was throttled; 5 when absent.
+    /// Further attempts of such a request that failed or was throttled without any progress; 5 when absent.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRIES", help_heading = "Fork")]
     retries: Option<u32>,
     /// Milliseconds before the second attempt, 1,000 when absent; later pauses grow.
@@ -45,14 +60,6 @@ pub(crate) struct UpstreamArgs {
     #[arg(long, visible_alias = "no-rpc-rate-limit", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_NO_RATE_LIMIT", value_parser = BoolishValueParser::new())]
     no_rate_limit: bool,
-    /// Name the forked block by number in reads of state, not by hash.
-    #[arg(long, requires = "fork_url", help_heading = "Fork")]
-    #[arg(env = "BLOCKRAFT_FORK_STATE_BY_NUMBER", value_parser = BoolishValueParser::new())]
-    fork_state_by_number: bool,
-    /// Make no request: a value that the fork does not have yet is an error.
-    #[arg(long, requires = "fork_url", help_heading = "Fork")]
-    #[arg(env = "BLOCKRAFT_FORK_OFFLINE", value_parser = BoolishValueParser::new())]
-    fork_offline: bool,
 }
 
 /// The other chain, and the block that a fork continues.
@@ -113,7 +120,11 @@ impl ForkArgs {
         &self,
         own: Option<SocketAddr>,
     ) -> anyhow::Result<(Arc<Upstream>, Option<OriginBlock>)> {
-        let (upstream, suffix) = self.upstream.connect(own)?;
+        let options = UpstreamOptions {
+            trusts_chain_id: self.fork_chain_id.is_some(),
+            ..self.upstream.options()
+        };
+        let (upstream, suffix) = connect(&self.upstream.fork_url, options, own)?;
         let block = match self.fork_block_number {
             Some(number @ ..0) => Some(OriginBlock::BelowHead(number.unsigned_abs())),
             number => number.map(i64::unsigned_abs).or(suffix).map(OriginBlock::Number),
@@ -145,24 +156,15 @@ impl UpstreamArgs {
         &self,
         own: Option<SocketAddr>,
     ) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
-        let (urls, block) = urls::parse(&self.fork_url)?;
-        own.map_or(Ok(()), |own| check_not_own(&urls, own))?;
-        Ok((Arc::new(Upstream::new(urls, self.options())?), block))
+        connect(&self.fork_url, self.options(), own)
     }
 
     pub(crate) fn options(&self) -> UpstreamOptions {
-        let default = UpstreamOptions::default();
         UpstreamOptions {
             headers: self.fork_header.clone(),
-            timeout: self.timeout.map_or(default.timeout, Duration::from_millis),
-            retries: self.retries.unwrap_or(default.retries),
-            backoff: self.fork_retry_backoff.map_or(default.backoff, Duration::from_millis),
-            units_per_second: self
-                .compute_units_per_second
-                .or(default.units_per_second)
-                .filter(|_| !self.no_rate_limit),
             is_offline: self.fork_offline,
             state_by_number: self.fork_state_by_number,
+            ..self.retry.options()
         }
     }
 
@@ -175,11 +177,11 @@ impl UpstreamArgs {
         let variables = [
             ("BLOCKRAFT_FORK_URL", list(&self.fork_url)),
             ("BLOCKRAFT_FORK_HEADER", list(&self.fork_header)),
-            ("BLOCKRAFT_FORK_TIMEOUT", number(self.timeout)),
-            ("BLOCKRAFT_FORK_RETRIES", number(self.retries.map(u64::from))),
-            ("BLOCKRAFT_FORK_RETRY_BACKOFF", number(self.fork_retry_backoff)),
-            ("BLOCKRAFT_FORK_CUPS", number(self.compute_units_per_second.map(u64::from))),
-            ("BLOCKRAFT_FORK_NO_RATE_LIMIT", switch(self.no_rate_limit)),
+            ("BLOCKRAFT_FORK_TIMEOUT", number(self.retry.timeout)),
+            ("BLOCKRAFT_FORK_RETRIES", number(self.retry.retries.map(u64::from))),
+            ("BLOCKRAFT_FORK_RETRY_BACKOFF", number(self.retry.fork_retry_backoff)),
+            ("BLOCKRAFT_FORK_CUPS", number(self.retry.compute_units_per_second.map(u64::from))),
+            ("BLOCKRAFT_FORK_NO_RATE_LIMIT", switch(self.retry.no_rate_limit)),
             ("BLOCKRAFT_FORK_STATE_BY_NUMBER", switch(self.fork_state_by_number)),
             ("BLOCKRAFT_FORK_OFFLINE", switch(self.fork_offline)),
         ];
@@ -195,6 +197,31 @@ impl UpstreamArgs {
         Self {
             fork_url,
             fork_header,
+            retry: self.retry.over(&file.retry),
+            fork_state_by_number: self.fork_state_by_number || file.fork_state_by_number,
+            fork_offline: self.fork_offline || file.fork_offline,
+        }
+    }
+}
+
+impl RetryArgs {
+    /// Returns the default options with these flags.
+    pub(crate) fn options(&self) -> UpstreamOptions {
+        let default = UpstreamOptions::default();
+        UpstreamOptions {
+            timeout: self.timeout.map_or(default.timeout, Duration::from_millis),
+            retries: self.retries.unwrap_or(default.retries),
+            backoff: self.fork_retry_backoff.map_or(default.backoff, Duration::from_millis),
+            units_per_second: self
+                .compute_units_per_second
+                .or(default.units_per_second)
+                .filter(|_| !self.no_rate_limit),
+            ..default
+        }
+    }
+
+    fn over(&self, file: &Self) -> Self {
+        Self {
             timeout: self.timeout.or(file.timeout),
             retries: self.retries.or(file.retries),
             fork_retry_backoff: self.fork_retry_backoff.or(file.fork_retry_backoff),
@@ -202,10 +229,19 @@ impl UpstreamArgs {
                 .compute_units_per_second
                 .or(file.compute_units_per_second),
             no_rate_limit: self.no_rate_limit || file.no_rate_limit,
-            fork_state_by_number: self.fork_state_by_number || file.fork_state_by_number,
-            fork_offline: self.fork_offline || file.fork_offline,
         }
     }
+}
+
+/// Returns the upstream at these URLs or names, and the block at the end of the first. `own` is this node's RPC address.
+pub(crate) fn connect(
+    values: &[String],
+    options: UpstreamOptions,
+    own: Option<SocketAddr>,
+) -> anyhow::Result<(Arc<Upstream>, Option<u64>)> {
+    let (urls, block) = urls::parse(values)?;
+    own.map_or(Ok(()), |own| check_not_own(&urls, own))?;
+    Ok((Arc::new(Upstream::new(urls, options)?), block))
 }
 
 /// Fails if a URL leads to this node itself.

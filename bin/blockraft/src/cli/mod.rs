@@ -24,7 +24,9 @@ pub(crate) use cluster::{
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
-pub(crate) use fork::{ForkArgs, TestKeyArg, UpstreamArgs, check_not_own};
+pub(crate) use fork::{
+    ForkArgs, TestKeyArg, UpstreamArgs, check_not_own, connect as connect_upstream,
+};
 pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
 pub(crate) use orchestration::{CheckUpgradeArgs, HealthArgs};

@@ -17,7 +17,7 @@ use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
 use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode};
 use tokio::time::Instant;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 /// A node whose chain differs again so soon after it has joined anew ends instead.
 const REJOIN_PAUSE_MIN: std::time::Duration = std::time::Duration::from_secs(60);
@@ -29,9 +29,16 @@ pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
     start_logging(args.log_json.unwrap_or(false));
     memory::use_small_pages();
     let exit_with_parent = args.exit_with_parent;
-    let config = node_config(args)?;
+    let mut config = node_config(args)?;
     warn_of_open_port(&config);
-    runtime()?.block_on(serve(config, exit_with_parent))
+    let runtime = runtime()?;
+    if let Some(upstream) = config.fork.upstream.clone()
+        && let Some(genesis) = blockraft_storage::read_genesis(&config.datadir)?
+    {
+        config.fork =
+            runtime.block_on(crate::development::fork::options_of_stored(&genesis, upstream))?;
+    }
+    runtime.block_on(serve(config, exit_with_parent))
 }
 
 /// Warns where peers need no certificate. `--members` names the founders only, so one entry there does not make a node alone.
@@ -166,7 +173,18 @@ fn log(default: &str, json: bool) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // A second call (a test, say) keeps the first subscriber.
-    let _ = if json { lines.json().try_init() } else { lines.with_ansi(false).try_init() };
+    let _ = match json {
+        true => lines.json().finish().with(filter_fn(hides_keys)).try_init(),
+        false => lines.with_ansi(false).finish().with(filter_fn(hides_keys)).try_init(),
+    };
+}
+
+/// Returns whether a log line is safe at any `RUST_LOG`. Below `info`, the HTTP and RPC libraries log whole URLs, headers and
+/// requests, which hold keys.
+fn hides_keys(line: &tracing::Metadata<'_>) -> bool {
+    const LIBRARIES: [&str; 6] = ["h2", "hyper", "jsonrpsee", "reqwest", "rustls", "soketto"];
+    *line.level() <= tracing::Level::INFO
+        || !LIBRARIES.iter().any(|library| line.target().starts_with(library))
 }
 
 fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
@@ -274,7 +292,10 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         },
         engine_api,
         development: None,
-        fork: ForkOptions { upstream: upstream.map(|(upstream, _)| upstream), known: Vec::new() },
+        fork: ForkOptions {
+            upstream: upstream.map(|(upstream, _)| upstream),
+            ..ForkOptions::default()
+        },
         datadir,
     })
 }

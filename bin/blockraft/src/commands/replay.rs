@@ -17,7 +17,7 @@ mod run;
 mod schedule;
 
 use crate::{
-    cli::ReplayArgs,
+    cli::{ReplayArgs, connect_upstream},
     commands::node::runtime,
     system::{
         output::{self, OutputFormat},
@@ -25,13 +25,15 @@ use crate::{
     },
 };
 use alloy_genesis::ChainConfig;
+use alloy_primitives::U64;
 use anyhow::{Context, ensure};
 use blockraft_execution::CodeCache;
-use blockraft_fork::{Upstream, UpstreamOptions};
+use blockraft_fork::{Anchor, Origin, OriginBlock, UpstreamOptions};
 use cluster::Cluster;
 use mix::Mix;
 use report::{BlockReport, Status, Total};
 use run::Set;
+use serde_json::json;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -48,12 +50,19 @@ const WARM: &str =
     "The state is warm, in memory: these figures do not compare with runs on a full database.";
 
 pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    if let Some(folder) = args.page.as_deref().and_then(Path::parent) {
+        ensure!(
+            folder.as_os_str().is_empty() || folder.is_dir(),
+            "--page: there is no folder {}",
+            output::shell_word(folder)
+        );
+    }
     let given = args.genesis.as_deref().map(read_config).transpose()?;
     // Unpacked archives last as long as this list.
     let mut unpacked = Vec::new();
-    let (folders, config) = match &args.rpc_url {
-        Some(url) => runtime()?.block_on(fetch_pack(args, url, given))?,
-        None if args.generate.is_some() => (Vec::new(), mix::config()?),
+    let (folders, config) = match args.generate {
+        Some(_) => (Vec::new(), mix::config()?),
+        None if !args.rpc_url.is_empty() => runtime()?.block_on(fetch_pack(args, given))?,
         None => {
             let folders = blocks::find(&open_packs(&args.dirs, &mut unpacked)?)?;
             let config = match (given, blocks::chain_file(&folders[0])?) {
@@ -123,7 +132,7 @@ fn finish(
             output::print(&format!("{total}\n{WARM}\n{passed} passed, {failed} failed"))
         }
         OutputFormat::Json => {
-            let result = serde_json::json!({
+            let result = json!({
                 "executors": total.share_per_executor.len(),
                 "threads": set.cluster.is_none().then_some(set.threads),
                 "state": "warm",
@@ -146,19 +155,32 @@ fn finish(
 /// Fetches the blocks of the arguments, and returns their folders and their chain's rules.
 async fn fetch_pack(
     args: &ReplayArgs,
-    url: &str,
     given: Option<ChainConfig>,
 ) -> anyhow::Result<(Vec<PathBuf>, ChainConfig)> {
-    let from = args.from.context("--rpc-url needs --from")?;
-    let to = args.to.unwrap_or(from);
+    let options = UpstreamOptions {
+        headers: args.rpc_header.clone(),
+        state_by_number: args.fork_state_by_number,
+        ..args.retry.options()
+    };
+    let (upstream, suffix) = connect_upstream(&args.rpc_url, options, None)?;
+    ensure!(suffix.is_none(), "--rpc-url takes no @BLOCK: name the blocks with --from and --to");
+    let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
+    // With several URLs, each must have the chain of the one that has responded.
+    let upstream = match args.rpc_url.len() {
+        1 => upstream,
+        _ => Arc::new(upstream.pinned(Anchor { chain_id, block: None })),
+    };
+    upstream.check_endpoints().await?;
+    let number = async |block| match block {
+        OriginBlock::Number(number) => Ok(number),
+        head => Origin::resolve(&upstream, head, Some(chain_id)).await.map(|head| head.number),
+    };
+    let from = number(args.from.context("--rpc-url needs --from")?).await?;
+    let to = number(args.to.unwrap_or(OriginBlock::Number(from))).await?;
+    ensure!(from > 0, "{} has no block after its genesis", upstream.host());
     ensure!(from <= to, "--from {from} lies after --to {to}");
-    let options =
-        UpstreamOptions { headers: args.rpc_header.clone(), ..UpstreamOptions::default() };
-    let upstream = Arc::new(Upstream::new(vec![url.parse()?], options)?);
-    let config = chain::with_forks(
-        &fetch::chain_config(&upstream, &args.pack, given, from..=to).await?,
-        &args.forks,
-    )?;
+    let config = fetch::chain_config((&upstream, chain_id), &args.pack, given, from..=to).await?;
+    let config = chain::with_forks(&config, &args.forks)?;
     let fetcher =
         fetch::Fetcher::new(upstream, args.pack.clone(), chain::spec(config.clone())?, args.source);
     let folders = fetcher.fetch(from..=to).await?;

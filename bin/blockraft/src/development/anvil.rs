@@ -319,8 +319,10 @@ fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
         ("Genesis Timestamp", header.timestamp.to_string()),
     ];
     let mut text = format!("\nBlockRaFT {}, with anvil's flags\n", version::VERSION);
-    let fork =
-        node.base.as_ref().map(|base| ("Fork", fork::summary(base.origin(), &base.upstream())));
+    let fork = node
+        .base
+        .as_ref()
+        .map(|base| ("Fork", fork::summary(base.origin(), Some(&base.upstream()))));
     for (title, content) in sections.into_iter().chain(fork) {
         text += &format!("\n{title}\n==================\n\n{content}\n");
     }

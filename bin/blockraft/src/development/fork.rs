@@ -6,7 +6,7 @@ mod lasting;
 mod prefix;
 mod rules;
 
-pub(crate) use lasting::{LastingFork, for_genesis_file};
+pub(crate) use lasting::{LastingFork, for_genesis_file, options_of_stored};
 
 use crate::{cli::ForkArgs, system::output};
 use alloy_eips::eip7840::BlobParams;
@@ -57,6 +57,12 @@ impl Fork {
             cache,
         )
         .await?;
+        let parent = prefix.as_ref().map(|prefix| prefix.header.parent_hash);
+        ensure!(
+            parent.is_none_or(|parent| parent == fork.base.origin().hash),
+            "the transaction's block has another parent than the forked block: try again with --no-storage-caching"
+        );
+        let prefix = prefix.map(|prefix| prefix.with_parent_rules(fork.upstream_fork));
         Ok(Some(Self { prefix, ..fork }))
     }
 
@@ -135,9 +141,13 @@ pub(crate) fn describe(base: &Base) -> [(&'static str, Value); 4] {
 }
 
 /// Returns a line for people.
-pub(crate) fn summary(origin: &Origin, upstream: &Upstream) -> String {
+pub(crate) fn summary(origin: &Origin, upstream: Option<&Upstream>) -> String {
     let Origin { chain_id, number, hash, .. } = origin;
-    format!("block {number} ({hash}) of chain {chain_id} at {}", upstream.host())
+    let source = upstream.map_or_else(
+        || "without --fork-url: only stored values can be read".to_owned(),
+        |upstream| format!("at {}", upstream.host()),
+    );
+    format!("block {number} ({hash}) of chain {chain_id} {source}")
 }
 
 fn shared_cache(args: &ForkArgs) -> Option<Cache> {

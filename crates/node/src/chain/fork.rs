@@ -86,32 +86,34 @@ impl BlockBuilder {
         (view, unapplied): (&StateView, &[Arc<UnappliedBlock>]),
         offered: &mut Vec<(AdmissionId, Transaction)>,
     ) -> Result<(), NodeError> {
-        let missing_for =
-            |is_wanted: &dyn Fn(Address) -> bool| -> Result<BTreeSet<Key>, NodeError> {
-                let wanted = offered.iter().map(|(_, tx)| tx).filter(|tx| is_wanted(tx.signer()));
-                let (candidates, trial): (Vec<_>, _) =
-                    (wanted.cloned().collect(), Trial::new(base));
-                let state = state_after(view.clone().with_base(trial.clone()), unapplied);
-                let input = BuildInput { candidates: &candidates, ..input };
-                let options = blockraft_execution::ExecutionOptions {
-                    watchdog: Some(self.watchdog.clone()),
-                    ..self.code_options()
-                };
-                match (
-                    build(&input, &RingBuffers::new(state, Some(&input)), options),
-                    trial.take_missing(),
-                ) {
-                    (Err(error @ ExecutionError::State(_)), missing) if missing.is_empty() => {
-                        Err(error.into())
-                    }
-                    (_, missing) => Ok(missing),
-                }
+        let missing_in = |trial: &Arc<Trial>,
+                          is_wanted: &dyn Fn(Address) -> bool|
+         -> Result<Vec<Key>, NodeError> {
+            let wanted = offered.iter().map(|(_, tx)| tx).filter(|tx| is_wanted(tx.signer()));
+            let candidates: Vec<_> = wanted.cloned().collect();
+            let state = state_after(view.clone().with_base(trial.clone()), unapplied);
+            let input = BuildInput { candidates: &candidates, ..input };
+            let options = blockraft_execution::ExecutionOptions {
+                watchdog: Some(self.watchdog.clone()),
+                ..self.code_options()
             };
+            match (
+                build(&input, &RingBuffers::new(state, Some(&input)), options),
+                trial.take_missing(),
+            ) {
+                (Err(error @ ExecutionError::State(_)), missing) if missing.is_empty() => {
+                    Err(error.into())
+                }
+                (_, missing) => Ok(missing),
+            }
+        };
+        let missing_for =
+            |is_wanted: &dyn Fn(Address) -> bool| missing_in(&Trial::new(base), is_wanted);
         let mut held: BTreeSet<Address> = base.held().into_keys().collect();
+        let trial = Trial::of_block(base, offered.len());
         loop {
-            let missing = missing_for(&|sender| !held.contains(&sender))?;
-            let Err(error) = base
-                .fetch_within(missing.iter().copied(), Duration::from_millis(FORK_BUILD_WAIT_MS))
+            let missing = missing_in(&trial, &|sender| !held.contains(&sender))?;
+            let Err(error) = base.fetch_within(&missing, Duration::from_millis(FORK_BUILD_WAIT_MS))
             else {
                 if missing.is_empty() {
                     break;

@@ -8,7 +8,7 @@ use crate::{
 };
 use alloy_primitives::U64;
 use blockraft_fork::{
-    Base, Call, ForkError, Origin, Outcome, RelayedCalls, UnloggedValues, Upstream,
+    Base, Call, Key, Origin, Outcome, RelayedCalls, Retry, UnloggedValues, Upstream,
 };
 use blockraft_primitives::{
     BaseValue, LogEntry,
@@ -85,6 +85,8 @@ pub(crate) struct BaseUpkeep {
     unlogged: UnloggedValues,
     /// The calls of a member without an upstream.
     relayed: Option<mpsc::Receiver<RelayedCalls>>,
+    /// See [`ForkOptions::preload`].
+    preload: Vec<Key>,
 }
 
 impl BaseUpkeep {
@@ -109,7 +111,7 @@ impl BaseUpkeep {
         let stored = store.base_values();
         let (base, unlogged) =
             Base::lasting(origin, upstream, options.known, Box::new(move |key| stored.get(key)));
-        Ok(Some((base.clone(), Self { base, unlogged, relayed })))
+        Ok(Some((base.clone(), Self { base, unlogged, relayed, preload: options.preload })))
     }
 
     /// Runs until the node stops.
@@ -117,26 +119,20 @@ impl BaseUpkeep {
         let upstream = async {
             match self.relayed {
                 Some(calls) => relay(calls, &peers).await,
-                None => check_upstream(&self.base).await,
+                None => preload(&self.base, self.preload).await,
             }
         };
         tokio::join!(upstream, self.unlogged.keep_logged(|values| log(values, &peers)));
     }
 }
 
-/// Reports an upstream of another chain, and fetches the block that clients begin with.
-async fn check_upstream(base: &Base) {
-    match base.origin().check(&base.upstream()).await {
-        Ok(()) => {
-            let head =
-                Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
-            // A client that asks for it gets the error.
-            let _ = base.call_cached(head, |_| true).await;
-        }
-        Err(ForkError::Offline) => {}
-        Err(error) => {
-            tracing::warn!(%error, "values that the fork does not have yet cannot be fetched")
-        }
+/// Fetches the block that clients begin with and the keys that every block reads, unless the log has them.
+async fn preload(base: &Base, keys: Vec<Key>) {
+    let head = Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
+    // A client that asks for the block gets the error.
+    let (_, fetched) = tokio::join!(base.call_cached(head, |_| true), base.fetch(keys));
+    if let Err(error) = fetched {
+        tracing::warn!(%error, "values that every block of the fork reads cannot be fetched");
     }
 }
 
@@ -204,13 +200,14 @@ pub(crate) async fn respond_to_calls(chain: &Chain, request: &[u8]) -> Result<By
     let upstream =
         upstream.ok_or_else(|| HandlerError("this member has no upstream".to_owned()))?;
     let calls: Vec<Call> = wire::from_json(request)?;
-    Ok(wire::to_json(&upstream.call_all(&calls).await))
+    Ok(wire::to_json(&upstream.call_all(&calls, Retry::Full).await))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use alloy_primitives::B256;
+    use blockraft_fork::ForkError;
 
     #[test]
     fn bytes_on_the_wire_are_frozen() {
@@ -224,7 +221,8 @@ mod tests {
             &MakeCalls(vec![Call::new("eth_chainId", json!([]))]).encode(),
         );
         let result = serde_json::value::to_raw_value("0x1").unwrap();
-        let refused = ForkError::Refused { host: "http://a".to_owned(), status: 403 };
+        let refused =
+            ForkError::Refused { host: "http://a".to_owned(), status: 403, reason: String::new() };
         let response = wire::to_json(&[Ok(result), Err(refused)]);
         wire::golden(Kind::Upstream, "response", &response);
         assert_eq!(

@@ -75,7 +75,9 @@ impl DevelopmentService {
     ) -> Result<DevelopmentOutcome, DevelopmentError> {
         if let Some(base) = self.chain.fork() {
             // Applying the entry must not depend on the upstream.
-            let accounts: Vec<_> = command.edits().map(|edit| Key::Account(edit.address)).collect();
+            let accounts =
+                self.chain.store.non_local_accounts(command.edits().map(|edit| edit.address));
+            let accounts: Vec<_> = accounts.into_iter().map(Key::Account).collect();
             let logged = async {
                 base.fetch(accounts).await?;
                 base.wait_until_logged().await

@@ -1,10 +1,14 @@
 //! Reads on a fork. A method runs as a trial, which never waits for the upstream: waiting holds no worker, and does not count as
 //! the call's time.
 
-use crate::{context::api::Api, error::RpcResult};
+use crate::{
+    context::api::Api,
+    error::{RpcError, RpcResult},
+};
 use blockraft_fork::{Base, Trial};
 use blockraft_storage::StateView;
-use std::{cell::RefCell, sync::Arc};
+use std::{cell::RefCell, future::ready, sync::Arc};
+use tokio::task::block_in_place;
 
 thread_local! {
     /// The trial of the method that this thread runs.
@@ -42,15 +46,14 @@ pub(crate) fn has_guessed() -> bool {
 
 /// Repeats `run`, which enters the trial on the thread that reads, until it has made no guess.
 pub(crate) async fn repeat<T, F: Future<Output = RpcResult<T>>>(
-    base: &Base,
+    (base, trial): (&Base, Arc<Trial>),
     run: impl Fn(Arc<Trial>) -> F,
 ) -> RpcResult<T> {
     loop {
-        let trial = Trial::new(base);
         let result = run(trial.clone()).await;
         match trial.take_missing() {
             missing if missing.is_empty() => return result,
-            missing => base.fetch(missing).await?,
+            missing => base.fetch_guessed(&missing).await?,
         }
     }
 }
@@ -59,5 +62,33 @@ impl Api {
     /// Returns the other chain's state, if this chain is a fork.
     pub(crate) fn fork(&self) -> Option<Base> {
         self.development.as_ref()?.fork()
+    }
+
+    /// Runs `mine`, which makes blocks on a client's request. On a fork it fails rather than leave out a pooled transaction that
+    /// waits for the upstream.
+    pub(crate) async fn with_base_values<T>(
+        &self,
+        mine: impl Future<Output = RpcResult<T>>,
+    ) -> RpcResult<T> {
+        let Some(base) = self.fork() else { return mine.await };
+        let pooled = self.pool.read().status().0;
+        if pooled > 0 {
+            let run = |trial| {
+                // Only the reads matter. The builder reports a block that cannot be built.
+                let _ = block_in_place(|| self.build_pending(Some(trial)));
+                ready(Ok(()))
+            };
+            Box::pin(repeat((&base, Trial::of_block(&base, pooled)), run)).await?;
+            base.wait_until_logged().await?;
+        }
+        let mined = mine.await?;
+        let (held, pool) = (base.held(), self.pool.read());
+        let waiting =
+            pool.transactions().find_map(|tx| Some((tx.tx_hash(), held.get(&tx.signer())?)));
+        waiting.map_or(Ok(mined), |(hash, reason)| {
+            Err(RpcError::server(format!(
+                "mined without transaction {hash}, which waits: {reason}"
+            )))
+        })
     }
 }

@@ -44,7 +44,7 @@ impl Api {
         if let Some(pending) = cached.as_ref().filter(is_current) {
             return Ok(pending.clone());
         }
-        Ok(cached.insert(Arc::new(self.build_pending()?)).clone())
+        Ok(cached.insert(Arc::new(self.build_pending(None)?)).clone())
     }
 
     /// Returns the header of the block after `head`, as far as it is known without its transactions.
@@ -52,12 +52,19 @@ impl Api {
         next_header(&self.spec(), head, &self.next_attributes(head))
     }
 
-    fn build_pending(&self) -> RpcResult<PendingBlock> {
+    /// Builds the pending block. With a trial, it reads a fork's base through that.
+    pub(super) fn build_pending(
+        &self,
+        trial: Option<Arc<blockraft_fork::Trial>>,
+    ) -> RpcResult<PendingBlock> {
         let (spec, progress) = (self.spec(), self.progress());
         // Head, edits and pool change together under the pool's lock.
         let pool = self.pool.read();
         let (parent, development) = (self.store.head(), self.store.development());
-        let head_view = self.store.view(parent.number)?;
+        let mut head_view = self.store.view(parent.number)?;
+        if let Some(trial) = trial {
+            head_view = head_view.with_base(trial);
+        }
         let attributes = self.next_attributes(&parent);
         let header = next_header(&spec, &parent, &attributes);
         let offered = pool.candidates_after(

@@ -13,7 +13,7 @@ use crate::{
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64};
-use blockraft_fork::{Base, Call};
+use blockraft_fork::{Base, Call, Retry};
 use futures::{FutureExt, future::Either};
 use jsonrpsee::{
     MethodResponse,
@@ -161,7 +161,14 @@ impl<S: Service> Fork<S> {
             "eth_getTransactionByHash"
         };
         let is_old = |found: &str| old_number(base, found, "blockNumber").is_some();
-        let found = base.call_cached(Call::new(locator, json!([hash])), is_old).await?;
+        // A transaction that a revert has removed is unknown, with or without the upstream.
+        let is_local = base.is_local_transaction(&hash);
+        let retry = if is_local { Retry::Brief } else { Retry::Full };
+        let found =
+            match base.call_cached_with(Call::new(locator, json!([hash])), retry, is_old).await {
+                Err(_) if is_local => return Ok(None),
+                found => found?,
+            };
         Ok(match is_old(found.get()) {
             false => None,
             true if locator == call.method => Some(found),

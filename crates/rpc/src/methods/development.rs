@@ -301,7 +301,7 @@ impl Api {
         if blocks == 0 {
             return Ok(0..0);
         }
-        match self.develop(Command::Mine { blocks, interval }).await? {
+        match self.with_base_values(self.develop(Command::Mine { blocks, interval })).await? {
             Outcome::Mining { until } => Ok((until + 1).saturating_sub(blocks)..until + 1),
             other => Err(outcome_error(&other)),
         }

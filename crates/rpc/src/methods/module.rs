@@ -210,7 +210,7 @@ impl Method {
                 let responder = Responder::new(id.clone(), responder.bytes_max);
                 self.clone().call_on_worker(params.clone(), responder, Some(trial))
             };
-            let response = Box::pin(fork::repeat(&base, run)).await;
+            let response = Box::pin(fork::repeat((&base, Trial::new(&base)), run)).await;
             return response.unwrap_or_else(|error| MethodResponse::error(id, error));
         }
         let is_short = match run {

@@ -1,8 +1,8 @@
 //! The store of a fork: its base, and the change to another chain.
 
 use super::{Inner, Store, database::Database};
-use crate::{AppliedStep, StorageError};
-use alloy_primitives::{B256, Bytes};
+use crate::{AppliedStep, StateView, StorageError};
+use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{BaseValue, ClusterGenesis, StateError, StateReader};
 use std::{
     fmt,
@@ -46,6 +46,14 @@ impl Store {
     /// Adds the values whose keys have none, durably. By the thread that calls [`Self::apply`] alone, before the entry's step.
     pub fn add_base_values(&self, values: &[BaseValue]) -> Result<(), StorageError> {
         self.database().chain.add_base_values(values)
+    }
+
+    /// Returns those of `accounts` that the head's state has no local value for, so that reading them may need the base.
+    pub fn non_local_accounts(&self, accounts: impl Iterator<Item = Address>) -> Vec<Address> {
+        let local = self.view(self.head_number()).map(StateView::without_base);
+        let is_local =
+            |address| local.as_ref().is_ok_and(|view| matches!(view.account(address), Ok(Some(_))));
+        accounts.filter(|address| !is_local(*address)).collect()
     }
 
     /// Makes views read `base` wherever the store has neither a value nor a mark. Called once, before the first view.

@@ -12,7 +12,7 @@ pub(super) fn parse(values: &[String]) -> anyhow::Result<(Vec<EndpointUrl>, Opti
         let (name, number) = split_block(value.trim());
         ensure!(number.is_none() || urls.is_empty(), "only the first --fork-url may end in @BLOCK");
         block = block.or(number);
-        urls.push(if name.contains([':', '/']) {
+        urls.push(if name.contains([':', '/']) || name.ends_with(".ipc") {
             name.parse()?
         } else {
             look_up(name)?.parse()?

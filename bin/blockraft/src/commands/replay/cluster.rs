@@ -58,7 +58,8 @@ impl Cluster {
     /// Connects to a member.
     pub(super) fn at(url: &str, config: &ChainConfig) -> anyhow::Result<Self> {
         // A piece that is sent twice would not fit the upload.
-        let options = UpstreamOptions { retries: 0, ..UpstreamOptions::default() };
+        let options =
+            UpstreamOptions { retries: 0, uses_proxy: false, ..UpstreamOptions::default() };
         let member = Upstream::new(vec![url.parse().context("--cluster")?], options)?;
         let genesis = json!({ "config": chain::to_json(config), "gasLimit": 0 })
             .to_string()

@@ -70,12 +70,11 @@ struct ChangedSlot {
 
 /// Returns the rules of the node's chain, and writes them into the pack. `given` are those of the user.
 pub(super) async fn chain_config(
-    upstream: &Upstream,
+    (upstream, chain_id): (&Upstream, u64),
     pack: &Path,
     given: Option<ChainConfig>,
     blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<ChainConfig> {
-    let chain_id = upstream.request::<U64>("eth_chainId", json!([])).await?.to();
     let file = pack.join(CHAIN);
     let kept = file.exists().then(|| chain::parse(blocks::read(&file)?)).transpose()?;
     for (config, source) in [(&kept, "the pack: name another with --pack"), (&given, "--genesis")] {
@@ -246,8 +245,10 @@ impl Fetcher {
         let (base, block) =
             (Base::new(origin, self.upstream.clone(), records, None), block.clone());
         base.fetch(keys).await?;
-        let reads =
-            spawn_blocking(move || Trial::repeat(&base, |trial| record(&spec, &block, trial)));
+        let reads = spawn_blocking(move || {
+            Trial::of_block(&base, block.transactions.len())
+                .repeat(|trial| record(&spec, &block, trial))
+        });
         Ok((reads.await???, None))
     }
 }

@@ -6,7 +6,7 @@ use alloy_genesis::ChainConfig;
 use alloy_hardforks::EthereumHardfork;
 use alloy_primitives::U64;
 use anyhow::ensure;
-use blockraft_fork::{BlockRules, Upstream};
+use blockraft_fork::{BlockRules, Call, Retry, Upstream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::ops::RangeInclusive;
@@ -30,7 +30,8 @@ pub(super) async fn add_upstream_forks(
     blocks: RangeInclusive<u64>,
 ) -> anyhow::Result<()> {
     let (time, last) = header(upstream, *blocks.end()).await?;
-    let served = upstream.request("eth_config", json!([])).await.unwrap_or(Value::Null);
+    let served = upstream.call(Call::new("eth_config", json!([])), Retry::Brief).await;
+    let served = upstream.decode(served).unwrap_or(Value::Null);
     let rules = BlockRules::detect(config.chain_id, time, &last, &served);
     rules.warning().iter().for_each(|warning| output::progress(warning));
     let mut new_amsterdam_time = None;

@@ -6,9 +6,9 @@ use crate::{
     cli::{AnvilArgs, check_not_own},
     development::fork::Fork,
 };
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use blockraft_api::{ForkOpener, ForkTarget, async_trait};
-use blockraft_fork::{Base, Upstream};
+use blockraft_fork::{Base, EndpointUrl, Upstream};
 use std::{net::SocketAddr, sync::Arc};
 
 #[derive(Debug)]
@@ -21,7 +21,9 @@ pub(super) struct Opener {
 
 impl Opener {
     fn connect(&self, url: &str) -> anyhow::Result<Arc<Upstream>> {
-        let urls = vec![url.parse()?];
+        let url: EndpointUrl = url.parse()?;
+        ensure!(url.ipc_path().is_none(), "a request cannot name an IPC socket: use --fork-url");
+        let urls = vec![url];
         check_not_own(&urls, self.address)?;
         let mut options = self.args.fork.upstream.options();
         // Headers hold the key of the flags' provider, and a request could name any host.

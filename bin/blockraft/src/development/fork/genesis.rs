@@ -31,6 +31,16 @@ const RING_BUFFER_COUNT: usize = 2;
 /// Every block reads the first slots of a queue: excess, count, head and tail (EIP-7002).
 const QUEUE_SLOT_COUNT: u64 = 4;
 
+/// Returns the keys that every block with the rules of `newest` reads.
+pub(super) fn keys_of_every_block(newest: EthereumHardfork) -> Vec<Key> {
+    let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
+    let contracts = contracts.map(|(_, address)| address);
+    let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|address| {
+        (0..QUEUE_SLOT_COUNT).map(move |slot| Key::Slot(address, U256::from(slot)))
+    });
+    contracts.chain([Address::ZERO]).map(Key::Account).chain(queues).collect()
+}
+
 impl Fork {
     /// Gives a genesis the forked block's header. Fields that this chain's header lacks stay as they are.
     pub(crate) fn set_header(&self, genesis: &mut Genesis) {
@@ -76,12 +86,8 @@ impl Fork {
     ) -> anyhow::Result<()> {
         let built_in = ClusterGenesis::from_json(DEV_GENESIS)?;
         let contracts = SYSTEM_CONTRACTS.into_iter().filter(|(fork, _)| *fork <= newest);
-        let addresses = alloc.keys().copied().chain(contracts.clone().map(|(_, address)| address));
-        let queues = contracts.clone().skip(RING_BUFFER_COUNT).flat_map(|(_, address)| {
-            (0..QUEUE_SLOT_COUNT).map(move |slot| Key::Slot(address, U256::from(slot)))
-        });
-        let keys = addresses.chain([Address::ZERO]).map(Key::Account).chain(queues);
-        self.base.fetch(keys.collect::<Vec<_>>()).await?;
+        let accounts = alloc.keys().copied().map(Key::Account);
+        self.base.fetch(accounts.chain(keys_of_every_block(newest)).collect::<Vec<_>>()).await?;
         let has_public_keys = signers.first().map(|account| account.address)
             == accounts::derive(DEV_MNEMONIC, accounts::DERIVATION_PATH, 1)?
                 .first()

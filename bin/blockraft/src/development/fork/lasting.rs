@@ -1,6 +1,6 @@
 //! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base values are in the log.
 
-use super::{Fork, summary};
+use super::{Fork, genesis::keys_of_every_block, summary};
 use crate::{
     accounts::DevAccount,
     cli::{ChainArgs, ForkArgs, GenesisArgs},
@@ -8,13 +8,14 @@ use crate::{
     development::anvil::set_forks,
     system::output,
 };
-use anyhow::ensure;
-use blockraft_fork::{Origin, OriginBlock};
+use anyhow::{Context, ensure};
+use blockraft_fork::{Origin, OriginBlock, Upstream};
 use blockraft_node::ForkOptions;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
 use std::{
     net::SocketAddr,
     path::Path,
+    sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -37,7 +38,7 @@ struct Overrides {
 
 impl LastingFork {
     /// Returns the chain of `dev` or `devnet`. `plain` is its genesis without regard to a fork. A directory or a genesis file
-    /// that holds a fork is continued without a request.
+    /// that holds a fork is continued even if the upstream is down, and a directory also without a URL.
     pub(crate) async fn of_development(
         (args, chain): (&ForkArgs, &ChainArgs),
         plain: ClusterGenesis,
@@ -63,9 +64,12 @@ impl LastingFork {
         };
         let holder = if is_new { "the genesis".to_owned() } else { place.to_string() };
         ensure!(
-            has_url,
+            has_url || !is_new,
             "{holder} holds a fork of chain {chain_id} at block {number}: give --fork-url"
         );
+        if !has_url {
+            return Ok(Self { genesis, options: ForkOptions::default() });
+        }
         let (upstream, block) = args.connect(Some(own))?;
         if let Some(OriginBlock::Number(named)) = block {
             ensure!(
@@ -73,12 +77,12 @@ impl LastingFork {
                 "{holder} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
             );
         }
-        Ok(Self { genesis, options: ForkOptions { upstream: Some(upstream), known: Vec::new() } })
+        Ok(Self { options: options_of_stored(&genesis, upstream).await?, genesis })
     }
 
     /// Returns a line for people, if it is a fork.
     pub(crate) fn summary(&self) -> Option<String> {
-        Some(summary(&Origin::of_genesis(&self.genesis)?, self.options.upstream.as_ref()?))
+        Some(summary(&Origin::of_genesis(&self.genesis)?, self.options.upstream.as_deref()))
     }
 
     /// Pins the other chain's block, and turns a genesis into that of its fork.
@@ -117,9 +121,30 @@ impl LastingFork {
         let forked = ForkedBlock { forked_at_ms, ..fork.forked_block() };
         let options = ClusterOptions { fork: Some(forked), ..plain.options };
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
-        let options = ForkOptions { upstream: Some(upstream), known: fork.base.in_memory() };
+        let options = ForkOptions {
+            upstream: Some(upstream),
+            known: fork.base.in_memory(),
+            preload: Vec::new(),
+        };
         Ok(Self { genesis: ClusterGenesis::new(genesis)?, options })
     }
+}
+
+/// Returns the options that continue the fork of an existing genesis. Fails if an endpoint is known to serve another chain.
+pub(crate) async fn options_of_stored(
+    genesis: &ClusterGenesis,
+    upstream: Arc<Upstream>,
+) -> anyhow::Result<ForkOptions> {
+    if let Some(origin) = Origin::of_genesis(genesis) {
+        upstream.pinned(origin.anchor()).check_endpoints().await.with_context(|| {
+            format!(
+                "this is a fork of chain {} at block {}: give a --fork-url that has this block, or none",
+                origin.chain_id, origin.number
+            )
+        })?;
+    }
+    let preload = keys_of_every_block(genesis.spec.fork_of(&genesis.header));
+    Ok(ForkOptions { upstream: Some(upstream), known: Vec::new(), preload })
 }
 
 /// Turns the genesis of `blockraft genesis` into that of the fork which its arguments ask for, if any.

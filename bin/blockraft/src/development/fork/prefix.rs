@@ -1,15 +1,17 @@
 //! A fork at a transaction: its first local block has the transactions of the other chain's block up to that one.
 
+use crate::development::anvil::set_forks;
 use alloy_consensus::Header;
-use alloy_primitives::{B256, U64};
+use alloy_hardforks::EthereumHardfork;
+use alloy_primitives::{B256, U64, U256, logs_bloom};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
 use anyhow::{Context, ensure};
-use blockraft_execution::{BlockAttributes, build_block};
-use blockraft_fork::{Base, Trial, Upstream};
+use blockraft_execution::{BlockAttributes, execute_block, next_header};
+use blockraft_fork::{Base, BlockRules, Trial, Upstream};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AccountEdit, ClusterGenesis, DiffIndex, DiffLayer, LayeredState,
-    RestoredBlock, Settings, SettingsRecord, StateReader, Transaction, encode_receipts,
-    encode_transactions,
+    AccountChange, AccountDiff, AccountEdit, ChainSpec, ClusterGenesis, DiffIndex, DiffLayer,
+    LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
+    encode_receipts, encode_transactions, receipts_root, transactions_root,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,6 +22,8 @@ use std::sync::Arc;
 pub(crate) struct Prefix {
     pub(super) header: Header,
     transactions: Vec<Transaction>,
+    /// The newest hard fork that the block is known to have on its chain.
+    hardfork: EthereumHardfork,
 }
 
 impl Prefix {
@@ -46,16 +50,39 @@ impl Prefix {
             header: Header::deserialize(&block)
                 .context("the transaction's block has no header of Ethereum's kind")?,
             transactions,
+            hardfork: BlockRules::fork_of_header(&block).unwrap_or(EthereumHardfork::Frontier),
         })
     }
 
-    /// Executes the transactions on the fork's first state. Blocking.
+    /// Raises the block's hard fork to that of its parent.
+    pub(super) fn with_parent_rules(self, parent: EthereumHardfork) -> Self {
+        Self { hardfork: self.hardfork.max(parent), ..self }
+    }
+
+    /// Returns the other chain's id and its rules at this block, whatever flags the fork has.
+    fn rules(&self, genesis: &ClusterGenesis, chain_id: u64) -> anyhow::Result<ChainSpec> {
+        // The block may be the first of a hard fork that adds no header field.
+        let scheduled =
+            EthereumHardfork::from_chain_and_timestamp(chain_id.into(), self.header.timestamp);
+        let mut theirs = genesis.to_genesis();
+        theirs.config.chain_id = chain_id;
+        set_forks(
+            &mut theirs.config,
+            scheduled.map_or(self.hardfork, |fork| fork.max(self.hardfork)),
+        );
+        Ok(Settings::new(&ClusterGenesis::new(theirs)?, SettingsRecord::default())?
+            .spec()
+            .as_ref()
+            .clone())
+    }
+
+    /// Executes the transactions under the other chain's rules, on the fork's first state. Blocking.
     pub(crate) fn execute(
         &self,
         genesis: &ClusterGenesis,
         base: &Base,
     ) -> anyhow::Result<RestoredBlock> {
-        let Self { header, transactions } = self;
+        let Self { header, transactions, .. } = self;
         let attributes = BlockAttributes {
             timestamp: header.timestamp,
             fee_recipient: header.beneficiary,
@@ -64,41 +91,64 @@ impl Prefix {
             prev_randao: header.mix_hash,
             parent_beacon_block_root: header.parent_beacon_block_root,
             base_fee: header.base_fee_per_gas,
+            slot_number: header.slot_number,
             ..BlockAttributes::default()
         };
-        let settings = Settings::new(genesis, SettingsRecord::default())?;
-        // They were signed for the other chain, whatever id the fork has.
-        let mut spec = settings.spec().as_ref().clone();
-        spec.chain_id = base.origin().chain_id;
+        let spec = self.rules(genesis, base.origin().chain_id)?;
+        let mut theirs = next_header(&spec, &genesis.header, &attributes);
+        theirs.difficulty = header.difficulty;
+        theirs.excess_blob_gas =
+            theirs.excess_blob_gas.map(|own| header.excess_blob_gas.unwrap_or(own));
         let local = DiffLayer {
             diff: Arc::new(DiffIndex::new(&genesis.state())),
             block: (genesis.header.number, genesis.hash()),
         };
-        let built = Trial::repeat(base, |trial| {
-            build_block(
-                &spec,
-                &LayeredState { base: trial, layers: vec![local.clone()] },
-                &genesis.header,
-                &attributes,
-                transactions,
+        let executed = Trial::of_block(base, transactions.len()).repeat(|trial| {
+            let state = LayeredState { base: trial, layers: vec![local.clone()] };
+            execute_block(&spec, &state, &theirs, transactions, &[], &[])
+        })?;
+        let executed = executed.with_context(|| {
+            format!(
+                "cannot fork at a transaction: its block fails under the rules of {}",
+                spec.fork_of(&theirs)
             )
-        })??;
-        let left_out = (0..transactions.len()).find(|index| !built.included.contains(index));
-        if let Some(index) = left_out {
-            anyhow::bail!(
-                "cannot fork at a transaction: {} of its block cannot be run here",
-                transactions[index].tx_hash()
-            );
+        })?;
+        let after = DiffIndex::new(&executed.diff);
+        let mut edits: Vec<_> =
+            executed.diff.accounts.iter().map(|change| edit(change, &after, base)).collect();
+        // The miner is paid only at the end of the block.
+        if let Some(miner) = edits.iter_mut().find(|edit| edit.address == header.beneficiary) {
+            let reward = block_reward(spec.fork_of(&theirs));
+            miner.balance = miner.balance.map(|balance| balance.saturating_sub(reward));
         }
-        let after = DiffIndex::new(&built.diff);
-        let edits = built.diff.accounts.iter().map(|change| edit(change, &after, base));
+        let own_spec = Settings::new(genesis, SettingsRecord::default())?.spec().clone();
+        let own = next_header(&own_spec, &genesis.header, &attributes);
+        let receipts = &executed.receipts;
         Ok(RestoredBlock {
-            edits: edits.collect(),
-            transactions: encode_transactions(&built.transactions).into(),
-            receipts: encode_receipts(&built.receipts).into(),
-            header: built.header,
+            header: Header {
+                transactions_root: transactions_root(transactions),
+                receipts_root: receipts_root(transactions, receipts),
+                logs_bloom: logs_bloom(receipts.iter().flat_map(|receipt| &receipt.logs)),
+                gas_used: executed.gas_used,
+                blob_gas_used: own.blob_gas_used.map(|_| executed.blob_gas_used),
+                ..own
+            },
+            edits,
+            transactions: encode_transactions(transactions).into(),
+            receipts: encode_receipts(receipts).into(),
         })
     }
+}
+
+/// Returns the reward for a block without ommers, in wei (EIP-649, EIP-1234, EIP-3675).
+fn block_reward(fork: EthereumHardfork) -> U256 {
+    let ether: u64 = match fork {
+        fork if fork >= EthereumHardfork::Paris => 0,
+        fork if fork >= EthereumHardfork::Constantinople => 2,
+        EthereumHardfork::Byzantium => 3,
+        _ => 5,
+    };
+    U256::from(ether * 1_000_000_000_000_000_000)
 }
 
 fn edit(change: &AccountDiff, after: &DiffIndex, base: &Base) -> AccountEdit {

@@ -3,7 +3,7 @@
 use alloy_chains::{Chain, NamedChain};
 use alloy_primitives::{Address, Bytes, address, bytes};
 use anyhow::bail;
-use blockraft_fork::{Base, Call};
+use blockraft_fork::{Base, Call, Retry};
 use serde_json::{Value, json};
 
 /// Arbitrum's precompile `ArbSys`.
@@ -63,7 +63,7 @@ impl Family {
 /// Returns the result of the upstream's `eth_config`, or `null` if it has none.
 pub(super) async fn config_of_upstream(base: &Base) -> Value {
     let call = Call::new("eth_config", json!([]));
-    match base.call_cached(call.clone(), |_| true).await {
+    match base.call_cached_with(call.clone(), Retry::Brief, |_| true).await {
         Ok(config) => serde_json::from_str(config.get()).unwrap_or_default(),
         Err(error) => {
             if error.is_unsupported() {

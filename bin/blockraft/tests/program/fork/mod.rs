@@ -7,5 +7,6 @@ mod failures;
 mod harness;
 mod key;
 mod next_fork;
+mod providers;
 mod replay;
 mod requests;

@@ -67,7 +67,8 @@ fn a_second_run_and_an_idle_fork_make_no_request() {
     .unwrap();
     let third = upstream.fork("--fork-block-number 1");
     assert_eq!(third.call("eth_call", json!([{ "to": sum }, "latest"])), format!("0x{:064x}", 200));
-    assert_eq!(upstream.take_requests(), [["eth_getStorageAt"]]);
+    let checked_first = [["eth_chainId"], ["eth_getBlockByNumber"], ["eth_getStorageAt"]];
+    assert_eq!(upstream.take_requests(), checked_first);
     assert!(third.output().contains("damaged"));
 }
 

@@ -1,5 +1,5 @@
 //! Methods over a range of blocks. The range is cut at the forked block, and the upstream's part comes first. If either part
-//! fails, the call fails.
+//! fails, the call fails; only a fee history may be shorter than requested.
 
 use super::{Fork, Routed, Service};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 };
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::{B256, U64};
-use blockraft_fork::{Base, Call};
+use blockraft_fork::{Base, Call, Retry};
 use blockraft_primitives::limits::FORK_FILTER_COUNT_MAX;
 use jsonrpsee::types::{Id, Request, Response, ResponsePayload};
 use parking_lot::Mutex;
@@ -59,6 +59,10 @@ impl<S: Service> Fork<S> {
             )));
         }
         let old = base.call_cached(part(from, json!(U64::from(to.min(forked)))), |_| true).await?;
+        if old.get().len() > self.response_bytes_max {
+            // The response is refused for its size; it is not copied first.
+            return Ok(Some(old));
+        }
         let mut items: Vec<Box<RawValue>> = decode(old.get())?;
         if to.min(self.api.store.head_number()) > forked {
             items.extend(self.local::<Vec<_>>(part(forked + 1, filter["toBlock"].clone())).await?);
@@ -115,10 +119,14 @@ impl<S: Service> Fork<S> {
                 json!([U64::from(count), U64::from(newest), percentiles.unwrap_or(&json!([]))]),
             )
         };
-        let old = base.call_cached(part(count - local_count, newest.min(forked)), |_| true).await?;
+        let old = part(count - local_count, newest.min(forked));
         if newest < forked {
-            return Ok(Some(old));
+            return Ok(Some(base.call_cached(old, |_| true).await?));
         }
+        let Ok(old) = base.call_cached_with(old, Retry::Brief, |_| true).await else {
+            // Clients estimate fees from this, so it must work without the upstream. The forked block's header is local.
+            return self.local(part(local_count + 1, newest)).await.map(Some);
+        };
         // The local part is asked for even without a block, since the fee after the forked block is this chain's.
         let new: Value = self.local(part(local_count.max(1), newest)).await?;
         let mut history: Value = decode(old.get())?;

@@ -30,9 +30,11 @@ impl Api {
                 .into_iter()
                 .flatten()
                 .filter_map(|auth| auth.recover_authority().ok());
-            authorities.chain([*sender]).map(Key::Account).collect::<Vec<_>>()
+            authorities.chain([*sender]).collect::<Vec<_>>()
         };
-        let senders = base.fetch(transactions.iter().flat_map(named).collect::<Vec<_>>());
+        transactions.iter().for_each(|(_, tx)| base.note_local_transaction(*tx.tx_hash()));
+        let senders = self.store.non_local_accounts(transactions.iter().flat_map(named));
+        let senders = base.fetch(senders.into_iter().map(Key::Account).collect::<Vec<_>>());
         let (senders, trials) =
             tokio::join!(senders, join_all(transactions.iter().map(|tx| self.try_out(base, tx))));
         trials.into_iter().try_fold(senders?, |(), trial| trial)?;
@@ -63,12 +65,12 @@ impl Api {
                 simulation.transaction(request).map(|tx| drop(simulation.run(tx)))
             })
         };
+        let trial = Trial::new(base);
         loop {
-            let trial = Trial::new(base);
             // Whether the transaction succeeds does not matter here.
             let _ = run(trial.clone()).await;
             let missing = trial.take_missing();
-            match base.fetch(missing.iter().copied()).await {
+            match base.fetch_guessed(&missing).await {
                 Ok(()) if missing.is_empty() => return Ok(()),
                 Ok(()) => {}
                 Err(error) if Budget::is_used_up() => return Err(error),

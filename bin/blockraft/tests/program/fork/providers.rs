@@ -1,0 +1,173 @@
+//! Redirects, proxies, second URLs and endpoints of another chain. `tests/clients/providers` draws limits and errors at random.
+
+use super::harness::{ALICE, BOB, KEY, Node, STORE, Upstream, until};
+use crate::cluster::harness::blockraft;
+use serde_json::{Value, json};
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpListener,
+    sync::mpsc,
+    thread,
+};
+
+/// Starts a server that gives every request this status line and headers. Returns its address and the heads of its requests.
+fn serve(response: String) -> (String, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, (heads, received)) = (listener.local_addr().unwrap(), mpsc::channel());
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            let lines = reader.by_ref().lines().map_while(Result::ok);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            let len =
+                head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            let _ = reader.read_exact(&mut vec![0; len.unwrap_or(0)]);
+            if heads.send(head.join("\n")).is_err() {
+                return;
+            }
+            let _ = write!(
+                stream,
+                "HTTP/1.1 {response}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+            );
+        }
+    });
+    (address.to_string(), received)
+}
+
+#[test]
+fn keys_follow_no_redirect_to_another_host_and_are_in_no_log() {
+    let (other, at_other) = serve("402 X".to_owned());
+    let (first, at_first) = serve(format!("308 X\r\nLocation: http://{other}/moved"));
+    let (proxy, at_proxy) = serve("402 X".to_owned());
+    let folder = tempfile::tempdir().unwrap();
+    let start = |scheme: &str, variables: &[(&str, String)]| {
+        let (url, header) = (format!("{scheme}://{first}/{KEY}"), format!("x-key: {KEY}"));
+        let port = crate::cluster::harness::free_ports(1).to_string();
+        let mut command = blockraft(&[
+            "anvil",
+            "--port",
+            &port,
+            "--retries",
+            "0",
+            "-f",
+            &url,
+            "--fork-header",
+            &header,
+        ]);
+        command.env("HOME", folder.path()).env("RUST_LOG", "trace").envs(variables.iter().cloned());
+        let output = String::from_utf8(command.output().unwrap().stderr).unwrap();
+        assert!(!output.contains(KEY), "{output}");
+        output
+    };
+    assert!(start("http", &[]).contains("HTTP 402"));
+    let head = at_first.try_recv().unwrap();
+    assert!(head.contains("x-key") && head.contains("user-agent: blockraft/"), "{head}");
+    assert!(start("ws", &[]).contains("no connection"));
+    let heads: Vec<_> = at_other.try_iter().collect();
+    assert!(heads.len() == 1 && !heads[0].contains(KEY), "{heads:?}");
+
+    start("http", &[("http_proxy", format!("http://{proxy}"))]);
+    assert!(at_proxy.try_recv().unwrap().starts_with(&format!("POST http://{first}/")));
+}
+
+#[test]
+fn a_second_url_serves_whatever_the_first_fails_with() {
+    let upstream = Upstream::start("anvil --ipc node.ipc");
+    let sum = upstream.node.deploy_sum();
+    let total = |fork: Node| fork.call("eth_call", json!([{ "to": sum }, "latest"]));
+    upstream.proxy.lock().rewrite = Some(Box::new(|call, response| {
+        if call["method"] == "eth_getStorageAt" {
+            response["error"] = json!({ "code": -32000, "message": "missing trie node 00ff" });
+        }
+    }));
+    let flags = "--no-storage-caching --retries 0 --fork-url node.ipc";
+    assert_eq!(total(upstream.fork(flags)), format!("0x{:064x}", 200));
+    upstream.proxy.lock().refuse = Some(|_| Some(401));
+    assert_eq!(total(upstream.fork(flags)), format!("0x{:064x}", 200));
+}
+
+#[test]
+fn an_endpoint_of_another_chain_serves_nothing() {
+    let [own, other] = ["anvil --timestamp 1000", "anvil --timestamp 2000"].map(Upstream::start);
+    let stores = [(&own, 11), (&other, 666)].map(|(upstream, value)| {
+        let store = upstream.node.deploy(STORE);
+        upstream.node.store(&store, 1, value);
+        store
+    });
+    let line =
+        |url: &str| format!("dev --datadir data --retries 0 --fork-state-by-number -f {url}");
+    drop(Node::start(&own.folder, &line(&own.url)));
+    let refusal = Node::try_start(&own.folder, &line(&other.url)).err().unwrap();
+    assert!(refusal.contains("has another block 2"), "{refusal}");
+
+    // It is down at the start, so it is checked before its first use.
+    other.proxy.lock().refuse = Some(|_| Some(503));
+    let fork = Node::start(&own.folder, &line(&other.url));
+    other.proxy.lock().refuse = None;
+    for (method, params) in [
+        ("eth_getStorageAt", json!([stores[0], "0x1", "latest"])),
+        ("eth_getBlockByNumber", json!(["0x1", false])),
+    ] {
+        assert!(fork.try_call(method, params).unwrap_err().contains("has another block 2"));
+    }
+    drop(fork);
+    assert_eq!(Node::start(&own.folder, &line(&own.url)).slot(&stores[0], 1), 11);
+}
+
+#[test]
+fn local_accounts_and_fee_history_need_no_url() {
+    let upstream = Upstream::start("anvil");
+    upstream.node.call("anvil_mine", json!([3]));
+    let first = Node::start(&upstream.folder, &format!("dev --datadir data -f {}", upstream.url));
+    first.call("evm_mine", json!([]));
+    drop(first);
+    let fork = Node::start(&upstream.folder, "dev --datadir data");
+    assert_eq!(fork.call("eth_feeHistory", json!(["0xa", "latest", [20]]))["oldestBlock"], "0x3");
+    let snapshot = fork.call("evm_snapshot", json!([]));
+    let receipt = fork.send(json!({ "to": BOB, "value": "0x1" }));
+    fork.call("evm_revert", json!([snapshot]));
+    assert_eq!(
+        fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]])),
+        Value::Null
+    );
+    let unknown = fork.try_call("eth_getBalance", json!([BOB.replace('7', "8"), "latest"]));
+    assert!(unknown.unwrap_err().contains("no --fork-url"));
+}
+
+#[test]
+fn mining_fails_rather_than_omit_a_transaction_that_waits() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    let fork = upstream.fork("--no-mining --retries 0");
+    upstream.proxy.lock().refuse = Some(|_| Some(429));
+    let tx =
+        json!([{ "from": ALICE, "to": store, "data": format!("0x{:0128x}", 8), "gas": "0x186a0" }]);
+    let hash = fork.call("eth_sendTransaction", tx);
+    assert!(fork.try_call("evm_mine", json!([])).unwrap_err().contains("HTTP 429"));
+    assert_eq!(fork.head(), 1);
+    upstream.proxy.lock().refuse = None;
+    // A fetch that was under way may still be refused.
+    until("a block", || fork.try_call("evm_mine", json!([])).ok());
+    assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["blockNumber"], "0x2");
+}
+
+#[test]
+fn a_fork_at_an_old_transaction_runs_it_under_its_chains_rules() {
+    let upstream = Upstream::start("anvil --chain-id 1 --hardfork istanbul --timestamp 1600000000");
+    let store = upstream.node.deploy(STORE);
+    let data = format!("0x{:064x}{:064x}", 1, 7);
+    let theirs = upstream.node.send(json!({ "to": store, "data": data, "gasPrice": "0x3b9aca00" }));
+    let hash = &theirs["transactionHash"];
+    let fork = upstream.fork(&format!("--fork-transaction-hash {}", hash.as_str().unwrap()));
+    let ours = fork.call("eth_getTransactionReceipt", json!([hash]));
+    assert_eq!((&ours["gasUsed"], fork.slot(&store, 1)), (&theirs["gasUsed"], 7));
+    let miner = fork.call("eth_getBlockByNumber", json!(["latest", false]))["miner"].take();
+    let balance = |block: &str| {
+        serde_json::from_value::<alloy_primitives::U256>(
+            fork.call("eth_getBalance", json!([miner, block])),
+        )
+        .unwrap()
+    };
+    let fee = crate::cluster::harness::quantity(&ours["gasUsed"]) * 1_000_000_000;
+    assert_eq!((balance("0x2") - balance("0x1")).to::<u64>(), fee, "no block reward");
+}

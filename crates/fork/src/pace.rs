@@ -1,0 +1,38 @@
+//! Spaces requests out after a provider has reported a rate limit.
+
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The compute units that providers charge for a read, on average.
+const UNITS_PER_CALL: u32 = 17;
+/// The time for which the pace holds after the last rate limit.
+const PACE_DURATION: Duration = Duration::from_secs(10);
+
+pub(crate) struct Pace {
+    /// `None` keeps no pace.
+    units_per_second: Option<u32>,
+    /// The time of the next request, and the end of the pace.
+    schedule: Mutex<Option<(Instant, Instant)>>,
+}
+
+impl Pace {
+    pub(crate) fn new(units_per_second: Option<u32>) -> Self {
+        Self { units_per_second, schedule: Mutex::default() }
+    }
+
+    /// Starts the pace, or extends it.
+    pub(crate) fn start(&self, now: Instant) {
+        *self.schedule.lock() = Some((now, now + PACE_DURATION));
+    }
+
+    /// Returns the time at which a request of `count` calls may be sent, while the pace holds.
+    pub(crate) fn take_turn(&self, count: u32, now: Instant) -> Option<Instant> {
+        let units_per_second = self.units_per_second?.max(1);
+        let mut schedule = self.schedule.lock();
+        let (next, until) = schedule.as_mut().filter(|(_, until)| now < *until)?;
+        let turn = (*next).clamp(now, *until);
+        *next = turn + Duration::from_secs(1) * (count * UNITS_PER_CALL) / units_per_second;
+        Some(turn)
+    }
+}

@@ -1,0 +1,41 @@
+//! The connections to an endpoint. They carry bytes, and know nothing of retries or JSON-RPC errors.
+
+mod http;
+mod ipc;
+mod websocket;
+
+pub(crate) use self::http::{Http, Reply};
+pub(crate) use ipc::exchange as exchange_over_ipc;
+pub(crate) use websocket::WebSocket;
+
+use std::error::Error;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use url::Url;
+
+const REDIRECT_COUNT_MAX: usize = 10;
+
+/// The reason why no response was received.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum TransportError {
+    /// The connection failed. The text may hold a key.
+    Connection(String),
+    /// The response exceeds `UPSTREAM_RESPONSE_BYTES_MAX`.
+    TooLarge,
+}
+
+impl TransportError {
+    /// Keeps only the root cause, because the outer errors repeat the URL.
+    fn of(error: &(dyn Error + 'static)) -> Self {
+        let causes = std::iter::successors(Some(error), |error| (*error).source());
+        Self::Connection(causes.last().unwrap_or(error).to_string())
+    }
+}
+
+/// Trusts the built-in authorities, for containers without certificate files, and the system's, which add private ones.
+fn tls_config(url: &Url) -> ClientConfig {
+    let mut roots = RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() };
+    if matches!(url.scheme(), "https" | "wss") {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
+}

@@ -1,0 +1,88 @@
+//! HTTP and HTTPS, with gzip, redirects and the proxies of the environment.
+
+use super::{REDIRECT_COUNT_MAX, TransportError, tls_config};
+use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
+use http::{
+    HeaderMap,
+    header::{CONTENT_TYPE, LOCATION, RETRY_AFTER},
+};
+use reqwest::{Client, Response, redirect::Policy};
+use std::time::Duration;
+use url::Url;
+
+const USER_AGENT: &str = concat!("blockraft/", env!("CARGO_PKG_VERSION"));
+
+pub(crate) struct Http {
+    client: Client,
+    url: Url,
+    headers: HeaderMap,
+}
+
+/// An HTTP response.
+pub(crate) struct Reply {
+    pub(crate) status: u16,
+    pub(crate) retry_after: Option<Duration>,
+    pub(crate) body: Vec<u8>,
+}
+
+impl Http {
+    /// Creates a client. `url` must have no login.
+    pub(crate) fn new(
+        url: Url,
+        headers: HeaderMap,
+        uses_proxy: bool,
+    ) -> Result<Self, TransportError> {
+        // reqwest's own redirects would send custom headers to other hosts, and the URL's key in `Referer`.
+        let builder = Client::builder()
+            .use_preconfigured_tls(tls_config(&url))
+            .user_agent(USER_AGENT)
+            .redirect(Policy::none());
+        let client = if uses_proxy { builder } else { builder.no_proxy() }.build();
+        Ok(Self { client: client.map_err(failure)?, url, headers })
+    }
+
+    /// Posts JSON and follows redirects. The configured headers go only to the configured scheme, host and port.
+    pub(crate) async fn post(&self, json: String) -> Result<Reply, TransportError> {
+        let mut url = self.url.clone();
+        for _ in 0..=REDIRECT_COUNT_MAX {
+            let mut request =
+                self.client.post(url.clone()).header(CONTENT_TYPE, "application/json");
+            if url.origin() == self.url.origin() {
+                request = request.headers(self.headers.clone());
+            }
+            let response = request.body(json.clone()).send().await.map_err(failure)?;
+            let location =
+                response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            match location.and_then(|location| url.join(location.to_str().ok()?).ok()) {
+                Some(next) => url = next,
+                None => return read(response).await,
+            }
+        }
+        Err(TransportError::Connection(format!("more than {REDIRECT_COUNT_MAX} redirects")))
+    }
+}
+
+/// Reads the body. The limit applies after decompression.
+async fn read(mut response: Response) -> Result<Reply, TransportError> {
+    if response.content_length() > Some(UPSTREAM_RESPONSE_BYTES_MAX as u64) {
+        return Err(TransportError::TooLarge);
+    }
+    let seconds =
+        response.headers().get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok());
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(failure)? {
+        if body.len() + chunk.len() > UPSTREAM_RESPONSE_BYTES_MAX {
+            return Err(TransportError::TooLarge);
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(Reply {
+        status: response.status().as_u16(),
+        retry_after: seconds.map(Duration::from_secs),
+        body,
+    })
+}
+
+fn failure(error: reqwest::Error) -> TransportError {
+    TransportError::of(&error.without_url())
+}

@@ -1,0 +1,72 @@
+//! Unix sockets. Each request has a connection of its own.
+
+use super::TransportError;
+use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
+use std::{io, path::Path};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::UnixStream,
+};
+
+const READ_BYTES: usize = 64 * 1024;
+
+/// Sends JSON, and returns the object or array that the server responds with.
+pub(crate) async fn exchange(path: &Path, json: String) -> Result<Vec<u8>, TransportError> {
+    let failure = |error: io::Error| TransportError::of(&error);
+    let mut stream = UnixStream::connect(path).await.map_err(failure)?;
+    stream.write_all((json + "\n").as_bytes()).await.map_err(failure)?;
+    let (mut body, mut scanner) = (Vec::new(), Scanner::default());
+    while body.len() <= UPSTREAM_RESPONSE_BYTES_MAX {
+        let scanned = body.len();
+        body.reserve(READ_BYTES);
+        if stream.read_buf(&mut body).await.map_err(failure)? == 0 {
+            return Err(failure(io::ErrorKind::UnexpectedEof.into()));
+        }
+        if let Some(last) = body[scanned..].iter().position(|byte| scanner.ends_with(*byte)) {
+            body.truncate(scanned + last + 1);
+            return Ok(body);
+        }
+    }
+    Err(TransportError::TooLarge)
+}
+
+/// Finds the end of a JSON object or array. Not every server ends a response with a line break.
+#[derive(Default)]
+struct Scanner {
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl Scanner {
+    /// Takes the next byte, and returns whether it is the value's last.
+    fn ends_with(&mut self, byte: u8) -> bool {
+        match byte {
+            _ if self.is_escaped => self.is_escaped = false,
+            b'\\' => self.is_escaped = true,
+            b'"' => self.is_in_string = !self.is_in_string,
+            _ if self.is_in_string => {}
+            b'{' | b'[' => self.depth += 1,
+            b'}' | b']' => {
+                self.depth = self.depth.saturating_sub(1);
+                return self.depth == 0;
+            }
+            _ => {}
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_ends_at_its_own_bracket() {
+        for json in ["{}", r#" [{"a":"]}"},[]]"#, r#"{"a":"\"}\\"}"#] {
+            let mut scanner = Scanner::default();
+            let end = format!("{json}{{}}").bytes().position(|byte| scanner.ends_with(byte));
+            assert_eq!(end, Some(json.len() - 1), "{json}");
+        }
+    }
+}
