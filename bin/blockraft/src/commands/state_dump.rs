@@ -1,6 +1,6 @@
 //! The files of a chain that begins with the state after a block.
 
-use crate::system::output;
+use crate::system::{compression::decompressed, output};
 use alloy_consensus::Header;
 use alloy_primitives::{B256, hex};
 use anyhow::{Context, ensure};
@@ -28,6 +28,7 @@ pub(super) fn read(
             fs::File::open(dump).with_context(|| format!("cannot read {}", dump.display()))?,
         ),
     };
+    let bytes = decompressed(bytes).with_context(|| format!("cannot read {}", dump.display()))?;
     output::progress(&format!("reading and hashing the state after block {}", header.number));
     rules
         .with_dump(&header, Counted { bytes, count: 0 })

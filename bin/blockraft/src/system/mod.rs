@@ -1,6 +1,7 @@
 //! The process and its machine: output, signals, ports, memory and files.
 
 pub(crate) mod client;
+pub(crate) mod compression;
 pub(crate) mod datadir;
 pub(crate) mod files;
 pub(crate) mod https;

@@ -26,6 +26,8 @@ struct Item {
     code: Option<Bytes>,
     storage: Option<Slots>,
     accounts: Option<Accounts>,
+    /// The content of a JSON-RPC envelope.
+    result: Option<Box<Self>>,
 }
 
 struct Number(U256);
@@ -72,9 +74,13 @@ pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError
 
 fn read(dump: impl Read) -> Result<Allocation, GenesisError> {
     let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
-    let mut all = Allocation::default();
+    let (mut all, mut has_accounts) = (Allocation::default(), false);
     for item in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {
         let mut item = item.map_err(GenesisError::Dump)?;
+        if let Some(result) = item.result.take() {
+            item = *result;
+        }
+        has_accounts |= item.accounts.is_some() || item.balance.is_some() || item.address.is_some();
         if let Some(Accounts(accounts)) = item.accounts.take() {
             all = accounts;
         } else if item.balance.is_some() || item.address.is_some() {
@@ -82,7 +88,10 @@ fn read(dump: impl Read) -> Result<Allocation, GenesisError> {
                 .map_err(|problem| GenesisError::Dump(serde_json::Error::custom(problem)))?;
         }
     }
-    Ok(all)
+    let problem = "no account was read: expected the output of `geth dump`, or the lines of reth's `init-state`";
+    has_accounts
+        .then_some(all)
+        .ok_or_else(|| GenesisError::Dump(serde_json::Error::custom(problem)))
 }
 
 impl Item {
@@ -189,7 +198,10 @@ mod tests {
         let utf16 = format!("\u{feff}{lines}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let whole = format!(r#"{{"root":"00","accounts":{{"{ONE}":{{{FIELDS}}}}}}}"#);
         let in_hex = lines.replace(r#""10""#, r#""0xa""#).replace(":2,", r#":"0x2","#);
-        for dump in [lines.into_bytes(), utf16, whole.into_bytes(), in_hex.into_bytes()] {
+        let wrapped = format!(r#"{{"jsonrpc":"2.0","id":1,"result":{whole}}}"#);
+        for dump in
+            [lines, whole, wrapped, in_hex].map(String::into_bytes).into_iter().chain([utf16])
+        {
             let (chain, mut stored) = (begin(dump).unwrap(), Vec::new());
             chain.write_json(&mut stored).unwrap();
             assert_eq!(ClusterGenesis::from_file(&stored[..]).unwrap().hash(), chain.hash());
@@ -206,6 +218,8 @@ mod tests {
                 r#""ten" is no number at line 1"#,
             ),
             (format!("{{}}\n{{{FIELDS}"), "at line 2"),
+            (String::new(), "no account was read"),
+            (format!(r#"{{"{ONE}":{{{FIELDS}}}}}"#), "no account was read"),
         ] {
             let error = begin(dump).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");

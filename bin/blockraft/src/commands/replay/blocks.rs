@@ -2,7 +2,7 @@
 //! earlier blocks there or in the folders above; and, if there are such, `witness.json` and the `chain.json` above.
 
 use super::pre_state::{PreAccount, PreState};
-use crate::system::text_file;
+use crate::system::{output, text_file};
 use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header};
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes};
@@ -13,7 +13,7 @@ use blockraft_primitives::{ChainSpec, Transaction, transactions_root};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, value::RawValue};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     sync::Arc,
@@ -99,13 +99,22 @@ pub(super) fn find(dirs: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for dir in dirs {
         let before = folders.len();
-        collect(dir, &mut folders).with_context(|| dir.display().to_string())?;
+        collect(dir, &mut BTreeSet::new(), &mut folders)
+            .with_context(|| dir.display().to_string())?;
         ensure!(folders.len() > before, "there is no {BLOCK} in {} or below", dir.display());
     }
     Ok(folders)
 }
 
-fn collect(dir: &Path, folders: &mut Vec<PathBuf>) -> anyhow::Result<()> {
+/// `seen` holds the real paths of the visited folders, because links may form a loop.
+fn collect(
+    dir: &Path,
+    seen: &mut BTreeSet<PathBuf>,
+    folders: &mut Vec<PathBuf>,
+) -> anyhow::Result<()> {
+    if !seen.insert(fs::canonicalize(dir)?) {
+        return Ok(());
+    }
     let entries: Vec<PathBuf> =
         fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<_>>()?;
     if entries.iter().any(|entry| entry.ends_with(BLOCK) || entry.ends_with(PRE_STATE)) {
@@ -116,7 +125,7 @@ fn collect(dir: &Path, folders: &mut Vec<PathBuf>) -> anyhow::Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         (name.parse::<u64>().unwrap_or(u64::MAX), name)
     });
-    below.iter().try_for_each(|dir| collect(dir, folders))
+    below.iter().try_for_each(|dir| collect(dir, seen, folders))
 }
 
 /// Files that several blocks share, read once.
@@ -176,18 +185,29 @@ impl Library {
 }
 
 fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>> {
-    let mut hashes = BTreeMap::new();
+    let (mut hashes, own_folder) = (BTreeMap::new(), fs::canonicalize(folder)?);
     for path in files_above(folder, |name| name.starts_with(HASHES))? {
         let of_file = match path.extension().and_then(|extension| extension.to_str()) {
-            Some("json") => {
-                let file = read(&path)?;
-                listed_hashes(file, block).with_context(|| path.display().to_string())?
-            }
+            Some("json") => read(&path).and_then(|file| {
+                listed_hashes(file, block).with_context(|| path.display().to_string())
+            }),
             Some("bincode") => {
-                let bytes = fs::read(&path).with_context(|| path.display().to_string())?;
-                packed_hashes(&bytes).with_context(|| format!("{}: cut off", path.display()))?
+                fs::read(&path).with_context(|| path.display().to_string()).and_then(|bytes| {
+                    packed_hashes(&bytes).with_context(|| format!("{}: cut off", path.display()))
+                })
             }
             _ => continue,
+        };
+        let of_file = match of_file {
+            // A file above the block's folder may belong to another program. A block that needs one of its hashes fails.
+            Err(error) if path.parent() != Some(own_folder.as_path()) => {
+                output::progress(&format!(
+                    "warning: ignoring {}",
+                    output::printable(&format!("{error:#}"))
+                ));
+                continue;
+            }
+            of_file => of_file?,
         };
         // What lies nearer comes first.
         of_file.into_iter().for_each(|(number, hash)| {

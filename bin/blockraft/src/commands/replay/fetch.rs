@@ -143,7 +143,28 @@ impl Fetcher {
             }
             Ok(folder)
         };
+        self.check_kept_block(numbers.clone()).await?;
         stream::iter(numbers).map(one).buffered(CONCURRENT_BLOCKS).try_collect().await
+    }
+
+    /// Fails if the last of these blocks that the pack has is not the upstream's: a development chain may have begun anew.
+    async fn check_kept_block(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<()> {
+        let file = |number: u64| self.pack.join(number.to_string()).join(BLOCK);
+        let Some(number) = numbers.rev().find(|number| file(*number).exists()) else {
+            return Ok(());
+        };
+        // The replay reports a damaged file.
+        let Ok(kept) = blocks::read::<Value>(&file(number)) else { return Ok(()) };
+        let served: Value = self
+            .upstream
+            .request("eth_getBlockByNumber", json!([U64::from(number), false]))
+            .await?;
+        ensure!(
+            served["hash"] == kept["hash"],
+            "block {number} of the pack is not that of {}: name another folder with --pack",
+            self.upstream.host()
+        );
+        Ok(())
     }
 
     async fn fetch_block(&self, number: u64, folder: &Path) -> anyhow::Result<ReplaySource> {

@@ -361,7 +361,9 @@ impl fmt::Display for BlockReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.block {
             Some(number) => write!(f, "block {number}: ")?,
-            None => write!(f, "{}: ", self.path.display())?,
+            None => {
+                write!(f, "{}: ", crate::system::output::printable(&self.path.to_string_lossy()))?
+            }
         }
         if let Some(error) = &self.error {
             return write!(f, "{error}");

@@ -49,7 +49,13 @@ fn blocks_are_fetched_by_each_source_and_replay_alike() {
     assert!(replay(&upstream, &range).1.contains("fetched block 5 by prestate"));
     upstream.take_requests();
     replay(&upstream, &range);
-    assert_eq!(upstream.take_requests(), [["eth_chainId"]], "a pack is fetched once");
+    let checks = [["eth_chainId"], ["eth_getBlockByNumber"]];
+    assert_eq!(upstream.take_requests(), checks, "a pack is fetched once");
+    let flags = format!(
+        "--rpc-url http://127.0.0.1:1 --rpc-url {} --retries 0 --from latest",
+        upstream.url
+    );
+    assert_eq!(replay(&upstream, &flags).0["passed"], 1);
 
     // As people save the responses of a node, and pack them.
     let save = |file: &str, method, params| {
