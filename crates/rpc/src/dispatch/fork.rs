@@ -3,6 +3,7 @@
 //! Only the methods of [`route_of`] ever go there, and all of them read. Tags become numbers first, and nothing above the forked
 //! block is shown: the upstream has gone on since.
 
+mod otterscan;
 mod ranges;
 
 use super::{Service, as_call};
@@ -38,6 +39,10 @@ enum Route {
     Transaction,
     /// The method covers several blocks, see `ranges.rs`.
     Range,
+    /// An explorer's method that names a block, see `otterscan.rs`.
+    ExplorerBlock,
+    /// An explorer's method that names a transaction.
+    ExplorerTrace,
     /// It would have to list the upstream's state.
     Listing,
 }
@@ -65,6 +70,9 @@ fn route_of(method: &str) -> Option<Route> {
         "eth_getTransactionByHash" | "eth_getTransactionReceipt" | "eth_getRawTransactionByHash" | "debug_getRawTransaction"
         | "debug_traceTransaction" | "trace_transaction" | "trace_replayTransaction" | "trace_get" => Route::Transaction,
         "eth_getLogs" | "trace_filter" | "eth_feeHistory" | "eth_newFilter" | "eth_getFilterLogs" => Route::Range,
+        "erigon_getHeaderByNumber" | "ots_hasCode" | "ots_getBlockDetails" | "ots_getBlockDetailsByHash"
+        | "ots_getBlockTransactions" => Route::ExplorerBlock,
+        "ots_traceTransaction" | "ots_getInternalOperations" | "ots_getTransactionError" => Route::ExplorerTrace,
         "debug_accountRange" | "debug_storageRangeAt" => Route::Listing,
         _ => return None,
     })
@@ -96,6 +104,8 @@ impl<S: Service> Fork<S> {
             Route::Block => (0, Some(forked)),
             Route::Transaction => return self.route_transaction(base, call).await,
             Route::Range => return self.route_range(base, call).await,
+            Route::ExplorerBlock => return self.route_explorer_block(base, call).await,
+            Route::ExplorerTrace => return self.route_explorer_trace(base, call).await,
             Route::Listing => {
                 return Err(RpcError::server(
                     "a fork cannot list the state of the chain that it continues",

@@ -8,6 +8,7 @@ mod node;
 mod saved_state;
 pub(crate) mod state_files;
 pub(crate) mod state_index;
+mod tenderly;
 mod tokens;
 
 pub(super) use fork::reset;
@@ -42,6 +43,7 @@ pub(crate) fn register(module: &mut Module) {
         dump::dump(api)
     });
     module.add_async(["anvil_loadState", "hardhat_loadState"], load::load);
+    tenderly::register(module);
     tokens::register(module);
     register_replay(module);
 }
@@ -63,14 +65,13 @@ fn register_replay(module: &mut Module) {
 }
 
 fn register_accounts(module: &mut Module) {
-    let names =
-        ["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance", "tenderly_setBalance"];
+    let names = ["anvil_setBalance", "hardhat_setBalance", "evm_setAccountBalance"];
     module.add_async(names, |api, (addresses, balance): (Addresses, FreeText<U256>)| async move {
         let edit =
             |address| AccountEdit { address, balance: Some(balance.0), ..AccountEdit::default() };
         api.edit(addresses.0.into_iter().map(edit).collect()).await
     });
-    let names = ["anvil_addBalance", "hardhat_addBalance", "tenderly_addBalance"];
+    let names = ["anvil_addBalance", "hardhat_addBalance"];
     module.add_async(names, |api, (addresses, amount): (Addresses, FreeText<U256>)| async move {
         let edit = |address| AccountEdit { address, earned: amount.0, ..AccountEdit::default() };
         api.edit(addresses.0.into_iter().map(edit).collect()).await
@@ -84,12 +85,7 @@ fn register_accounts(module: &mut Module) {
         let code = code.parse::<Bytes>().map_err(|error| RpcError::invalid_argument(1, error))?;
         api.edit(vec![AccountEdit { address, code: Some(code), ..AccountEdit::default() }]).await
     });
-    let names = [
-        "anvil_setStorageAt",
-        "hardhat_setStorageAt",
-        "evm_setAccountStorageAt",
-        "tenderly_setStorageAt",
-    ];
+    let names = ["anvil_setStorageAt", "hardhat_setStorageAt", "evm_setAccountStorageAt"];
     module.add_async(names, |api, (address, slot, value): (Address, U256, U256)| async move {
         let storage = vec![(slot, value)];
         api.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await?;

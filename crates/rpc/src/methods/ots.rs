@@ -117,7 +117,7 @@ fn internal_operations(
     Ok(calls.map(|calls| calls.iter().filter_map(|call| operation(&call.trace)).collect()))
 }
 
-fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
+pub(crate) fn operation(call: &TransactionTrace) -> Option<InternalOperation> {
     if call.trace_address.is_empty() || call.error.is_some() {
         return None;
     }
@@ -170,7 +170,7 @@ fn trace_transaction(
     Ok(calls.map(|calls| calls.into_iter().filter_map(|call| entry(call.trace)).collect()))
 }
 
-fn entry(call: TransactionTrace) -> Option<TraceEntry> {
+pub(crate) fn entry(call: TransactionTrace) -> Option<TraceEntry> {
     let depth = call.trace_address.len() as u32;
     let created = call.result.as_ref().and_then(|result| result.created_contract());
     let output = call.result.map(|result| result.into_output()).unwrap_or_default();

@@ -12,7 +12,7 @@ mod struct_logs;
 
 pub use script::host_scripts;
 
-pub(crate) use parity::{calls_of_block, calls_of_transaction, rewards};
+pub(crate) use parity::{call as trace_call, calls_of_block, calls_of_transaction, rewards};
 
 use crate::{
     context::{api::Api, workers::CancelToken},

@@ -153,8 +153,8 @@ impl<S: Service> Fork<S> {
     }
 }
 
-fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> RpcResult<T> {
+pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> RpcResult<T> {
     serde_json::from_str(json).map_err(|error| {
-        RpcError::new(INTERNAL, format!("a part of the range cannot be read: {error}"))
+        RpcError::new(INTERNAL, format!("a part of the response cannot be read: {error}"))
     })
 }

@@ -1,10 +1,12 @@
 //! Balances and allowances of ERC-20 tokens. Where a token keeps them is found out by running it.
 
-use super::Addresses;
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
-    methods::{eth::evm::Simulation, module::Module},
+    methods::{
+        eth::evm::{RunError, Simulation},
+        module::Module,
+    },
 };
 use alloy_eips::BlockId;
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::B256Map};
@@ -25,22 +27,13 @@ const ALLOWANCE: [u8; 4] = hex!("dd62ed3e");
 pub(super) fn register(module: &mut Module) {
     let names = ["anvil_dealERC20", "hardhat_dealERC20", "anvil_setERC20Balance"];
     module.add_async(names, |api, (holder, token, amount): (Address, Address, U256)| async move {
-        api.set_answer(token, call(BALANCE_OF, &[holder]), amount).await
+        api.set_token_balance(token, holder, amount).await
     });
-    module.add_async(
-        "tenderly_setErc20Balance",
-        |api, (token, holders, amount): (Address, Addresses, U256)| async move {
-            for holder in holders.0 {
-                api.set_answer(token, call(BALANCE_OF, &[holder]), amount).await?;
-            }
-            Ok(())
-        },
-    );
     let names = ["anvil_setERC20Allowance", "hardhat_setERC20Allowance"];
     module.add_async(
         names,
         |api, (owner, spender, token, amount): (Address, Address, Address, U256)| async move {
-            api.set_answer(token, call(ALLOWANCE, &[owner, spender]), amount).await
+            api.set_answer(token, call(ALLOWANCE, &[owner, spender]), vec![amount]).await
         },
     );
 }
@@ -51,16 +44,65 @@ fn call(selector: [u8; 4], addresses: &[Address]) -> Bytes {
 }
 
 impl Api {
-    /// Changes the slot that a token answers a call from.
+    /// Sets the slot that `balanceOf` reads.
+    pub(super) async fn set_token_balance(
+        self: &Arc<Self>,
+        token: Address,
+        holder: Address,
+        amount: U256,
+    ) -> RpcResult<()> {
+        self.set_token_balance_to_any(token, holder, vec![amount]).await
+    }
+
+    /// Sets the slot that `balanceOf` reads to the first of `amounts` that the token can hold.
+    pub(super) async fn set_token_balance_to_any(
+        self: &Arc<Self>,
+        token: Address,
+        holder: Address,
+        amounts: Vec<U256>,
+    ) -> RpcResult<()> {
+        self.set_answer(token, call(BALANCE_OF, &[holder]), amounts).await
+    }
+
+    /// Returns the result of `balanceOf` at the head.
+    pub(super) async fn token_balance(
+        self: &Arc<Self>,
+        token: Address,
+        holder: Address,
+    ) -> RpcResult<U256> {
+        let (api, input) = (self.clone(), call(BALANCE_OF, &[holder]));
+        let read = move |cancel: &CancelToken| {
+            let mut simulation = Simulation::at(&api, BlockId::latest(), (None, None), cancel)?;
+            let tx = simulation
+                .transaction(TransactionRequest::default().to(token).input(input.into()))?;
+            match simulation.run(tx) {
+                Ok(ExecutionResult::Success { output, .. }) if output.data().len() == 32 => {
+                    Ok(U256::from_be_slice(output.data()))
+                }
+                Err(RunError::Other(error)) => Err(error),
+                _ => Err(RpcError::server(format!("{token} does not respond to balanceOf"))),
+            }
+        };
+        self.workers.call(read).await
+    }
+
+    /// Sets the slot that a token's call reads to the first of `answers` that the call then returns.
     async fn set_answer(
         self: &Arc<Self>,
         token: Address,
         call: Bytes,
-        answer: U256,
+        answers: Vec<U256>,
     ) -> RpcResult<()> {
         let api = self.clone();
-        let find = move |cancel: &CancelToken| find_slot(&api, (token, &call), answer, cancel);
-        let (address, slot) = self.workers.call(find).await?;
+        let find = move |cancel: &CancelToken| {
+            for answer in answers {
+                if let Some(place) = find_slot(&api, (token, &call), answer, cancel)? {
+                    return Ok((place, answer));
+                }
+            }
+            Err(RpcError::server(format!("{token} keeps this number in no slot of its own")))
+        };
+        let ((address, slot), answer) = self.workers.call(find).await?;
         let storage = vec![(slot, answer)];
         self.edit(vec![AccountEdit { address, storage, ..AccountEdit::default() }]).await
     }
@@ -72,7 +114,7 @@ fn find_slot(
     (token, call): (Address, &Bytes),
     answer: U256,
     cancel: &CancelToken,
-) -> RpcResult<(Address, U256)> {
+) -> RpcResult<Option<(Address, U256)>> {
     let request = || TransactionRequest::default().to(token).input(call.clone().into());
     let simulate =
         |overrides| Simulation::at(api, BlockId::latest(), (Some(overrides), None), cancel);
@@ -90,9 +132,9 @@ fn find_slot(
             if let Ok(ExecutionResult::Success { output, .. }) = simulation.run(tx)
                 && output.data().as_ref() == answer.to_be_bytes::<32>()
             {
-                return Ok((item.address, slot.into()));
+                return Ok(Some((item.address, slot.into())));
             }
         }
     }
-    Err(RpcError::server(format!("{token} keeps this number in no slot of its own")))
+    Ok(None)
 }

@@ -156,7 +156,8 @@ fn replay_block(
     Ok(Some(named.collect()))
 }
 
-fn call(
+/// Serves `trace_call`.
+pub(crate) fn call(
     api: &Api,
     (request, types, block, state_overrides, block_overrides): (
         TransactionRequest,

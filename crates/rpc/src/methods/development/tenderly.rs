@@ -1,0 +1,194 @@
+//! Tenderly's admin methods, with the results that its clients expect.
+
+use super::Addresses;
+use crate::{
+    context::{api::Api, workers::CancelToken},
+    error::{RpcError, RpcResult},
+    methods::{
+        eth::{
+            call::invalid_call,
+            evm::{RunError, Simulation},
+        },
+        module::{Module, Run},
+        ots,
+        params::FreeText,
+        trace::trace_call,
+    },
+};
+use alloy_eips::BlockId;
+use alloy_primitives::{Address, B256, Bytes, U64, U256, keccak256, logs_bloom};
+use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
+use alloy_rpc_types_trace::parity::{Action, TraceType, TransactionTrace};
+use blockraft_api::Quantity;
+use blockraft_primitives::{AccountEdit, Control};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// The widths in bits in which tokens store a balance, widest first.
+const BALANCE_WIDTHS: [usize; 7] = [256, 255, 224, 128, 112, 96, 64];
+
+/// Keeps concurrent additions to a token balance from reading the same old value.
+static ADDITIONS: Mutex<()> = Mutex::const_new(());
+
+pub(super) fn register(module: &mut Module) {
+    register_accounts(module);
+    register_tokens(module);
+    module.add_async("evm_increaseBlocks", |api, (Quantity(blocks),): (Quantity,)| async move {
+        api.mine(blocks, None).await?;
+        Ok(api.store.head().hash())
+    });
+    module.add_async(
+        "tenderly_setNextBlockTimestamp",
+        |api, (Quantity(time),): (Quantity,)| async move {
+            api.set(Control::NextTimestamp(time)).await?;
+            Ok(time)
+        },
+    );
+    module.add(Run::Read, "evm_getLatest", |api, ()| {
+        let head = api.store.head();
+        let last = api.store.block(head.number)?.and_then(|block| Some(*block.transactions.last()?.tx_hash()));
+        Ok(json!({ "blockNumber": U64::from(head.number), "blockHash": head.hash(), "transactionHash": last }))
+    });
+    module.add_cancellable(Run::Call, "tenderly_simulateTransaction", simulate);
+}
+
+fn register_accounts(module: &mut Module) {
+    module.add_async(
+        "tenderly_setBalance",
+        |api, (addresses, wei): (Addresses, FreeText<U256>)| {
+            edit_each(
+                api,
+                addresses,
+                AccountEdit { balance: Some(wei.0), ..AccountEdit::default() },
+            )
+        },
+    );
+    module.add_async(
+        "tenderly_addBalance",
+        |api, (addresses, wei): (Addresses, FreeText<U256>)| {
+            edit_each(api, addresses, AccountEdit { earned: wei.0, ..AccountEdit::default() })
+        },
+    );
+    module.add_async("tenderly_setCode", |api, (addresses, code): (Addresses, Bytes)| {
+        edit_each(api, addresses, AccountEdit { code: Some(code), ..AccountEdit::default() })
+    });
+    module.add_async(
+        "tenderly_setStorageAt",
+        |api, (addresses, slot, value): (Addresses, U256, U256)| {
+            edit_each(
+                api,
+                addresses,
+                AccountEdit { storage: vec![(slot, value)], ..AccountEdit::default() },
+            )
+        },
+    );
+}
+
+fn register_tokens(module: &mut Module) {
+    module.add_async(
+        "tenderly_setErc20Balance",
+        |api, (token, holders, amount): (Address, Addresses, U256)| async move {
+            for holder in holders.0 {
+                api.set_token_balance(token, holder, amount).await?;
+            }
+            Ok(change_hash(&api))
+        },
+    );
+    module.add_async(
+        "tenderly_addErc20Balance",
+        |api, (token, holders, amount): (Address, Addresses, U256)| async move {
+            let _turn = ADDITIONS.lock().await;
+            for holder in holders.0 {
+                let sum = api.token_balance(token, holder).await?.checked_add(amount);
+                let sum =
+                    sum.ok_or_else(|| RpcError::invalid_argument(2, "the balance would overflow"))?;
+                api.set_token_balance(token, holder, sum).await?;
+            }
+            Ok(change_hash(&api))
+        },
+    );
+    module.add_async(
+        "tenderly_setMaxErc20Balance",
+        |api, (token, holders): (Address, Addresses)| async move {
+            for holder in holders.0 {
+                let amounts = BALANCE_WIDTHS.map(|bits| U256::MAX >> (256 - bits));
+                api.set_token_balance_to_any(token, holder, amounts.to_vec()).await?;
+            }
+            Ok(change_hash(&api))
+        },
+    );
+}
+
+async fn edit_each(api: Arc<Api>, addresses: Addresses, edit: AccountEdit) -> RpcResult<B256> {
+    let edits = addresses.0.into_iter().map(|address| AccountEdit { address, ..edit.clone() });
+    api.edit(edits.collect()).await?;
+    Ok(change_hash(&api))
+}
+
+/// Returns a hash that identifies the last change. Tenderly makes a transaction for each change; here there is none.
+fn change_hash(api: &Api) -> B256 {
+    keccak256(
+        [api.store.head().hash().as_slice(), &api.store.development().index.to_be_bytes()].concat(),
+    )
+}
+
+type SimulationParams =
+    (TransactionRequest, Option<BlockId>, Option<StateOverride>, Option<BlockOverrides>);
+
+/// Runs a transaction without sending it. Logs and calls are not decoded, because the node has no ABIs.
+fn simulate(
+    api: &Api,
+    (request, block, state, header): SimulationParams,
+    cancel: &CancelToken,
+) -> RpcResult<Value> {
+    let overrides = (state.clone(), header.clone());
+    let mut simulation = Simulation::at(api, block.unwrap_or_default(), overrides, cancel)?;
+    let tx = simulation.transaction(request.clone())?;
+    let result = simulation.run(tx.clone()).map_err(|error| match error {
+        RunError::Invalid(invalid) => invalid_call(&simulation, &invalid, &tx),
+        RunError::Other(error) => error,
+    })?;
+    let types = [TraceType::Trace].into_iter().collect();
+    let calls = trace_call(api, (request, types, block, state, header), cancel)?.trace;
+    let logs = result
+        .logs()
+        .iter()
+        .map(|log| json!({ "name": "", "anonymous": false, "inputs": null, "raw": log }));
+    let gas_used = U64::from(result.tx_gas_used());
+    Ok(json!({
+        "status": result.is_success(),
+        "gasUsed": gas_used,
+        "cumulativeGasUsed": gas_used,
+        "blockNumber": simulation.env.block_env.number,
+        "type": U64::from(tx.tx_type),
+        "logsBloom": logs_bloom(result.logs()),
+        "logs": logs.collect::<Vec<_>>(),
+        "trace": calls.into_iter().filter_map(frame).collect::<Vec<_>>(),
+    }))
+}
+
+fn frame(call: TransactionTrace) -> Option<Value> {
+    let gas = match &call.action {
+        Action::Call(action) => action.gas,
+        Action::Create(action) => action.gas,
+        Action::Selfdestruct(_) | Action::Reward(_) => return None,
+    };
+    let gas_used = call.result.as_ref().map_or(gas, |result| result.gas_used());
+    let entry = ots::entry(call.clone())?;
+    let mut frame = json!({
+        "type": entry.r#type,
+        "from": entry.from,
+        "to": entry.to,
+        "gas": U64::from(gas),
+        "gasUsed": U64::from(gas_used),
+        "value": entry.value,
+        "input": entry.input,
+        "output": entry.output,
+        "error": call.error,
+        "subtraces": call.subtraces,
+        "traceAddress": call.trace_address,
+    });
+    frame.as_object_mut()?.retain(|_, value| !value.is_null());
+    Some(frame)
+}
