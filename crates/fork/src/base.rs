@@ -1,8 +1,8 @@
 //! The state after the origin: known values, and one fetch for each missing key however many readers wait for it.
 
 use crate::{
-    Call, ForkError, Key, Origin, Record, Retry, Upstream, budget, endpoint::Outcome,
-    fetch::Fetcher, holds::Holds, lasting::LogProgress, values::Values,
+    Call, ForkError, Key, Origin, Record, Retry, UnloggedValues, Upstream, budget,
+    endpoint::Outcome, fetch::Fetcher, holds::Holds, lasting::LogProgress, values::Values,
 };
 use alloy_primitives::{Address, B256, Bytes, U256, map::HashMap};
 use arc_swap::ArcSwap;
@@ -21,7 +21,12 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{runtime::Handle, sync::watch, task::block_in_place, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::{oneshot, watch},
+    task::block_in_place,
+    time::timeout,
+};
 
 /// The number of hashes that [`Base::note_local_transaction`] keeps.
 const LOCAL_TRANSACTION_COUNT_MAX: usize = 16 * 1024;
@@ -50,6 +55,8 @@ struct Inner {
     local_transactions: Mutex<VecDeque<B256>>,
     /// `None` unless the values go into a log.
     progress: Option<watch::Sender<LogProgress>>,
+    /// The channel of [`Base::hand_over`].
+    successor: Mutex<Option<oneshot::Sender<UnloggedValues>>>,
     runtime: Handle,
 }
 
@@ -93,6 +100,7 @@ impl Base {
             holds: Holds::default(),
             local_transactions: Mutex::default(),
             progress,
+            successor: Mutex::default(),
             runtime: Handle::current(),
         }))
     }
@@ -256,6 +264,10 @@ impl Base {
 
     pub(crate) fn holds(&self) -> &Holds {
         &self.0.holds
+    }
+
+    pub(crate) fn successor(&self) -> &Mutex<Option<oneshot::Sender<UnloggedValues>>> {
+        &self.0.successor
     }
 
     pub(crate) fn progress(&self) -> Option<&watch::Sender<LogProgress>> {

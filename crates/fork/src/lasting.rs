@@ -1,10 +1,17 @@
 //! The base of a fork that outlives its process. A fetched value is read at once, and stays in memory until the log has it.
 //! Whoever writes an entry that depends on base values first waits for that, so applying an entry needs no upstream.
 
-use crate::{Base, LoggedValues, Origin, Upstream, values::Values};
+use crate::{
+    Base, LoggedValues, Origin, Upstream,
+    values::{Values, origin_tag},
+};
 use blockraft_primitives::{BaseValue, StateError, limits::LEADER_WAIT_MS};
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::watch, task::block_in_place, time::timeout};
+use tokio::{
+    sync::{oneshot, watch},
+    task::block_in_place,
+    time::timeout,
+};
 
 /// Counts of the additions to the values in memory.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +28,8 @@ pub(crate) struct LogProgress {
 pub struct UnloggedValues {
     base: Base,
     progress: watch::Sender<LogProgress>,
+    /// The values of the base that replaces this one at a reset.
+    successor: Option<oneshot::Receiver<Self>>,
 }
 
 impl Base {
@@ -35,7 +44,38 @@ impl Base {
         values.extend(known);
         let progress = watch::Sender::new(LogProgress { added: 1, logged: 0, is_closed: false });
         let base = Self::with_values(origin, upstream, values, None, Some(progress.clone()));
-        (base.clone(), UnloggedValues { base, progress })
+        let (sender, successor) = oneshot::channel();
+        *base.successor().lock() = Some(sender);
+        (base.clone(), UnloggedValues { base, progress, successor: Some(successor) })
+    }
+
+    /// Creates the lasting base of another origin, on the same upstream. Any thread may call it.
+    pub fn at_origin(
+        &self,
+        origin: Origin,
+        known: Vec<BaseValue>,
+        logged: LoggedValues,
+    ) -> (Self, UnloggedValues) {
+        let _runtime = self.runtime().enter();
+        Self::lasting(origin, self.upstream(), known, logged)
+    }
+
+    /// Returns whether this base's values go into a log.
+    pub fn is_lasting(&self) -> bool {
+        self.progress().is_some()
+    }
+
+    /// Ends the logging of this base's values, and has the same task log those of the base that replaces it.
+    pub fn hand_over(&self, successor: UnloggedValues) {
+        // Without a receiver the node is stopping.
+        let _ = self.successor().lock().take().map(|sender| sender.send(successor));
+    }
+
+    /// Returns whether the values of a log entry belong to this base. An entry may have been proposed before a reset and be
+    /// applied after it. Entries of earlier releases name no origin.
+    pub fn owns(&self, values: &[BaseValue]) -> bool {
+        let own = origin_tag(self.origin().hash);
+        values.last().is_none_or(|last| last.key != own.key || *last == own)
     }
 
     /// Returns the values that are in memory.
@@ -71,10 +111,24 @@ impl Base {
 }
 
 impl UnloggedValues {
-    /// Passes values to `log` as they are fetched, without end. Those that the log lacks afterwards are passed again.
+    /// Passes values to `log` as they are fetched, without end. Those that the log lacks afterwards are passed again. The second
+    /// argument of `log` must be the last value of each entry, see [`Base::owns`].
     pub async fn keep_logged<F: Future<Output = ()> + Send>(
-        self,
-        log: impl Fn(Vec<BaseValue>) -> F + Send,
+        mut self,
+        log: impl Fn(Vec<BaseValue>, BaseValue) -> F + Send + Sync,
+    ) {
+        while let Some(successor) = self.successor.take() {
+            self = tokio::select! {
+                biased;
+                Ok(successor) = successor => successor,
+                () = self.log_own(&log) => return,
+            };
+        }
+    }
+
+    async fn log_own<F: Future<Output = ()> + Send>(
+        &self,
+        log: &(impl Fn(Vec<BaseValue>, BaseValue) -> F + Sync),
     ) {
         let mut progress = self.progress.subscribe();
         loop {
@@ -83,7 +137,7 @@ impl UnloggedValues {
             self.evict_logged();
             let mut missing = self.base.in_memory();
             while !missing.is_empty() {
-                log(missing.clone()).await;
+                log(missing.clone(), origin_tag(self.base.origin().hash)).await;
                 self.evict_logged();
                 let values = self.base.values();
                 missing.retain(|value| values.is_in_memory(&value.key));

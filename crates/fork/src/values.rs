@@ -78,6 +78,13 @@ impl Key {
     }
 }
 
+/// Returns the value that names the origin of the other values in a log entry. It is encoded as a response, which every release
+/// can store.
+pub(crate) fn origin_tag(hash: B256) -> BaseValue {
+    let bytes = alloy_rlp::encode(format!("\"{hash}\"")).into();
+    BaseValue { key: Kind::Response.key("origin"), bytes }
+}
+
 #[derive(RlpEncodable, RlpDecodable)]
 struct EncodedAccount {
     nonce: u64,

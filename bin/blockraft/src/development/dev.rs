@@ -11,7 +11,7 @@ use crate::{
     development::{
         activity,
         banner::{self, Banner, EngineEndpoint, RunningNode},
-        fork::LastingFork,
+        fork::{LastingFork, first_forked_block},
     },
     system::{
         memory,
@@ -51,8 +51,8 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let runtime = runtime()?;
-    let genesis = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
-    let genesis = init::existing_genesis(&datadir, &args.chain, genesis, &mut accounts)?;
+    let plain = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
+    let genesis = init::existing_genesis(&datadir, &args.chain, plain.clone(), &mut accounts)?;
     let chain = LastingFork::of_development(
         (&args.fork, &args.chain),
         genesis,
@@ -60,6 +60,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         (&datadir, rpc_addr),
     );
     let chain = runtime.block_on(chain)?;
+    let fork_opener = chain.opener((&args.chain, plain), &accounts, &datadir);
     let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
@@ -80,7 +81,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         test_key: args.key.parse()?,
         fork,
         base: None,
-        fork_opener: None,
+        fork_opener,
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
@@ -144,7 +145,12 @@ impl DevNode {
     /// Starts it and waits until it takes transactions. Also returns its address for other nodes. Clients wait until the caller
     /// admits them: scripts begin as soon as the port answers.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
-        init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
+        // After a reset, the cluster id no longer follows from the genesis.
+        if first_forked_block(&self.datadir).is_none()
+            || !blockraft_storage::has_chain(&self.datadir)
+        {
+            init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
+        }
         warn_of_replays(&self.genesis, self.rpc_addr);
         let engine_addr = self.engine_api.as_ref().map_or(self.rpc_addr, |engine| engine.listen);
         let raft_addr = ports::any_free(&[self.rpc_addr.port(), engine_addr.port()])?;

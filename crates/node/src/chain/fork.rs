@@ -7,7 +7,7 @@ use super::{
 use crate::error::NodeError;
 use alloy_primitives::Address;
 use blockraft_execution::{BuildInput, ExecutionError, RingBuffers, build};
-use blockraft_fork::{Base, Key, Trial};
+use blockraft_fork::{Base, Key, Origin, Trial};
 use blockraft_primitives::{
     AdmissionId, AppliedPosition, ClusterGenesis, SettingsRecord, StateDiff, StateError,
     StateReader, Transaction, limits::FORK_BUILD_WAIT_MS, localize,
@@ -35,7 +35,8 @@ impl Chain {
         if self.fork().is_some() { localize(diff, before) } else { Ok(diff) }
     }
 
-    /// Replaces a temporary chain by a new one. The base of a fork has been put into `next_base`: URLs stay out of the log.
+    /// Replaces the chain by a new one. The base of a temporary fork has been put into `next_base`: URLs stay out of the log. A
+    /// lasting fork keeps its upstream, so that the entry also applies after a crash.
     /// Returns the reason if it cannot be done.
     pub(super) fn restart(
         &self,
@@ -47,12 +48,24 @@ impl Chain {
             Ok(genesis) => genesis,
             Err(error) => return Ok(Some(error.to_string())),
         };
-        let base = self.next_base.lock().take();
-        if base.as_ref().map(|base| base.origin().hash)
-            != genesis.options.fork.as_ref().map(|forked| forked.hash)
-        {
-            return Ok(Some("another reset came in between".to_owned()));
-        }
+        let (staged, origin) = (self.next_base.lock().take(), Origin::of_genesis(&genesis));
+        let is_staged = staged.as_ref().map(|base| base.origin().hash)
+            == origin.as_ref().map(|origin| origin.hash);
+        let (base, hand_over) = match (self.fork().filter(Base::is_lasting), origin) {
+            (Some(old), Some(origin)) => {
+                let known = staged.filter(|_| is_staged).map(|staged| staged.in_memory());
+                let stored = self.store.base_values();
+                let (base, unlogged) = old.at_origin(
+                    origin,
+                    known.unwrap_or_default(),
+                    Box::new(move |key| stored.get(key)),
+                );
+                (Some(base), Some((old, unlogged)))
+            }
+            (Some(_), None) => return Ok(Some("a fork that lasts stays a fork".to_owned())),
+            (None, _) if is_staged => (staged, None),
+            (None, _) => return Ok(Some("another reset came in between".to_owned())),
+        };
         let settings = SettingsRecord {
             version: self.store.settings().record().version,
             index,
@@ -70,6 +83,9 @@ impl Chain {
         let mut pool = self.pool.write();
         self.store.restart(genesis, step, base.clone().map(|base| Arc::new(base) as _))?;
         self.set_fork(base);
+        if let Some((old, unlogged)) = hand_over {
+            old.hand_over(unlogged);
+        }
         self.trie.reopen(&mut trie)?;
         *pool = restore_pool(&self.store)?;
         Ok(None)

@@ -166,7 +166,9 @@ impl Chain {
                 Ok(Outcome::Block { accepted: true })
             }
             LogEntry::BaseValues(values) => {
-                self.store.add_base_values(&values)?;
+                if self.fork().is_none_or(|base| base.owns(&values)) {
+                    self.store.add_base_values(&values)?;
+                }
                 self.apply_blank(applied);
                 Ok(Outcome::Logged(index))
             }

@@ -122,7 +122,7 @@ impl BaseUpkeep {
                 None => preload(&self.base, self.preload).await,
             }
         };
-        tokio::join!(upstream, self.unlogged.keep_logged(|values| log(values, &peers)));
+        tokio::join!(upstream, self.unlogged.keep_logged(|values, tag| log(values, tag, &peers)));
     }
 }
 
@@ -137,7 +137,7 @@ async fn preload(base: &Base, keys: Vec<Key>) {
 }
 
 /// Has the leader commit values, and waits until this member has applied them, or that has failed.
-async fn log(mut values: Vec<BaseValue>, peers: &Peers) {
+async fn log(mut values: Vec<BaseValue>, origin_tag: BaseValue, peers: &Peers) {
     while !values.is_empty() {
         let mut size = 0;
         let fits = |value: &&BaseValue| {
@@ -146,7 +146,7 @@ async fn log(mut values: Vec<BaseValue>, peers: &Peers) {
             has_room
         };
         let count = values.iter().take_while(fits).count();
-        let request = LogValues(values.drain(..count).collect());
+        let request = LogValues(values.drain(..count).chain([origin_tag.clone()]).collect());
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let index =
             peers.at_leader(&request, || propose(&peers.raft, request.0.clone()), deadline).await;

@@ -9,6 +9,7 @@
 //! chain/ state-NN/                 generation 0: chain and state shards
 //! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
 //! generation-G/download            how far the transfer into it has come
+//! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced the one above
 //! HOLD            there while another member pulls the state: a restart keeps the history for it
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
@@ -69,7 +70,7 @@ impl DirLock {
         let file = File::options().create(true).truncate(false).write(true).open(&path);
         let file = file.map_err(|error| StorageError::io(&path, error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { file }),
+            Ok(()) => DataDir::new(datadir).adopt_staged_genesis().map(|()| Self { file }),
             Err(TryLockError::WouldBlock) => {
                 Err(StorageError::Locked { datadir: datadir.to_owned() })
             }
@@ -188,12 +189,23 @@ impl DataDir {
         &self,
         read: impl FnOnce(File) -> Result<ClusterGenesis, GenesisError>,
     ) -> Result<Option<ClusterGenesis>, StorageError> {
-        let path = self.root.join(GENESIS);
+        let path = self.staged_genesis().unwrap_or_else(|| self.root.join(GENESIS));
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|error| StorageError::io(&path, error))?,
         };
         read(file).map(Some).map_err(|source| StorageError::Genesis { path, source })
+    }
+
+    /// Returns the genesis file in the generation in use. It is there only while a reset replaces the chain.
+    fn staged_genesis(&self) -> Option<PathBuf> {
+        let current = self.current().ok().filter(|current| current.number > 0)?;
+        Some(current.root.join(GENESIS)).filter(|path| path.exists())
+    }
+
+    /// Finishes a reset by moving the new chain's genesis file into its place. The caller holds the lock.
+    pub(crate) fn adopt_staged_genesis(&self) -> Result<(), StorageError> {
+        self.staged_genesis().map_or(Ok(()), |path| rename(&path, &self.root.join(GENESIS)))
     }
 
     pub(crate) fn write_genesis(&self, genesis: &ClusterGenesis) -> Result<(), StorageError> {

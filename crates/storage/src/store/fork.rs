@@ -1,7 +1,7 @@
 //! The store of a fork: its base, and the change to another chain.
 
 use super::{Inner, Store, database::Database};
-use crate::{AppliedStep, StateView, StorageError};
+use crate::{AppliedStep, StateView, StorageError, datadir::DataDir};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{BaseValue, ClusterGenesis, StateError, StateReader};
 use std::{
@@ -62,9 +62,7 @@ impl Store {
     }
 
     /// Replaces the chain by a new one, on which `step` is applied. By the thread that calls [`Self::apply`] alone.
-    ///
-    /// # Panics
-    /// If the store is durable: the directory does not open again, because it keeps its genesis file.
+    /// A durable directory gets the new genesis file together with the new chain, whenever the process dies.
     pub fn restart(
         &self,
         genesis: ClusterGenesis,
@@ -72,15 +70,19 @@ impl Store {
         base: Option<Arc<dyn StateReader>>,
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
-        assert!(!inner.options.is_durable, "only a temporary chain is replaced");
+        self.discard_download()?;
         let generation = self.next_generation();
         Database::create(&generation, &genesis, inner.options)?;
+        if inner.options.is_durable {
+            DataDir::new(&generation.root).write_genesis(&genesis)?;
+        }
         let genesis = Arc::new(ClusterGenesis { accounts: Arc::default(), ..genesis });
         let mut new =
             Database::open(generation, genesis.clone(), inner.options, inner.lock.clone())?;
         new.base = base.map(ForkBase).map(Into::into).unwrap_or_default();
         new.apply(step);
         new.persist()?;
-        self.install(self.stage_database(new, genesis)?)
+        self.install(self.stage_database(new, genesis)?)?;
+        inner.dir.adopt_staged_genesis()
     }
 }

@@ -1,6 +1,11 @@
 //! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base values are in the log.
 
-use super::{Fork, genesis::keys_of_every_block, summary};
+use super::{
+    Fork,
+    genesis::keys_of_every_block,
+    reset::{Reset, first_forked_block},
+    summary,
+};
 use crate::{
     accounts::DevAccount,
     cli::{ChainArgs, ForkArgs, GenesisArgs},
@@ -9,6 +14,7 @@ use crate::{
     system::output,
 };
 use anyhow::{Context, ensure};
+use blockraft_api::ForkOpener;
 use blockraft_fork::{Origin, OriginBlock, Upstream};
 use blockraft_node::ForkOptions;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
@@ -27,8 +33,13 @@ pub(crate) struct LastingFork {
     pub(crate) options: ForkOptions,
 }
 
-/// What the flags set in the place of the forked block's values.
-struct Overrides {
+/// The inputs from which the genesis of a fork is made, at any block.
+#[derive(Debug)]
+pub(super) struct Recipe {
+    /// The genesis without regard to a fork.
+    plain: ClusterGenesis,
+    signers: Vec<DevAccount>,
+    /// This and the next field replace the forked block's values.
     chain_id: Option<u64>,
     gas_limit: Option<u64>,
     has_hardfork: bool,
@@ -54,13 +65,7 @@ impl LastingFork {
                 return Ok(Self { genesis, options: ForkOptions::default() });
             }
             ensure!(is_new, "{place} holds a chain that is no fork: give the fork a new --datadir");
-            let overrides = Overrides {
-                chain_id: chain.chain_id,
-                gas_limit: chain.gas_limit,
-                has_hardfork: chain.hardfork.is_some(),
-                keeps_contracts: chain.genesis.is_some(),
-            };
-            return Self::begin(args, Some(own), (genesis, &overrides), accounts).await;
+            return Self::begin(args, Some(own), &Recipe::of_flags(chain, genesis, accounts)).await;
         };
         let holder = if is_new { "the genesis".to_owned() } else { place.to_string() };
         ensure!(
@@ -73,11 +78,26 @@ impl LastingFork {
         let (upstream, block) = args.connect(Some(own))?;
         if let Some(OriginBlock::Number(named)) = block {
             ensure!(
-                named == number,
+                named == number || first_forked_block(datadir) == Some(named),
                 "{holder} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
             );
         }
         Ok(Self { options: options_of_stored(&genesis, upstream).await?, genesis })
+    }
+
+    /// Returns the source of the chains that a reset can change to, if this is a fork with an upstream. The chain id stays.
+    pub(crate) fn opener(
+        &self,
+        (chain, plain): (&ChainArgs, ClusterGenesis),
+        accounts: &[DevAccount],
+        datadir: &Path,
+    ) -> Option<Arc<dyn ForkOpener>> {
+        self.options.upstream.as_ref()?;
+        let recipe = Recipe {
+            chain_id: Some(self.genesis.spec.chain_id),
+            ..Recipe::of_flags(chain, plain, accounts)
+        };
+        Some(Arc::new(Reset { recipe, datadir: datadir.to_owned() }))
     }
 
     /// Returns a line for people, if it is a fork.
@@ -86,12 +106,10 @@ impl LastingFork {
     }
 
     /// Pins the other chain's block, and turns a genesis into that of its fork.
-    #[expect(clippy::disallowed_methods, reason = "the fork's clock runs from now on")]
     async fn begin(
         args: &ForkArgs,
         own: Option<SocketAddr>,
-        (plain, overrides): (ClusterGenesis, &Overrides),
-        signers: &[DevAccount],
+        recipe: &Recipe,
     ) -> anyhow::Result<Self> {
         ensure!(
             args.fork_transaction_hash.is_none(),
@@ -105,28 +123,53 @@ impl LastingFork {
         let (upstream, block) = args.connect(own)?;
         let block = block.unwrap_or(OriginBlock::BelowHead(0));
         let fork = Fork::open(upstream.clone(), block, args.fork_chain_id, None).await?;
-        let mut genesis = plain.to_genesis();
-        genesis.alloc.retain(|_, account| account.code.is_none() || overrides.keeps_contracts);
-        fork.set_header(&mut genesis);
-        genesis.config.chain_id = overrides.chain_id.unwrap_or(genesis.config.chain_id);
-        let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
-        genesis.gas_limit = overrides.gas_limit.or(forked_limit).unwrap_or(plain.header.gas_limit);
-        let mut newest = plain.spec.fork_of(&plain.header);
-        if !overrides.has_hardfork {
-            newest = fork.hardfork;
-            set_forks(&mut genesis.config, newest);
-        }
-        fork.complete_accounts(&mut genesis.alloc, signers, newest).await?;
-        let forked_at_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
-        let forked = ForkedBlock { forked_at_ms, ..fork.forked_block() };
-        let options = ClusterOptions { fork: Some(forked), ..plain.options };
-        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        let genesis = recipe.genesis(&fork).await?;
         let options = ForkOptions {
             upstream: Some(upstream),
             known: fork.base.in_memory(),
             preload: Vec::new(),
         };
-        Ok(Self { genesis: ClusterGenesis::new(genesis)?, options })
+        Ok(Self { genesis, options })
+    }
+}
+
+impl Recipe {
+    fn of_flags(chain: &ChainArgs, plain: ClusterGenesis, accounts: &[DevAccount]) -> Self {
+        Self {
+            plain,
+            signers: accounts.to_vec(),
+            chain_id: chain.chain_id,
+            gas_limit: chain.gas_limit,
+            has_hardfork: chain.hardfork.is_some(),
+            keeps_contracts: chain.genesis.is_some(),
+        }
+    }
+
+    /// Returns the genesis at a fork's block.
+    #[expect(clippy::disallowed_methods, reason = "the fork's clock runs from now on")]
+    pub(super) async fn genesis(&self, fork: &Fork) -> anyhow::Result<ClusterGenesis> {
+        let plain = &self.plain;
+        let mut genesis = plain.to_genesis();
+        genesis.alloc.retain(|_, account| account.code.is_none() || self.keeps_contracts);
+        if plain.options.fork.is_some() {
+            // The nonces of a fork's genesis file are those at its own block.
+            genesis.alloc.values_mut().for_each(|account| account.nonce = None);
+        }
+        fork.set_header(&mut genesis);
+        genesis.config.chain_id = self.chain_id.unwrap_or(genesis.config.chain_id);
+        let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
+        genesis.gas_limit = self.gas_limit.or(forked_limit).unwrap_or(plain.header.gas_limit);
+        let mut newest = plain.spec.fork_of(&plain.header);
+        if !self.has_hardfork {
+            newest = fork.hardfork;
+            set_forks(&mut genesis.config, newest);
+        }
+        fork.complete_accounts(&mut genesis.alloc, &self.signers, newest).await?;
+        let forked_at_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
+        let forked = ForkedBlock { forked_at_ms, ..fork.forked_block() };
+        let options = ClusterOptions { fork: Some(forked), ..plain.options.clone() };
+        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        Ok(ClusterGenesis::new(genesis)?)
     }
 }
 
@@ -155,11 +198,13 @@ pub(crate) fn for_genesis_file(
     if !args.fork.upstream.has_url() {
         return Ok(plain);
     }
-    let overrides = Overrides {
+    let recipe = Recipe {
+        plain,
+        signers: Vec::new(),
         chain_id: Some(args.chain_id),
         gas_limit: args.gas_limit,
         has_hardfork: args.hardfork.is_some(),
         keeps_contracts: false,
     };
-    Ok(runtime()?.block_on(LastingFork::begin(&args.fork, None, (plain, &overrides), &[]))?.genesis)
+    Ok(runtime()?.block_on(LastingFork::begin(&args.fork, None, &recipe))?.genesis)
 }

@@ -7,9 +7,10 @@ use crate::{
 };
 use alloy_primitives::U64;
 use blockraft_api::{ForkOpener, ForkTarget};
+use blockraft_fork::Base;
 use blockraft_primitives::DevelopmentCommand as Command;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 pub(super) fn register(module: &mut Module) {
@@ -17,6 +18,8 @@ pub(super) fn register(module: &mut Module) {
         reset(api, options, Command::ResetChain)
     });
     module.add_async("hardhat_reset", |api, (options,): (Value,)| {
+        // On Hardhat an empty object leaves the fork; on anvil it forks the head again.
+        let options = if options == json!({}) { Value::Null } else { options };
         reset(api, options, Command::Reset)
     });
     module.add_async(["anvil_setRpcUrl", "hardhat_setRpcUrl"], set_rpc_url);
@@ -32,16 +35,21 @@ struct Forking {
 /// Goes back to the start by `command`, or replaces the chain where the argument names another origin than it has.
 pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
     let (target, base) = (target_of(&options)?, api.fork());
+    let is_lasting = base.as_ref().is_some_and(Base::is_lasting);
     let stays = match (&target, &base) {
-        (None, None) | (Some(ForkTarget { url: None, number: None }), None) => true,
+        // viem's plain `reset()` sends `forking` without fields.
+        (None | Some(ForkTarget { url: None, number: None }), _)
+            if base.is_none() || is_lasting =>
+        {
+            true
+        }
         (Some(ForkTarget { url, number }), Some(base)) => {
             let is_present = |url: &String| {
                 url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
             };
             *number == Some(base.origin().number) && url.as_ref().is_none_or(is_present)
         }
-        (None, Some(_)) => api.development()?.fork_opener().is_none(),
-        (Some(_), None) => false,
+        _ => false,
     };
     if stays {
         return api.develop(command).await.map(drop);
@@ -64,7 +72,7 @@ async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
 }
 
 fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {
-    let text = "this node keeps its chain: only `blockraft anvil` can fork another block or URL while it runs";
+    let text = "this node keeps its chain: only `blockraft anvil`, and a fork of `blockraft dev`, can fork another block while they run";
     api.development()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
 }
 
@@ -73,9 +81,7 @@ fn target_of(options: &Value) -> RpcResult<Option<ForkTarget>> {
     let fields = match options.get("forking") {
         Some(Value::Null) => return Ok(None),
         Some(forking) => forking,
-        None if options.is_null() || options.as_object().is_some_and(serde_json::Map::is_empty) => {
-            return Ok(None);
-        }
+        None if options.is_null() => return Ok(None),
         None => options,
     };
     // The parser's own text could repeat the URL.
@@ -91,7 +97,6 @@ fn target_of(options: &Value) -> RpcResult<Option<ForkTarget>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn a_reset_names_a_fork_in_each_clients_form() {
@@ -99,7 +104,7 @@ mod tests {
             |url: Option<&str>, number| Some(ForkTarget { url: url.map(str::to_owned), number });
         for (options, expected) in [
             (json!(null), None),
-            (json!({}), None),
+            (json!({}), fork(None, None)),
             (json!({ "forking": null }), None),
             (json!({ "forking": { "blockNumber": null } }), fork(None, None)),
             (

@@ -1,0 +1,148 @@
+//! A lasting fork as a shared test network: resets, Tenderly's methods, and an explorer.
+
+use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex};
+use alloy_primitives::B256;
+use serde_json::{Value, json};
+use std::fs;
+
+/// `balanceOf` returns the low 128 bits of the slot that its argument names.
+const TOKEN: &str = "600435 54 60801b 60801c 600052 60206000f3";
+
+#[test]
+fn a_lasting_fork_is_reset_to_another_block_and_stays_there() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
+    let line = format!("dev --datadir data --chain-id 77 --retries 0 -f {}@3", upstream.url);
+    let fork = Node::start(&upstream.folder, &line);
+    let state = |fork: &Node| (fork.head(), fork.slot(&store, 1), fork.slot(&store, 2));
+    let reset =
+        |fork: &Node, forking: Value| fork.try_call("anvil_reset", json!([{ "forking": forking }]));
+    fork.store(&store, 2, 9);
+    reset(&fork, json!({ "blockNumber": null })).unwrap();
+    assert_eq!(state(&fork), (3, 2, 0), "viem's plain reset");
+
+    fork.store(&store, 2, 9);
+    assert!(reset(&fork, json!({ "blockNumber": 9 })).unwrap_err().contains("beyond the head"));
+    assert!(
+        reset(&fork, json!({ "jsonRpcUrl": "http://127.0.0.1:1" }))
+            .unwrap_err()
+            .contains("keeps its upstream")
+    );
+    assert_eq!(state(&fork), (4, 2, 9));
+    let genesis = upstream.folder.path().join("data/genesis.json");
+    let first_genesis = fs::read(&genesis).unwrap();
+    for (number, value) in [(2, 1), (4, 3)] {
+        reset(&fork, json!({ "blockNumber": number })).unwrap();
+        assert_eq!(state(&fork), (number, value, 0));
+        fork.store(&store, 2, 8);
+    }
+    drop(fork);
+
+    // The state of a process that was killed after the switch of the chain, and before that of the genesis file.
+    fs::rename(&genesis, upstream.folder.path().join("data/generation-2/genesis.json")).unwrap();
+    fs::write(&genesis, first_genesis).unwrap();
+    upstream.proxy.lock().refuse = Some(|_| Some(503));
+    for line in [line.as_str(), "dev --datadir data"] {
+        let fork = Node::start(&upstream.folder, line);
+        assert_eq!((state(&fork), fork.call("eth_chainId", json!([]))), ((5, 3, 8), json!("0x4d")));
+    }
+}
+
+#[test]
+fn an_empty_object_forks_the_head_again() {
+    let upstream = Upstream::start("anvil");
+    let fork = upstream.fork("");
+    upstream.node.call("anvil_mine", json!([3]));
+    fork.call("anvil_reset", json!([{}]));
+    assert_eq!(fork.head(), 3);
+}
+
+#[test]
+fn tenderlys_methods_have_the_results_that_its_clients_expect() {
+    let upstream = Upstream::start("anvil");
+    let (token, store) = (upstream.node.deploy(TOKEN), upstream.node.deploy(STORE));
+    let fork = Node::start(&upstream.folder, &format!("dev -f {}", upstream.url));
+    let change = |method: &str, params: Value| {
+        serde_json::from_value::<B256>(fork.call(&format!("tenderly_{method}"), params)).unwrap()
+    };
+    let balance = || {
+        fork.call(
+            "eth_call",
+            json!([{ "to": token, "data": format!("0x70a08231{:0>64}", &BOB[2..]) }]),
+        )
+    };
+    assert_ne!(
+        change("setBalance", json!([[BOB], "0x5"])),
+        change("addBalance", json!([BOB, "0x2"]))
+    );
+    change("setCode", json!([BOB, "0x00"]));
+    change("setStorageAt", json!([store, B256::with_last_byte(1), B256::with_last_byte(4)]));
+    let account =
+        ["eth_getBalance", "eth_getCode"].map(|method| fork.call(method, json!([BOB, "latest"])));
+    assert_eq!((json!(account), fork.slot(&store, 1)), (json!(["0x7", "0x00"]), 4));
+    change("setErc20Balance", json!([token, BOB, "0x5"]));
+    change("addErc20Balance", json!([token, [BOB], "0x2"]));
+    assert_eq!(balance(), format!("0x{:064x}", 7));
+    change("setMaxErc20Balance", json!([token, BOB]));
+    assert_eq!(balance(), format!("0x{:064x}", u128::MAX));
+
+    let time = 4_000_000_000_u64;
+    assert_eq!(fork.call("tenderly_setNextBlockTimestamp", json!([time.to_string()])), time);
+    let hash = fork.call("evm_increaseBlocks", json!(["0x3"]));
+    assert_eq!(fork.call("eth_getBlockByNumber", json!(["0x3", false]))["timestamp"], hex(time));
+    assert_eq!(
+        fork.call("evm_getLatest", json!([])),
+        json!({ "blockNumber": "0x5", "blockHash": hash, "transactionHash": null })
+    );
+
+    let tx = json!({ "from": ALICE, "to": store, "data": format!("0x{:064x}{:064x}", 1, 6) });
+    let simulated = fork.call("tenderly_simulateTransaction", json!([tx, "latest"]));
+    assert_eq!((&simulated["status"], fork.slot(&store, 1)), (&json!(true), 4));
+    assert_eq!(
+        [&simulated["logs"][0]["raw"]["address"], &simulated["trace"][0]["to"]],
+        [&store; 2]
+    );
+    assert_eq!(simulated["gasUsed"], fork.send(tx)["gasUsed"]);
+}
+
+#[test]
+fn an_explorer_sees_the_blocks_below_the_fork() {
+    let upstream = Upstream::start("anvil");
+    let real = &upstream.node;
+    let store = real.deploy(STORE);
+    let receipts = [1, 2].map(|value| real.store(&store, 1, value));
+    let fork = upstream.fork("");
+    for (number, receipt) in [2, 3].into_iter().zip(receipts) {
+        let hash = json!([receipt["transactionHash"]]);
+        for (method, params, parts) in [
+            ("erigon_getHeaderByNumber", json!([number]), &["/hash", "/gasUsed"][..]),
+            (
+                "ots_getBlockDetails",
+                json!([number]),
+                &["/block/hash", "/block/transactionCount", "/totalFees", "/issuance"],
+            ),
+            ("ots_getBlockDetailsByHash", json!([receipt["blockHash"]]), &["/block/number"]),
+            (
+                "ots_getBlockTransactions",
+                json!([number, 0, 25]),
+                &["/fullblock/transactions", "/fullblock/transactionCount", "/receipts"],
+            ),
+            ("ots_getBlockTransactions", json!([number, 1, 25]), &["/receipts"]),
+            ("ots_hasCode", json!([store, hex(number)]), &[""]),
+            ("ots_traceTransaction", hash.clone(), &[""]),
+            ("ots_getInternalOperations", hash.clone(), &[""]),
+            ("ots_getTransactionError", hash, &[""]),
+        ] {
+            let [ours, theirs] = [&fork, real].map(|node| node.call(method, params.clone()));
+            for part in parts {
+                assert_eq!(
+                    ours.pointer(part),
+                    Some(theirs.pointer(part).unwrap()),
+                    "{method} {part}"
+                );
+            }
+        }
+    }
+    assert_eq!(fork.call("ots_hasCode", json!([store, 0])), false);
+}
