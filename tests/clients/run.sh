@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil providers.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
 # UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
-# runs other seeds of the differential test. `run.sh --packages` only installs the packages, and prints their folder.
+# runs other seeds of the differential test, and PROVIDER_SEEDS those of the test with faulty providers.
+# `run.sh --packages` only installs the packages, and prints their folder.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -14,7 +15,7 @@ root="$(cd "$here/../.." && pwd)"
 binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil providers)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -254,6 +255,17 @@ if wants anvil; then
         echo "clients: anvil ok, $((SECONDS - began)) s"
     else
         failed+=("the differential test")
+    fi
+fi
+
+if wants providers; then
+    began=$SECONDS
+    read -ra seeds <<<"${PROVIDER_SEEDS:-}"
+    if PYTHONPATH="$here/differential" "$python" "$work/tests/providers/providers.py" \
+        "$packages"/node_modules/@foundry-rs/anvil-*/bin/anvil "$binary" "${seeds[@]}" 9>&-; then
+        echo "clients: providers ok, $((SECONDS - began)) s"
+    else
+        failed+=("the test with faulty providers")
     fi
 fi
 
