@@ -24,7 +24,10 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
         Err(error) => {
             let advice = format!(
                 "no answer from {}: name a running node with --rpc, whose --http.api does not leave out `blockraft`",
+                // Without its path, which may be a test key.
                 args.rpc
+                    .parse::<blockraft_fork::EndpointUrl>()
+                    .map_or_else(|_| args.rpc.clone(), |url| url.to_string())
             );
             output::error(&error.context(advice), format);
             ExitCode::from(EXIT_UNREACHABLE)

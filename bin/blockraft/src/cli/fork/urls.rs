@@ -36,7 +36,7 @@ fn look_up(name: &str) -> anyhow::Result<String> {
     let file =
         here.ancestors().map(|folder| folder.join("foundry.toml")).find(|file| file.exists());
     let file = file.context(
-        "--fork-url is no URL, and there is no foundry.toml here or above that could name one",
+        "--fork-url (FORK_URL with Docker Compose) is not set to a URL, and there is no foundry.toml here or above that could name one",
     )?;
     // The parser's message would quote a line, which may hold a key.
     let config = text_file::read(&file)?
