@@ -15,7 +15,8 @@ use blockraft_primitives::{
     CommittedBlock, LogPosition, SealedBlock, StateDiff, StateReader,
 };
 use blockraft_storage::{
-    AppliedStep, Identity, Store, StoreOptions, init, transfer::backup::save_to_file,
+    AppliedStep, Identity, Store, StoreOptions, init,
+    transfer::{Plan, Source},
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use signet_libmdbx::{
@@ -149,14 +150,13 @@ fn measure(datadir: &Path) -> Result<(), Anything> {
     }
     println!("a walk over {count} accounts: {:.2} us each", micros(start.elapsed(), count));
     let start = Instant::now();
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("backup");
-    let snapshot = save_to_file(&mut store.donor(), &file, &mut |_| {})?;
-    let seconds = start.elapsed().as_secs_f64();
-    println!("a snapshot of {} MB: {seconds:.1} s", snapshot.bytes >> 20);
-    let start = Instant::now();
-    store.install(store.stage_backup(&file, &mut |_| {})?)?;
-    println!("its installation: {:.1} s", start.elapsed().as_secs_f64());
+    let mut donor = store.donor();
+    let summary = donor.summary()?;
+    let plan = Plan::new(&summary, donor.block_id(summary.oldest_state)?);
+    let mut download = store.begin_download(plan)?;
+    let position = download.pull(&mut donor, &mut |_| {})?;
+    store.install(download.finish(&position)?)?;
+    println!("a transfer of all of it: {:.1} s", start.elapsed().as_secs_f64());
     Ok(())
 }
 

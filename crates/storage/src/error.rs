@@ -102,6 +102,33 @@ pub enum StorageError {
         /// Genesis hash of this data directory.
         expected: B256,
     },
+    /// A backup has another chain id or other forks than a given genesis.
+    #[error("the backup is of a chain with other rules: it has {differences}")]
+    AnotherBackupRules {
+        /// The differing keys, each with the backup's value and the given one.
+        differences: String,
+    },
+    /// A file of a backup cannot be opened or read.
+    #[error("cannot read backup {}: {reason}. Check its path and its permissions", path.display())]
+    BackupUnreadable {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        reason: String,
+    },
+    /// The state in a backup is not the chain's, although its files are as they were written.
+    #[error(
+        "the saved state of block {block} has the root {got}, expected {expected}: the member that it came from is damaged. Run \
+         `blockraft db scrub` there, and save at another member; into a new folder if that fails too"
+    )]
+    BackupRoot {
+        /// The block whose state was hashed.
+        block: u64,
+        /// The root of the saved state.
+        got: B256,
+        /// The root in the block's header.
+        expected: B256,
+    },
     /// `genesis.json` cannot be used.
     #[error("{}: {source}", path.display())]
     Genesis {

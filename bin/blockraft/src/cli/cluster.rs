@@ -178,13 +178,21 @@ pub(crate) struct RunningNodeArgs {
 pub(crate) enum SnapshotCommand {
     /// Write a running node's chain, state, history and pool to a file, or add what is new to a folder.
     Save {
-        /// A file, which must not exist, or a folder for incremental backups.
+        /// A file, which must not exist; a folder for incremental backups; or `-` for standard output.
         file: PathBuf,
         /// Make the folder if it is not there.
         #[arg(long)]
         incremental: bool,
         #[command(flatten)]
         node: RunningNodeArgs,
+    },
+    /// Check that a backup can be restored: its checksums, its blocks and its state root. Nothing is written.
+    Verify {
+        /// A file or folder that `snapshot save` wrote, or `-` for standard input.
+        file: PathBuf,
+        /// A genesis file that the backup must match.
+        #[arg(long)]
+        genesis: Option<PathBuf>,
     },
     /// Make a data directory from such a file or folder. Its node is the only member of a new cluster, which others can join.
     Restore(SnapshotRestoreArgs),
@@ -193,11 +201,11 @@ pub(crate) enum SnapshotCommand {
 /// `blockraft snapshot restore`
 #[derive(Debug, Args)]
 pub(crate) struct SnapshotRestoreArgs {
-    /// What `snapshot save` wrote.
+    /// A file or folder that `snapshot save` wrote, or `-` for standard input.
     pub(crate) file: PathBuf,
-    /// Genesis file of the chain.
+    /// A genesis file that the backup must match. Only a backup of an earlier release needs it.
     #[arg(long, env = "BLOCKRAFT_GENESIS")]
-    pub(crate) genesis: PathBuf,
+    pub(crate) genesis: Option<PathBuf>,
     /// Data directory to make.
     #[arg(long, env = "BLOCKRAFT_DATADIR")]
     pub(crate) datadir: PathBuf,

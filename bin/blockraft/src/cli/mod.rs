@@ -96,7 +96,7 @@ pub(crate) enum Command {
     /// Show or change the settings that all members of a running cluster share: gas limit, block times, fees, forks.
     #[command(subcommand)]
     Settings(SettingsCommand),
-    /// Save a snapshot of a running chain, or begin a cluster from one.
+    /// Save a backup of a running chain, verify one, or begin a cluster from one.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Continue with the last members of a cluster that has lost its majority for good.

@@ -4,14 +4,14 @@ use crate::{
     cli::ExportArgs,
     commands::node::start_logging,
     system::{
-        datadir,
+        datadir, interrupt,
         output::{self, OutputFormat},
         progress::Progress,
     },
 };
 use anyhow::Context;
 use blockraft_node::import::{export_chain, export_range};
-use blockraft_storage::StoreOptions;
+use blockraft_storage::{PendingFile, StoreOptions};
 use std::{
     fs::File,
     io::{self, BufWriter, Write},
@@ -30,9 +30,15 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
     let count = to - from + 1;
     let to_stdout = args.out == Path::new("-");
     let cannot = || format!("cannot write {}", args.out.display());
-    let file: Box<dyn Write> = match to_stdout {
-        true => Box::new(io::stdout().lock()),
-        false => Box::new(File::create(&args.out).with_context(cannot)?),
+    let mut pending = None;
+    let file: Box<dyn Write + '_> = if to_stdout {
+        Box::new(io::stdout().lock())
+    } else if args.out.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        // A device, a pipe or a link must not be replaced.
+        Box::new(File::create(&args.out).with_context(cannot)?)
+    } else {
+        interrupt::discard_pending_files_on_signal()?;
+        Box::new(pending.insert(PendingFile::create(&args.out).with_context(cannot)?))
     };
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
     let mut progress = Progress::start("exported", Some(count));
@@ -42,6 +48,8 @@ pub(crate) fn run(args: ExportArgs, format: OutputFormat) -> anyhow::Result<Exit
         progress.show(done, 0);
     })
     .with_context(|| args.out.display().to_string())?;
+    drop(out);
+    pending.map(PendingFile::publish).transpose().with_context(cannot)?;
     progress.finish();
     let text = format!("exported {count} blocks from {from} to {to} {bytes} bytes");
     match format {

@@ -1,46 +1,76 @@
-//! `blockraft snapshot save|restore`: a backup of a running chain, and a cluster that begins with it.
+//! `blockraft snapshot save|verify|restore`: backups of a running chain, and a cluster that begins with one.
 
 use crate::{
     cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
     commands::{init, node::runtime},
     system::{
+        interrupt,
         output::{self, OutputFormat, shell_word},
         progress::copy_progress,
     },
 };
 use anyhow::Context;
 use blockraft_node::{Member, backup::NodeSource, maintenance, operator};
-use blockraft_primitives::node_number;
-use blockraft_storage::transfer::backup::{self, Saved};
+use blockraft_primitives::{ClusterGenesis, node_number};
+use blockraft_storage::{
+    PendingFile,
+    transfer::backup::{self, BackupReader, Saved, Verified},
+};
+use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
-    io,
+    fs::File,
+    io::{self, BufWriter, IsTerminal, Write},
     path::Path,
     process::ExitCode,
 };
 
+const STANDARD_INPUT: &str = "standard input";
+const STANDARD_OUTPUT: &str = "standard output";
+
 pub(crate) fn run(command: SnapshotCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let mut print: fn(&str) = output::print;
     let (done, text) = match command {
         SnapshotCommand::Save { file, incremental, node } => {
+            if is_standard_output(&file) {
+                print = output::progress;
+            }
             save(&file, incremental, &node.datadir)?
         }
+        SnapshotCommand::Verify { file, genesis } => verify(&file, genesis.as_deref())?,
         SnapshotCommand::Restore(args) => restore(args)?,
     };
     match format {
-        OutputFormat::Json => output::print_json(&done),
-        OutputFormat::Text => output::print(&text),
+        OutputFormat::Json => print(&serde_json::to_string_pretty(&done)?),
+        OutputFormat::Text => print(&text),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn save(
-    file: &Path,
-    is_incremental: bool,
-    datadir: &Path,
-) -> anyhow::Result<(serde_json::Value, String)> {
-    let is_folder = is_incremental || file.is_dir();
+fn is_standard_output(file: &Path) -> bool {
+    file == Path::new("-") || file == Path::new("/dev/stdout")
+}
+
+fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Value, String)> {
+    let is_stream = is_standard_output(file);
+    let is_folder = is_incremental || (!is_stream && file.is_dir());
+    anyhow::ensure!(
+        !(is_stream && is_folder),
+        "an incremental backup needs a folder: name one, or leave out --incremental"
+    );
+    anyhow::ensure!(
+        !(is_stream && io::stdout().is_terminal()),
+        "standard output is a terminal, which would garble the backup: redirect it to a file, and run `docker exec` or \
+         `kubectl exec` without -t"
+    );
+    interrupt::discard_pending_files_on_signal()?;
+    let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
     let mut progress = copy_progress("saved");
     let saved = match NodeSource::connect(datadir)? {
+        Some(mut node) if is_stream => {
+            let mut stdout = BufWriter::new(io::stdout().lock());
+            backup::save_to_stream(&mut node, (&mut stdout, name), &mut progress)
+                .map_err(Into::into)
+        }
         Some(mut node) if is_folder => {
             backup::save_to_folder(&mut node, file, &mut progress).map_err(Into::into)
         }
@@ -48,47 +78,93 @@ fn save(
         None if is_folder => {
             anyhow::bail!("the node's release saves only to files: upgrade it first")
         }
-        None => save_of_earlier_release(file, datadir),
+        None => save_of_earlier_release((!is_stream).then_some(file), datadir),
     };
-    let Saved { first_block, block, bytes } =
-        saved.with_context(|| format!("cannot write {}", file.display()))?;
-    let done = serde_json::json!({
-        "file": file, "block": block, "firstBlock": first_block, "bytes": bytes,
-    });
-    let content = match first_block {
-        0 | 1 => format!("everything up to block {block}"),
-        first => format!("the state and blocks {first} to {block} (the node has no earlier ones)"),
-    };
+    let Saved { first_block, has_all_blocks, block, bytes } =
+        saved.with_context(|| format!("cannot write {}", name.display()))?;
+    let done = json!({ "file": file, "block": block, "firstBlock": first_block, "bytes": bytes });
     let number = node_number(blockraft_storage::read_identity(datadir)?.node_id);
     let text = format!(
-        "{} has {content}, {bytes} bytes were written\n\n\
+        "{} has {}, {bytes} bytes were written\n\n\
          to begin a cluster with it, on ONE machine, with the addresses at which others reach that machine:\n  \
-         blockraft snapshot restore {} --genesis {} --datadir NEW-DATADIR \\\n    \
+         blockraft snapshot restore {} --datadir NEW-DATADIR \\\n    \
          --cluster-name NEW-NAME --member {number}=RAFT-HOST:PORT/RPC-HOST:PORT",
-        file.display(),
-        shell_word(file),
-        shell_word(datadir.join("genesis.json")),
+        name.display(),
+        describe_blocks((!has_all_blocks).then_some(first_block), block),
+        if is_stream { "FILE".to_owned() } else { shell_word(file) },
     );
     Ok((done, text))
 }
 
-/// Has the node write a snapshot into its directory, and copies that to a new file.
-fn save_of_earlier_release(file: &Path, datadir: &Path) -> anyhow::Result<Saved> {
+/// Has the node write a snapshot into its directory, verifies it, and copies it to a new file or to standard output.
+fn save_of_earlier_release(file: Option<&Path>, datadir: &Path) -> anyhow::Result<Saved> {
+    let mut target = file.map(PendingFile::create_new).transpose()?;
     let saved = runtime()?.block_on(operator::save_snapshot(datadir))?;
     let mut source = File::open(&saved.path)?;
-    let mut target = File::create_new(file)?;
-    let copied = io::copy(&mut source, &mut target);
-    let copied = copied.and_then(|bytes| target.sync_all().map(|()| bytes));
-    if copied.is_err() {
-        // Why the copy failed says more than why it stays.
-        let _ = fs::remove_file(file);
-    }
-    Ok(Saved { first_block: 1, block: saved.block, bytes: copied? })
+    let verify = |path: &Path| BackupReader::open(path)?.verify(None, &mut |_| {});
+    let bytes = match &mut target {
+        Some(target) => {
+            let bytes = io::copy(&mut source, target)?;
+            verify(target.temporary_path())?;
+            bytes
+        }
+        None => {
+            verify(&saved.path)?;
+            let bytes = io::copy(&mut source, &mut io::stdout().lock())?;
+            io::stdout().flush()?;
+            bytes
+        }
+    };
+    target.map(PendingFile::publish_new).transpose()?;
+    output::progress(&format!(
+        "the node's release does not save its genesis: keep a copy of {}, and restore with --genesis",
+        datadir.join("genesis.json").display()
+    ));
+    Ok(Saved { first_block: 1, has_all_blocks: true, block: saved.block, bytes })
 }
 
-fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(serde_json::Value, String)> {
+fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {
+    let (backup, name) = open(file)?;
+    let has_genesis = backup.genesis().is_some();
+    let genesis = choose_genesis(&backup, genesis)?;
+    let verified = backup.verify(genesis.as_ref(), &mut copy_progress("verified"));
+    let Verified { genesis: genesis_hash, first_block, head: (block, hash), state_root_block } =
+        verified.with_context(|| format!("{} cannot be restored", name.display()))?;
+    let done = json!({
+        "file": file,
+        "block": block,
+        "blockHash": hash,
+        "firstBlock": first_block,
+        "genesisHash": genesis_hash,
+        "chainId": genesis.as_ref().map(|genesis| genesis.spec.chain_id),
+        "hasGenesis": has_genesis,
+        "stateRootBlock": state_root_block,
+    });
+    let lacks_blocks = first_block > genesis.map_or(0, |genesis| genesis.header.number) + 1;
+    let content = describe_blocks(lacks_blocks.then_some(first_block), block);
+    let root = match state_root_block {
+        Some(checked) if checked == block => {
+            "its checksums and its state root are right".to_owned()
+        }
+        Some(checked) => format!(
+            "its checksums are right, and the state root of block {checked}; name it as a file to check that of block {block}"
+        ),
+        None => "its checksums are right; only a restore checks its state root".to_owned(),
+    };
+    let mut text = format!("{} has {content}\n{root}", name.display());
+    if !has_genesis {
+        text += "\nit is of an earlier release and has no genesis: a restore needs --genesis";
+    }
+    Ok((done, text))
+}
+
+fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let SnapshotRestoreArgs { file, genesis, datadir, member, cluster_name } = args;
-    let genesis = init::read_genesis(&genesis)?;
+    let (backup, name) = open(&file)?;
+    let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
+        let name = name.display();
+        format!("{name} has no genesis, like all backups of earlier releases: name the chain's genesis file with --genesis")
+    })?;
     let identity = init::identity(&genesis, member.id, &cluster_name)?;
     let MemberArg { raft_addr, rpc_addr, .. } = member;
     let addresses = format!(
@@ -97,17 +173,69 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(serde_json::Value, Stri
         init::listening(&rpc_addr)
     );
     let (member, mut progress) = (Member { raft_addr, rpc_addr }, copy_progress("restored"));
-    let block = maintenance::restore(&datadir, &genesis, &identity, &file, member, &mut progress)
-        .with_context(|| format!("cannot restore {}", file.display()))?;
+    let (first_block, block) =
+        maintenance::restore(&datadir, &genesis, &identity, backup, member, &mut progress)
+            .with_context(|| format!("cannot restore {}", name.display()))?
+            .into_inner();
     init::record_cluster_name(&datadir, &cluster_name)?;
-    let done = serde_json::json!({ "datadir": datadir, "block": block });
+    let lacks_blocks = first_block > genesis.header.number;
+    let first_block = first_block.max(genesis.header.number + 1);
+    let done = json!({ "datadir": datadir, "block": block, "firstBlock": first_block });
     let text = format!(
-        "{} has everything up to block {block}\n\n\
+        "{} has {}\n\n\
          next: blockraft node --datadir {} {addresses}\n\
          with certificates, add: --raft-tls-ca, --raft-tls-cert and --raft-tls-key\n\
          other machines do not restore, they join: blockraft member add --help",
         datadir.display(),
+        describe_blocks(lacks_blocks.then_some(first_block), block),
         shell_word(&datadir),
     );
     Ok((done, text))
+}
+
+/// Opens a backup, and returns it with its name for messages.
+fn open(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
+    if file != Path::new("-") && file != Path::new("/dev/stdin") {
+        return Ok((BackupReader::open(file)?, file));
+    }
+    anyhow::ensure!(
+        !io::stdin().is_terminal(),
+        "standard input is a terminal: redirect it from a backup, and run `docker run` or `kubectl exec` with -i and without -t"
+    );
+    let name = Path::new(STANDARD_INPUT);
+    Ok((BackupReader::from_stream(io::stdin(), name)?, name))
+}
+
+/// Returns the genesis in the given file, which must match the backup's, or else the backup's own.
+fn choose_genesis(
+    backup: &BackupReader,
+    file: Option<&Path>,
+) -> anyhow::Result<Option<ClusterGenesis>> {
+    let Some(file) = file else { return Ok(backup.genesis().cloned()) };
+    let given = init::read_genesis(file)?;
+    let Some(own) = backup.genesis() else { return Ok(Some(given)) };
+    let given =
+        given.of_first_release().filter(|first| first.hash() == own.hash()).unwrap_or(given);
+    let mismatch = format!(
+        "{} is not the genesis of this backup (without --genesis, the backup's own is used)",
+        file.display()
+    );
+    backup::check_rules(own, &given).context(mismatch.clone())?;
+    let (got, expected) = (own.hash(), given.hash());
+    anyhow::ensure!(
+        got == expected,
+        "{mismatch}: the backup has genesis hash {got}, not {expected}"
+    );
+    for difference in own.differences(&given) {
+        output::progress(&format!("warning: the backup has {difference} as in {}", file.display()));
+    }
+    Ok(Some(given))
+}
+
+/// Describes a chain that ends at `last`, and begins at `first` if older blocks are missing.
+fn describe_blocks(first: Option<u64>, last: u64) -> String {
+    match first {
+        None => format!("everything up to block {last}"),
+        Some(first) => format!("the state and blocks {first} to {last} (earlier ones were pruned)"),
+    }
 }

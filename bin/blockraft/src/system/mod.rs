@@ -5,6 +5,7 @@ pub(crate) mod compression;
 pub(crate) mod datadir;
 pub(crate) mod files;
 pub(crate) mod https;
+pub(crate) mod interrupt;
 pub(crate) mod memory;
 pub(crate) mod output;
 pub(crate) mod ownership;

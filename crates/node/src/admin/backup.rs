@@ -1,35 +1,50 @@
 //! Backups through the operator's socket: the command fetches parts from the running node and writes them itself.
 //!
-//! After the opening request, the command sends each request as a line of JSON. The node responds with a kind (1 byte), a length
+//! The node responds to the opening request with one byte that gives the kind of its chain. Then the command sends each request as a line of JSON. The node responds with a kind (1 byte), a length
 //! (8 bytes), and the part or the text of an error. It holds its history until the connection ends.
 
 use super::operator::{self, AskError};
+use crate::{
+    chain::ChainMode,
+    cluster::faults::{Fault, Faults},
+};
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::OPERATOR_REQUEST_BYTES_MAX;
 use blockraft_storage::{
     Store,
-    transfer::{Part, Request, Source, TransferError},
+    transfer::{Part, Request, Source, TransferError, backup::BackupSource},
 };
 use std::{
     io::{self, Read, Write},
     os::unix::net::UnixStream,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    sync::watch,
     task::spawn_blocking,
     time::timeout,
 };
 
 const PART: u8 = 0;
 const ERROR: u8 = 1;
+/// The opening response for a chain that a consensus client drives. Other chains, and earlier releases, respond with 0.
+const HAS_CONSENSUS_CLIENT: u8 = 1;
+/// The faults with which a member's data may not be the cluster's. A member without a leader can be backed up.
+const DISQUALIFYING_FAULTS: [Fault; 5] =
+    [Fault::Damage, Fault::Program, Fault::Transfer, Fault::ContestedChain, Fault::LeadersChain];
 /// How long the command may take to write a part or to sync a file.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The node that runs over a data directory, as the source of a backup.
 #[derive(Debug)]
-pub struct NodeSource(UnixStream);
+pub struct NodeSource {
+    stream: UnixStream,
+    datadir: PathBuf,
+    has_consensus_client: bool,
+}
 
 impl NodeSource {
     /// Connects. Returns `None` if the node runs an earlier release, which writes its snapshots itself.
@@ -38,17 +53,19 @@ impl NodeSource {
         let socket = operator::SocketPath::new(datadir).map_err(no_node)?;
         let mut stream = UnixStream::connect(&socket.path).map_err(no_node)?;
         stream.write_all(&operator::line(&operator::Request::Backup))?;
-        let is_served = stream.read(&mut [0])? == 1;
-        Ok(is_served.then_some(Self(stream)))
+        let mut kind = [0];
+        let is_served = stream.read(&mut kind)? == 1;
+        let has_consensus_client = kind == [HAS_CONSENSUS_CLIENT];
+        Ok(is_served.then(|| Self { stream, datadir: datadir.to_owned(), has_consensus_client }))
     }
 
     fn exchange(&mut self, request: &Request) -> io::Result<(u8, Vec<u8>)> {
-        self.0.write_all(&operator::line(request))?;
+        self.stream.write_all(&operator::line(request))?;
         let mut header = [0; 9];
-        self.0.read_exact(&mut header)?;
+        self.stream.read_exact(&mut header)?;
         let [kind, length @ ..] = header;
         let mut bytes = vec![0; u64::from_be_bytes(length) as usize];
-        self.0.read_exact(&mut bytes)?;
+        self.stream.read_exact(&mut bytes)?;
         Ok((kind, bytes))
     }
 }
@@ -63,27 +80,117 @@ impl Source for NodeSource {
     }
 }
 
-/// Serves one backup.
-pub(super) async fn serve(
-    store: Store,
-    mut stream: BufReader<tokio::net::UnixStream>,
-) -> io::Result<()> {
-    let donor = Arc::new(spawn_blocking(move || store.donor()).await?);
-    stream.write_u8(PART).await?;
-    loop {
-        let mut line = String::new();
-        let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
-        if timeout(IDLE_TIMEOUT, limited.read_line(&mut line)).await?? == 0 {
-            return Ok(());
+impl BackupSource for NodeSource {
+    fn datadir(&self) -> &Path {
+        &self.datadir
+    }
+
+    fn has_consensus_client(&self) -> bool {
+        self.has_consensus_client
+    }
+}
+
+/// Serves backups while this member is fit for them.
+pub(crate) struct BackupService {
+    pub(crate) store: Store,
+    pub(crate) mode: ChainMode,
+    pub(crate) faults: Faults,
+    pub(crate) cluster: watch::Receiver<ClusterStatus>,
+}
+
+impl BackupService {
+    /// Serves one backup.
+    pub(super) async fn serve(
+        &self,
+        mut stream: BufReader<tokio::net::UnixStream>,
+    ) -> io::Result<()> {
+        let store = self.store.clone();
+        let donor = Arc::new(spawn_blocking(move || store.donor()).await?);
+        let is_driven = self.mode == ChainMode::ConsensusClient;
+        stream.write_u8(if is_driven { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
+        // Falling behind later does no harm: the backup's position is fixed by its first request.
+        let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_applied_entries());
+        loop {
+            let mut line = String::new();
+            let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
+            if timeout(IDLE_TIMEOUT, limited.read_line(&mut line)).await?? == 0 {
+                return Ok(());
+            }
+            let (request, donor) = (serde_json::from_str(&line)?, donor.clone());
+            let refusal = self.fault().or_else(|| lag.clone());
+            let served = spawn_blocking(move || match refusal {
+                Some(reason) => Err(format!("this member cannot be backed up: {reason}")),
+                None => donor.serve(&request).map(|part| part.encode()).map_err(explain),
+            });
+            let (kind, bytes) = match served.await? {
+                Ok(part) => (PART, part),
+                Err(reason) => (ERROR, format!("{reason}. Save at another member").into_bytes()),
+            };
+            stream.write_u8(kind).await?;
+            stream.write_u64(bytes.len() as u64).await?;
+            timeout(IDLE_TIMEOUT, stream.write_all(&bytes)).await??;
         }
-        let (request, donor) = (serde_json::from_str(&line)?, donor.clone());
-        let served = spawn_blocking(move || match donor.serve(&request) {
-            Ok(part) => (PART, part.encode()),
-            Err(error) => (ERROR, error.to_string().into_bytes()),
-        });
-        let (kind, bytes) = served.await?;
-        stream.write_u8(kind).await?;
-        stream.write_u64(bytes.len() as u64).await?;
-        timeout(IDLE_TIMEOUT, stream.write_all(&bytes)).await??;
+    }
+
+    fn has_applied_entries(&self) -> bool {
+        self.store.applied().position.is_some()
+    }
+
+    /// Returns the text of a fault that rules out a backup.
+    fn fault(&self) -> Option<String> {
+        let faults = self.faults.subscribe();
+        let faults = faults.borrow();
+        DISQUALIFYING_FAULTS.iter().find_map(|fault| faults.get(fault).cloned())
+    }
+}
+
+/// Describes how a member at block `head` is behind its cluster; `None` if it is not known to be.
+fn lag(status: &ClusterStatus, head: u64, has_applied_entries: bool) -> Option<String> {
+    let highest = status.syncing.map_or(0, |range| range.highest_block);
+    if status.transfers.iter().any(|transfer| transfer.id == status.node_id) {
+        Some("it is waiting for the state from another member".to_owned())
+    } else if highest > head {
+        Some(format!("it is catching up, and has reached block {head} of {highest}"))
+    } else if !has_applied_entries && head == 0 {
+        Some("it has not received the chain of a cluster yet".to_owned())
+    } else {
+        None
+    }
+}
+
+/// Adds the next step to the error of a part that could not be read.
+fn explain(error: TransferError) -> String {
+    match error {
+        TransferError::Storage(error) => {
+            format!("{error}. `blockraft db scrub` checks this member while it is stopped")
+        }
+        error => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_api::{SyncRange, Transfer};
+
+    #[test]
+    fn a_member_is_refused_only_if_it_is_known_to_be_behind() {
+        let status = |highest_block: Option<u64>, pulling: &[u64]| ClusterStatus {
+            node_id: 1,
+            syncing: highest_block
+                .map(|highest_block| SyncRange { starting_block: 0, highest_block }),
+            transfers: pulling.iter().map(|&id| Transfer { id, ..Transfer::default() }).collect(),
+            ..ClusterStatus::default()
+        };
+        for (case, status, head, has_applied_entries, is_refused) in [
+            ("in sync", status(None, &[]), 5, true, false),
+            ("without a leader", status(Some(5), &[]), 5, true, false),
+            ("leads a member that pulls", status(None, &[2]), 5, true, false),
+            ("pulls the state", status(Some(5), &[1]), 5, true, true),
+            ("catches up", status(Some(9), &[]), 5, true, true),
+            ("waits to be added", status(Some(0), &[]), 0, false, true),
+        ] {
+            assert_eq!(lag(&status, head, has_applied_entries).is_some(), is_refused, "{case}");
+        }
     }
 }

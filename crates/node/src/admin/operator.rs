@@ -1,6 +1,7 @@
 //! The operator's socket of a running node, in its data directory. Only the directory's owner may use it. A
 //! connection carries one request and its answer, each a line of JSON.
 
+use super::backup::BackupService;
 use crate::{
     cluster::{
         membership::{self, Command, Reply},
@@ -11,7 +12,6 @@ use crate::{
 use alloy_primitives::B64;
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
-use blockraft_storage::Store;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -93,7 +93,7 @@ pub enum AskError {
 /// The services that operators' commands need.
 pub(crate) struct AdminContext {
     pub(crate) peers: Peers,
-    pub(crate) store: Store,
+    pub(crate) backups: BackupService,
     pub(crate) settings: SettingsService,
 }
 
@@ -221,7 +221,7 @@ impl AdminContext {
         let answer = match serde_json::from_str(&request)? {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Snapshot => line(&Err::<(), _>("the node is newer: save with its program")),
-            Request::Backup => return super::backup::serve(self.store.clone(), stream).await,
+            Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
         };
         stream.write_all(&answer).await

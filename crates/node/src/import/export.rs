@@ -18,6 +18,15 @@ pub enum ExportError {
         /// The chain's last.
         head: u64,
     },
+    /// Blocks that were pruned.
+    #[error(
+        "the blocks before {first} are not kept in this directory: export the others with `--from {first}`, or use a member that \
+         has all blocks"
+    )]
+    Pruned {
+        /// The first block that is kept after the genesis block.
+        first: u64,
+    },
     /// The chain cannot be read.
     #[error(transparent)]
     Chain(#[from] ImportError),
@@ -29,7 +38,7 @@ pub enum ExportError {
 /// The blocks of the chain from one to another; to the last one when none is named.
 ///
 /// # Errors
-/// [`ExportError::Range`] when the chain does not have them all.
+/// [`ExportError::Range`] or [`ExportError::Pruned`] when the chain does not have them all.
 pub fn export_range(
     store: &Store,
     from: u64,
@@ -42,6 +51,10 @@ pub fn export_range(
     let from = if from < first { first + 1 } else { from };
     if from > to || to > head {
         return Err(ExportError::Range { from, to, head });
+    }
+    let kept = store.first_block().map_err(ImportError::from)?;
+    if from < kept && to > first {
+        return Err(ExportError::Pruned { first: kept });
     }
     Ok(from..=to)
 }

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     NodeConfig,
     admin::{
+        backup::BackupService,
         operator::{self, AdminContext},
         reporter::Reporter,
         scrub::{Pace, Scrub},
@@ -124,7 +125,7 @@ impl Tasks {
         let scrub_failed = launcher.start_scrub();
         launcher.start_block_keeper();
         chain.read_ahead.start(chain.store.clone(), spawner.clone());
-        launcher.start_operator_socket(&settings);
+        launcher.start_operator_socket(&settings, &cluster);
         let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
             chain: chain.clone(),
@@ -426,10 +427,19 @@ impl Launcher<'_> {
     }
 
     /// Starts the task that serves operators' commands.
-    fn start_operator_socket(&self, settings: &SettingsService) {
+    fn start_operator_socket(
+        &self,
+        settings: &SettingsService,
+        cluster: &watch::Receiver<ClusterStatus>,
+    ) {
         let context = AdminContext {
             peers: self.peers.clone(),
-            store: self.chain.store.clone(),
+            backups: BackupService {
+                store: self.chain.store.clone(),
+                mode: self.mode,
+                faults: self.faults.clone(),
+                cluster: cluster.clone(),
+            },
             settings: settings.clone(),
         };
         let operators = operator::serve(self.config.datadir.clone(), context);

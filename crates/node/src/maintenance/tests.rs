@@ -348,6 +348,7 @@ fn a_restore_that_fails_leaves_nothing() {
     let whole = fs::read(&file).unwrap();
     fs::write(&damaged, &whole[..whole.len() - 40]).unwrap();
     let restored = |datadir: &Path, file: &Path| {
+        let file = backup::BackupReader::open(file).unwrap();
         let restored = restore(datadir, &genesis, &identity, file, Member::default(), &mut |_| {});
         restored.map_err(|error| error.to_string())
     };
@@ -360,7 +361,7 @@ fn a_restore_that_fails_leaves_nothing() {
     assert!(restored(&new, &damaged).unwrap_err().contains("is corrupt"));
     assert_eq!(Store::open(&new).unwrap().head().number, 0);
 
-    assert_eq!(restored(&new, &file), Ok(3));
+    assert_eq!(restored(&new, &file), Ok(0..=3));
     assert_eq!(Store::open(&new).unwrap().head(), closed.head);
     assert!(restored(&new, &file).unwrap_err().contains("holds a chain already"));
 }

@@ -101,6 +101,11 @@ impl BlockRecord {
         self.header.parent_hash
     }
 
+    /// The root of the state after the block.
+    pub(crate) fn state_root(&self) -> B256 {
+        self.header.state_root
+    }
+
     /// Decodes the block.
     pub fn block(&self) -> Result<SealedBlock, StorageError> {
         Ok(decode(self.number(), &self.values)?.0)

@@ -17,6 +17,7 @@
 
 pub(crate) mod disk;
 pub(crate) mod machine;
+pub(crate) mod pending;
 mod rules;
 
 use crate::{Identity, StorageError};
@@ -31,6 +32,7 @@ use std::{
 /// The file that a process holds a lock of.
 pub(crate) const LOCK: &str = "LOCK";
 const GENESIS: &str = "genesis.json";
+const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY: &str = "identity";
 const CURRENT: &str = "CURRENT";
 const INIT: &str = "init.tmp";
@@ -278,6 +280,14 @@ impl DataDir {
     /// The error for a directory without a genesis.
     pub(crate) fn not_initialised(&self) -> StorageError {
         StorageError::NotInitialised { datadir: self.root.clone(), missing: GENESIS }
+    }
+
+    /// Returns the error for a `genesis.json` that is not the one of the stored chain.
+    pub(crate) fn wrong_genesis(&self, got: B256, expected: B256) -> StorageError {
+        let problem = format!(
+            "it gives the genesis hash {got}, and the chain has {expected}. {GENESIS_ADVICE}"
+        );
+        StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem)
     }
 
     /// The error for a directory of another chain.

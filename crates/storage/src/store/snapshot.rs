@@ -16,7 +16,13 @@ use crate::{
     chain::ChainMeta,
     datadir::{self, DataDir, Generation, disk},
     mdbx::env::Env,
-    store::{database::Database, transfer::Staged},
+    store::{
+        database::Database,
+        transfer::{
+            Staged,
+            part_file::{blame, damaged, unreadable},
+        },
+    },
     tables::{ACCESS_LISTS, CHAIN_TABLES, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
 };
 use alloy_primitives::{B256, Keccak256};
@@ -72,6 +78,36 @@ pub(crate) fn stage(store: &Store, file: &Path) -> Result<Staged, StorageError> 
     datadir::remove_dir(&generation.root)?;
     load(file, &generation, &old, old.options)?;
     store.stage(generation)
+}
+
+/// Checks the hash at the end of a snapshot, and returns its header. `path` names the input in errors.
+pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, StorageError> {
+    let mut buffer = Vec::new();
+    let mut fill = |buffer: &mut Vec<u8>| {
+        let read = input.by_ref().take(2 * u64::from(HEADER_BYTES_MAX)).read_to_end(buffer);
+        read.map_err(|error| unreadable(path, &error))
+    };
+    fill(&mut buffer)?;
+    let header = buffer.get(MAGIC.len()..).and_then(|rest| {
+        let (length, rest) = rest.split_first_chunk()?;
+        rest.get(..u32::from_be_bytes(*length) as usize)
+    });
+    let header = header.ok_or_else(|| damaged(path, "it ends too early"))?;
+    let meta = ChainMeta::decode(header, "its header").map_err(|error| blame(path, error))?;
+    let mut hasher = Keccak256::new();
+    loop {
+        // The last bytes so far may be the hash.
+        let hashed = buffer.len().saturating_sub(HASH_BYTES as usize);
+        hasher.update(&buffer[..hashed]);
+        buffer.drain(..hashed);
+        if fill(&mut buffer)? == 0 {
+            break;
+        }
+    }
+    if buffer != hasher.finalize().as_slice() {
+        return Err(damaged(path, "its hash does not match its content"));
+    }
+    Ok(meta)
 }
 
 /// Reads a snapshot into new environments, synced and closed when this returns.
@@ -172,7 +208,7 @@ impl<'a> HashingReader<'a> {
     }
 
     fn corrupt(&self, problem: &str) -> StorageError {
-        StorageError::corrupt(format!("snapshot {}", self.path.display()), problem)
+        damaged(self.path, problem)
     }
 
     fn read_error(&self, error: io::Error) -> StorageError {

@@ -244,7 +244,9 @@ fn a_damaged_backup_is_refused_and_changes_nothing() {
     // Without its second part, each of the others is whole.
     let end =
         |at: usize| at + 4 + u32::from_be_bytes(whole[at..at + 4].try_into().unwrap()) as usize;
-    refused(&[&whole[..end(8)], &whole[end(end(8))..]].concat(), "a part is missing");
+    // The genesis takes two frames.
+    let second = end(end(end(8)));
+    refused(&[&whole[..second], &whole[end(second)..]].concat(), "a part is missing");
     fs::write(&file, &whole).unwrap();
     restore(&other, &file).unwrap();
     check_copy(&chain, &other, 0);

@@ -1,8 +1,15 @@
 //! `blockraft snapshot`: a chain goes on from a file.
 
-use crate::cluster::harness::{Devnet, call, eventually, receipt, run, transfer};
+use crate::cluster::harness::{
+    Devnet, blockraft, call, eventually, receipt, run, signal, transfer, wait,
+};
 use alloy_primitives::Address;
-use std::time::Duration;
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::net::UnixListener,
+    time::Duration,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_begins_with_what_another_one_had() {
@@ -50,4 +57,58 @@ async fn a_cluster_begins_with_what_another_one_had() {
     })
     .await;
     assert_eq!(receipt(&client, second).await["blockNumber"], "0x2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_passes_through_standard_output_and_input_with_its_genesis() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_many(1, &dir.path().join("old"), &["--block-time", "0"], &[]);
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    call(&net.nodes[0].client(), "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+    receipt(&net.nodes[0].client(), hash).await;
+    let (old, file) = (&net.nodes[0].datadir, dir.path().join("piped"));
+    let mut save = blockraft(&["snapshot", "save", "-", "-o", "json", "--datadir"]);
+    let saved = save.arg(old).stdout(File::create(&file).unwrap()).output().unwrap();
+    assert!(saved.status.success(), "{saved:?}");
+
+    let from_input = |args: &[&str]| {
+        let mut command = blockraft(&[&["snapshot"], args, &["-", "-o", "json"]].concat());
+        let output = command.current_dir(&dir).stdin(File::open(&file).unwrap()).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).map_err(|_| error)
+    };
+    let verified = from_input(&["verify"]).unwrap();
+    assert_eq!([&verified["block"], &verified["stateRootBlock"]], [1, 1]);
+
+    let restore = ["restore", "--datadir", "new", "--member", "7=127.0.0.1:0/127.0.0.1:0"];
+    let genesis = fs::read(old.join("genesis.json")).unwrap();
+    for (key, value) in [("chainId", 4712), ("osakaTime", 1 << 40)] {
+        let mut other: serde_json::Value = serde_json::from_slice(&genesis).unwrap();
+        other["config"][key] = u64::into(value);
+        fs::write(dir.path().join("other.json"), other.to_string()).unwrap();
+        let refused =
+            from_input(&[&restore[..], &["--genesis", "other.json"]].concat()).unwrap_err();
+        assert!(refused.contains(&format!("config.{key}")), "{refused}");
+        assert!(!dir.path().join("new").exists());
+    }
+    assert_eq!(from_input(&restore).unwrap()["block"], 1);
+    assert!(fs::read(dir.path().join("new/genesis.json")).unwrap() == genesis);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_leaves_no_unfinished_backup() {
+    for name in ["INT", "TERM"] {
+        let (datadir, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        // A node that accepts the backup and then sends no part.
+        let node = UnixListener::bind(datadir.path().join("operator.sock")).unwrap();
+        let mut save = blockraft(&["snapshot", "save", "chain.snap", "--datadir"]);
+        let mut save = save.arg(datadir.path()).current_dir(&backups).spawn().unwrap();
+        let (mut connection, _) = node.accept().unwrap();
+        connection.write_all(&[0]).unwrap();
+        let files = || fs::read_dir(&backups).unwrap().count();
+        let has_begun = async || (files() == 1).then_some(());
+        eventually("the save begins its file", Duration::from_secs(20), has_begun).await;
+        signal(save.id(), name);
+        assert_eq!((wait(&mut save, Duration::from_secs(20)).code(), files()), (Some(130), 0));
+    }
 }

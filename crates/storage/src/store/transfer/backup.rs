@@ -1,180 +1,248 @@
-//! Backups: the parts of a transfer in one file, or in a folder that later backups add to.
+//! Backups: the genesis and the parts of a transfer, in one file or stream, or in a folder that later backups add to.
+//!
+//! **Invariant:** a save succeeds only after what it wrote has passed the checks of [`BackupReader::verify`].
+
+mod reader;
+mod state_root;
+mod verify;
 
 pub use super::folder::save_to_folder;
+pub use reader::BackupReader;
+pub use verify::Verified;
+
+pub(crate) use reader::Backup;
+pub(super) use verify::verify_files;
 
 use super::{
-    BLOCK_WEIGHT, Part, Plan, Progress, Request, Source, Staged, StateCursor, TransferError,
-    folder, for_each_part,
-    part_file::{PartReader, PartWriter},
-    unexpected_part,
+    BLOCK_WEIGHT, BlockId, Part, Plan, Progress, Request, Source, StateCursor, TransferError,
+    for_each_part, part_file::PartWriter, unexpected_part,
 };
-use crate::{StorageError, Store, store::snapshot};
-use std::{
-    io,
-    path::{Path, PathBuf},
-    vec,
-};
+use crate::{PendingFile, StorageError, datadir::DataDir};
+use blockraft_primitives::ClusterGenesis;
+use std::{io::Write, path::Path};
+use verify::Verifier;
+
+/// A store on this machine that can be backed up.
+pub trait BackupSource: Source {
+    /// The data directory, from which the genesis is read.
+    fn datadir(&self) -> &Path;
+
+    /// Whether a consensus client drives the chain, and so may replace its last blocks.
+    fn has_consensus_client(&self) -> bool;
+}
 
 /// The result of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// The first block after block 0 in it; above 1 if the source lacks old blocks.
+    /// The first block in it after the genesis block.
     pub first_block: u64,
+    /// Whether it has every block since the genesis block.
+    pub has_all_blocks: bool,
     /// The last block in it.
     pub block: u64,
     /// Bytes that were written.
     pub bytes: u64,
 }
 
-/// Writes all that `source` has to a new file.
+impl Saved {
+    pub(super) fn new(genesis: &ClusterGenesis, plan: &Plan, block: u64, bytes: u64) -> Self {
+        let first_block = plan.first_block;
+        Self { first_block, has_all_blocks: first_block <= genesis.header.number + 1, block, bytes }
+    }
+}
+
+/// Writes all that `source` has to a new file. The file gets its name after it has been read back and verified.
 pub fn save_to_file(
-    source: &mut dyn Source,
+    source: &mut dyn BackupSource,
     path: &Path,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Saved, TransferError> {
-    if path.symlink_metadata().is_ok() {
-        let error = io::Error::new(io::ErrorKind::AlreadyExists, "File exists");
-        return Err(StorageError::io(path, error).into());
-    }
-    let mut file = PartWriter::create(path)?;
-    let position = source.position()?;
-    let summary = source.summary()?;
-    let plan = Plan::new(&summary, source.block_id(summary.oldest_state)?);
-    let blocks = (position.head.0 + 1).saturating_sub(plan.first_block);
-    let mut copier = Copier::new(source, plan.keys, blocks, progress);
-    copier.state(plan, &mut file)?;
-    if blocks > 0 {
-        copier.blocks(plan.first_block, plan.base.0, position.head, &mut file)?;
-    }
-    let block = position.head.0;
-    copier.end(&Part::Position(position), &mut file)?;
-    Ok(Saved { first_block: plan.first_block, block, bytes: file.finish()? })
+    let mut file = PendingFile::create_new(path)?;
+    let mut copy = FullCopy::begin(source, progress)?;
+    let mut writer = PartWriter::begin(&mut file, path, Some(&copy.genesis))?;
+    copy.run(source, &mut |part| writer.write(part))?;
+    let saved = copy.saved(writer.finish()?.bytes);
+    verify_files(Backup::open_file(file.temporary_path())?, None, &mut copy.meter)?;
+    file.publish_new()?;
+    Ok(saved)
 }
 
-/// Copies runs of parts from a source to files, and reports the progress.
-pub(super) struct Copier<'a> {
+/// Writes all that `source` has to a stream, which `name` stands for in errors. The last part is written after the others have
+/// been verified, so the output of a failed save is never a complete backup.
+pub fn save_to_stream(
+    source: &mut dyn BackupSource,
+    (output, name): (&mut dyn Write, &Path),
+    progress: &mut dyn FnMut(Progress),
+) -> Result<Saved, TransferError> {
+    let mut copy = FullCopy::begin(source, progress)?;
+    let (genesis, plan, head) = (copy.genesis.clone(), copy.plan, copy.head);
+    let mut writer = PartWriter::begin(output, name, Some(&genesis))?;
+    let mut verifier = Verifier::new(plan, Some(&genesis))?;
+    copy.run(source, &mut |part| match part {
+        Part::Plan(_) => writer.write(part),
+        Part::Position(_) => verifier.add(part),
+        _ => verifier.add(part).and_then(|()| writer.write(part)),
+    })?;
+    // The stream cannot be read back, so the later passes fetch their parts again.
+    let mut next = verifier.finish()?.1;
+    while let Some(mut pass) = next {
+        let (base, from) = (plan.base, StateCursor::START);
+        let blocks = Request::Blocks { from: base.0 + 1, base: base.0, last: head };
+        for first in [Request::State { base, from }, blocks] {
+            if pass.needs_parts() {
+                for_each_part(source, first, |part| {
+                    copy.meter.add(&part);
+                    Ok(pass.add(&part)?)
+                })?;
+            }
+        }
+        next = pass.finish()?;
+    }
+    writer.write(&copy.position)?;
+    Ok(copy.saved(writer.finish()?.bytes))
+}
+
+/// A copy of everything that a source has at one position.
+struct FullCopy<'a> {
+    genesis: ClusterGenesis,
+    plan: Plan,
+    head: BlockId,
+    position: Part,
+    meter: Meter<'a>,
+}
+
+impl<'a> FullCopy<'a> {
+    fn begin(
+        source: &mut dyn BackupSource,
+        progress: &'a mut dyn FnMut(Progress),
+    ) -> Result<Self, TransferError> {
+        let position = source.position()?;
+        let (summary, head) = (source.summary()?, position.head);
+        let plan = Plan::new(&summary, source.block_id(summary.oldest_state)?);
+        let genesis = read_genesis(source, plan.genesis)?;
+        let blocks = (head.0 + 1).saturating_sub(plan.first_block);
+        let meter = Meter::new(3 * plan.keys, 2 * blocks, progress);
+        Ok(Self { genesis, plan, head, position: Part::Position(position), meter })
+    }
+
+    /// Passes all parts to `sink`, in the order of a backup.
+    fn run(&mut self, source: &mut dyn Source, sink: &mut Sink<'_>) -> Result<(), TransferError> {
+        let (plan, mut copier) = (self.plan, Copier { source, meter: &mut self.meter });
+        copier.state(plan, sink)?;
+        if plan.first_block <= self.head.0 {
+            copier.blocks(plan.first_block, plan.base.0, self.head, sink)?;
+        }
+        copier.end(&self.position, sink)
+    }
+
+    fn saved(&self, bytes: u64) -> Saved {
+        Saved::new(&self.genesis, &self.plan, self.head.0, bytes)
+    }
+}
+
+/// Reads the genesis of a source's directory, which must have the hash of the source's genesis block.
+pub(super) fn read_genesis(
+    source: &dyn BackupSource,
+    hash: alloy_primitives::B256,
+) -> Result<ClusterGenesis, StorageError> {
+    let dir = DataDir::new(source.datadir());
+    let genesis = dir.read_genesis()?.ok_or_else(|| dir.not_initialised())?;
+    if genesis.hash() != hash {
+        return Err(dir.wrong_genesis(genesis.hash(), hash));
+    }
+    Ok(genesis)
+}
+
+/// Fails unless the genesis of a backup has the chain id and the forks of `given`. The options in `config.blockraft` may differ, as
+/// they may among the members of a cluster.
+pub fn check_rules(own: &ClusterGenesis, given: &ClusterGenesis) -> Result<(), StorageError> {
+    let is_rule = |key: &str| key.starts_with("config.") && !key.starts_with("config.blockraft");
+    let rules = own.differences(given).into_iter().filter(|difference| is_rule(&difference.key));
+    let differences: Vec<_> = rules.map(|difference| difference.to_string()).collect();
+    if differences.is_empty() {
+        return Ok(());
+    }
+    Err(StorageError::AnotherBackupRules { differences: differences.join("; ") })
+}
+
+/// A consumer of the parts of a backup.
+pub(super) type Sink<'a> = dyn FnMut(&Part) -> Result<(), StorageError> + 'a;
+
+/// Copies sequences of parts from a source to a sink.
+pub(super) struct Copier<'a, 'b> {
     pub(super) source: &'a mut dyn Source,
-    progress: Progress,
-    report: &'a mut dyn FnMut(Progress),
+    pub(super) meter: &'a mut Meter<'b>,
 }
 
-impl<'a> Copier<'a> {
-    pub(super) fn new(
-        source: &'a mut dyn Source,
-        keys: u64,
-        blocks: u64,
-        report: &'a mut dyn FnMut(Progress),
-    ) -> Self {
-        Self { source, progress: Progress { done: 0, total: keys + blocks * BLOCK_WEIGHT }, report }
-    }
-
+impl Copier<'_, '_> {
     /// Copies the plan and the state at its base.
-    pub(super) fn state(&mut self, plan: Plan, file: &mut PartWriter) -> Result<(), TransferError> {
-        file.write(&Part::Plan(plan))?;
-        let first = Request::State { base: plan.base, from: StateCursor::START };
-        for_each_part(self.source, first, |part| {
-            let Part::State(range) = &part else { return Err(unexpected_part().into()) };
-            self.progress.done += range.keys;
-            (self.report)(self.progress);
-            Ok(file.write(&part)?)
-        })
+    pub(super) fn state(&mut self, plan: Plan, sink: &mut Sink<'_>) -> Result<(), TransferError> {
+        sink(&Part::Plan(plan))?;
+        self.copy(Request::State { base: plan.base, from: StateCursor::START }, sink)
     }
 
-    /// Copies the base values, which only a fork has, and writes the position behind them.
-    pub(super) fn end(
-        &mut self,
-        position: &Part,
-        file: &mut PartWriter,
-    ) -> Result<(), TransferError> {
-        for_each_part(self.source, Request::BASE_VALUES, |part| match &part {
-            Part::BaseValues(range) if range.values.is_empty() => Ok(()),
-            Part::BaseValues(_) => Ok(file.write(&part)?),
-            _ => Err(unexpected_part().into()),
-        })?;
-        Ok(file.write(position)?)
-    }
-
+    /// Copies blocks; those above `base` with their diffs.
     pub(super) fn blocks(
         &mut self,
         from: u64,
         base: u64,
-        last: super::BlockId,
-        file: &mut PartWriter,
+        last: BlockId,
+        sink: &mut Sink<'_>,
     ) -> Result<(), TransferError> {
-        let before = self.progress.done;
-        for_each_part(self.source, Request::Blocks { from, base, last }, |part| {
-            let Part::Blocks(range) = &part else { return Err(unexpected_part().into()) };
-            self.progress.done = before + (range.last + 1).saturating_sub(from) * BLOCK_WEIGHT;
-            (self.report)(self.progress);
-            Ok(file.write(&part)?)
+        self.meter.continue_at(from);
+        self.copy(Request::Blocks { from, base, last }, sink)
+    }
+
+    /// Copies the base values, which only a fork has, and then the position.
+    pub(super) fn end(
+        &mut self,
+        position: &Part,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), TransferError> {
+        for_each_part(self.source, Request::BASE_VALUES, |part| match &part {
+            Part::BaseValues(range) if range.values.is_empty() => Ok(()),
+            Part::BaseValues(_) => Ok(sink(&part)?),
+            _ => Err(unexpected_part().into()),
+        })?;
+        Ok(sink(position)?)
+    }
+
+    fn copy(&mut self, first: Request, sink: &mut Sink<'_>) -> Result<(), TransferError> {
+        for_each_part(self.source, first, |part| {
+            self.meter.add(&part);
+            Ok(sink(&part)?)
         })
     }
 }
 
-/// Reads the parts of a backup in order.
-#[derive(Debug)]
-pub(crate) struct Backup {
-    pub(crate) plan: Plan,
-    file: PartReader,
-    rest: vec::IntoIter<PathBuf>,
+/// Reports the progress over the parts that are copied or verified.
+pub(super) struct Meter<'a> {
+    progress: Progress,
+    next_block: u64,
+    report: &'a mut dyn FnMut(Progress),
 }
 
-impl Backup {
-    /// Opens a file or a folder; `None` for a file of another kind, such as a snapshot of an earlier release.
-    pub(crate) fn open(path: &Path) -> Result<Option<Self>, StorageError> {
-        let files = if path.is_dir() { folder::files(path)? } else { vec![path.to_owned()] };
-        let mut rest = files.into_iter();
-        let first = rest.next().expect("a backup has a file of state");
-        let Some(mut file) = PartReader::open(&first)? else {
-            return if path.is_dir() { Err(no_parts(&first)) } else { Ok(None) };
-        };
-        let Some(Part::Plan(plan)) = file.next()? else { return Err(unexpected_part()) };
-        Ok(Some(Self { plan, file, rest }))
+impl<'a> Meter<'a> {
+    /// Creates a meter for these numbers of keys and blocks, summed over all passes.
+    pub(super) fn new(keys: u64, blocks: u64, report: &'a mut dyn FnMut(Progress)) -> Self {
+        let progress = Progress { done: 0, total: keys + blocks * BLOCK_WEIGHT };
+        Self { progress, next_block: 0, report }
     }
 
-    /// The next part; `None` after the last.
-    pub(crate) fn next(&mut self) -> Result<Option<Part>, StorageError> {
-        loop {
-            if let Some(part) = self.file.next()? {
-                return Ok(Some(part));
-            }
-            let Some(path) = self.rest.next() else { return Ok(None) };
-            self.file = PartReader::open(&path)?.ok_or_else(|| no_parts(&path))?;
-        }
+    /// Sets the block with which the next range of blocks begins.
+    fn continue_at(&mut self, block: u64) {
+        self.next_block = block;
     }
-}
 
-fn no_parts(path: &Path) -> StorageError {
-    StorageError::corrupt(path.display().to_string(), "not a file of a backup")
-}
-
-impl Store {
-    /// Builds a generation from a backup: a file of this or an earlier release, or a folder. The store itself does not change.
-    ///
-    /// # Errors
-    /// [`StorageError::Corrupt`] when the backup is not whole, [`StorageError::AnotherSnapshotGenesis`] when it is of another chain.
-    pub fn stage_backup(
-        &self,
-        path: &Path,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Staged, StorageError> {
-        let Some(mut backup) = Backup::open(path)? else { return snapshot::stage(self, path) };
-        let corrupt =
-            |problem: &str| StorageError::corrupt(format!("snapshot {}", path.display()), problem);
-        let mut download = self.begin_download(backup.plan)?;
-        let position = loop {
-            match backup.next()?.ok_or_else(|| corrupt("it ends too early"))? {
-                Part::Position(position) => break position,
-                part => download.write(part).map_err(|error| match error {
-                    TransferError::Storage(error) => error,
-                    error => corrupt(&error.to_string()),
-                })?,
+    fn add(&mut self, part: &Part) {
+        match part {
+            Part::State(range) => self.progress.done += range.keys,
+            Part::Blocks(range) => {
+                let first = std::mem::replace(&mut self.next_block, range.last + 1);
+                self.progress.done += self.next_block.saturating_sub(first) * BLOCK_WEIGHT;
             }
-            progress(download.progress());
-        };
-        if backup.next()?.is_some() {
-            return Err(corrupt("something follows its end"));
+            _ => {}
         }
-        download.finish(&position)
+        (self.report)(self.progress);
     }
 }

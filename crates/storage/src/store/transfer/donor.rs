@@ -286,6 +286,16 @@ impl Donor {
     }
 }
 
+impl super::backup::BackupSource for Donor {
+    fn datadir(&self) -> &std::path::Path {
+        self.store.dir().root()
+    }
+
+    fn has_consensus_client(&self) -> bool {
+        self.store.genesis().options.engine
+    }
+}
+
 impl Source for Donor {
     fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
         self.serve(request)

@@ -16,6 +16,7 @@ use blockraft_primitives::{
     SlotChange, StateDiff, StateError, StateReader, Transaction,
 };
 use blockraft_storage::{AppliedStep, Identity, Store, StoreOptions, init};
+use blockraft_trie::{RootStream, assemble_root};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -124,8 +125,11 @@ impl Chain {
             .rng
             .random_bool(0.5)
             .then(|| (0..withdrawals).map(withdrawal).collect::<Vec<_>>().into());
+        let mut state = self.states.last().unwrap().clone();
+        state.apply(&diff);
         let header = Header {
             number,
+            state_root: state_root(&state),
             parent_hash: self.blocks[number as usize - 1].hash(),
             extra_data: Bytes::copy_from_slice(&self.rng.random::<[u8; 8]>()),
             transactions_root: blockraft_primitives::transactions_root(&transactions),
@@ -141,8 +145,6 @@ impl Chain {
         let block =
             SealedBlock { header: header.seal_slow(), transactions, receipts, ommers, withdrawals };
         let block = Arc::new(block);
-        let mut state = self.states.last().unwrap().clone();
-        state.apply(&diff);
         state.block_hashes.insert(number, block.hash());
         let pool = self.random_pool_changes(number);
         let step = AppliedStep {
@@ -410,6 +412,21 @@ impl Chain {
             .collect();
         assert_eq!(accounts, expected, "block {number}");
     }
+}
+
+fn state_root(state: &MemoryState) -> B256 {
+    let mut streams: Vec<_> = (0..=u8::MAX).map(RootStream::new).collect();
+    let accounts = state.accounts.iter().map(|entry| (keccak256(entry.0), entry));
+    for (hashed, (address, account)) in accounts.collect::<BTreeMap<_, _>>() {
+        let stream = &mut streams[usize::from(hashed[0])];
+        let slots = state.storage.get(address).into_iter().flatten();
+        let slots = slots.map(|(slot, value)| (keccak256(B256::from(*slot)), *value));
+        for (key, value) in slots.collect::<BTreeMap<_, _>>() {
+            stream.add_slot(key, value).unwrap();
+        }
+        stream.add_account(hashed, account).unwrap();
+    }
+    assemble_root(&streams.into_iter().map(RootStream::finish).collect::<Vec<_>>()).unwrap()
 }
 
 /// Runs the calling test again in a process of its own, because fail points are global. Returns `true` once that process has

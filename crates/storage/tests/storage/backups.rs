@@ -1,0 +1,202 @@
+//! A save succeeds only if its backup restores, and never replaces the backup of another chain.
+
+use crate::common::{Chain, options};
+use alloy_primitives::B256;
+use blockraft_primitives::{Finality, StateDiff};
+use blockraft_storage::{
+    Sealing, StorageError, Store, StoreOptions,
+    transfer::{
+        Donor, Part, Request, Source, TransferError,
+        backup::{
+            BackupReader, BackupSource, Saved, Verified, save_to_file, save_to_folder,
+            save_to_stream,
+        },
+    },
+};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::Cursor,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use tempfile::TempDir;
+
+/// A donor whose chain a consensus client drives.
+struct Driven(Donor);
+
+impl Source for Driven {
+    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+        self.0.fetch(request)
+    }
+}
+
+impl BackupSource for Driven {
+    fn datadir(&self) -> &Path {
+        self.0.datadir()
+    }
+
+    fn has_consensus_client(&self) -> bool {
+        true
+    }
+}
+
+/// Returns the chain of a seed. It leaves the seed's usual blocks after block `common`.
+fn chain_of(common: u64, head: u64) -> Chain {
+    let mut chain = Chain::new(31, 2);
+    for number in 0..head {
+        if number == common {
+            chain.random_diff();
+        }
+        chain.extend();
+    }
+    chain
+}
+
+fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
+    let dir = TempDir::new().unwrap();
+    chain.init(dir.path());
+    let store = Store::open_with(dir.path(), options).unwrap();
+    chain.steps.iter().for_each(|step| store.apply(step.clone()));
+    store.persist().unwrap();
+    (dir, store)
+}
+
+fn save(source: &mut dyn BackupSource, folder: &Path) -> Result<Saved, String> {
+    save_to_folder(source, folder, &mut |_| {}).map_err(|error| error.to_string())
+}
+
+fn verify(path: &Path) -> Result<Verified, StorageError> {
+    BackupReader::open(path)?.verify(None, &mut |_| {})
+}
+
+fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+#[test]
+fn a_stream_has_the_bytes_of_a_file_and_carries_the_genesis() {
+    let chain = chain_of(u64::MAX, 12);
+    let (dir, store) = store_of(&chain, options(30));
+    let (file, name) = (dir.path().join("backup"), Path::new("pipe"));
+    let (mut donor, mut bytes) = (store.donor().with_part_bytes(400), Vec::new());
+    save_to_file(&mut donor, &file, &mut |_| {}).unwrap();
+    save_to_stream(&mut donor, (&mut bytes, name), &mut |_| {}).unwrap();
+    assert!(bytes == fs::read(&file).unwrap());
+
+    let stream = || BackupReader::from_stream(Cursor::new(bytes.clone()), name).unwrap();
+    assert_eq!(stream().genesis().unwrap().to_genesis(), chain.genesis.to_genesis());
+    let expected = Verified {
+        genesis: chain.genesis.hash(),
+        first_block: 1,
+        head: (12, chain.blocks[12].hash()),
+        state_root_block: Some(12),
+    };
+    assert_eq!(stream().verify(None, &mut |_| {}).unwrap(), expected);
+    assert_eq!(verify(&file).unwrap(), expected);
+    let (_target, other) = store_of(&chain_of(0, 0), options(30));
+    other.install(other.stage_from(stream(), &mut |_| {}).unwrap()).unwrap();
+    chain.check_store(&other, 0);
+}
+
+#[test]
+fn a_member_with_a_wrong_state_saves_nothing() {
+    let mut chain = chain_of(u64::MAX, 5);
+    let (dir, store) = store_of(&chain, options(30));
+    let folder = dir.path().join("backups");
+    save(&mut store.donor(), &folder).unwrap();
+    let before = contents(&folder);
+    // The block reaches the disk without its changes.
+    let mut step = chain.extend();
+    step.block.as_mut().unwrap().diff = Arc::new(StateDiff::default());
+    store.apply(step);
+
+    let mut stream = Vec::new();
+    for result in [
+        save_to_folder(&mut store.donor(), &folder, &mut |_| {}),
+        save_to_file(&mut store.donor(), &folder.join("file"), &mut |_| {}),
+        save_to_stream(&mut store.donor(), (&mut stream, Path::new("pipe")), &mut |_| {}),
+    ] {
+        let error = result.unwrap_err();
+        let is_root =
+            matches!(error, TransferError::Storage(StorageError::BackupRoot { block: 6, .. }));
+        assert!(is_root, "{error}");
+    }
+    assert!(contents(&folder) == before);
+    let stream = BackupReader::from_stream(Cursor::new(stream), Path::new("pipe")).unwrap();
+    assert!(stream.verify(None, &mut |_| {}).unwrap_err().to_string().contains("ends too early"));
+}
+
+#[test]
+fn a_flipped_bit_in_any_file_of_a_folder_fails_the_next_save() {
+    let mut chain = chain_of(u64::MAX, 4);
+    let (dir, store) = store_of(&chain, options(30));
+    let folder = dir.path().join("backups");
+    save(&mut store.donor(), &folder).unwrap();
+    store.apply(chain.extend());
+    let intact = contents(&folder);
+    // The next save writes a new position.
+    let is_kept = |name: &str| name.ends_with(".parts") && !name.contains("position-");
+    for (path, bytes) in intact.iter().filter(|(path, _)| is_kept(path.to_str().unwrap())) {
+        let mut flipped = bytes.clone();
+        flipped[bytes.len() / 2] ^= 1;
+        fs::write(path, flipped).unwrap();
+        for error in [
+            save(&mut store.donor(), &folder).unwrap_err(),
+            verify(&folder).unwrap_err().to_string(),
+        ] {
+            assert!(error.contains(path.to_str().unwrap()), "{error}");
+        }
+        fs::write(path, bytes).unwrap();
+        assert!(contents(&folder) == intact);
+    }
+    assert_eq!(save(&mut store.donor(), &folder).unwrap().block, 5);
+}
+
+#[test]
+fn blocks_are_replaced_only_under_a_consensus_client_and_above_the_finalized_block() {
+    let chain = chain_of(u64::MAX, 8);
+    let (dir, store) = store_of(&chain, options(30));
+    store.set_finality(Finality { safe: B256::ZERO, finalized: chain.blocks[4].hash() });
+    let folder = dir.path().join("backups");
+    save(&mut store.donor(), &folder).unwrap();
+    let before = contents(&folder);
+    for (common, is_driven, is_accepted) in
+        [(0, false, false), (7, false, false), (0, true, false), (3, true, false), (4, true, true)]
+    {
+        assert!(contents(&folder) == before);
+        let (_dir, other) = store_of(&chain_of(common, 10), options(30));
+        let saved = match is_driven {
+            true => save(&mut Driven(other.donor()), &folder),
+            false => save(&mut other.donor(), &folder),
+        };
+        let is_refused = saved.as_ref().is_err_and(|error| error.contains("does not continue"));
+        assert_eq!((saved.is_ok(), is_refused), (is_accepted, !is_accepted), "{common} {saved:?}");
+    }
+    assert_eq!(verify(&folder).unwrap().head.0, 10);
+}
+
+#[test]
+fn a_folder_that_began_at_a_pruning_member_gets_the_old_blocks_from_a_full_one() {
+    let mut chain = chain_of(u64::MAX, 0);
+    let (dir, pruning) = store_of(&chain, StoreOptions { blocks_kept: 4, ..options(4) });
+    for count in [270, 1, 1] {
+        (0..count).for_each(|_| pruning.apply(chain.extend_with(StateDiff::default())));
+        while pruning.backlog().blocks > 0 {
+            pruning.persist().unwrap();
+        }
+    }
+    while pruning.maintain_blocks(Sealing::All).unwrap() {}
+    let folder = dir.path().join("backups");
+    let saved = save(&mut pruning.donor(), &folder).unwrap();
+    assert!(saved.first_block > 1 && !saved.has_all_blocks, "{saved:?}");
+
+    chain.extend();
+    let (_full_dir, full) = store_of(&chain, options(30));
+    let saved = save(&mut full.donor(), &folder).unwrap();
+    assert_eq!((saved.first_block, saved.has_all_blocks, saved.block), (1, true, 273));
+    let (_target, other) = store_of(&chain_of(0, 0), options(30));
+    other.install(other.stage_backup(&folder, &mut |_| {}).unwrap()).unwrap();
+    [1, 20, 273].into_iter().for_each(|number| chain.check_block(&other, number));
+}
