@@ -193,7 +193,7 @@ impl From<StorageError> for RpcError {
                 Self::new(PRUNED_HISTORY, "pruned history unavailable")
             }
             StorageError::IndexIncomplete => Self::server(error.to_string()),
-            _ => Self::new(INTERNAL, error.to_string()),
+            _ => Self::new(INTERNAL, error.without_directories().to_string()),
         }
     }
 }

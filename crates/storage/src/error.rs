@@ -18,6 +18,14 @@ pub enum StorageError {
         /// What the system said.
         source: io::Error,
     },
+    /// A file that the data directory needs cannot be opened.
+    #[error("cannot open {} (put the file back, or let this user read and write it): {source}", path.display())]
+    Inaccessible {
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
     /// MDBX failed.
     #[error("{}: {action}: {source}", path.display())]
     Mdbx {
@@ -130,7 +138,7 @@ pub enum StorageError {
         expected: B256,
     },
     /// `genesis.json` cannot be used.
-    #[error("{}: {source}", path.display())]
+    #[error("{} (put the file back, or copy it from another member): {source}", path.display())]
     Genesis {
         /// The file.
         path: PathBuf,
@@ -158,18 +166,23 @@ pub enum StorageError {
         problem: String,
     },
     /// A part of the state cannot be read. The others and the chain can.
-    #[error("state shard {shard} is damaged: {problem}: run `blockraft db repair`")]
+    #[error(
+        "state shard {shard} is damaged: {problem}. Put the file back, or run `blockraft db repair`"
+    )]
     ShardDamaged {
         /// Which shard.
         shard: usize,
         /// What is wrong there.
         problem: String,
     },
-    /// A shard has lost blocks that the chain has: only a snapshot heals this.
+    /// A shard has lost blocks that the chain has.
     #[error(
-        "state shard {shard} is at block {got}, behind the chain at {expected}: restore a snapshot"
+        "{}: state shard {shard} is at block {got}, behind the chain at {expected}. Put the newer file back, or run `blockraft db repair`",
+        path.display()
     )]
     ShardBehind {
+        /// The shard's file.
+        path: PathBuf,
         /// Which shard.
         shard: usize,
         /// The block that the shard is at.
@@ -260,15 +273,54 @@ impl StorageError {
 
     /// Damage that no repair heals, with the operator's next step.
     pub(crate) fn beyond_repair(place: impl Into<String>, problem: impl AsRef<str>) -> Self {
-        let advice = "This is not repaired: empty this member's data directory and start it again, and it gets the chain \
-                      from the others. A node without others is restored from a backup";
+        let advice = "This is not repaired: put an intact copy of the file back, or empty this member's data directory and start it \
+                      again, and it gets the chain from the others. A node without others is restored from a backup";
         Self::corrupt(place, format!("{}. {advice}", problem.as_ref()))
+    }
+
+    /// Adds the operator's next step to the error of an environment that cannot be opened and has no repair.
+    pub(crate) fn of_unrepairable_env(self) -> Self {
+        match self {
+            Self::Corrupt { place, problem } => Self::beyond_repair(place, problem),
+            Self::Mdbx { path, source, .. } => {
+                Self::beyond_repair(path.display().to_string(), source.to_string())
+            }
+            error => error,
+        }
+    }
+
+    /// Adds the operator's next step to the error of a file operation during the opening of a data directory.
+    pub(crate) fn at_opening(self) -> Self {
+        match self {
+            Self::Io { path, source } => Self::Inaccessible { path, source },
+            error => error,
+        }
+    }
+
+    /// Reduces the error's path to a file name, for clients that must not learn the server's directories.
+    #[must_use]
+    pub fn without_directories(mut self) -> Self {
+        let name = |path: &Path| PathBuf::from(path.file_name().unwrap_or_default());
+        match &mut self {
+            Self::Io { path, .. }
+            | Self::Inaccessible { path, .. }
+            | Self::Mdbx { path, .. }
+            | Self::MapFull { path }
+            | Self::DiskFull { path }
+            | Self::NoRoom { path, .. } => *path = name(path),
+            Self::Corrupt { place, .. } | Self::Version { place, .. } => {
+                *place = name(Path::new(place)).display().to_string();
+            }
+            _ => {}
+        }
+        self
     }
 }
 
 impl From<StorageError> for StateError {
     fn from(error: StorageError) -> Self {
-        match error {
+        // Calls and traces pass this error on to clients.
+        match error.without_directories() {
             StorageError::Corrupt { place, problem } => Self::Corrupt { place, problem },
             other => Self::Database(other.to_string()),
         }

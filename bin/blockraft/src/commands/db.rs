@@ -294,7 +294,11 @@ fn report_lines(report: &ScrubReport) -> String {
 
 fn damage_lines(damage: &[Damage]) -> String {
     let lines: Vec<String> = damage.iter().map(|damage| format!("damaged: {damage}")).collect();
-    lines.join("\n")
+    format!(
+        "{}\nnext: put back a file that was moved or replaced; otherwise run `blockraft db repair`, with --peer or --from for \
+         damaged blocks",
+        lines.join("\n")
+    )
 }
 
 /// Tells on standard error how far a scrub has come.

@@ -146,6 +146,29 @@ pub(crate) fn prepare_from(
     }
 }
 
+/// Accepts the failure of [`prepare_from`] for a node that was given no cluster name, if only the recorded name is wrong. The
+/// directory's identity has the cluster's id, so the node can do without the name.
+pub(crate) fn accept_lost_name(
+    datadir: &Path,
+    file: &Path,
+    adapt: fn(ClusterGenesis) -> anyhow::Result<ClusterGenesis>,
+    error: anyhow::Error,
+) -> anyhow::Result<()> {
+    if !matches!(error.downcast_ref(), Some(StorageError::AnotherCluster { .. })) {
+        return Err(error);
+    }
+    let given = adapt(read_genesis(file)?)?;
+    let there = blockraft_storage::read_rules(datadir, given.header.state_root)?;
+    if cluster_id(&there, "") != cluster_id(&given, "") {
+        return Err(error);
+    }
+    output::progress(&format!(
+        "warning: {} does not have the name of this node's cluster: start once with --cluster-name to record it",
+        datadir.join(CLUSTER_NAME_FILE).display()
+    ));
+    Ok(())
+}
+
 /// Whether an earlier release made the directory from this file. It ignored keys in other letter case.
 fn is_made_from(datadir: &Path, file: &Path, node_id: NodeId, cluster_name: &str) -> bool {
     let Ok(Some(there)) = blockraft_storage::read_genesis(datadir) else { return false };

@@ -198,7 +198,12 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
         let name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
         let adapt = if is_development { node_development::genesis } else { Ok };
-        let prepare = || init::prepare_from(&datadir, genesis, adapt, node_id, &name).map(drop);
+        let prepare = || match init::prepare_from(&datadir, genesis, adapt, node_id, &name) {
+            Err(error) if args.cluster_name.is_none() => {
+                init::accept_lost_name(&datadir, genesis, adapt, error)
+            }
+            prepared => prepared.map(drop),
+        };
         genesis_stamp::prepare_once(&datadir, genesis, (node_id, &name), prepare)?;
     }
     if is_development {

@@ -67,7 +67,8 @@ pub(crate) struct Blocks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Table,
-    Segment(u64),
+    /// The id and the size of a file.
+    Segment(u64, u64),
     Format3,
 }
 
@@ -95,6 +96,7 @@ impl Blocks {
         let runs = catalog::runs(&blocks.env.read()?)?.unwrap_or_default();
         let runs = runs.into_iter().map(|run| IndexRun::open(run.clone(), blocks.run_path(run.id)));
         blocks.index.publish(extent, runs.collect());
+        blocks.index.runs().iter().for_each(|run| blocks.check_run(run));
         blocks.index.load(blocks.postings_in_table(extent.table..extent.end)?);
         Ok(blocks)
     }
@@ -378,7 +380,9 @@ impl Blocks {
                 let row = tx.get(BLOCKS, &part.key(number))?;
                 Ok(row.map(|row| Bytes::copy_from_slice(&row)).unwrap_or_default())
             }
-            Place::Segment(id) => segments.value(id, number, part),
+            Place::Segment(id, bytes) => {
+                segments.check(id, bytes).and_then(|()| segments.value(id, number, part))
+            }
             Place::Format3 if part == Part::Header => format3::header(tx, number),
             Place::Format3 => Ok(format3::values(tx, number)?[part as usize].clone()),
         }
@@ -419,7 +423,8 @@ pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, Stora
     } else if number >= extent.sealed {
         Ok(Some(Place::Format3))
     } else if number >= extent.first {
-        Ok(Some(Place::Segment(catalog::segment_of(tx, number)?.id)))
+        let segment = catalog::segment_of(tx, number)?;
+        Ok(Some(Place::Segment(segment.id, segment.bytes)))
     } else {
         Err(StorageError::BlockPruned { number, first: extent.first })
     }

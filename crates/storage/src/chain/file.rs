@@ -71,6 +71,7 @@ impl FileWriter {
 pub(super) struct FileReader {
     path: PathBuf,
     file: File,
+    len: u64,
 }
 
 impl FileReader {
@@ -81,7 +82,7 @@ impl FileReader {
     ) -> Result<(Self, T), StorageError> {
         let file = File::open(&path).map_err(|error| StorageError::io(&path, error))?;
         let len = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
-        let reader = Self { path, file };
+        let reader = Self { path, file, len };
         let damaged = || reader.corrupt("its end is damaged");
         let end = len.checked_sub(LENGTH_BYTES).ok_or_else(damaged)?;
         let length = reader.read(end, LENGTH_BYTES as usize)?;
@@ -90,6 +91,14 @@ impl FileReader {
         let trailer = checksum::decode(format, &reader.read(start, length as usize)?);
         let trailer = trailer.ok_or_else(damaged)?;
         Ok((reader, trailer))
+    }
+
+    /// Fails unless the file has the size under which the chain's environment lists it.
+    pub(super) fn check_size(&self, listed: u64) -> Result<(), StorageError> {
+        if self.len == listed {
+            return Ok(());
+        }
+        Err(self.corrupt(format!("it has {} bytes, and the listed file had {listed}", self.len)))
     }
 
     /// Reads a piece whose checksum has its offset as key, and returns it without the checksum.

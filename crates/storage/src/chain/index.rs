@@ -5,10 +5,11 @@
 
 use super::{
     catalog::{Extent, Listed},
-    keys::{Key, UNINDEXED},
+    keys::{self, Key, UNINDEXED},
     run::{Posting, Run},
 };
 use crate::{Order, StorageError};
+use alloy_primitives::B256;
 use parking_lot::RwLock;
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -34,15 +35,23 @@ pub(super) struct IndexRun {
 #[derive(Debug)]
 struct RunFile {
     run: Option<Run>,
+    /// The blocks that were unreadable when the run was made, in ascending order.
+    unindexed: Vec<u64>,
     /// The first error. A run that has one is dropped and made again from its segments.
     damage: OnceLock<String>,
 }
 
 impl IndexRun {
     pub(super) fn open(listed: Listed, path: PathBuf) -> Self {
-        let file = match Run::open(path) {
-            Ok(run) => RunFile { run: Some(run), damage: OnceLock::new() },
-            Err(error) => RunFile { run: None, damage: error.to_string().into() },
+        let opened = Run::open(path).and_then(|run| {
+            run.check_listing(&listed)?;
+            Ok((run.find_all(UNINDEXED)?, run))
+        });
+        let file = match opened {
+            Ok((unindexed, run)) => RunFile { run: Some(run), unindexed, damage: OnceLock::new() },
+            Err(error) => {
+                RunFile { run: None, unindexed: Vec::new(), damage: error.to_string().into() }
+            }
         };
         Self { listed, file: Arc::new(file) }
     }
@@ -51,13 +60,28 @@ impl IndexRun {
         self.file.damage.get()
     }
 
-    /// Reads from the run, and marks it as damaged if that fails.
+    /// The listed blocks whose keys the run lacks.
+    pub(super) fn unindexed(&self) -> impl Iterator<Item = u64> + '_ {
+        self.file.unindexed.iter().copied().filter(|number| self.listed.blocks.contains(number))
+    }
+
+    /// Marks the run as damaged unless it lists an intact block under the block's hash.
+    pub(super) fn check_block(&self, number: u64, hash: &B256) {
+        // The result is recorded in `damage`.
+        let _ = self.read(|run| {
+            let found =
+                run.find(keys::block_hash(hash), &(number..number + 1), Order::Ascending)?;
+            if found.is_empty() { Err(run.lacks(number)) } else { Ok(()) }
+        });
+    }
+
+    /// Reads from the run, and marks it as damaged if that fails. A damaged run answers no further read.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&Run) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        let run = self.file.run.as_ref().ok_or(StorageError::IndexIncomplete)?;
-        read(run).map_err(|error| {
+        let run = self.file.run.as_ref().filter(|_| self.damage().is_none());
+        read(run.ok_or(StorageError::IndexIncomplete)?).map_err(|error| {
             self.file.damage.get_or_init(|| error.to_string());
             StorageError::IndexIncomplete
         })
@@ -150,7 +174,7 @@ impl Index {
     /// Calls `check` for the blocks with a key, newest first, until it returns something. Leaves out blocks of format 3.
     ///
     /// # Errors
-    /// Nothing was found, and a part of the index or a block with the key cannot be read.
+    /// Nothing was found, and a part of the index, a block with the key or an unindexed block cannot be read.
     pub(super) fn lookup<T>(
         &self,
         key: Key,
@@ -171,7 +195,31 @@ impl Index {
                 }
             }
         }
-        failure.map_or(Ok(None), Err)
+        if let Some(failure) = failure {
+            return Err(failure);
+        }
+        for number in self.unindexed(&spans) {
+            if let Some(found) = check(number).map_err(|_| StorageError::IndexIncomplete)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the blocks whose keys are unknown, because they could not be read when they were indexed.
+    fn unindexed(&self, spans: &Spans) -> Vec<u64> {
+        let state = self.state.read();
+        let in_memory = state.memory.range((UNINDEXED, 0)..(UNINDEXED + 1, 0));
+        let mut blocks: Vec<u64> = in_memory.map(|(_, number)| *number).collect();
+        // The present spans have what was sealed since `spans` were taken.
+        let sealed_since =
+            if Arc::ptr_eq(spans, &state.spans) { &[][..] } else { &state.spans[..] };
+        for (_, source) in spans.iter().chain(sealed_since) {
+            if let Source::Run(run) = source {
+                blocks.extend(run.unindexed());
+            }
+        }
+        blocks
     }
 
     /// Returns the first blocks of a range that may have a key, in `order`. Empty only if there is none.

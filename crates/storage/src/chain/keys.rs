@@ -11,7 +11,7 @@ use blockraft_primitives::{SealedBlock, StateDiff};
 /// A fingerprint of something that a block holds.
 pub(super) type Key = u64;
 
-/// Lists the blocks that were damaged when they were indexed. Every search includes them.
+/// Lists the blocks that were unreadable when they were indexed. Every search includes them, and no fingerprint has this value.
 pub(super) const UNINDEXED: Key = 0;
 
 const KEY_BYTES: usize = 6;
@@ -44,6 +44,8 @@ pub(super) fn of_block(block: &SealedBlock, touched: &[Key]) -> Vec<Key> {
         keys.push(fingerprint(SENDER, tx.signer().as_slice()));
         keys.push(fingerprint(ACCOUNT, recipient.as_slice()));
     }
+    // An earlier release may have stored this value among the touched keys.
+    keys.iter_mut().for_each(|key| *key = (*key).max(UNINDEXED + 1));
     keys.sort_unstable();
     keys.dedup();
     keys
@@ -124,7 +126,7 @@ fn fingerprint(kind: u8, value: &[u8]) -> Key {
         word[..chunk.len()].copy_from_slice(chunk);
         state = mix(state ^ u64::from_le_bytes(word));
     }
-    state >> (64 - 8 * KEY_BYTES)
+    (state >> (64 - 8 * KEY_BYTES)).max(UNINDEXED + 1)
 }
 
 #[cfg(test)]

@@ -70,7 +70,8 @@ pub(crate) struct ChainMeta {
 impl Chain {
     pub(crate) fn open(path: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let sync = if options.is_durable { SyncMode::Durable } else { SyncMode::UtterlyNoSync };
-        let env = Arc::new(Env::open(path, CHAIN_TABLES, sync, options.map_bytes_max)?);
+        let env = Env::open(path, CHAIN_TABLES, sync, options.map_bytes_max);
+        let env = Arc::new(env.map_err(StorageError::of_unrepairable_env)?);
         let finality = read_finality(&env)?;
         let blocks = Blocks::open(env.clone(), read_meta(&env)?.map(|meta| meta.head.0))?;
         Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })

@@ -4,13 +4,15 @@ use super::{
     blocks::{self, Blocks, Place},
     catalog::{self, Extent},
     format3,
+    index::IndexRun,
     keys::UNINDEXED,
     record::{self, BlockRecord, Part},
     segment::SegmentReader,
     upkeep::put_access_lists,
 };
 use crate::{
-    Damage, Order, StorageError, TableSizes,
+    Damage, StorageError, TableSizes,
+    datadir::DATA_FILE,
     tables::{BLOCKS, SEGMENTS},
 };
 use std::{collections::VecDeque, ops::Range, sync::atomic::Ordering};
@@ -78,7 +80,7 @@ impl Blocks {
         let reader = SegmentReader::new(self.segments.folder());
         let mut next = extent.table.min(extent.end.saturating_sub(STEP_BLOCKS)).max(extent.first);
         for segment in catalog::segments(&self.env.read()?, 0)? {
-            if let Err(error) = reader.check(segment.id) {
+            if let Err(error) = reader.check(segment.id, segment.bytes) {
                 self.note_damage(segment.blocks.start);
                 damage.push(block_damage(SEGMENTS.name, segment.blocks.start, error.to_string()));
             }
@@ -89,7 +91,27 @@ impl Blocks {
         for run in self.index.runs() {
             damage.extend(run.damage().map(|problem| index_damage(&run.listed.blocks, problem)));
         }
+        damage.extend(self.index.missing().map(|blocks| index_damage(&blocks, "it is missing")));
         Ok(damage)
+    }
+
+    /// Marks a run as damaged if it is not the one of its blocks, or lacks blocks that have become readable.
+    ///
+    /// A run lists each block under its hash. The hashes of its first and last block therefore bind it to its range and its chain.
+    pub(super) fn check_run(&self, run: &IndexRun) {
+        let Range { start, end } = run.listed.blocks;
+        let unindexed: Vec<u64> = run.unindexed().collect();
+        for number in [start, end - 1].into_iter().filter(|number| !unindexed.contains(number)) {
+            if let Ok(Some(hash)) = self.hash(number) {
+                run.check_block(number, &hash);
+            }
+        }
+        // The scrub tries the blocks in between.
+        for &number in unindexed.first().into_iter().chain(unindexed.last()) {
+            if let Ok(Some(record)) = self.record(&self.segments, number) {
+                run.check_block(number, &record.hash());
+            }
+        }
     }
 
     /// The sizes of the segments and of the runs, as if they were tables of blocks and of postings.
@@ -145,6 +167,8 @@ impl Blocks {
     fn scrub_blocks(&self, blocks: Range<u64>, damage: &mut Vec<Damage>) -> u64 {
         let reader = SegmentReader::new(self.segments.folder());
         let (mut bytes, mut previous) = (0, None);
+        let (unwinds, runs) = (self.unwinds.load(Ordering::Acquire), self.index.runs());
+        let mut parent = blocks.start.checked_sub(1).and_then(|number| self.hash(number).ok()?);
         for number in blocks.clone() {
             if bytes >= STEP_BYTES {
                 return number;
@@ -159,9 +183,31 @@ impl Blocks {
                     Part::Keys.verify(number, &row).map(drop)
                 })
             };
-            match self.record(&reader, number).and_then(|record| keys().map(|_| record)) {
-                Ok(record) => bytes += record.map_or(0, |record| record.size_bytes()),
-                Err(StorageError::BlockPruned { .. }) => {}
+            let read = self.record(&reader, number).and_then(|record| keys().map(|_| record));
+            let hash = read.as_ref().ok().and_then(|record| Some(record.as_ref()?.hash()));
+            let parent = std::mem::replace(&mut parent, hash);
+            match read {
+                Ok(Some(record)) => {
+                    bytes += record.size_bytes();
+                    // An unwind holds the lock until it is counted.
+                    let is_settled = || {
+                        let _upkeep = self.upkeep.lock();
+                        self.unwinds.load(Ordering::Acquire) == unwinds
+                    };
+                    if parent.is_some_and(|parent| parent != record.parent_hash()) && is_settled() {
+                        let problem = format!(
+                            "{}: it is of another chain than the block before it",
+                            self.file_of(number)
+                        );
+                        damage.push(block_damage(SEGMENTS.name, number, problem));
+                    }
+                    if let Some(run) = runs.iter().find(|run| run.listed.blocks.contains(&number))
+                        && self.unwinds.load(Ordering::Acquire) == unwinds
+                    {
+                        run.check_block(number, &record.hash());
+                    }
+                }
+                Ok(None) | Err(StorageError::BlockPruned { .. }) => {}
                 Err(error) => {
                     let is_table = matches!(place, Some(Place::Table | Place::Format3));
                     let table = if is_table { BLOCKS } else { SEGMENTS };
@@ -175,6 +221,15 @@ impl Blocks {
             }
         }
         blocks.end.max(blocks.start)
+    }
+
+    /// Returns the path of the file that holds a block.
+    fn file_of(&self, number: u64) -> String {
+        let path = match self.env.read().and_then(|tx| blocks::place(&tx, number)) {
+            Ok(Some(Place::Segment(id, _))) => self.segments.path(id),
+            _ => self.env.path().join(DATA_FILE),
+        };
+        path.display().to_string()
     }
 
     /// Returns the blocks that are rewritten to heal one: its segment, or itself. `None` if it is not stored any more.
@@ -214,8 +269,7 @@ impl Blocks {
                 gone = self.segment_around(blocks.start)?.1;
                 // A run that was made without these blocks is made again.
                 runs.retain(|run| {
-                    let found = run.read(|run| run.find(UNINDEXED, &blocks, Order::Ascending));
-                    found.is_ok_and(|found| found.is_empty())
+                    run.damage().is_none() && !run.unindexed().any(|at| blocks.contains(&at))
                 });
                 upkeep.abandon_merge();
             }

@@ -10,6 +10,7 @@
 //! The trailer is held in memory, so a lookup reads two pages in a run of any size.
 
 use super::{
+    catalog::Listed,
     checksum::{self, CHECKSUM_BYTES},
     file::{FileReader, FileWriter},
     keys::Key,
@@ -120,6 +121,33 @@ impl Run {
     pub(super) fn open(path: PathBuf) -> Result<Self, StorageError> {
         let (file, trailer) = FileReader::open(path, FORMAT)?;
         Ok(Self { file, trailer })
+    }
+
+    /// Fails unless the file has the size of the listed run, and can hold its first block.
+    pub(super) fn check_listing(&self, listed: &Listed) -> Result<(), StorageError> {
+        self.file.check_size(listed.bytes)?;
+        if self.trailer.base > listed.blocks.start {
+            return Err(self.lacks(listed.blocks.start));
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a block that the run should list and does not.
+    pub(super) fn lacks(&self, number: u64) -> StorageError {
+        self.file.corrupt(format!("it does not index block {number}"))
+    }
+
+    /// Returns all blocks that have a key, in ascending order.
+    pub(super) fn find_all(&self, key: Key) -> Result<Vec<u64>, StorageError> {
+        let mut all = Vec::new();
+        loop {
+            let from = all.last().map_or(0, |last| last + 1);
+            let found = self.find(key, &(from..u64::MAX), Order::Ascending)?;
+            if found.is_empty() {
+                return Ok(all);
+            }
+            all.extend(found);
+        }
     }
 
     /// The number of leaves, which are the first pages.

@@ -161,9 +161,9 @@ impl SegmentReader {
         Ok(content.slice_ref(value))
     }
 
-    /// Fails unless the file is there and its table of frames is intact.
-    pub(super) fn check(&self, id: u64) -> Result<(), StorageError> {
-        self.open(id).map(drop)
+    /// Fails unless the file is there with its listed size, and its table of frames is intact.
+    pub(super) fn check(&self, id: u64, bytes: u64) -> Result<(), StorageError> {
+        self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
     }
 
     fn open(&self, id: u64) -> Result<Arc<Segment>, StorageError> {

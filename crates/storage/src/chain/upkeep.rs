@@ -378,8 +378,17 @@ impl Blocks {
             let listed: BTreeSet<_> = runs.chain(segments).collect();
             let is_ours =
                 |path: &Path| path.extension().is_some_and(|e| e == "blocks" || e == "index");
-            let files = datadir::list(self.segments.folder())?;
-            files.iter().filter(|p| is_ours(p) && !listed.contains(*p)).for_each(|p| remove(p));
+            // A segment with an id that was never issued may belong to a newer copy of the environment. If a crash has left it
+            // instead, the next file with that id overwrites it.
+            let first_unissued = self.segments.path(upkeep.next_file);
+            let is_spared = |path: &Path| {
+                path.extension() == first_unissued.extension() && *path >= *first_unissued
+            };
+            for path in datadir::list(self.segments.folder())? {
+                if is_ours(&path) && !listed.contains(&path) && !is_spared(&path) {
+                    remove(&path);
+                }
+            }
         }
         upkeep.is_swept = true;
         Ok(())

@@ -16,9 +16,13 @@
 //! ```
 
 pub(crate) mod disk;
+mod generation;
 pub(crate) mod machine;
 pub(crate) mod pending;
 mod rules;
+pub(crate) mod volumes;
+
+pub(crate) use generation::Generation;
 
 use crate::{Identity, StorageError};
 use alloy_primitives::B256;
@@ -34,10 +38,9 @@ pub(crate) const LOCK: &str = "LOCK";
 const GENESIS: &str = "genesis.json";
 const GENESIS_ADVICE: &str = "Put the file back, or copy it from another member's data directory";
 const IDENTITY: &str = "identity";
-const CURRENT: &str = "CURRENT";
+/// The file of an MDBX environment.
+pub(crate) const DATA_FILE: &str = "mdbx.dat";
 const INIT: &str = "init.tmp";
-/// A file of disk format 3 that nothing reads.
-const TRIE_CHECKPOINT: &str = "trie.checkpoint";
 /// The cursor of a transfer, in the generation that it fills.
 pub(crate) const DOWNLOAD: &str = "download";
 /// Suffix of unfinished files.
@@ -55,22 +58,13 @@ pub(crate) struct DataDir {
     root: PathBuf,
 }
 
-/// The paths of one generation of chain and state.
-#[derive(Clone, Debug)]
-pub(crate) struct Generation {
-    /// Counted from 0 by installed snapshots.
-    pub(crate) number: u64,
-    /// The directory that holds `chain` and the shards.
-    pub(crate) root: PathBuf,
-}
-
 impl DirLock {
     /// Takes the lock, making the directory if need be.
     pub(crate) fn take(datadir: &Path) -> Result<Self, StorageError> {
         fs::create_dir_all(datadir).map_err(|error| StorageError::io(datadir, error))?;
         let path = datadir.join(LOCK);
         let file = File::options().create(true).truncate(false).write(true).open(&path);
-        let file = file.map_err(|error| StorageError::io(&path, error))?;
+        let file = file.map_err(|error| StorageError::io(&path, error).at_opening())?;
         match file.try_lock() {
             Ok(()) => DataDir::new(datadir).adopt_staged_genesis().map(|()| Self { file }),
             Err(TryLockError::WouldBlock) => {
@@ -117,60 +111,6 @@ impl DataDir {
         Self { root: self.root.join(INIT) }
     }
 
-    pub(crate) fn generation(&self, number: u64) -> Generation {
-        let root = match number {
-            0 => self.root.clone(),
-            _ => self.root.join(format!("generation-{number}")),
-        };
-        Generation { number, root }
-    }
-
-    /// The generation in use.
-    pub(crate) fn current(&self) -> Result<Generation, StorageError> {
-        let path = self.root.join(CURRENT);
-        let number = match read_if_there(&path)? {
-            None => 0,
-            Some(text) => text.trim().parse().map_err(|_| {
-                StorageError::corrupt(path.display().to_string(), "not a generation number")
-            })?,
-        };
-        Ok(self.generation(number))
-    }
-
-    /// Switches to another generation: from here on a restart opens that one.
-    pub(crate) fn set_current(&self, generation: u64) -> Result<(), StorageError> {
-        write_file(&self.root.join(CURRENT), format!("{generation}\n").as_bytes())
-    }
-
-    /// Removes what interrupted work left behind: generations not in use, half-written files.
-    pub(crate) fn remove_leftovers(&self, current: u64) -> Result<(), StorageError> {
-        remove_dir(&self.root.join(INIT))?;
-        for entry in list(&self.root)? {
-            let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            if name == TRIE_CHECKPOINT {
-                fs::remove_file(&entry).map_err(|error| StorageError::io(&entry, error))?;
-            }
-            let generation = match name.strip_prefix("generation-") {
-                Some(number) => number.parse().ok(),
-                None if name == "chain" || name.starts_with("state-") => Some(0),
-                None => None,
-            };
-            // A transfer that was interrupted goes on.
-            let is_download = generation == Some(current + 1) && entry.join(DOWNLOAD).exists();
-            if generation.is_some_and(|generation: u64| generation != current) && !is_download {
-                remove_dir(&entry)?;
-            }
-        }
-        if self.snapshots().exists() {
-            for path in list(&self.snapshots())? {
-                if path.extension().is_some_and(|extension| extension == &TEMPORARY[1..]) {
-                    fs::remove_file(&path).map_err(|error| StorageError::io(&path, error))?;
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Whether the directory was initialised.
     pub(crate) fn has_genesis(&self) -> bool {
         self.root.join(GENESIS).exists()
@@ -194,7 +134,7 @@ impl DataDir {
         let path = self.staged_genesis().unwrap_or_else(|| self.root.join(GENESIS));
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened.map_err(|error| StorageError::io(&path, error))?,
+            opened => opened.map_err(|error| StorageError::io(&path, error).at_opening())?,
         };
         read(file).map(Some).map_err(|source| StorageError::Genesis { path, source })
     }
@@ -220,8 +160,10 @@ impl DataDir {
 
     pub(crate) fn read_identity(&self) -> Result<Identity, StorageError> {
         let path = self.root.join(IDENTITY);
-        let missing =
-            || StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY };
+        let missing = || match self.has_genesis() {
+            true => StorageError::beyond_repair(path.display().to_string(), "it is missing"),
+            false => StorageError::NotInitialised { datadir: self.root.clone(), missing: IDENTITY },
+        };
         let text = read_if_there(&path)?.ok_or_else(missing)?;
         serde_json::from_str(&text).map_err(|error| {
             StorageError::beyond_repair(path.display().to_string(), error.to_string())
@@ -241,9 +183,8 @@ impl DataDir {
         let built = self.init();
         if built.root.exists() {
             list(&built.root)?.iter().try_for_each(|path| remove_dir(path))?;
-        } else if self.generation(0).chain().exists() || self.root.join(CURRENT).exists() {
-            let problem = "the directory holds a chain but no genesis.json";
-            return Err(StorageError::corrupt(self.root.display().to_string(), problem));
+        } else if self.holds_chain() {
+            return Err(self.not_initialised());
         } else {
             fs::create_dir(&built.root).map_err(|error| StorageError::io(&built.root, error))?;
             sync_dir(&self.root)?;
@@ -265,10 +206,11 @@ impl DataDir {
             list(&built.root)?.into_iter().filter(|path| *path != genesis).chain([genesis.clone()])
         {
             let Some(name) = path.file_name() else { continue };
-            let target = self.root.join(name);
             // A run of `init` that was killed may have moved some of it already.
-            remove_dir(&target)?;
-            fs::rename(&path, &target).map_err(|error| StorageError::io(&path, error))?;
+            match generation::number_of(&path) {
+                Some(number) => self.generation(number).replace_with(&path)?,
+                None => volumes::replace(&path, &self.root.join(name))?,
+            }
             fail::fail_point!("init-moved", |_| Err(StorageError::Injected {
                 point: "init-moved"
             }));
@@ -279,6 +221,11 @@ impl DataDir {
 
     /// The error for a directory without a genesis.
     pub(crate) fn not_initialised(&self) -> StorageError {
+        if self.holds_chain() && !self.init().root.exists() {
+            let problem =
+                format!("it is missing, and the directory holds a chain. {GENESIS_ADVICE}");
+            return StorageError::corrupt(self.root.join(GENESIS).display().to_string(), problem);
+        }
         StorageError::NotInitialised { datadir: self.root.clone(), missing: GENESIS }
     }
 
@@ -293,25 +240,6 @@ impl DataDir {
     /// The error for a directory of another chain.
     pub(crate) fn another_genesis(&self, got: B256, expected: B256) -> StorageError {
         StorageError::AnotherGenesis { datadir: self.root.clone(), got, expected }
-    }
-}
-
-impl Generation {
-    pub(crate) fn chain(&self) -> PathBuf {
-        self.root.join("chain")
-    }
-
-    pub(crate) fn shard(&self, shard: usize) -> PathBuf {
-        self.root.join(format!("state-{shard:02}"))
-    }
-
-    /// Deletes chain and shards. Open readers keep their files.
-    pub(crate) fn remove(&self, shard_count: usize) -> Result<(), StorageError> {
-        if self.number != 0 {
-            return remove_dir(&self.root);
-        }
-        remove_dir(&self.chain())?;
-        (0..shard_count).try_for_each(|shard| remove_dir(&self.shard(shard)))
     }
 }
 
@@ -365,10 +293,19 @@ pub(crate) fn list(path: &Path) -> Result<Vec<PathBuf>, StorageError> {
     Ok(paths)
 }
 
+/// Describes a file that is missing or empty; `None` for one with content.
+pub(crate) fn absence(path: &Path) -> Result<Option<&'static str>, StorageError> {
+    match fs::metadata(path) {
+        Ok(metadata) => Ok((metadata.len() == 0).then_some("it is empty")),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some("it is missing")),
+        Err(error) => Err(StorageError::io(path, error).at_opening()),
+    }
+}
+
 fn read_if_there(path: &Path) -> Result<Option<String>, StorageError> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StorageError::io(path, error)),
+        Err(error) => Err(StorageError::io(path, error).at_opening()),
     }
 }

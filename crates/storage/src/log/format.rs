@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     StorageError,
-    datadir::{self, disk},
+    datadir::{self, DATA_FILE, disk},
     mdbx::{
         codec::decode_u64,
         env::{Env, ReadTx},
@@ -30,7 +30,6 @@ const DIRECTORY_FORMAT: u32 = 4;
 const MDBX_LOG_FORMAT: u32 = 3;
 
 const VERSION: &[u8] = b"version";
-const DATA_FILE: &str = "mdbx.dat";
 /// The folder in which the new environment is made.
 const UNFINISHED: &str = "format.tmp";
 /// The address space, and so the largest size, of an environment that holds only the format.
@@ -63,7 +62,7 @@ pub(super) fn prepare(folder: &Folder, map_bytes_max: usize) -> Result<(), Stora
 
 fn open_env(folder: &Folder, path: &Path, map_bytes_max: usize) -> Result<Env, StorageError> {
     let sync = if folder.is_durable { SyncMode::Durable } else { SyncMode::UtterlyNoSync };
-    Env::open(path, LOG_TABLES, sync, map_bytes_max)
+    Env::open(path, LOG_TABLES, sync, map_bytes_max).map_err(StorageError::of_unrepairable_env)
 }
 
 /// Puts an environment that holds only the current format in the place of the one that is there.

@@ -263,6 +263,11 @@ impl RaftLog {
         self.inner.index.read().marks.purged.as_ref().map(|(_, id)| id.to_vec())
     }
 
+    /// The index of the last purged entry.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
+        self.inner.index.read().marks.purged.as_ref().map(|(index, _)| *index)
+    }
+
     /// Stores the vote, durably.
     pub fn save_vote(&self, vote: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();

@@ -7,6 +7,7 @@
 use crate::{
     StorageError,
     datadir::{
+        DATA_FILE,
         disk::{allocate, disk_space},
         sync_dir,
     },
@@ -112,7 +113,7 @@ impl Env {
     ) -> Result<Self, StorageError> {
         fs::create_dir_all(path).map_err(|error| StorageError::io(path, error))?;
         allocate(&path.join(LOCK_FILE), LOCK_FILE_BYTES)?;
-        let error = |source| mdbx_error(path, "open", source);
+        let error = |source| mdbx_error(&path.join(DATA_FILE), "open", source);
         let map_bytes = map_bytes(disk_space(path)?.total).min(map_bytes_max);
         let environment = open_mapped(path, tables.len(), sync, map_bytes).map_err(error)?;
         let tx = environment.begin_rw_unsync().map_err(error)?;

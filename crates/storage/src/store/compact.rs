@@ -2,7 +2,7 @@
 
 use crate::{
     Sealing, StorageError, Store, StoreOptions,
-    datadir::{self, disk},
+    datadir::{self, DATA_FILE, disk},
     mdbx::env::{Env, ReadTx},
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, Table},
 };
@@ -13,7 +13,6 @@ use std::path::Path;
 
 /// The folder in which an environment is copied, within its own.
 const COPY: &str = "compact.tmp";
-const DATA_FILE: &str = "mdbx.dat";
 /// Bytes that one MDBX transaction of the copy writes.
 const COPIED_AT_ONCE: usize = 64 << 20;
 

@@ -3,7 +3,7 @@
 use crate::{
     AppliedStep, Backlog, RaftLog, StorageError, StoreOptions, TransactionLocation,
     chain::{Chain, ChainMeta, recent::RecentBlocks},
-    datadir::{DirLock, Generation},
+    datadir::{DATA_FILE, DirLock, Generation, absence},
     state::{
         overlay::Overlay,
         shard::{Change, Shard, hash_address, shard_of},
@@ -100,7 +100,7 @@ impl Database {
         lock: Arc<DirLock>,
     ) -> Result<Self, StorageError> {
         let chain = Chain::open(&generation.chain(), options)?;
-        let place = || generation.chain().display().to_string();
+        let place = || generation.chain_file().display().to_string();
         let meta = chain
             .meta()?
             .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
@@ -120,11 +120,7 @@ impl Database {
         let mut shards = Vec::with_capacity(count);
         let mut oldest = 0;
         for index in 0..count {
-            let opened = Shard::open(&generation.shard(index), index, count, options);
-            let recovered =
-                opened.and_then(|shard| Ok((recover(&shard, index, meta.head)?, shard)));
-            let (oldest_here, shard) =
-                recovered.map_err(|error| damaged_shard_error(index, error))?;
+            let (shard, oldest_here) = open_shard(&generation, index, &meta, options)?;
             oldest = oldest.max(oldest_here);
             shards.push(shard);
         }
@@ -363,13 +359,40 @@ impl Database {
     }
 }
 
+/// Opens an existing shard and brings it to the chain's head. Also returns the oldest block that it can show.
+pub(crate) fn open_shard(
+    generation: &Generation,
+    index: usize,
+    meta: &ChainMeta,
+    options: StoreOptions,
+) -> Result<(Shard, u64), StorageError> {
+    let folder = generation.shard(index);
+    let file = folder.join(DATA_FILE);
+    let damaged = |problem: String| {
+        let problem = format!("{}: {problem}", file.display());
+        StorageError::ShardDamaged { shard: index, problem }
+    };
+    // MDBX would create the file.
+    if let Some(problem) = absence(&file)? {
+        return Err(damaged(problem.to_owned()));
+    }
+    let opened = Shard::open(&folder, index, meta.shards.into(), options)
+        .and_then(|shard| recover(&shard, index, meta.head).map(|oldest| (shard, oldest)));
+    opened.map_err(|error| match error {
+        StorageError::Corrupt { problem, .. } => damaged(problem),
+        StorageError::Mdbx { source, .. } => damaged(source.to_string()),
+        error => error.at_opening(),
+    })
+}
+
 /// Brings a shard to the chain's head; returns the oldest block that it can show.
-pub(crate) fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, StorageError> {
+fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, StorageError> {
     let place = || format!("state shard {index}");
     let (number, hash) = head;
     let marker = shard.marker()?.ok_or_else(|| StorageError::corrupt(place(), "has no marker"))?;
     if marker.number < number {
         return Err(StorageError::ShardBehind {
+            path: shard.env().path().join(DATA_FILE),
             shard: index,
             got: marker.number,
             expected: number,
@@ -383,14 +406,6 @@ pub(crate) fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<
         return Err(StorageError::corrupt(place(), problem));
     }
     Ok(marker.oldest)
-}
-
-/// Turns the error of an unreadable shard into one that names the repair command.
-fn damaged_shard_error(shard: usize, error: StorageError) -> StorageError {
-    match error {
-        StorageError::Corrupt { problem, .. } => StorageError::ShardDamaged { shard, problem },
-        error => error,
-    }
 }
 
 /// The diffs of a run of blocks, with the hashes of all that they name.

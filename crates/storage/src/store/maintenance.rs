@@ -10,12 +10,14 @@ mod replay;
 use crate::{
     Damage, Identity, RaftLog, ScanCounts, StorageError, StoreOptions,
     chain::{Chain, ChainMeta},
-    datadir::{self, DataDir, DirLock, Generation},
+    datadir::{self, DATA_FILE, DataDir, DirLock, Generation, volumes},
     mdbx::env::Env,
     state::shard::{Shard, shard_of},
     store::{
-        database::recover,
-        genesis, snapshot,
+        database::open_shard,
+        genesis,
+        opening::check_is_newest,
+        snapshot,
         transfer::{backup::Backup, download::write_diffs},
     },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table, TableSizes},
@@ -35,8 +37,6 @@ use std::{
 const REBUILT: &str = "repair.tmp";
 /// A snapshot from a peer, within the data directory.
 const FETCHED: &str = "fetched.snapshot.tmp";
-/// Suffix of replaced shards.
-const REPLACED: &str = ".damaged";
 
 /// Bytes of log entries that a check holds at a time.
 const LOG_BYTES_CHECKED: usize = 4 << 20;
@@ -88,6 +88,10 @@ impl Maintenance {
     /// [`StorageError::Locked`] while a node runs over it; any error of the log or the chain, without which the
     /// shards cannot be checked.
     pub fn open(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+        Self::open_files(datadir, options).map_err(StorageError::at_opening)
+    }
+
+    fn open_files(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
         if !datadir.exists() {
             return Err(dir.not_initialised());
@@ -100,19 +104,24 @@ impl Maintenance {
         datadir::remove_dir(&dir.root().join(FETCHED))?;
         let log = RaftLog::open(&dir.log(), options, lock.clone())?;
         let chain = Chain::open(&generation.chain(), options)?;
-        let place = || generation.chain().display().to_string();
+        let place = || generation.chain_file().display().to_string();
         let meta = chain
             .meta()?
             .ok_or_else(|| StorageError::beyond_repair(place(), "the chain is empty"))?;
         if meta.genesis != genesis.hash() {
-            return Err(dir.another_genesis(meta.genesis, genesis.hash()));
+            return Err(dir.wrong_genesis(genesis.hash(), meta.genesis));
         }
+        check_is_newest(&dir, &generation, &chain, &log, options)?;
         let head = chain.header(meta.head.0)?.filter(|header| header.hash() == meta.head.1);
         let head =
             head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
         let shards = (0..usize::from(meta.shards))
             .map(|index| {
-                open_shard(&generation, index, &meta, options).map_err(|error| error.to_string())
+                let opened = open_shard(&generation, index, &meta, options);
+                opened.map(|(shard, _)| shard).map_err(|error| match error {
+                    StorageError::ShardDamaged { problem, .. } => problem,
+                    error => error.to_string(),
+                })
             })
             .collect::<Vec<_>>();
         let rebuilt = shards.iter().map(|_| None).collect();
@@ -388,16 +397,11 @@ impl Maintenance {
             drop(shard);
             self.shards[index] = Err("is being replaced".to_owned());
             let place = self.generation.shard(index);
-            let mut aside = place.as_os_str().to_owned();
-            aside.push(REPLACED);
-            let aside = PathBuf::from(aside);
-            datadir::remove_dir(&aside)?;
-            if place.exists() {
-                fs::rename(&place, &aside).map_err(|error| StorageError::io(&place, error))?;
-            }
-            datadir::rename(&built, &place)?;
-            datadir::remove_dir(&aside)?;
-            let opened = open_shard(&self.generation, index, &self.meta, self.options)?;
+            // The file goes first and comes last, so that an interruption leaves no part of it under its name.
+            datadir::remove_dir(&place.join(DATA_FILE))?;
+            volumes::replace(&built, &place)?;
+            datadir::sync_dir(&self.generation.root)?;
+            let (opened, _) = open_shard(&self.generation, index, &self.meta, self.options)?;
             self.shards[index] = Ok(opened);
         }
         self.forget_rebuilt()
@@ -414,24 +418,6 @@ impl Maintenance {
         self.rebuilt[index].as_ref().or_else(|| self.shards[index].as_ref().ok())
     }
 }
-
-fn open_shard(
-    generation: &Generation,
-    index: usize,
-    meta: &ChainMeta,
-    options: StoreOptions,
-) -> Result<Shard, StorageError> {
-    let path = generation.shard(index);
-    if !path.join(DATA_FILE).exists() {
-        return Err(StorageError::corrupt(format!("state shard {index}"), "its file is missing"));
-    }
-    let shard = Shard::open(&path, index, usize::from(meta.shards), options)?;
-    recover(&shard, index, meta.head)?;
-    Ok(shard)
-}
-
-/// The file of an MDBX environment.
-const DATA_FILE: &str = "mdbx.dat";
 
 fn file_bytes(path: &Path) -> u64 {
     fs::metadata(path.join(DATA_FILE)).map_or(0, |data| data.len())

@@ -9,6 +9,7 @@ pub(crate) mod fork;
 pub(crate) mod genesis;
 pub(crate) mod head_changes;
 pub(crate) mod maintenance;
+mod opening;
 pub(crate) mod persist;
 pub(crate) mod snapshot;
 pub(crate) mod staging;
@@ -20,23 +21,23 @@ pub(crate) mod view;
 use crate::{
     AppliedStep, Backlog, Damage, Identity, NamedAccount, NamedSlot, PersistReport, RaftLog,
     StateView, StorageError, StoreOptions, TransactionLocation,
-    chain::Chain,
     datadir::{
-        DataDir, DirLock, Generation,
-        disk::{self, DiskSpace, disk_space},
+        DataDir, DirLock,
+        disk::{DiskSpace, disk_space},
         machine::free_disk_bytes,
     },
     state::shard::{hash_address, shard_of},
     store::{
         database::Database,
         head_changes::{HeadChangeGuard, HeadChanges},
+        opening::{check_is_newest, open_chain, stored_rules},
     },
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes};
 use blockraft_primitives::{
     AppliedPosition, ClusterGenesis, Development, DiffIndex, Finality, MemoryState, NodeId,
-    PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, limits, node_number,
+    PoolRecord, SealedBlock, Settings, SettingsRecord, StateDiff, StateError, node_number,
 };
 use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
@@ -55,7 +56,8 @@ pub fn init(
     let _lock = DirLock::take(datadir)?;
     let dir = DataDir::new(datadir);
     if dir.has_genesis() {
-        let there = stored_rules(&dir, &dir.current()?, StoreOptions::default())?;
+        let there =
+            stored_rules(&dir, &open_chain(&dir, &dir.current()?, StoreOptions::default())?)?;
         if there.hash() != genesis.hash() {
             return Err(dir.another_genesis(there.hash(), genesis.hash()));
         }
@@ -85,23 +87,6 @@ pub fn init(
 /// The genesis of a directory without its accounts, whose root is given. Takes no lock.
 pub fn read_rules(datadir: &Path, state_root: B256) -> Result<ClusterGenesis, StorageError> {
     DataDir::new(datadir).read_rules(state_root)
-}
-
-/// The genesis without its accounts, where the chain still has the genesis block and so their root. This is the first use of a
-/// database in the directory, so it checks for disk space.
-fn stored_rules(
-    dir: &DataDir,
-    current: &Generation,
-    options: StoreOptions,
-) -> Result<ClusterGenesis, StorageError> {
-    for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
-        disk::require(place, limits::START_DISK_BYTES_MIN)?;
-    }
-    let chain = Chain::open(&current.chain(), options)?;
-    match chain.header(chain.blocks.genesis()?)? {
-        Some(header) => dir.read_rules(header.state_root),
-        None => dir.read_genesis()?.ok_or_else(|| dir.not_initialised()),
-    }
 }
 
 /// Reads the identity of a directory without locking it.
@@ -154,6 +139,10 @@ impl Store {
     /// # Errors
     /// [`StorageError::Locked`] while another process (or another store of this one) has it open.
     pub fn open_with(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
+        Self::open_files(datadir, options).map_err(StorageError::at_opening)
+    }
+
+    fn open_files(datadir: &Path, options: StoreOptions) -> Result<Self, StorageError> {
         let dir = DataDir::new(datadir);
         if !datadir.exists() {
             return Err(dir.not_initialised());
@@ -164,13 +153,17 @@ impl Store {
         }
         let identity = dir.read_identity()?;
         let current = dir.current()?;
-        dir.remove_leftovers(current.number)?;
-        let genesis = Arc::new(stored_rules(&dir, &current, options)?);
+        let chain = open_chain(&dir, &current, options)?;
+        let genesis = Arc::new(stored_rules(&dir, &chain)?);
         let log = RaftLog::open(&dir.log(), options, lock.clone())?;
+        check_is_newest(&dir, &current, &chain, &log, options)?;
+        drop(chain);
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(stored_development(&database)?);
+        // Only now is it certain that the generation which stays is whole.
+        dir.remove_leftovers(&database.generation)?;
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
             dir,

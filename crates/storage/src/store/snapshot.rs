@@ -75,7 +75,8 @@ pub(crate) fn stage(store: &Store, file: &Path) -> Result<Staged, StorageError> 
     let old = store.database();
     // The next one may belong to a download.
     let generation = store.dir().generation(old.generation.number + 2);
-    datadir::remove_dir(&generation.root)?;
+    generation.remove()?;
+    generation.create()?;
     load(file, &generation, &old, old.options)?;
     store.stage(generation)
 }

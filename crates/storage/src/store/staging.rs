@@ -2,7 +2,7 @@
 
 use crate::{
     Identity, StorageError,
-    datadir::{self, DataDir, DirLock},
+    datadir::{self, DataDir, DirLock, Generation},
     store::init,
 };
 use blockraft_primitives::ClusterGenesis;
@@ -48,12 +48,10 @@ impl Staging {
         self.dir.forget_genesis()?;
         datadir::remove_dir(&self.dir.snapshots())?;
         // A later generation of the old chain would be opened instead of the new chain's first.
-        for entry in datadir::list(self.dir.root())? {
-            let name = entry.file_name().unwrap_or_default().to_string_lossy();
-            if matches!(&*name, "CURRENT" | "HOLD") || name.starts_with("generation-") {
-                datadir::remove_dir(&entry)?;
-            }
+        for name in ["CURRENT", "HOLD"] {
+            datadir::remove_dir(&self.dir.root().join(name))?;
         }
+        self.dir.later_generations(0)?.iter().try_for_each(Generation::remove)?;
         datadir::remove_dir(&self.path.join(datadir::LOCK))?;
         self.dir.adopt_init()
     }

@@ -261,7 +261,7 @@ fn a_directory_that_is_none_says_so() {
     chain.init(dir.path());
     std::fs::remove_file(dir.path().join("genesis.json")).unwrap();
     let refused = Store::open_with(dir.path(), options(8));
-    assert!(matches!(refused, Err(StorageError::NotInitialised { .. })), "{refused:?}");
+    assert!(refused.unwrap_err().to_string().contains("genesis.json is corrupt: it is missing"));
     let refused = init(dir.path(), &chain.genesis, &IDENTITY);
     assert!(matches!(refused, Err(StorageError::Corrupt { .. })), "a chain is not overwritten");
 }
@@ -277,7 +277,12 @@ fn another_genesis_file_beside_the_chain_is_refused() {
     assert_ne!(text, other);
     std::fs::write(&path, other).unwrap();
     let refused = Store::open_with(dir.path(), options(8));
-    assert!(matches!(refused, Err(StorageError::AnotherGenesis { .. })), "{refused:?}");
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .contains("genesis.json is corrupt: it gives the genesis hash")
+    );
 }
 
 #[test]

@@ -201,7 +201,7 @@ fn a_shard_that_fell_behind_is_reported() {
     copy(&kept, &shard);
     let refused = Store::open_with(dir.path(), options(HISTORY));
     assert!(
-        matches!(refused, Err(StorageError::ShardBehind { shard: 2, got: 0, expected: 1 })),
+        matches!(refused, Err(StorageError::ShardBehind { shard: 2, got: 0, expected: 1, .. })),
         "{refused:?}"
     );
 }

@@ -7,6 +7,7 @@ mod blocks;
 mod common;
 mod crash;
 mod full_disk;
+mod generations;
 mod lock;
 mod log_end;
 mod retry;

@@ -166,6 +166,58 @@ fn a_flipped_bit_in_any_file_is_found_never_served_and_healed() {
 }
 
 #[test]
+fn an_index_made_while_a_segment_was_away_says_so_and_heals_when_it_is_back() {
+    for restarts in [false, true] {
+        let mut chain = Chain::new(8, 1);
+        let (dir, store) = open(&chain, options(8));
+        fill(&store, &mut chain, &[8, 10]);
+        drop(store);
+        let (segment, away) = (&files(dir.path(), "blocks")[0], dir.path().join("away"));
+        fs::rename(segment, &away).unwrap();
+        fs::remove_file(&files(dir.path(), "index")[0]).unwrap();
+        let mut store = Store::open_with(dir.path(), options(8)).unwrap();
+        while store.maintain_blocks(Sealing::Full).unwrap() {}
+        let lost = store.number_of(&chain.blocks[3].hash());
+        assert!(matches!(lost, Err(StorageError::IndexIncomplete)), "{lost:?}");
+        check_nothing_wrong_is_served(&chain, &store);
+
+        fs::rename(&away, segment).unwrap();
+        assert_eq!(store.number_of(&chain.blocks[3].hash()).unwrap(), Some(3));
+        if restarts {
+            drop(store);
+            store = Store::open_with(dir.path(), options(8)).unwrap();
+        } else {
+            assert_ne!(scrub(&store), []);
+        }
+        while store.maintain_blocks(Sealing::Full).unwrap() {}
+        assert_eq!(scrub(&store), []);
+        check(&chain, &store, 0);
+    }
+}
+
+#[test]
+fn a_run_of_other_blocks_or_of_another_chain_is_made_again() {
+    let (mut chain, mut other) = (Chain::new(9, 1), Chain::new(10, 1));
+    let (other_dir, stranger) = open(&other, options(8));
+    fill(&stranger, &mut other, &[6, 12, 13]);
+    for is_foreign in [false, true] {
+        let (dir, store) = open(&chain, options(8));
+        fill(&store, &mut chain, &[6, 12, 13]);
+        drop(store);
+        let runs = files(dir.path(), "index");
+        let wrong = if is_foreign { &files(other_dir.path(), "index")[1] } else { &runs[0] };
+        fs::copy(wrong, &runs[1]).unwrap();
+        let store = Store::open_with(dir.path(), options(8)).unwrap();
+        check_nothing_wrong_is_served(&chain, &store);
+        let damage = scrub(&store);
+        assert!(damage[0].problem.contains(runs[1].to_str().unwrap()), "{damage:?}");
+        while store.maintain_blocks(Sealing::Full).unwrap() {}
+        assert_eq!(scrub(&store), []);
+        check(&chain, &store, 0);
+    }
+}
+
+#[test]
 fn a_damaged_row_does_not_stop_sealing_and_is_healed_by_this_chain_alone() {
     let (mut chain, mut other) = (Chain::new(3, 1), Chain::new(4, 1));
     let (_peer_dir, peer) = open(&chain, options(8));

@@ -90,10 +90,10 @@ impl Store {
 
     /// Deletes the files of a download that is not open.
     pub fn discard_download(&self) -> Result<(), StorageError> {
-        let root = self.next_generation().root;
+        let generation = self.next_generation();
         // Without its cursor, the rest is a leftover.
-        datadir::remove_dir(&root.join(DOWNLOAD))?;
-        datadir::remove_dir(&root)
+        datadir::remove_dir(&generation.root.join(DOWNLOAD))?;
+        generation.remove()
     }
 
     /// Replaces chain, state and pool by those of `staged`: all or nothing, whenever the process dies. Views taken before keep
@@ -124,7 +124,7 @@ impl Store {
         old.live.write().queue.clear();
         // Nothing depends on this: opening removes what is left.
         let removed = datadir::remove_dir(&cursor);
-        if let Err(error) = removed.and_then(|()| old.generation.remove(old.shards.len())) {
+        if let Err(error) = removed.and_then(|()| old.generation.remove()) {
             tracing::warn!(%error, "could not remove the replaced database");
         }
         Ok(())
@@ -165,6 +165,7 @@ impl Store {
 
     fn open_download(&self, cursor: Cursor) -> Result<Download, StorageError> {
         let (generation, options) = (self.next_generation(), self.inner.options);
+        generation.create()?;
         let chain = Chain::open(&generation.chain(), options)?;
         let count = self.database().shards.len();
         let open = |index| Shard::open(&generation.shard(index), index, count, options);

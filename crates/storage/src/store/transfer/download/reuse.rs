@@ -168,6 +168,7 @@ impl Store {
         {
             return Err(TransferError::Unavailable("this member's chain has moved".to_owned()));
         }
+        next.create()?;
         let chain = database.chain.blocks.link_files(&next.chain())?;
         let mut copies = vec![(chain, next.chain(), CHAIN_TABLES)];
         for (index, shard) in database.shards.iter().enumerate().filter(|_| has_states) {

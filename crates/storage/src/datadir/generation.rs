@@ -1,0 +1,198 @@
+//! Generations of chain and state: their paths, the choice of the current one, and the removal of the others.
+
+use super::{
+    DATA_FILE, DOWNLOAD, DataDir, TEMPORARY, absence, list, read_if_there, remove_dir, sync_dir,
+    volumes, write_file,
+};
+use crate::StorageError;
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+const CURRENT: &str = "CURRENT";
+const PREFIX: &str = "generation-";
+/// A file of disk format 3 that nothing reads.
+const TRIE_CHECKPOINT: &str = "trie.checkpoint";
+
+/// The paths of one generation of chain and state.
+#[derive(Clone, Debug)]
+pub(crate) struct Generation {
+    /// Counts transfers and restores, from 0.
+    pub(crate) number: u64,
+    /// The directory that holds `chain` and the shards. For generation 0 it is the data directory.
+    pub(crate) root: PathBuf,
+}
+
+impl DataDir {
+    pub(crate) fn generation(&self, number: u64) -> Generation {
+        let root = match number {
+            0 => self.root.clone(),
+            _ => self.root.join(format!("{PREFIX}{number}")),
+        };
+        Generation { number, root }
+    }
+
+    /// Returns the generation in use. Fails unless it has a chain, because opening would create an empty one.
+    pub(crate) fn current(&self) -> Result<Generation, StorageError> {
+        let text = read_if_there(&self.root.join(CURRENT))?;
+        let number = text.map_or(Some(0), |text| text.trim().parse().ok());
+        let mut failure = StorageError::beyond_repair(
+            self.root.join(CURRENT).display().to_string(),
+            "it holds no generation number",
+        );
+        if let Some(generation) = number.map(|number| self.generation(number)) {
+            let Some(problem) = absence(&generation.chain_file())? else { return Ok(generation) };
+            failure =
+                StorageError::beyond_repair(generation.chain_file().display().to_string(), problem);
+        }
+        let mut others = [self.generation(0)].into_iter().chain(self.later_generations(0)?);
+        let other = others.rfind(|other| Some(other.number) != number && other.is_complete());
+        Err(other.map_or(failure, |other| self.wrong_current(&other)))
+    }
+
+    /// Returns the error for a `CURRENT` that should name `actual`.
+    pub(crate) fn wrong_current(&self, actual: &Generation) -> StorageError {
+        let path = self.root.join(CURRENT);
+        let problem = format!(
+            "it {} {}, which holds the newest chain. Put the file back, or write the number {} into it",
+            if path.exists() { "does not name" } else { "is missing and must name" },
+            actual.root.display(),
+            actual.number,
+        );
+        StorageError::corrupt(path.display().to_string(), problem)
+    }
+
+    /// Switches to another generation: from here on a restart opens that one.
+    pub(crate) fn set_current(&self, generation: u64) -> Result<(), StorageError> {
+        write_file(&self.root.join(CURRENT), format!("{generation}\n").as_bytes())
+    }
+
+    /// Returns the generations above `number` that have a folder, in ascending order.
+    pub(crate) fn later_generations(&self, number: u64) -> Result<Vec<Generation>, StorageError> {
+        let mut numbers: Vec<u64> = list(&self.root)?.iter().filter_map(|p| number_of(p)).collect();
+        numbers.retain(|later| *later > number);
+        numbers.sort_unstable();
+        Ok(numbers.into_iter().map(|number| self.generation(number)).collect())
+    }
+
+    /// Whether the directory has any data of a chain. An empty mount point is none.
+    pub(super) fn holds_chain(&self) -> bool {
+        volumes::contents(&self.generation(0).chain()).is_ok_and(|files| !files.is_empty())
+            || self.root.join(CURRENT).exists()
+            || self.later_generations(0).is_ok_and(|later| !later.is_empty())
+    }
+
+    /// Removes what interrupted work left behind: other generations and half-written files. `current` must have been opened.
+    pub(crate) fn remove_leftovers(&self, current: &Generation) -> Result<(), StorageError> {
+        remove_dir(self.init().root())?;
+        remove_dir(&self.root.join(TRIE_CHECKPOINT))?;
+        if current.number > 0 {
+            remove_dir(&current.root.join(DOWNLOAD))?;
+        }
+        for other in [self.generation(0)].into_iter().chain(self.later_generations(0)?) {
+            // An interrupted transfer continues.
+            let is_download =
+                other.number == current.number + 1 && other.root.join(DOWNLOAD).exists();
+            if other.number != current.number && !is_download {
+                other.remove()?;
+            }
+        }
+        if self.snapshots().exists() {
+            for path in list(&self.snapshots())? {
+                if path.extension().is_some_and(|extension| extension == &TEMPORARY[1..]) {
+                    remove_dir(&path)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Generation {
+    pub(crate) fn chain(&self) -> PathBuf {
+        self.root.join("chain")
+    }
+
+    /// The file of the chain's environment.
+    pub(crate) fn chain_file(&self) -> PathBuf {
+        self.chain().join(DATA_FILE)
+    }
+
+    pub(crate) fn shard(&self, shard: usize) -> PathBuf {
+        self.root.join(format!("state-{shard:02}"))
+    }
+
+    /// Whether it has a chain and is not being downloaded.
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(absence(&self.chain_file()), Ok(None)) && !self.root.join(DOWNLOAD).exists()
+    }
+
+    /// Creates the folder of a generation above 0, if there is none. Where generation 0 has a folder on a volume of its own, this
+    /// one links to a subfolder there, so that its data stays on that volume.
+    pub(crate) fn create(&self) -> Result<(), StorageError> {
+        if self.root.exists() {
+            return Ok(());
+        }
+        fs::create_dir(&self.root).map_err(|error| StorageError::io(&self.root, error))?;
+        for volume in self.first_folders()?.iter().filter(|folder| volumes::is_volume(folder)) {
+            let (name, target) = (volume.file_name().unwrap_or_default(), self.folder_in(volume));
+            remove_dir(&target)?;
+            fs::create_dir(&target).map_err(|error| StorageError::io(&target, error))?;
+            sync_dir(volume)?;
+            let link = self.root.join(name);
+            symlink(self.folder_in(&Path::new("..").join(name)), &link)
+                .map_err(|error| StorageError::io(&link, error))?;
+        }
+        sync_dir(&self.root)
+    }
+
+    /// Replaces the content of a generation above 0 with that of the folder `built`.
+    pub(super) fn replace_with(&self, built: &Path) -> Result<(), StorageError> {
+        self.remove()?;
+        self.create()?;
+        for path in list(built)? {
+            volumes::replace(&path, &self.root.join(path.file_name().unwrap_or_default()))?;
+        }
+        sync_dir(&self.root)
+    }
+
+    /// Deletes chain and shards. Open readers keep their files, and mount points stay.
+    pub(crate) fn remove(&self) -> Result<(), StorageError> {
+        for folder in self.first_folders()? {
+            if self.number > 0 {
+                remove_dir(&self.folder_in(&folder))?;
+                continue;
+            }
+            let contents = volumes::contents(&folder)?;
+            let mut own = contents.iter().filter(|path| number_of(path).is_none());
+            own.try_for_each(|path| remove_dir(path))?;
+            // This fails for a mount point, a link, and a folder with later generations, all of which must stay.
+            let _ = fs::remove_dir(&folder);
+        }
+        if self.number > 0 { remove_dir(&self.root) } else { Ok(()) }
+    }
+
+    /// Returns the folders of generation 0 that exist.
+    fn first_folders(&self) -> Result<Vec<PathBuf>, StorageError> {
+        let datadir =
+            if self.number == 0 { self.root.clone() } else { self.root.with_file_name(".") };
+        let mut paths = list(&datadir)?;
+        paths.retain(|path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            (name == "chain" || name.starts_with("state-")) && path.is_dir()
+        });
+        Ok(paths)
+    }
+
+    /// Returns the subfolder of this generation on a volume.
+    fn folder_in(&self, volume: &Path) -> PathBuf {
+        volume.join(format!("{PREFIX}{}", self.number))
+    }
+}
+
+/// Returns the number in the name of a generation's folder.
+pub(super) fn number_of(path: &Path) -> Option<u64> {
+    path.file_name()?.to_str()?.strip_prefix(PREFIX)?.parse().ok().filter(|number| *number > 0)
+}

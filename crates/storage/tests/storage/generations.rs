@@ -1,0 +1,115 @@
+//! A start deletes no generation before the one that stays is known to be the newest, and generations stay on their volumes.
+
+use crate::common::{Chain, IDENTITY, options};
+use blockraft_storage::{Maintenance, Staging, Store, transfer::backup::save_to_file};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Command,
+};
+use tempfile::TempDir;
+
+/// Returns a chain of six blocks, and a folder with its backup.
+fn backup() -> (Chain, TempDir, PathBuf) {
+    let (mut chain, dir) = (Chain::new(41, 1), TempDir::new().unwrap());
+    chain.init(dir.path());
+    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    (0..6).for_each(|_| store.apply(chain.extend()));
+    let file = dir.path().join("backup");
+    save_to_file(&mut store.donor(), &file, &mut |_| {}).unwrap();
+    (chain, dir, file)
+}
+
+/// Installs a backup and cuts the log behind it, as a transfer does.
+fn install(datadir: &Path, backup: &Path) {
+    let store = Store::open_with(datadir, options(8)).unwrap();
+    store.install(store.stage_backup(backup, &mut |_| {}).unwrap()).unwrap();
+    store.raft_log().purge_to(store.applied().position.unwrap().index, b"purged").unwrap();
+}
+
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-R").args([from, to]).status().unwrap().success());
+}
+
+fn names(folder: &Path) -> Vec<String> {
+    let entries = fs::read_dir(folder).unwrap();
+    let mut names: Vec<_> =
+        entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
+}
+
+#[test]
+fn a_wrong_current_file_is_named_and_deletes_nothing() {
+    let (chain, _backups, file) = backup();
+    for has_old_generation in [false, true] {
+        let (dir, old) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        chain.init(dir.path());
+        chain.init(old.path());
+        install(dir.path(), &file);
+        if has_old_generation {
+            ["chain", "state-00"].iter().for_each(|name| copy(&old.path().join(name), dir.path()));
+        }
+        let current = dir.path().join("CURRENT");
+        for content in [None, Some(""), Some("0\n"), Some("2\n")] {
+            content
+                .map_or_else(|| fs::remove_file(&current), |text| fs::write(&current, text))
+                .unwrap();
+            let before = names(dir.path());
+            for error in [
+                Store::open_with(dir.path(), options(8)).unwrap_err(),
+                Maintenance::open(dir.path(), options(8)).unwrap_err(),
+            ] {
+                let error = error.to_string();
+                assert!(error.contains("CURRENT") && error.contains("the number 1"), "{error}");
+            }
+            assert_eq!(names(dir.path()), before);
+        }
+        fs::write(&current, "1\n").unwrap();
+        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        assert!(!dir.path().join("chain").exists());
+    }
+}
+
+#[test]
+fn an_older_chain_file_does_not_unwind_a_state_that_the_log_cannot_restore() {
+    let (mut chain, dir, _) = backup();
+    let (file, older) = (dir.path().join("chain/mdbx.dat"), dir.path().join("older"));
+    copy(&file, &older);
+    let store = Store::open_with(dir.path(), options(8)).unwrap();
+    store.apply(chain.extend());
+    store.persist().unwrap();
+    store.raft_log().purge_to(70, b"purged").unwrap();
+    drop(store);
+
+    let newer = dir.path().join("newer");
+    fs::rename(&file, &newer).and_then(|()| fs::rename(&older, &file)).unwrap();
+    let error = Store::open_with(dir.path(), options(8)).unwrap_err().to_string();
+    assert!(error.contains("chain/mdbx.dat is corrupt: it is an older copy"), "{error}");
+    fs::rename(&newer, &file).unwrap();
+    chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+}
+
+/// A link to a folder stands in for a mount point, which only root can make. Neither can be removed or renamed over.
+#[test]
+fn the_chain_stays_on_its_volume_through_transfers_and_restores() {
+    let (chain, _backups, file) = backup();
+    let (dir, volume) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    symlink(volume.path(), dir.path().join("chain")).unwrap();
+    chain.init(dir.path());
+    assert!(volume.path().join("mdbx.dat").exists());
+    let check = |generation: &str| {
+        chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
+        assert_eq!(names(volume.path()), [generation]);
+        assert!(volume.path().join(generation).join("mdbx.dat").exists());
+    };
+    for generation in ["generation-1", "generation-2"] {
+        install(dir.path(), &file);
+        check(generation);
+    }
+    let staging = Staging::begin(dir.path(), &chain.genesis, &IDENTITY).unwrap();
+    install(staging.path(), &file);
+    staging.adopt().unwrap();
+    check("generation-1");
+}
