@@ -33,8 +33,14 @@ const ERROR: u8 = 1;
 /// The opening response for a chain that a consensus client drives. Other chains, and earlier releases, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
 /// The faults with which a member's data may not be the cluster's. A member without a leader can be backed up.
-const DISQUALIFYING_FAULTS: [Fault; 5] =
-    [Fault::Damage, Fault::Program, Fault::Transfer, Fault::ContestedChain, Fault::LeadersChain];
+const DISQUALIFYING_FAULTS: [Fault; 6] = [
+    Fault::Damage,
+    Fault::Program,
+    Fault::Transfer,
+    Fault::ContestedChain,
+    Fault::LeadersChain,
+    Fault::Quarantine,
+];
 /// How long the command may take to write a part or to sync a file.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 

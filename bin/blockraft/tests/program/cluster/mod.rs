@@ -5,6 +5,7 @@ mod anvil;
 mod bad_input;
 mod containers;
 mod damage;
+mod damage_matrix;
 mod development;
 pub(crate) mod distributed;
 mod engine_api;

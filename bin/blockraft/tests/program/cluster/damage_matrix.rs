@@ -1,0 +1,193 @@
+//! The damage matrix: every kind of damage to every kind of file in a data directory and in a backup.
+//!
+//! Each operation must give right answers, or an error that names the file and the next step. No file may be deleted, and nothing
+//! may be lost once the original is back. `BLOCKRAFT_DAMAGE_CASES=TEXT` runs only the cases whose name contains the text.
+
+mod files;
+mod fixture;
+
+use files::{Case, Damage, copy_tree, list_files};
+use fixture::{Fixture, Node, command, restore};
+use std::{
+    path::Path,
+    sync::{
+        Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+/// The kinds of files in a data directory. `N` stands for a number.
+const DIRECTORY_KINDS: &[&str] = &[
+    "CURRENT",
+    "LOCK",
+    "cluster-name",
+    "generation-N/chain/mdbx.dat",
+    "generation-N/chain/mdbx.lck",
+    "generation-N/chain/segments/N.blocks",
+    "generation-N/chain/segments/N.index",
+    "generation-N/state-N/mdbx.dat",
+    "generation-N/state-N/mdbx.lck",
+    "genesis.checked",
+    "genesis.json",
+    "identity",
+    "log/N.wal",
+    "log/mdbx.dat",
+    "log/mdbx.lck",
+];
+
+/// The kinds of files in a backup as one file and in an incremental one.
+const BACKUP_KINDS: &[&str] = &[
+    "chain.snap",
+    "folder/LOCK",
+    "folder/blocks-N.parts",
+    "folder/genesis-N.parts",
+    "folder/manifest.json",
+    "folder/position-N.parts",
+    "folder/state-N.parts",
+];
+
+/// An error names the next step if it contains one of these.
+const NEXT_STEPS: [&str; 6] = [
+    "put ",
+    "with --genesis",
+    "blockraft db repair",
+    "another backup",
+    "another member",
+    "its permissions",
+];
+
+/// Cases that run at a time. They mostly wait for elections and for the disk.
+const THREADS: usize = 4;
+
+#[test]
+fn every_damage_gives_right_answers_or_an_error_with_the_file_and_the_next_step() {
+    let fixture = Fixture::new();
+    let mut cases = Case::all(&fixture.data(), &fixture.older_data(), DIRECTORY_KINDS);
+    let directory_cases = cases.len();
+    cases.extend(Case::all(&fixture.backups(), &fixture.older_backups(), BACKUP_KINDS));
+    let filter = std::env::var("BLOCKRAFT_DAMAGE_CASES").unwrap_or_default();
+    assert!(cases.iter().any(|case| case.name().contains(&filter)), "no case matches");
+
+    let source = tempfile::tempdir().unwrap();
+    let source = source.path().join("data");
+    copy_tree(&fixture.data(), &source);
+    let _source_node = fixture.start(&source).unwrap();
+    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let work = || {
+        loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(case) = cases.get(index) else { return };
+            if !case.name().contains(&filter) {
+                continue;
+            }
+            let scratch = tempfile::tempdir().unwrap();
+            let result = match index < directory_cases {
+                true => damage_directory(&fixture, case, scratch.path()),
+                false => damage_backup(&fixture, case, &source, scratch.path()),
+            };
+            if let Err(failure) = result {
+                failures.lock().unwrap().push(format!("{}: {failure}", case.name()));
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
+    let failures = failures.into_inner().unwrap();
+    assert!(failures.is_empty(), "{} cases fail:\n{}", failures.len(), failures.join("\n\n"));
+}
+
+/// Runs `db check`, `db scrub`, a start, a backup and its restore over a damaged data directory.
+fn damage_directory(fixture: &Fixture, case: &Case, scratch: &Path) -> Result<(), String> {
+    let data = scratch.join("data");
+    copy_tree(&fixture.data(), &data);
+    let originals = case.apply(&data, &scratch.join("originals"));
+    let before = list_files(&data);
+
+    let mut is_reported_clean = false;
+    for name in ["check", "scrub"] {
+        let report = command(&["db", name, "--datadir"], &data);
+        is_reported_clean |= report.is_ok();
+        accept(case, &format!("db {name}"), report)?;
+    }
+    let started = accept(case, "the start", fixture.start(&data))?;
+    if is_reported_clean && started.is_none() {
+        return Err("a directory that does not start was reported as clean".to_owned());
+    }
+    if let Some(node) = started {
+        match is_reported_clean {
+            true => fixture.expect_all_answers(&node)?,
+            false => fixture.expect_no_wrong_answer(&node, &data)?,
+        }
+        let backup = scratch.join("backup");
+        if accept(case, "the backup", save(&backup, &data))?.is_some() {
+            fixture.expect_head(&restore(&backup, &scratch.join("restored"))?, false)?;
+        }
+        node.stop()?;
+    }
+    // The index is derived from the blocks, and its files are replaced when it is made again.
+    let is_index = |file: &Path| file.extension().is_some_and(|extension| extension == "index");
+    if let Some(file) = before.iter().find(|file| !is_index(file) && !data.join(file).exists()) {
+        return Err(format!("{} was deleted", file.display()));
+    }
+
+    originals.put_back();
+    let after = |error| format!("with the original put back: {error}");
+    let node = fixture.start(&data).map_err(after)?;
+    fixture.expect_all_answers(&node).and_then(|()| Node::stop(node)).map_err(after)?;
+    command(&["db", "scrub", "--datadir"], &data).map(drop).map_err(after)
+}
+
+/// Verifies and restores a damaged backup, and adds to it if it is a folder. A node runs over `source`.
+fn damage_backup(
+    fixture: &Fixture,
+    case: &Case,
+    source: &Path,
+    scratch: &Path,
+) -> Result<(), String> {
+    let backups = scratch.join("backups");
+    copy_tree(&fixture.backups(), &backups);
+    let originals = case.apply(&backups, &scratch.join("originals"));
+    let backup = backups.join(case.file.iter().next().unwrap());
+    let verify = || command(&["snapshot", "verify"], &backup);
+    // The older copy of a single file is an intact backup.
+    let is_older = case.damage == Damage::Older && backup.is_file();
+
+    let verified = accept(case, "snapshot verify", verify())?;
+    let restored = accept(case, "the restore", restore(&backup, &scratch.join("restored")))?;
+    if verified.is_some() != restored.is_some() {
+        return Err(format!("verify gives {verified:?}, and the restore gives {restored:?}"));
+    }
+    restored.iter().try_for_each(|restored| fixture.expect_head(restored, is_older))?;
+    let mut is_replaced = false;
+    if case.file.starts_with("folder") {
+        let before = list_files(&backups);
+        is_replaced = accept(case, "the next backup", save(&backup, source))?.is_some();
+        if is_replaced {
+            fixture.expect_head(&verify()?, false)?;
+        } else if list_files(&backups) != before {
+            return Err("a failed backup has changed the folder".to_owned());
+        }
+    }
+    // After a successful backup, the original would be an outdated file.
+    if !is_replaced {
+        originals.put_back();
+    }
+    fixture.expect_head(&verify().map_err(|error| format!("at the end: {error}"))?, false)
+}
+
+fn save(backup: &Path, datadir: &Path) -> Result<serde_json::Value, String> {
+    command(&["snapshot", "save", backup.to_str().unwrap(), "--datadir"], datadir)
+}
+
+/// Passes a success on, and turns an error that names the damaged file and the next step into `None`.
+fn accept<T>(case: &Case, operation: &str, result: Result<T, String>) -> Result<Option<T>, String> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if !case.is_named_in(&error) => {
+            Err(format!("{operation} does not name the file: {error}"))
+        }
+        Err(error) if !NEXT_STEPS.iter().any(|step| error.to_lowercase().contains(step)) => {
+            Err(format!("{operation} names no next step: {error}"))
+        }
+        Err(_) => Ok(None),
+    }
+}

@@ -1,0 +1,169 @@
+//! The kinds of files in a folder, and the kinds of damage to them.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, Permissions},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Damage {
+    Missing,
+    Empty,
+    Truncated,
+    Unreadable,
+    Swapped,
+    Older,
+}
+
+/// One kind of damage to one file. Paths are relative to the damaged folder.
+#[derive(Debug)]
+pub(super) struct Case {
+    pub(super) file: PathBuf,
+    pub(super) damage: Damage,
+    /// Another file of the same kind; for a file that is the only one of its kind, the nearest other file.
+    sibling: PathBuf,
+    /// The absolute path of an older copy.
+    older: PathBuf,
+}
+
+/// The files that a case has moved away, each with its place.
+pub(super) struct Originals(Vec<(PathBuf, PathBuf)>);
+
+impl Case {
+    /// Returns the cases for the last file of each kind. `older` is an earlier copy of `folder`.
+    ///
+    /// # Panics
+    /// Unless the folder has exactly these kinds of files.
+    pub(super) fn all(folder: &Path, older: &Path, kinds: &[&str]) -> Vec<Self> {
+        let (files, older_files) = (list_files(folder), list_files(older));
+        let found: BTreeSet<String> = files.iter().map(|file| kind_of(file)).collect();
+        assert_eq!(Vec::from_iter(found), kinds, "the matrix must know every kind of file");
+        let read = |file: &Path| fs::read(folder.join(file)).unwrap();
+        let mut cases = Vec::new();
+        for kind in kinds {
+            let file = files.iter().rfind(|file| kind_of(file) == *kind).unwrap();
+            let others = files.iter().filter(|other| *other != file && !read(other).is_empty());
+            let nearness =
+                |other: &&PathBuf| (kind_of(other) == *kind, other.parent() == file.parent());
+            let sibling = others.max_by_key(nearness).unwrap();
+            let older = older.join(older_files.iter().rfind(|old| kind_of(old) == *kind).unwrap());
+            let content = read(file);
+            for (damage, has_effect) in [
+                (Damage::Missing, true),
+                (Damage::Empty, !content.is_empty()),
+                (Damage::Truncated, !content.is_empty()),
+                (Damage::Unreadable, true),
+                (Damage::Swapped, true),
+                (Damage::Older, fs::read(&older).unwrap() != content),
+            ] {
+                if has_effect {
+                    let (file, sibling, older) = (file.clone(), sibling.clone(), older.clone());
+                    cases.push(Self { file, damage, sibling, older });
+                }
+            }
+        }
+        cases
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("{} {:?}", kind_of(&self.file), self.damage)
+    }
+
+    /// Damages a copy of the folder, and keeps the originals in the new folder `aside`.
+    pub(super) fn apply(&self, folder: &Path, aside: &Path) -> Originals {
+        fs::create_dir(aside).unwrap();
+        let mut moved = Vec::new();
+        for (index, file) in self.damaged_files().enumerate() {
+            let (place, original) = (folder.join(file), aside.join(index.to_string()));
+            fs::rename(&place, &original).unwrap();
+            moved.push((original, place));
+        }
+        let (original, place) = &moved[0];
+        match self.damage {
+            Damage::Missing => {}
+            Damage::Empty => fs::write(place, []).unwrap(),
+            Damage::Truncated => {
+                // Logs and databases end with unused zeros.
+                let content = fs::read(original).unwrap();
+                let used = content.iter().rposition(|byte| *byte != 0).unwrap();
+                fs::write(place, &content[..used / 2]).unwrap();
+            }
+            Damage::Unreadable => make_unreadable(original, place),
+            Damage::Swapped => {
+                copy_tree(original, &moved[1].1);
+                copy_tree(&moved[1].0, place);
+            }
+            Damage::Older => copy_tree(&self.older, place),
+        }
+        Originals(moved)
+    }
+
+    /// Whether a text names a damaged file. The files of MDBX are told apart by their folder.
+    pub(super) fn is_named_in(&self, text: &str) -> bool {
+        // A log without files does not know their numbers.
+        if self.damage == Damage::Missing && kind_of(&self.file) == "log/N.wal" {
+            return text.contains("/log:");
+        }
+        self.damaged_files().any(|file| {
+            let name = file.file_name().unwrap().to_str().unwrap();
+            text.contains(if name.starts_with("mdbx") { file.to_str().unwrap() } else { name })
+        })
+    }
+
+    fn damaged_files(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.file].into_iter().chain((self.damage == Damage::Swapped).then_some(&self.sibling))
+    }
+}
+
+impl Originals {
+    pub(super) fn put_back(self) {
+        for (original, place) in self.0 {
+            if place.is_dir() {
+                fs::remove_dir(&place).unwrap();
+            }
+            fs::rename(original, place).unwrap();
+        }
+    }
+}
+
+/// Puts a copy without permissions at `place`. Root can read that too, and gets a folder instead.
+fn make_unreadable(original: &Path, place: &Path) {
+    copy_tree(original, place);
+    fs::set_permissions(place, Permissions::from_mode(0o000)).unwrap();
+    if File::open(place).is_ok() {
+        fs::remove_file(place).and_then(|()| fs::create_dir(place)).unwrap();
+    }
+}
+
+/// Returns a path with `N` for the numbers and hashes in it.
+fn kind_of(file: &Path) -> String {
+    let kind = |name: &std::ffi::OsStr| {
+        let name = name.to_str().unwrap();
+        let Some(digit) = name.find(|c: char| c.is_ascii_digit()) else { return name.to_owned() };
+        format!("{}N{}", &name[..digit], name.rfind('.').map_or("", |dot| &name[dot..]))
+    };
+    file.iter().map(kind).collect::<Vec<_>>().join("/")
+}
+
+/// Returns the relative paths of the regular files below a folder, sorted.
+pub(super) fn list_files(folder: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let (name, path) = (PathBuf::from(entry.file_name()), entry.path());
+        if path.is_dir() {
+            files.extend(list_files(&path).into_iter().map(|file| name.join(file)));
+        } else if path.is_file() {
+            files.push(name);
+        }
+    }
+    files.sort();
+    files
+}
+
+/// Copies a file or a folder. `cp` keeps the holes in the files of MDBX.
+pub(super) fn copy_tree(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-R").args([from, to]).status().unwrap().success());
+}

@@ -1,0 +1,283 @@
+//! An intact data directory with its backups, older copies of both, and the answers that its node gives.
+
+use super::files::copy_tree;
+use crate::cluster::harness::{blockraft, call, client, receipt, signal, signed, wait};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{B256, TxKind, hex};
+use alloy_signer_local::PrivateKeySigner;
+use serde_json::{Value, json};
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::Child,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_PAUSE: Duration = Duration::from_millis(20);
+/// Every node is the only member of its cluster, and listens where the system finds a free port.
+const MEMBER: &str = "1=127.0.0.1:0/127.0.0.1:0";
+/// Code of a contract creation that sets a slot and emits a log.
+const CREATION: [u8; 10] = hex!("600160015560075f5fa1");
+/// The size from which a data directory remembers that it has read a genesis file.
+const LARGE_GENESIS_BYTES: usize = 1 << 20;
+
+pub(super) struct Fixture {
+    dir: TempDir,
+    runtime: Runtime,
+    key: PrivateKeySigner,
+    /// One in each block.
+    transactions: Vec<B256>,
+    /// Methods and parameters, with their results.
+    answers: Vec<(&'static str, Vec<Value>, Value)>,
+    older_head: usize,
+}
+
+/// A running node, which is killed when this is dropped.
+pub(super) struct Node {
+    process: Child,
+    url: String,
+}
+
+impl Fixture {
+    /// Builds a restored directory with two segments and with blocks that are not sealed.
+    pub(super) fn new() -> Self {
+        let mut fixture = Self {
+            dir: tempfile::tempdir().unwrap(),
+            runtime: Runtime::new().unwrap(),
+            key: PrivateKeySigner::from_bytes(&B256::repeat_byte(1)).unwrap(),
+            transactions: Vec::new(),
+            answers: Vec::new(),
+            older_head: 0,
+        };
+        let (first, seed, data) = (fixture.path("first"), fixture.path("seed"), fixture.data());
+        fixture.write_genesis();
+        let node = fixture.start_with(&first, &["--members", MEMBER]).unwrap();
+        fixture.add_blocks(&node);
+        super::save(&seed, &first).unwrap();
+        restore(&seed, &data).unwrap();
+        drop(node);
+
+        fs::create_dir_all(fixture.backups().join("folder")).unwrap();
+        for round in 0..3 {
+            let node = fixture.start(&data).unwrap();
+            fixture.add_blocks(&node);
+            let file = fixture.backups().join("chain.snap");
+            if round > 0 {
+                fs::remove_file(&file).unwrap();
+            }
+            super::save(&file, &data).unwrap();
+            super::save(&fixture.backups().join("folder"), &data).unwrap();
+            fixture.record_answers(&node);
+            node.stop().unwrap();
+            if round < 2 {
+                command(&["db", "compact", "--datadir"], &data).unwrap();
+            }
+            if round == 0 {
+                fixture.older_head = fixture.transactions.len();
+                copy_tree(&data, &fixture.older_data());
+                copy_tree(&fixture.backups(), &fixture.older_backups());
+            }
+        }
+        fixture
+    }
+
+    pub(super) fn data(&self) -> PathBuf {
+        self.path("data")
+    }
+
+    pub(super) fn older_data(&self) -> PathBuf {
+        self.path("older-data")
+    }
+
+    pub(super) fn backups(&self) -> PathBuf {
+        self.path("backups")
+    }
+
+    pub(super) fn older_backups(&self) -> PathBuf {
+        self.path("older-backups")
+    }
+
+    /// Starts a node and waits until it is ready. Returns the error with which it exits instead.
+    pub(super) fn start(&self, datadir: &Path) -> Result<Node, String> {
+        self.start_with(datadir, &[])
+    }
+
+    /// Fails unless the node comes to give every right answer. It may have to rebuild its index first.
+    pub(super) fn expect_all_answers(&self, node: &Node) -> Result<(), String> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            match self.errors_of(node)?.pop() {
+                None => return Ok(()),
+                Some(error) if Instant::now() > deadline => return Err(error),
+                Some(_) => std::thread::sleep(POLL_PAUSE),
+            }
+        }
+    }
+
+    /// Fails if the node gives a wrong answer, or an error that reveals its directory.
+    pub(super) fn expect_no_wrong_answer(&self, node: &Node, datadir: &Path) -> Result<(), String> {
+        let mut errors = self.errors_of(node)?.into_iter();
+        errors.find(|error| error.contains(datadir.to_str().unwrap())).map_or(Ok(()), Err)
+    }
+
+    /// Fails unless the result of a command names the last block, or that of the older copies.
+    pub(super) fn expect_head(&self, result: &Value, is_older: bool) -> Result<(), String> {
+        let head = if is_older { self.older_head } else { self.transactions.len() };
+        if result["block"] == head && result["firstBlock"] == 1 {
+            return Ok(());
+        }
+        Err(format!("expected blocks 1 to {head}, got {result}"))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn write_genesis(&self) {
+        let genesis = json!({
+            "config": {
+                "chainId": 1337, "homesteadBlock": 0, "eip150Block": 0, "eip155Block": 0, "eip158Block": 0,
+                "byzantiumBlock": 0, "constantinopleBlock": 0, "petersburgBlock": 0, "istanbulBlock": 0,
+                "berlinBlock": 0, "londonBlock": 0, "terminalTotalDifficulty": 0, "shanghaiTime": 0,
+                "blockraft": { "shards": 2 },
+            },
+            "difficulty": "0x0",
+            "gasLimit": "0x1c9c380",
+            "alloc": { self.key.address().to_string(): { "balance": "0xffffffffffffffffff" } },
+        });
+        let text = genesis.to_string() + &" ".repeat(LARGE_GENESIS_BYTES);
+        fs::write(self.path("given.json"), text).unwrap();
+    }
+
+    fn start_with(&self, datadir: &Path, flags: &[&str]) -> Result<Node, String> {
+        let log = datadir.with_extension("log");
+        let mut command = blockraft(&["node", "--node-id", "1", "--drain", "0", "--genesis"]);
+        command.arg(self.path("given.json")).arg("--datadir").arg(datadir).args(flags);
+        command.args(["--rpc-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0"]);
+        let process = command.stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let (mut node, deadline) =
+            (Node { process, url: String::new() }, Instant::now() + PATIENCE);
+        while Instant::now() < deadline {
+            let exit = node.process.try_wait().unwrap();
+            let text = fs::read_to_string(&log).unwrap();
+            if let Some(exit) = exit {
+                let error = text.rsplit_once("\nerror: ").map_or(&text[..], |(_, error)| error);
+                return Err(format!("{exit}: {error}"));
+            }
+            let address = text.split_once(" rpc=").and_then(|(_, rest)| rest.split_once(' '));
+            if let Some((address, _)) = address {
+                node.url = format!("http://{address}");
+                let status = self.ask(&node, "blockraft_status", vec![]).unwrap_or_default();
+                if status["leader"] == 1 && status["fault"].is_null() && status["syncing"].is_null()
+                {
+                    return Ok(node);
+                }
+            }
+            std::thread::sleep(POLL_PAUSE);
+        }
+        Err("the node neither exits nor becomes ready".to_owned())
+    }
+
+    fn add_blocks(&mut self, node: &Node) {
+        for _ in 0..2 {
+            let creation = TxEip1559 {
+                chain_id: 1337,
+                nonce: self.transactions.len() as u64,
+                gas_limit: 200_000,
+                max_fee_per_gas: 100_000_000_000,
+                max_priority_fee_per_gas: 1_000_000_000,
+                to: TxKind::Create,
+                input: CREATION.into(),
+                ..Default::default()
+            };
+            let (hash, raw) = signed(&self.key, creation);
+            self.ask(node, "eth_sendRawTransaction", vec![raw.into()]).unwrap();
+            let receipt = self.runtime.block_on(async { receipt(&client(&node.url), hash).await });
+            assert_eq!(receipt["logs"].as_array().unwrap().len(), 1);
+            self.transactions.push(hash);
+        }
+    }
+
+    fn record_answers(&mut self, node: &Node) {
+        let mut questions = vec![
+            ("eth_chainId", vec![]),
+            ("eth_blockNumber", vec![]),
+            ("eth_getLogs", vec![json!({ "fromBlock": "0x0" })]),
+        ];
+        for (nonce, hash) in (0..).zip(&self.transactions) {
+            let receipt = self.ask(node, "eth_getTransactionReceipt", vec![json!(hash)]).unwrap();
+            let (number, contract) = (&receipt["blockNumber"], self.key.address().create(nonce));
+            questions.extend([
+                ("eth_getTransactionReceipt", vec![json!(hash)]),
+                ("eth_getBlockByHash", vec![receipt["blockHash"].clone(), json!(true)]),
+                ("eth_getBlockByNumber", vec![number.clone(), json!(false)]),
+                ("eth_getBalance", vec![json!(self.key.address()), number.clone()]),
+                ("eth_getStorageAt", vec![json!(contract), json!("0x1"), json!("latest")]),
+            ]);
+        }
+        let answer = |(method, params): (&'static str, Vec<Value>)| {
+            let result = self.ask(node, method, params.clone()).unwrap();
+            (method, params, result)
+        };
+        self.answers = questions.into_iter().map(answer).collect();
+    }
+
+    /// Returns the errors among the node's answers. Fails for a wrong answer.
+    fn errors_of(&self, node: &Node) -> Result<Vec<String>, String> {
+        self.runtime.block_on(async {
+            let (client, mut errors) = (client(&node.url), Vec::new());
+            for (method, params, expected) in &self.answers {
+                match call(&client, method, params.clone()).await {
+                    Ok(got) if got == *expected => {}
+                    Ok(got) => {
+                        return Err(format!("{method} {params:?} gives {got}, not {expected}"));
+                    }
+                    Err(error) => errors.push(format!("{method} fails: {error}")),
+                }
+            }
+            Ok(errors)
+        })
+    }
+
+    fn ask(&self, node: &Node, method: &str, params: Vec<Value>) -> Result<Value, String> {
+        let response =
+            self.runtime.block_on(async { call(&client(&node.url), method, params).await });
+        response.map_err(|error| error.to_string())
+    }
+}
+
+impl Node {
+    pub(super) fn stop(mut self) -> Result<(), String> {
+        signal(self.process.id(), "TERM");
+        let exit = wait(&mut self.process, PATIENCE);
+        if exit.success() { Ok(()) } else { Err(format!("the node stops with {exit}")) }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// Runs a command whose last argument is `path`. Returns its JSON result, or all that it printed if it fails.
+pub(super) fn command(args: &[&str], path: &Path) -> Result<Value, String> {
+    // The `db` commands name the next step in their text.
+    let format = if args[0] == "db" { "text" } else { "json" };
+    let output = blockraft(args).arg(path).args(["-o", format]).output().unwrap();
+    if output.status.success() {
+        return Ok(serde_json::from_slice(&output.stdout).unwrap_or_default());
+    }
+    let printed = [output.stdout, output.stderr].concat();
+    Err(format!("{}: {}", output.status, String::from_utf8_lossy(&printed)))
+}
+
+pub(super) fn restore(backup: &Path, datadir: &Path) -> Result<Value, String> {
+    let backup = backup.to_str().unwrap();
+    let flags = ["--cluster-name", "restored", "--member", MEMBER, "--datadir"];
+    command(&[&["snapshot", "restore", backup], &flags[..]].concat(), datadir)
+}
