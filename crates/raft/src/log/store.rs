@@ -240,9 +240,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let committed = self.unsaved_committed.take();
         match self.write_at_once(&records, committed) {
-            Ok(false) => {
-                return self.enqueue(Job::Append { records, committed, callback }).await;
-            }
+            Ok(false) => return self.enqueue(Job::Append { records, committed, callback }).await,
             Ok(true) => callback.io_completed(Ok(())),
             Err(error) => {
                 callback.io_completed(Err(io::Error::other(report(&self.failure, error))))

@@ -5,7 +5,7 @@ use crate::{
     LogDevice, Plane, RaftStatus, Spawner, Transport, TransportError,
     codec::{decode, encode},
     network::COMPARE,
-    runtime::{self, sleep},
+    runtime::{self, Instant, sleep},
 };
 use blockraft_primitives::NodeId;
 use bytes::Bytes;
@@ -15,6 +15,8 @@ use tokio::sync::watch;
 
 /// Pause between two rounds of comparisons.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Pause after a failed write of the quarantine, which keeps a full disk from flooding the log with warnings.
+const STORE_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The deadline of a comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -30,14 +32,17 @@ pub(crate) struct Review {
 impl Review {
     /// Runs until it is dropped.
     pub(crate) async fn run(self) {
-        let mut stored = self.log.is_quarantined();
+        let (mut stored, mut retry_at) = (self.log.is_quarantined(), Instant::now());
         loop {
             let (is_active, has_rival) = {
                 let state = self.quarantine.state.lock();
                 (state.is_active, state.rival.is_some())
             };
-            if is_active != stored && self.store(is_active).await {
-                stored = is_active;
+            if is_active != stored && Instant::now() >= retry_at {
+                match self.store(is_active).await {
+                    true => stored = is_active,
+                    false => retry_at = Instant::now() + STORE_RETRY_PAUSE,
+                }
             }
             if is_active || has_rival || stored {
                 self.decide(self.ask_voters().await);
