@@ -264,15 +264,7 @@ mod tests {
     #[test]
     fn every_stage_of_every_workload_has_a_floor() {
         for kind in [Kind::Transfer, Kind::Erc20, Kind::Heavy] {
-            let workload = generate(&GenArgs {
-                workload: kind,
-                count: 60,
-                accounts: 4,
-                seed: 1,
-                chain_id: crate::genesis::CHAIN_ID,
-                nonce: 0,
-                out: PathBuf::new(),
-            });
+            let workload = generate(&GenArgs { count: 60, accounts: 4, ..GenArgs::of(kind) });
             let Floors { decode, recover, execute, trie, tables, log } =
                 measure(&workload.unwrap(), 25).unwrap();
             for (stage, us) in [decode, recover, execute, trie, tables, log].iter().enumerate() {

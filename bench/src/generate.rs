@@ -1,5 +1,8 @@
 //! `blockraft-bench gen`: a workload from a seed. Same arguments, same bytes.
 
+pub(crate) mod conflicts;
+pub(crate) mod contracts;
+
 use crate::{
     accounts::{self, DEV_ACCOUNT_COUNT},
     genesis::CHAIN_ID,
@@ -14,6 +17,8 @@ use alloy_signer_local::PrivateKeySigner;
 use alloy_sol_types::{SolCall, sol};
 use anyhow::ensure;
 use clap::{Args, ValueEnum};
+use conflicts::{Conflicts, Pattern, holder_count};
+use contracts::{Contract, Variant, WEIGHT_MAX};
 use rayon::prelude::*;
 use serde::Serialize;
 use std::{fmt, path::PathBuf};
@@ -43,7 +48,7 @@ const MIXER_CREATION_CODE: [u8; 101] = hex!(
     "600160206020a100"
 );
 /// Hashes of a heavy call: about 0.18 ms, as a swap of Uniswap V3 takes.
-const HEAVY_HASHES: u64 = 450;
+pub(crate) const HEAVY_HASHES: u64 = 450;
 /// Gas limit of a heavy call.
 const HEAVY_GAS: u64 = 250_000;
 /// Contracts that heavy calls are spread over.
@@ -52,6 +57,10 @@ const MIXER_COUNT: u64 = 64;
 const MAX_FEE_PER_GAS: u128 = 100_000_000_000;
 /// 1 gwei.
 const PRIORITY_FEE_PER_GAS: u128 = 1_000_000_000;
+/// The level of conflict where none is given, percent.
+pub(crate) const DEFAULT_CONFLICT: u8 = 3;
+/// Accounts that `stress-10k.json` funds.
+const ACCOUNT_COUNT_MAX: usize = DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
 
 /// The kind of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -64,9 +73,22 @@ pub(crate) enum Kind {
     Heavy,
     /// The same calls, all into the same slots of one contract.
     Hot,
+    /// Transfers between the holders of a shared wallet, at a level of conflict.
+    Wallet,
+    /// Eleven transfers of votes for each vote that is cast, at a level of conflict.
+    Voting,
 }
 
 impl Kind {
+    /// Returns the contract of a workload that has a level of conflict.
+    fn contract(self) -> Option<Contract> {
+        match self {
+            Self::Wallet => Some(Contract::Wallet),
+            Self::Voting => Some(Contract::Voting),
+            Self::Transfer | Self::Erc20 | Self::Heavy | Self::Hot => None,
+        }
+    }
+
     /// Whether executing one takes longer than recovering its sender.
     pub(crate) fn is_heavy(self) -> bool {
         matches!(self, Self::Heavy | Self::Hot)
@@ -80,6 +102,8 @@ impl fmt::Display for Kind {
             Self::Erc20 => "erc20",
             Self::Heavy => "heavy",
             Self::Hot => "hot",
+            Self::Wallet => "wallet",
+            Self::Voting => "voting",
         })
     }
 }
@@ -108,13 +132,40 @@ pub(crate) struct GenArgs {
     /// The file to write, NDJSON.
     #[arg(long)]
     pub(crate) out: PathBuf,
+    #[command(flatten)]
+    pub(crate) conflicts: ConflictArgs,
+}
+
+/// Options of the wallet and voting workloads.
+#[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ConflictArgs {
+    /// Wallet and voting: percent of all pairs of transactions that touch a common account; 3 when absent.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
+    conflict: Option<u8>,
+    /// Wallet and voting: disjoint groups of holders; the paper's number for the level when absent.
+    #[arg(long)]
+    groups: Option<usize>,
+    /// Wallet and voting: hashes that each call computes; 450 take as long as a swap. 0 when absent.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=WEIGHT_MAX))]
+    weight: Option<u64>,
 }
 
 impl GenArgs {
     /// What the command line takes when nothing but the workload is named; `out` is empty.
     pub(crate) fn of(workload: Kind) -> Self {
         let (count, accounts, seed) = (20_000, DEV_ACCOUNT_COUNT, 1);
-        Self { workload, count, accounts, seed, chain_id: CHAIN_ID, nonce: 0, out: PathBuf::new() }
+        let (out, conflicts) = (PathBuf::new(), ConflictArgs::default());
+        Self { workload, count, accounts, seed, chain_id: CHAIN_ID, nonce: 0, out, conflicts }
+    }
+
+    fn pattern(&self) -> Pattern {
+        Pattern {
+            count: self.count as usize,
+            percent: self.conflicts.conflict.unwrap_or(DEFAULT_CONFLICT),
+            groups: self.conflicts.groups,
+            holders_max: ACCOUNT_COUNT_MAX,
+            seed: self.seed,
+        }
     }
 }
 
@@ -124,22 +175,45 @@ struct GenerateReport {
     file: PathBuf,
     setup: usize,
     measured: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conflicts: Option<Conflicts>,
 }
 
 impl fmt::Display for GenerateReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, setup, measured } = self;
-        write!(f, "wrote {}: {measured} transactions, {setup} for setup", file.display())
+        let Self { file, setup, measured, conflicts } = self;
+        write!(f, "wrote {}: {measured} transactions, {setup} for setup", file.display())?;
+        let Some(conflicts) = conflicts else { return Ok(()) };
+        write!(f, "\n{conflicts}")?;
+        if conflicts.holders > DEV_ACCOUNT_COUNT {
+            f.write_str("\nthe holders need a chain that funds them: genesis/stress-10k.json")?;
+        }
+        Ok(())
     }
 }
 
 /// Runs the command.
 pub(crate) fn run(args: &GenArgs, format: Format) -> anyhow::Result<()> {
+    let conflicts = if args.workload.contract().is_some() {
+        ensure!(
+            args.accounts == DEV_ACCOUNT_COUNT,
+            "--accounts does not apply to {}: --conflict and --groups decide the holders",
+            args.workload
+        );
+        Some(Conflicts::of(&args.pattern().transfers()?))
+    } else {
+        ensure!(
+            args.conflicts == ConflictArgs::default(),
+            "--conflict, --groups and --weight need --workload wallet or voting"
+        );
+        None
+    };
     let workload = write(args)?;
     format.result(&GenerateReport {
         file: args.out.clone(),
         setup: workload.setup.len(),
         measured: workload.measured.len(),
+        conflicts,
     });
     Ok(())
 }
@@ -154,15 +228,33 @@ pub(crate) fn write(args: &GenArgs) -> anyhow::Result<Workload> {
 /// Signs the workload on all cores.
 pub(crate) fn generate(args: &GenArgs) -> anyhow::Result<Workload> {
     ensure!(args.accounts > 0, "--accounts must be at least 1");
-    let available = accounts::DEV_ACCOUNT_COUNT + accounts::STRESS_ACCOUNT_COUNT;
-    ensure!(args.accounts <= available, "--accounts: genesis files fund {available} accounts");
-    let senders = accounts::senders(args.accounts);
-    let calls = match args.workload {
-        Kind::Transfer => transfer_calls(args),
-        Kind::Erc20 => token_calls(args, &senders),
-        Kind::Heavy | Kind::Hot => mixer_calls(args, &senders),
+    ensure!(
+        args.accounts <= ACCOUNT_COUNT_MAX,
+        "--accounts: genesis files fund {ACCOUNT_COUNT_MAX} accounts"
+    );
+    let (senders, calls) = match args.workload.contract() {
+        Some(contract) => holder_calls(args, contract)?,
+        None => {
+            let senders = accounts::senders(args.accounts);
+            let calls = match args.workload {
+                Kind::Transfer => transfer_calls(args),
+                Kind::Erc20 => token_calls(args, &senders),
+                _ => mixer_calls(args, &senders),
+            };
+            (senders, calls)
+        }
     };
     let mut nonces = vec![args.nonce; senders.len()];
+    Workload::new(sign_all(&senders, &mut nonces, args.chain_id, calls))
+}
+
+/// Gives each call the next nonce of its sender, and signs on all cores.
+pub(crate) fn sign_all(
+    senders: &[PrivateKeySigner],
+    nonces: &mut [u64],
+    chain_id: u64,
+    calls: Vec<Call>,
+) -> Vec<SignedTx> {
     let numbered: Vec<_> = calls
         .into_iter()
         .map(|call| {
@@ -171,20 +263,19 @@ pub(crate) fn generate(args: &GenArgs) -> anyhow::Result<Workload> {
             (call, nonce)
         })
         .collect();
-    let lines = numbered
+    numbered
         .into_par_iter()
-        .map(|(call, nonce)| sign(&senders[call.sender], args.chain_id, nonce, call))
-        .collect();
-    Workload::new(lines)
+        .map(|(call, nonce)| sign(&senders[call.sender], chain_id, nonce, call))
+        .collect()
 }
 
 /// A transaction before it has a nonce.
-struct Call {
+pub(crate) struct Call {
     sender: usize,
     to: TxKind,
     value: U256,
     input: Bytes,
-    gas_limit: u64,
+    pub(crate) gas_limit: u64,
     phase: Option<Phase>,
 }
 
@@ -260,6 +351,21 @@ fn mixer_calls(args: &GenArgs, senders: &[PrivateKeySigner]) -> Vec<Call> {
     calls
 }
 
+/// Returns the holders and the calls of a wallet or voting workload. The first holder deploys the contract.
+fn holder_calls(
+    args: &GenArgs,
+    contract: Contract,
+) -> anyhow::Result<(Vec<PrivateKeySigner>, Vec<Call>)> {
+    let transfers = args.pattern().transfers()?;
+    let senders = accounts::senders(holder_count(&transfers).max(1));
+    let holders: Vec<_> = senders.iter().map(PrivateKeySigner::address).collect();
+    let variant = Variant { contract, weight: args.conflicts.weight.unwrap_or(0) };
+    let address = holders[0].create(args.nonce);
+    let mut calls = variant.setup_calls(address, &holders);
+    calls.extend(variant.calls(address, &holders, &transfers));
+    Ok((senders, calls))
+}
+
 /// One transfer of a wei to the receiver with this number.
 pub(crate) fn transfer(
     signer: &PrivateKeySigner,
@@ -295,7 +401,7 @@ pub(crate) fn recipient(seed: u64, index: u64) -> Address {
     Address::from_word(keccak256(preimage))
 }
 
-/// Signatures are RFC 6979: the same key and transaction give the same bytes.
+/// Signs with k256. Signatures are RFC 6979: the same key and transaction give the same bytes.
 fn sign(signer: &PrivateKeySigner, chain_id: u64, nonce: u64, call: Call) -> SignedTx {
     let tx = TxEip1559 {
         chain_id,
@@ -327,8 +433,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn args(workload: Kind, count: u64, accounts: usize) -> GenArgs {
-        let out = PathBuf::new();
-        GenArgs { workload, count, accounts, seed: 7, chain_id: 1337, nonce: 0, out }
+        GenArgs { count, accounts, seed: 7, ..GenArgs::of(workload) }
     }
 
     fn decode(tx: &SignedTx) -> TxEnvelope {
@@ -338,10 +443,30 @@ mod tests {
 
     #[test]
     fn same_arguments_give_the_same_workload() {
-        let args = args(Kind::Erc20, 50, 3);
-        assert_eq!(generate(&args).unwrap(), generate(&args).unwrap());
-        let other = GenArgs { seed: 8, ..args.clone() };
-        assert_ne!(generate(&args).unwrap().measured, generate(&other).unwrap().measured);
+        for kind in [Kind::Erc20, Kind::Wallet, Kind::Voting] {
+            let args = args(kind, 50, 3);
+            assert_eq!(generate(&args).unwrap(), generate(&args).unwrap());
+            let other = GenArgs { seed: 8, ..args.clone() };
+            assert_ne!(generate(&args).unwrap().measured, generate(&other).unwrap().measured);
+        }
+    }
+
+    #[test]
+    fn signed_calls_conflict_at_the_requested_level() {
+        for (kind, level) in [(Kind::Wallet, 5), (Kind::Voting, 40)] {
+            let conflicts = ConflictArgs { conflict: Some(level), ..ConflictArgs::default() };
+            let workload = generate(&GenArgs { conflicts, ..args(kind, 240, 20) }).unwrap();
+            let accounts =
+                |line: &SignedTx| [line.from, Address::from_slice(&decode(line).input()[16..36])];
+            let touched: Vec<_> = workload.measured.iter().map(accounts).collect();
+            let meets = |(index, own): (usize, &[Address; 2])| {
+                let earlier = touched[..index].iter();
+                earlier.filter(|other| own.iter().any(|account| other.contains(account))).count()
+            };
+            let pairs: usize = touched.iter().enumerate().map(meets).sum();
+            let (percent, level) = (100.0 * pairs as f64 / (240.0 * 239.0 / 2.0), f64::from(level));
+            assert!((percent - level).abs() <= level / 10.0, "{kind}: {percent}");
+        }
     }
 
     #[test]
@@ -374,18 +499,25 @@ mod tests {
     #[test]
     fn calls_execute_with_status_one_within_their_gas() {
         for kind in [Kind::Erc20, Kind::Heavy, Kind::Hot] {
-            executes(kind);
+            executes(&args(kind, 8, 4));
+        }
+        for kind in [Kind::Wallet, Kind::Voting] {
+            for weight in [0, 2_000] {
+                let conflicts =
+                    ConflictArgs { conflict: Some(100), groups: None, weight: Some(weight) };
+                executes(&GenArgs { conflicts, ..args(kind, 12, 4) });
+            }
         }
     }
 
-    fn executes(kind: Kind) {
+    fn executes(args: &GenArgs) {
         use revm::{
             Context, ExecuteCommitEvm, MainBuilder, MainContext,
             context::TxEnv,
             database::{CacheDB, EmptyDB},
             state::AccountInfo,
         };
-        let workload = generate(&args(kind, 8, 4)).unwrap();
+        let workload = generate(args).unwrap();
         let mut db = CacheDB::new(EmptyDB::default());
         for signer in accounts::senders(4) {
             db.insert_account_info(
@@ -414,8 +546,9 @@ mod tests {
             };
             let result = evm.transact_commit(env).unwrap();
             assert!(result.is_success(), "{line:?}: {result:?}");
-            let logs = usize::from(tx.to().is_some());
-            assert_eq!(result.logs().len(), logs, "every call emits Transfer: {result:?}");
+            let is_silent = line.phase.is_some() && args.workload.contract().is_some();
+            let logs = usize::from(tx.to().is_some() && !is_silent);
+            assert_eq!(result.logs().len(), logs, "{result:?}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     generate::{GenArgs, Kind, generate},
-    genesis::{self, CHAIN_ID},
+    genesis,
 };
 use alloy_consensus::{
     Block, Header, Sealed, Transaction as _, TxEnvelope,
@@ -119,15 +119,7 @@ fn parts(
 /// Signed transactions for so much gas, in the order of their nonces.
 fn candidates(kind: Kind, gas: u64) -> anyhow::Result<Vec<Transaction>> {
     let per_tx = if kind == Kind::Transfer { GAS_PER_TX_MIN } else { 2 * GAS_PER_TX_MIN };
-    let args = GenArgs {
-        workload: kind,
-        count: gas / per_tx,
-        accounts: SENDER_COUNT,
-        seed: 1,
-        chain_id: CHAIN_ID,
-        nonce: 0,
-        out: PathBuf::new(),
-    };
+    let args = GenArgs { count: gas / per_tx, accounts: SENDER_COUNT, ..GenArgs::of(kind) };
     let workload = generate(&args)?;
     let lines: Vec<_> = workload.lines().collect();
     let decoded = lines.par_iter().map(|line| {

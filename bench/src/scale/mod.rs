@@ -4,7 +4,6 @@ mod report;
 
 use crate::{
     generate::{GenArgs, Kind, generate},
-    genesis::CHAIN_ID,
     http::Endpoint,
     output::Format,
     scenario::{
@@ -239,13 +238,9 @@ struct Counts {
 
 fn workload(args: &ScaleArgs, kind: Kind) -> anyhow::Result<Workload> {
     generate(&GenArgs {
-        workload: kind,
         count: if kind.is_heavy() { args.count * 3 / 10 } else { args.count },
         accounts: args.accounts,
-        seed: 1,
-        chain_id: CHAIN_ID,
-        nonce: 0,
-        out: PathBuf::new(),
+        ..GenArgs::of(kind)
     })
 }
 

@@ -19,7 +19,6 @@ use anyhow::ensure;
 use serde::Serialize;
 use std::{
     fmt,
-    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -44,13 +43,10 @@ impl RunningLoad {
     /// Sends `tps` transfers a second over all members, for `seconds` at most.
     pub(crate) fn start(cluster: &Cluster, tps: f64, seconds: f64) -> anyhow::Result<Self> {
         let workload = generate(&GenArgs {
-            workload: Kind::Transfer,
             count: (tps * seconds) as u64,
             accounts: DEV_ACCOUNT_COUNT,
-            seed: 1,
             chain_id: CHAIN_ID,
-            nonce: 0,
-            out: PathBuf::new(),
+            ..GenArgs::of(Kind::Transfer)
         })?;
         let start = Instant::now();
         let load = Arc::new(Load {

@@ -8,7 +8,6 @@ use crate::{
     agreement,
     cluster::{Cluster, ClusterPlan},
     generate::{GenArgs, Kind, generate},
-    genesis::CHAIN_ID,
     http::Endpoint,
     output::Format,
     process::{blockraft_binary, scratch_dir},
@@ -85,13 +84,9 @@ async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<
     let seconds = args.minutes * 60.0;
     // They change slots that are there from the beginning: what grows is not the state.
     let workload = generate(&GenArgs {
-        workload: Kind::Heavy,
         count: (args.tps * seconds).ceil() as u64,
         accounts: 200,
-        seed: 1,
-        chain_id: CHAIN_ID,
-        nonce: 0,
-        out: PathBuf::new(),
+        ..GenArgs::of(Kind::Heavy)
     })?;
     let genesis = dir.join("genesis.json");
     std::fs::write(&genesis, include_str!("../../../genesis/stress-10k.json"))?;

@@ -4,7 +4,6 @@ mod report;
 
 use crate::{
     generate::{GenArgs, Kind, generate},
-    genesis::CHAIN_ID,
     http::Endpoint,
     output::Format,
     scenario::{
@@ -16,7 +15,6 @@ use crate::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use report::{Phase, PhaseReport, Straggler, Units};
-use std::path::PathBuf;
 
 /// Seconds that a phase may take beyond its own.
 const EXTRA_TIME_S: u64 = 60;
@@ -96,13 +94,9 @@ fn phases(args: &StragglerArgs) -> anyhow::Result<Vec<(Phase, Workload)>> {
     let rounds = (args.tps * args.seconds as f64 / args.accounts as f64).ceil() as usize;
     let each = rounds.max(1) * args.accounts;
     let all = generate(&GenArgs {
-        workload: args.workload,
         count: (each * order.len()) as u64,
         accounts: args.accounts,
-        seed: 1,
-        chain_id: CHAIN_ID,
-        nonce: 0,
-        out: PathBuf::new(),
+        ..GenArgs::of(args.workload)
     })?;
     let Workload { mut setup, measured } = all;
     let parts = measured.chunks(each).map(<[_]>::to_vec);

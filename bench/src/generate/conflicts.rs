@@ -1,0 +1,242 @@
+//! Transfers between holders with a given level of conflict: the share of all pairs of transfers that touch a common account.
+//!
+//! Holders form disjoint groups, and each transfer picks a group and two of its holders uniformly. The size of the groups is
+//! searched so that the measured share meets the level.
+
+use alloy_primitives::keccak256;
+use anyhow::ensure;
+use serde::Serialize;
+use std::fmt;
+
+/// The share of pairs at level 0, in percent. The paper's inputs have it too: 3,476 holders in 103 groups.
+const LOWEST_PERCENT: f64 = 0.11;
+/// Size of the smallest group. Any two transfers among three holders conflict.
+const GROUP_SIZE_MIN: usize = 3;
+/// Maximum number of bisection steps for the size of the groups.
+const SEARCH_STEPS: usize = 40;
+/// Relative error of the share at which the search ends.
+const TOLERANCE: f64 = 0.01;
+
+/// The parameters of a list of transfers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pattern {
+    /// Number of transfers.
+    pub(crate) count: usize,
+    /// The level of conflict, 0 to 100.
+    pub(crate) percent: u8,
+    /// Number of groups; the paper's number for the level if absent.
+    pub(crate) groups: Option<usize>,
+    /// Number of available holders.
+    pub(crate) holders_max: usize,
+    pub(crate) seed: u64,
+}
+
+/// A transfer between two holders, by index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Transfer {
+    pub(crate) from: usize,
+    pub(crate) to: usize,
+}
+
+/// The measured dependencies of a list of transfers.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Conflicts {
+    /// Share of all pairs of transfers that touch a common holder.
+    pub(crate) pairs_percent: f64,
+    /// Holders that pay or receive.
+    pub(crate) holders: usize,
+    /// Connected groups of holders.
+    pub(crate) groups: usize,
+    /// Transfers in the largest connected group.
+    pub(crate) largest_group: usize,
+    /// Transfers in the longest chain of dependencies.
+    pub(crate) longest_chain: usize,
+}
+
+impl Pattern {
+    /// Generates the transfers. The same pattern gives the same list.
+    pub(crate) fn transfers(&self) -> anyhow::Result<Vec<Transfer>> {
+        let Self { count, percent, holders_max, seed, .. } = *self;
+        let groups_max = holders_max / GROUP_SIZE_MIN;
+        let groups = self.groups.unwrap_or_else(|| default_groups(percent).min(groups_max));
+        ensure!((1..=groups_max).contains(&groups), "--groups must be from 1 to {groups_max}");
+        ensure!(
+            groups * usize::from(percent) <= 100,
+            "{groups} disjoint groups allow at most {} % of conflict: lower --groups or --conflict",
+            100 / groups
+        );
+        let target = f64::from(percent).max(LOWEST_PERCENT);
+        let draws: Vec<_> = (0..count as u64).map(|index| draw(seed, index)).collect();
+        let (mut low, mut high) = (GROUP_SIZE_MIN as f64, (holders_max / groups) as f64);
+        let mut best = (f64::INFINITY, Vec::new());
+        let mut size = low;
+        for _ in 0..SEARCH_STEPS {
+            let transfers: Vec<_> = draws.iter().map(|draw| pick(*draw, groups, size)).collect();
+            let error = pairs_percent(&transfers) / target - 1.0;
+            if error.abs() < best.0 {
+                best = (error.abs(), transfers);
+            }
+            if best.0 <= TOLERANCE {
+                break;
+            }
+            *(if error > 0.0 { &mut low } else { &mut high }) = size;
+            size = low.midpoint(high);
+        }
+        Ok(best.1)
+    }
+}
+
+impl Conflicts {
+    /// Measures transfers in the order of their list.
+    pub(crate) fn of(transfers: &[Transfer]) -> Self {
+        let count = holder_count(transfers);
+        let (mut parents, mut depths): (Vec<_>, _) = ((0..count).collect(), vec![0; count]);
+        for &Transfer { from, to } in transfers {
+            let depth = depths[from].max(depths[to]) + 1;
+            (depths[from], depths[to]) = (depth, depth);
+            let (one, other) = (find_root(&mut parents, from), find_root(&mut parents, to));
+            parents[one] = other;
+        }
+        let mut sizes = vec![0; count];
+        transfers.iter().for_each(|transfer| sizes[find_root(&mut parents, transfer.from)] += 1);
+        Self {
+            pairs_percent: pairs_percent(transfers),
+            holders: depths.iter().filter(|depth| **depth > 0).count(),
+            groups: sizes.iter().filter(|size| **size > 0).count(),
+            largest_group: sizes.into_iter().max().unwrap_or(0),
+            longest_chain: depths.into_iter().max().unwrap_or(0),
+        }
+    }
+}
+
+impl fmt::Display for Conflicts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { pairs_percent, holders, groups, largest_group, longest_chain } = self;
+        write!(
+            f,
+            "{pairs_percent:.2} % of pairs conflict; holders {holders}, groups {groups}, \
+             largest group {largest_group} transactions, longest chain {longest_chain}"
+        )
+    }
+}
+
+/// Returns the highest index of a holder plus one.
+pub(crate) fn holder_count(transfers: &[Transfer]) -> usize {
+    transfers.iter().map(|transfer| transfer.from.max(transfer.to) + 1).max().unwrap_or(0)
+}
+
+/// Returns the number of groups that the paper's inputs have at a level.
+fn default_groups(percent: u8) -> usize {
+    match percent {
+        0 => 103,
+        1 => 10,
+        2 | 3 => 8,
+        4 => 5,
+        5 => 2,
+        _ => 1,
+    }
+}
+
+/// Returns four uniform numbers in `[0, 1)`.
+fn draw(seed: u64, index: u64) -> [f64; 4] {
+    let hash = keccak256([seed.to_be_bytes(), index.to_be_bytes()].concat());
+    let (words, _) = hash.0.as_chunks::<4>();
+    std::array::from_fn(|at| f64::from(u32::from_be_bytes(words[at])) / (1_u64 << 32) as f64)
+}
+
+/// Turns a draw into a transfer. A fractional `size` is rounded up for that fraction of the draws, so that levels between
+/// those of two whole sizes can be met.
+fn pick([group, rounding, from, to]: [f64; 4], groups: usize, size: f64) -> Transfer {
+    let size = size as usize + usize::from(rounding < size.fract());
+    let below = |draw: f64, end: usize| (draw * end as f64) as usize;
+    let (group, from) = (below(group, groups), below(from, size));
+    let to = (from + 1 + below(to, size - 1)) % size;
+    Transfer { from: from * groups + group, to: to * groups + group }
+}
+
+fn pairs_percent(transfers: &[Transfer]) -> f64 {
+    let pairs = |count: usize| count * count.saturating_sub(1) / 2;
+    let mut touches = vec![0; holder_count(transfers)];
+    let mut edges = Vec::with_capacity(transfers.len());
+    for &Transfer { from, to } in transfers {
+        touches[from] += 1;
+        touches[to] += 1;
+        edges.push(from.min(to) * touches.len() + from.max(to));
+    }
+    edges.sort_unstable();
+    // Two transfers between the same holders are counted at both of them.
+    let twice: usize = edges.chunk_by(|a, b| a == b).map(|same| pairs(same.len())).sum();
+    let conflicting = touches.into_iter().map(pairs).sum::<usize>() - twice;
+    100.0 * conflicting as f64 / pairs(transfers.len()).max(1) as f64
+}
+
+/// Finds a holder's representative in a union-find forest, and shortens the path.
+fn find_root(parents: &mut [usize], mut holder: usize) -> usize {
+    while parents[holder] != holder {
+        parents[holder] = parents[parents[holder]];
+        holder = parents[holder];
+    }
+    holder
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pattern(count: usize, percent: u8) -> Pattern {
+        Pattern { count, percent, groups: None, holders_max: 10_000, seed: 7 }
+    }
+
+    /// Compares every transfer with every earlier one.
+    fn count_pairs(transfers: &[Transfer]) -> f64 {
+        let (mut all, mut conflicting) = (0_u32, 0_u32);
+        for (index, a) in transfers.iter().enumerate() {
+            for b in &transfers[..index] {
+                all += 1;
+                let meets = a.from == b.from || a.from == b.to || a.to == b.from || a.to == b.to;
+                conflicting += u32::from(meets);
+            }
+        }
+        100.0 * f64::from(conflicting) / f64::from(all)
+    }
+
+    #[test]
+    fn every_level_is_met_within_a_tenth() {
+        for percent in 1..=100 {
+            let transfers = pattern(500, percent).transfers().unwrap();
+            let (counted, level) = (count_pairs(&transfers), f64::from(percent));
+            assert!((counted - level).abs() <= level / 10.0, "{counted} at {level}");
+            assert_eq!(Conflicts::of(&transfers).pairs_percent, counted);
+            assert!(transfers.iter().all(|transfer| transfer.from != transfer.to));
+        }
+    }
+
+    #[test]
+    fn level_zero_has_thousands_of_holders_and_hardly_a_conflict() {
+        let conflicts = Conflicts::of(&pattern(4_000, 0).transfers().unwrap());
+        assert!(conflicts.pairs_percent < 0.15 && conflicts.holders > 3_000, "{conflicts}");
+    }
+
+    #[test]
+    fn groups_are_a_parameter_and_bound_the_level() {
+        let grouped = |percent, groups| Pattern { groups: Some(groups), ..pattern(1_000, percent) };
+        assert_eq!(Conflicts::of(&grouped(5, 12).transfers().unwrap()).groups, 12);
+        let error = grouped(40, 4).transfers().unwrap_err().to_string();
+        assert!(error.starts_with("4 disjoint groups allow at most 25 %"), "{error}");
+        assert!(grouped(0, 0).transfers().is_err());
+    }
+
+    #[test]
+    fn groups_and_chains_are_measured() {
+        let transfers = [(0, 1), (2, 3), (1, 2), (5, 6)].map(|(from, to)| Transfer { from, to });
+        let expected = Conflicts {
+            pairs_percent: 100.0 * 2.0 / 6.0,
+            holders: 6,
+            groups: 2,
+            largest_group: 3,
+            longest_chain: 2,
+        };
+        assert_eq!(Conflicts::of(&transfers), expected);
+    }
+}
