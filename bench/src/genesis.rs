@@ -63,6 +63,17 @@ pub(crate) fn files() -> [(&'static str, String); 3] {
     ]
 }
 
+/// Returns a committed genesis file with the rules of Shanghai. On a chain with blobs, each node loads the KZG setup soon after
+/// its start, and those two seconds of CPU would fall into a measurement.
+pub(crate) fn without_blobs(text: &str) -> serde_json::Value {
+    let mut genesis: serde_json::Value = serde_json::from_str(text).expect("the file is JSON");
+    let config = genesis["config"].as_object_mut().expect("the file has a config");
+    for key in ["cancunTime", "pragueTime", "osakaTime", "blobSchedule"] {
+        config.remove(key);
+    }
+    genesis
+}
+
 fn genesis_text(gas_limit: u64, block_time_ms: u64, funded: &[PrivateKeySigner]) -> String {
     let mut alloc: BTreeMap<Address, GenesisAccount> = predeploys().into_iter().collect();
     for signer in funded {
@@ -153,6 +164,14 @@ mod tests {
             );
             assert_eq!(genesis.spec.blob_params(0).map(|blobs| blobs.max_blob_count), Some(9));
         }
+    }
+
+    #[test]
+    fn a_chain_without_blobs_never_gets_them() {
+        let text = without_blobs(include_str!("../../genesis/dev.json")).to_string();
+        let spec = ClusterGenesis::from_json(&text).unwrap().spec;
+        assert!(spec.is_shanghai_active_at_timestamp(0));
+        assert_eq!(spec.blob_params(u64::MAX), None);
     }
 
     #[test]

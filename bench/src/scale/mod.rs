@@ -36,8 +36,8 @@ pub(crate) struct ScaleArgs {
     /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
     #[arg(long, default_value_t = 20_000)]
     count: u64,
-    /// Senders.
-    #[arg(long, default_value_t = 400)]
+    /// Senders; at most one for each transaction.
+    #[arg(long, default_value_t = 10_000)]
     accounts: usize,
     /// Runs of each, one after the other in turns.
     #[arg(long, default_value_t = 3)]
@@ -162,11 +162,19 @@ impl<'a> Bench<'a> {
             sample: None,
             poll_ms: 50,
         };
+        // The setup runs without quotas, and is in no figure.
+        let Workload { setup: deployment, measured } = workload.clone();
+        drive(Workload { setup: deployment, measured: Vec::new() }, gateways, &options, &[])
+            .await?;
+        let head_before = cluster.highest_head().await;
+        check_agreement(cluster, head_before).await?;
+        let before = self.read_counts(setup, &endpoints, leader).await?;
         nodes.limit(Some(setup.quota))?;
         if let Some(quotas) = &self.quotas {
             quotas.begin_load()?;
         }
-        let driven = drive(workload.clone(), gateways, &options, &nodes.cluster.pids()).await;
+        let measured = Workload { setup: Vec::new(), measured };
+        let driven = drive(measured, gateways, &options, &nodes.cluster.pids()).await;
         nodes.limit(None)?;
         let throttled = nodes.groups.iter().map(Group::throttled).collect::<Result<Vec<_>, _>>()?;
         let loader_throttled = self.quotas.as_ref().map_or(Ok(0), Quotas::end_load)?;
@@ -180,7 +188,7 @@ impl<'a> Bench<'a> {
         let head = cluster.highest_head().await;
         check_agreement(cluster, head).await?;
         let counts = self.read_counts(setup, &endpoints, leader).await?;
-        let raw = workload.lines().map(|tx| (tx.raw.len() as u64 - 2) / 2);
+        let raw = workload.measured.iter().map(|tx| (tx.raw.len() as u64 - 2) / 2);
         Ok(Run {
             workload: setup.kind.to_string(),
             nodes: setup.nodes,
@@ -191,12 +199,12 @@ impl<'a> Bench<'a> {
             loader_us: sent.own_cpu.as_ref().map_or(0.0, |cpu| cpu.ms_per_tx * 1e3),
             throttled,
             loader_throttled,
-            log_bytes: counts.log_bytes,
-            wire_bytes: counts.wire_bytes,
-            shared: counts.shared,
+            log_bytes: counts.log_bytes - before.log_bytes,
+            wire_bytes: counts.wire_bytes - before.wire_bytes,
+            shared: counts.shared - before.shared,
             raw_bytes: raw.sum(),
-            transactions: workload.lines().count() as u64,
-            blocks: head,
+            transactions: workload.measured.len() as u64,
+            blocks: head - head_before,
             clean: sent.is_clean(),
         })
     }
@@ -232,16 +240,14 @@ struct Counts {
     log_bytes: u64,
     /// Between all nodes.
     wire_bytes: u64,
-    /// Transactions that other members ran for the leader.
+    /// Transactions whose outcome from a follower the leader kept.
     shared: u64,
 }
 
 fn workload(args: &ScaleArgs, kind: Kind) -> anyhow::Result<Workload> {
-    generate(&GenArgs {
-        count: if kind.is_heavy() { args.count * 3 / 10 } else { args.count },
-        accounts: args.accounts,
-        ..GenArgs::of(kind)
-    })
+    let count = if kind.is_heavy() { args.count * 3 / 10 } else { args.count };
+    let accounts = args.accounts.min(count.max(1) as usize);
+    generate(&GenArgs { count, accounts, ..GenArgs::of(kind) })
 }
 
 /// The present speed of a core, in CPU time: pauses by this process's own quota do not count.

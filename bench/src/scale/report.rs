@@ -1,6 +1,6 @@
 //! What the runs came to.
 
-use crate::scenario::ScenarioReport;
+use crate::{scenario::ScenarioReport, stats::median};
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
@@ -24,15 +24,14 @@ pub(crate) struct Run {
     /// Periods in which a node wanted more than its share.
     pub(crate) throttled: Vec<u64>,
     pub(crate) loader_throttled: u64,
-    /// Written to the leader's log, with the setup.
+    /// Written to the leader's log.
     pub(crate) log_bytes: u64,
-    /// Sent by all nodes to one another, with the setup.
+    /// Sent by all nodes to one another.
     pub(crate) wire_bytes: u64,
-    /// Outcomes of members that their leader did not compute again.
+    /// Transactions whose outcome from a follower the leader kept.
     pub(crate) shared: u64,
-    /// Raw transactions, with the setup.
+    /// Size of the raw transactions.
     pub(crate) raw_bytes: u64,
-    /// With the setup.
     pub(crate) transactions: u64,
     pub(crate) blocks: u64,
     /// Every transaction was included once and succeeded.
@@ -71,7 +70,7 @@ impl fmt::Display for Run {
         write!(
             f,
             "{} on {} at {} %: {:.0}/s, CPU us/tx {} (leader {}: {:.0} %, loader {:.0}), throttled {:?} \
-             (loader {}), {} blocks, {:.0} % run by units",
+             (loader {}), {} blocks, {:.0} % executed by followers",
             self.workload,
             self.nodes,
             self.quota,
@@ -139,12 +138,14 @@ struct Row {
     rate: Spread,
     /// Rate over that of the workload's first setup.
     ratio: f64,
+    /// Rate over that of one node with the CPU of all members; absent for a single node, and where that was not measured.
+    ratio_at_equal_cpu: Option<f64>,
     /// Of all nodes together, microseconds.
     cpu_us: Spread,
     leader_percent: Spread,
     log_ratio: Spread,
     wire_bytes_per_tx: Spread,
-    /// Transactions whose outcome came from a unit of work.
+    /// Transactions whose outcome from a follower the leader kept.
     shared_percent: Spread,
     /// The quota was what held every node back, in every run.
     throttled: bool,
@@ -179,7 +180,13 @@ impl Scale {
             let spread = |value: fn(&Run) -> f64| Spread::of(of_setup.iter().map(|run| value(run)));
             let rate = spread(|run| run.rate);
             let first = *first_rates.entry(workload.clone()).or_insert(rate.median);
+            let whole = |run: &&Run| {
+                (&run.workload, run.nodes, run.quota) == (&workload, 1, quota * u64::from(nodes))
+            };
+            let whole: Vec<f64> = runs.iter().filter(whole).map(|run| run.rate).collect();
+            let is_comparable = nodes > 1 && quota > 0 && !whole.is_empty();
             Row {
+                ratio_at_equal_cpu: is_comparable.then(|| rate.median / median(whole)),
                 nodes,
                 quota,
                 ratio: rate.median / first,
@@ -208,17 +215,18 @@ impl fmt::Display for Scale {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{:<10}{:>6}{:>8}{:>24}{:>8}{:>22}{:>9}{:>9}{:>9}{:>8}  throttled",
+            "{:<10}{:>6}{:>8}{:>24}{:>8}{:>11}{:>22}{:>9}{:>9}{:>9}{:>11}  throttled",
             "workload",
             "nodes",
             "quota",
             "tx/s (min-max)",
             "ratio",
+            "equal CPU",
             "CPU us/tx, all nodes",
             "leader",
             "log/raw",
             "wire B",
-            "units"
+            "followers"
         )?;
         for row in &self.rows {
             let spread = |s: &Spread| format!("{:.0} ({:.0}-{:.0})", s.median, s.min, s.max);
@@ -233,12 +241,14 @@ impl fmt::Display for Scale {
             };
             writeln!(
                 f,
-                "{:<10}{:>6}{:>7}%{:>24}{:>7.2}x{:>22}{:>8.0}%{:>9.2}{:>9.0}{:>7.0}%  {held}",
+                "{:<10}{:>6}{:>7}%{:>24}{:>7.2}x{:>11}{:>22}{:>8.0}%{:>9.2}{:>9.0}{:>10.0}%  {held}",
                 row.workload,
                 row.nodes,
                 row.quota,
                 spread(&row.rate),
                 row.ratio,
+                row.ratio_at_equal_cpu
+                    .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}x")),
                 spread(&row.cpu_us),
                 row.leader_percent.median,
                 row.log_ratio.median,
@@ -246,6 +256,11 @@ impl fmt::Display for Scale {
                 row.shared_percent.median,
             )?;
         }
+        writeln!(
+            f,
+            "ratio: against the first row of the workload; equal CPU: against one node with the quotas of all members\n\
+             followers: transactions that a follower executed and the leader kept"
+        )?;
         let drift = self.calibration.drift_percent();
         write!(
             f,
@@ -293,5 +308,16 @@ mod tests {
         assert_eq!((row.nodes, row.ratio, row.leader_percent.median), (3, 2.0, 40.0));
         assert_eq!(row.rate, Spread { median: 220.0, min: 210.0, max: 230.0 });
         assert!(row.throttled && scale.is_passed());
+        assert_eq!(row.ratio_at_equal_cpu, None);
+    }
+
+    #[test]
+    fn a_cluster_is_compared_with_one_node_that_has_all_its_cpu() {
+        let whole = Run { quota: 60, ..run(1, 400.0, &[70.0]) };
+        let runs = vec![run(1, 100.0, &[70.0]), run(3, 200.0, &[40.0; 3]), whole];
+        let scale = Scale::of(runs, Calibration::default());
+        let ratios: Vec<_> = scale.rows.iter().map(|row| row.ratio_at_equal_cpu).collect();
+        assert_eq!(ratios, [None, Some(0.5), None]);
+        assert!(scale.to_string().contains("2.00x      0.50x"), "{scale}");
     }
 }

@@ -9,6 +9,7 @@ mod replay;
 use crate::{
     agreement,
     cluster::{Cluster, ClusterPlan},
+    genesis::without_blobs,
     output::Format,
     process::blockraft_binary,
 };
@@ -23,7 +24,7 @@ use std::{
 };
 
 /// Raft settings for nodes with a small share of a core: a node that has used its share answers late and is not dead.
-const SETTINGS: &str = "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
+pub(crate) const SETTINGS: &str = "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
 /// How long a cluster may take to agree on a leader, and a member to catch up.
 pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(120);
 
@@ -171,7 +172,8 @@ impl TestCluster {
         // A node makes as many threads as it has cores when it starts.
         groups.iter().try_for_each(|group| group.limit(Some(100 * cores)))?;
         let genesis = dir.join("genesis.json");
-        fs::write(&genesis, include_str!("../../../genesis/stress-10k.json"))?;
+        let rules = without_blobs(include_str!("../../../genesis/stress-10k.json"));
+        fs::write(&genesis, rules.to_string())?;
         let mut settings = format!("{SETTINGS}block-time = {:?}\n", args.block_time);
         args.setting.iter().for_each(|line| settings.extend([line.as_str(), "\n"]));
         let cluster = Cluster::start(&ClusterPlan {
