@@ -17,6 +17,17 @@ pub(crate) fn process_cpu_ms(pid: u32) -> anyhow::Result<u64> {
     cpu_ms(&stat).with_context(|| format!("{path} is not as proc(5) says"))
 }
 
+/// Returns the CPU time of a process in milliseconds, without the steps of [`process_cpu_ms`]. `None` if the process has ended, or
+/// the system has no such clock.
+pub(crate) fn precise_cpu_ms(pid: u32) -> Option<f64> {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid as i32)).ok();
+    #[cfg(not(target_os = "linux"))]
+    let clock = (pid == std::process::id()).then_some(PROCESS_CPU);
+    let time = clock?.now().ok()?;
+    Some(time.tv_sec() as f64 * 1e3 + time.tv_nsec() as f64 / 1e6)
+}
+
 /// The command in field 2 may hold spaces and brackets, so fields count from its last bracket.
 fn cpu_ms(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();

@@ -22,6 +22,7 @@ mod http;
 mod import;
 mod load;
 mod output;
+mod paper;
 mod predeploys;
 mod process;
 mod recovery;
@@ -93,6 +94,8 @@ enum Command {
     CompareAnvil(compare::CompareArgs),
     /// Compare `blockraft` with anvil, Hardhat's node and a plain loop over revm, and write a page with plots and all figures.
     Report(report::ReportArgs),
+    /// Run the experiments of the BlockRaFT paper, and write a page with their plots and CSV files.
+    Paper(paper::PaperArgs),
 }
 
 fn main() -> ExitCode {
@@ -116,6 +119,7 @@ fn main() -> ExitCode {
         Command::Import(args) => import::run(args, cli.output),
         Command::CompareAnvil(args) => block_on(compare::run(args, cli.output)),
         Command::Report(args) => block_on(report::run(args, cli.output)),
+        Command::Paper(args) => block_on(paper::run(args, cli.output)).map(|()| true),
     };
     match result {
         Ok(true) => ExitCode::SUCCESS,

@@ -1,7 +1,7 @@
 //! `blockraft-bench report`: BlockRaFT beside anvil, Hardhat's node and a plain loop over revm, as a page with plots and the raw
 //! data behind them.
 
-mod page;
+pub(crate) mod page;
 
 use crate::{
     compare::{self, Comparison, PeerArgs},
@@ -89,7 +89,7 @@ fn workloads(args: &ReportArgs, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// The processor, its cores, and the memory.
-fn machine() -> String {
+pub(crate) fn machine() -> String {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = text.lines().find(|line| line.starts_with("model name"));
     let model = model.and_then(|line| line.split_once(": ")).map_or("processor", |(_, name)| name);

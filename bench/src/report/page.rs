@@ -116,7 +116,7 @@ fn chart(page: &mut String, title: &str, bars: &[Bar]) -> std::fmt::Result {
 }
 
 /// Three digits, or all of a whole number.
-fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),
         value if value >= 10.0 => format!("{value:.1}"),
@@ -124,7 +124,8 @@ fn number(value: f64) -> String {
     }
 }
 
-fn escape(text: &(impl Display + ?Sized)) -> String {
+/// Escapes text for HTML and SVG.
+pub(crate) fn escape(text: &(impl Display + ?Sized)) -> String {
     text.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
 }
 

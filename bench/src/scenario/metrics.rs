@@ -40,8 +40,13 @@ impl Metrics {
 
     /// The value of a series, named with its labels; 0 if it does not exist.
     pub(crate) fn value(&self, series: &str) -> u64 {
+        self.real(series) as u64
+    }
+
+    /// Returns [`Self::value`] with its fraction.
+    pub(crate) fn real(&self, series: &str) -> f64 {
         let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.parse::<f64>().ok();
-        self.text.lines().find_map(value).unwrap_or_default() as u64
+        self.text.lines().find_map(value).unwrap_or_default()
     }
 
     /// The sum over all labels.

@@ -1,0 +1,129 @@
+//! The figure of crashes: members are killed while a block is built.
+
+use super::{
+    figure::{Figure, Name, Panel, Style, range},
+    session::{Conditions, Lab, Session, Setup, Shape},
+    sweeps::{add_busiest, cpu_note},
+    system::{Crash, Detail, Sample},
+};
+use crate::{generate::DEFAULT_CONFLICT, report::page::number, stats::median};
+use anyhow::{Context, bail};
+use std::time::Duration;
+
+/// Highest number of dead members.
+const DEAD_MAX: usize = 3;
+/// The fraction of an undisturbed block's time after which the kill comes. Later entries apply if the block was complete before.
+const KILL_AFTER: [f64; 3] = [0.3, 0.1, 0.0];
+/// The series of the block with the crash and of the next block, without and with the leader among the dead.
+const SERIES: [[&str; 2]; 2] =
+    [["followers die", "after followers died"], ["leader dies", "after the leader died"]];
+
+/// Measures each cluster size with up to three dead members, as far as a majority remains.
+pub(super) async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Figure> {
+    let (plan, format) = (lab.plan, lab.format);
+    let shape =
+        Shape { variant: plan.variants[0], count: plan.transactions, percent: DEFAULT_CONFLICT };
+    let quota = lab.quota(plan.members_max());
+    let conditions = Conditions { variants: &plan.variants[..1], quota, has_crashes: true };
+    let mut caption = vec![
+        format!(
+            "Blocks of {} transactions ({}), {DEFAULT_CONFLICT} % of conflict. Members get SIGKILL while a block is built; \
+             where the leader dies, the other dead members are followers.",
+            shape.count, shape.variant
+        ),
+        "No acknowledged transaction was lost. Points without a majority were not run.".to_owned(),
+    ];
+    let mut panels = Vec::new();
+    for &size in plan.members.iter().filter(|size| **size >= 3) {
+        let name = format!("{size} members");
+        let mut panel = Panel::new(&name, "dead members", cpu_note(lab, quota));
+        panel.is_logarithmic = true;
+        let setups = [Setup { name: name.clone(), members: Some(size), threads: None }];
+        lab.with_session(&setups, conditions, async |session| {
+            let healthy = session.measure("crashes at 0 dead", shape, plan.turns, Detail::Time);
+            let healthy = healthy.await?.samples.remove(0).1;
+            for has_leader in [false, true] {
+                let times: Vec<_> = healthy.iter().map(|sample| sample.block_ms).collect();
+                add(&mut panel, has_leader, 0, [times.clone(), times]);
+            }
+            add_busiest(&mut panel, 0, &healthy, quota);
+            for count in 1..=DEAD_MAX {
+                if 2 * count >= usize::from(size) {
+                    panel.x.push(count);
+                    panel.no_majority.push(count);
+                    continue;
+                }
+                let mut later = Vec::new();
+                for has_leader in [false, true] {
+                    let role = SERIES[usize::from(has_leader)][0];
+                    let label = format!("crashes at {count} dead of {name}, {role}");
+                    let mut times = [Vec::new(), Vec::new()];
+                    for turn in 1..=plan.turns {
+                        let taken = crash_once(session, shape, count, has_leader).await;
+                        let (during, after) =
+                            taken.with_context(|| format!("{label}, turn {turn}"))?;
+                        times[0].push(during);
+                        times[1].push(after.block_ms);
+                        later.push(after);
+                    }
+                    let [during, after] = times.clone().map(|times| number(median(times)));
+                    format.note(format_args!("{label}: {during} ms, then {after} ms"));
+                    add(&mut panel, has_leader, count, times);
+                }
+                add_busiest(&mut panel, count, &later, quota);
+            }
+            Ok(())
+        })
+        .await?;
+        caption.push(summary(&panel));
+        panels.push(panel);
+    }
+    Ok(Figure { name: Name::Crashes, caption, panels })
+}
+
+/// Returns the milliseconds of a block in which members die, and the sample of the next block. The members are then started again.
+async fn crash_once(
+    session: &mut Session,
+    shape: Shape,
+    count: usize,
+    has_leader: bool,
+) -> anyhow::Result<(f64, Sample)> {
+    for fraction in KILL_AFTER {
+        // This block also checks the members that were started again, and gives them work.
+        let healthy_ms = next_block(session, shape).await?.block_ms;
+        let delay = Duration::from_secs_f64(fraction * healthy_ms / 1e3);
+        let (txs, _) = session.next_block(shape)?;
+        let crash = Crash { count, has_leader, delay };
+        let during = session.systems[0].measure_crash(&txs, crash).await?;
+        let after = next_block(session, shape).await?;
+        session.systems[0].nodes.revive().await?;
+        if let Some(during) = during {
+            return Ok((during, after));
+        }
+    }
+    bail!("every block was complete before the kill: raise --transactions")
+}
+
+async fn next_block(session: &mut Session, shape: Shape) -> anyhow::Result<Sample> {
+    let (txs, _) = session.next_block(shape)?;
+    session.systems[0].measure(&txs, Detail::Time).await
+}
+
+fn add(panel: &mut Panel, has_leader: bool, dead: usize, [during, after]: [Vec<f64>; 2]) {
+    let (names, colour) = (SERIES[usize::from(has_leader)], if has_leader { 3 } else { 1 });
+    panel.add((names[0], "ms", Style::Line(colour)), dead, during);
+    panel.add((names[1], "ms", Style::Dashed(colour)), dead, after);
+}
+
+fn summary(panel: &Panel) -> String {
+    let [[followers, after_followers], [leader, after_leader]] =
+        SERIES.map(|names| names.map(|name| panel.medians(name)));
+    format!(
+        "{}: a block takes {} ms undisturbed, {} ms if followers die, {} ms if the leader dies, and {} ms afterwards.",
+        panel.title,
+        range(&followers[..1], 0),
+        range(&followers[1..], 0),
+        range(&leader[1..], 0),
+        range(&[&after_followers[1..], &after_leader[1..]].concat(), 0),
+    )
+}

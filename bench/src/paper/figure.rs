@@ -1,0 +1,194 @@
+//! The results: figures of panels of series, as they appear in `data.json` and the CSV files.
+
+use crate::{engine::Spread, stats::median};
+use clap::ValueEnum;
+use serde::Serialize;
+use std::fmt::{self, Write};
+
+/// The seven figures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Name {
+    /// Time of a block by level of conflict.
+    Conflicts,
+    /// Time of a block by its number of transactions.
+    BlockSize,
+    /// Time of a block by threads.
+    Threads,
+    /// Time of a block and the leader's CPU by members.
+    Members,
+    /// Time of a block in which members die, and of later ones.
+    Crashes,
+    /// Time of each stage by level of conflict.
+    Stages,
+    /// A serial against a concurrent Merkle tree.
+    Merkle,
+}
+
+/// One experiment.
+#[derive(Debug, Serialize)]
+pub(super) struct Figure {
+    pub(super) name: Name,
+    /// The fixed parameters, then the findings: one sentence each.
+    pub(super) caption: Vec<String>,
+    pub(super) panels: Vec<Panel>,
+}
+
+/// One plot of a figure. All of its drawn series are milliseconds on one scale.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Panel {
+    pub(super) title: String,
+    /// The CPU that the measured processes had.
+    pub(super) cpu: String,
+    pub(super) x_label: &'static str,
+    pub(super) y_label: &'static str,
+    pub(super) is_logarithmic: bool,
+    pub(super) x: Vec<usize>,
+    /// Values of `x` that were not run, because no majority would remain.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) no_majority: Vec<usize>,
+    pub(super) series: Vec<Series>,
+}
+
+/// One quantity over the values of `x`.
+#[derive(Debug, Serialize)]
+pub(super) struct Series {
+    pub(super) name: String,
+    pub(super) unit: &'static str,
+    #[serde(skip)]
+    pub(super) style: Style,
+    pub(super) points: Vec<Measured>,
+}
+
+/// The turns of one series at one value of `x`.
+#[derive(Debug, Serialize)]
+pub(super) struct Measured {
+    pub(super) x: usize,
+    pub(super) median: f64,
+    pub(super) min: f64,
+    pub(super) max: f64,
+    pub(super) turns: Vec<f64>,
+}
+
+/// The appearance of a series. The number selects a colour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    Line(usize),
+    Dashed(usize),
+    Stacked(usize),
+    /// The series is only in the data files.
+    Hidden,
+}
+
+impl Name {
+    /// Returns the heading of the figure.
+    pub(super) fn title(self) -> &'static str {
+        match self {
+            Self::Conflicts => "Conflicts",
+            Self::BlockSize => "Block size",
+            Self::Threads => "Threads",
+            Self::Members => "Members",
+            Self::Crashes => "Crashes",
+            Self::Stages => "Stages",
+            Self::Merkle => "Merkle tree",
+        }
+    }
+}
+
+/// Writes the name that `--only` takes and that files have.
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.to_possible_value().expect("no variant is skipped").get_name())
+    }
+}
+
+impl Figure {
+    /// Returns one row for each point of each series, and one for each point without a majority.
+    pub(super) fn csv(&self) -> String {
+        let mut csv = "panel,x_label,x,series,unit,median,min,max\n".to_owned();
+        for Panel { title, x_label, series, no_majority, .. } in &self.panels {
+            let mut row = |x: usize, rest: String| {
+                writeln!(csv, "\"{title}\",\"{x_label}\",{x},{rest}").expect("a string grows");
+            };
+            for Series { name, unit, points, .. } in series {
+                for Measured { x, median, min, max, .. } in points {
+                    row(*x, format!("\"{name}\",{unit},{median:.3},{min:.3},{max:.3}"));
+                }
+            }
+            no_majority.iter().for_each(|x| row(*x, "\"no majority\",,,,".to_owned()));
+        }
+        csv
+    }
+}
+
+impl Panel {
+    /// Creates an empty panel of block times.
+    pub(super) fn new(title: impl fmt::Display, x_label: &'static str, cpu: String) -> Self {
+        Self { title: title.to_string(), x_label, y_label: "ms a block", cpu, ..Self::default() }
+    }
+
+    /// Adds the turns of one point to a series. A point without turns is left out.
+    pub(super) fn add(
+        &mut self,
+        (name, unit, style): (&str, &'static str, Style),
+        x: usize,
+        turns: impl IntoIterator<Item = f64>,
+    ) {
+        let turns: Vec<f64> = turns.into_iter().collect();
+        if turns.is_empty() {
+            return;
+        }
+        if !self.x.contains(&x) {
+            self.x.push(x);
+        }
+        let index =
+            self.series.iter().position(|series| series.name == name).unwrap_or_else(|| {
+                self.series.push(Series { name: name.to_owned(), unit, style, points: Vec::new() });
+                self.series.len() - 1
+            });
+        let Spread { min, max, .. } = Spread::of(turns.iter().copied());
+        let median = median(turns.iter().copied());
+        self.series[index].points.push(Measured { x, median, min, max, turns });
+    }
+
+    /// Returns the medians of a series by `x`; none if the panel lacks the series.
+    pub(super) fn medians(&self, name: &str) -> Vec<(usize, f64)> {
+        let series = self.series.iter().filter(|series| series.name == name);
+        series.flat_map(|series| &series.points).map(|point| (point.x, point.median)).collect()
+    }
+
+    /// Returns the medians of one series divided by those of another, at each `x` that both have.
+    pub(super) fn ratios(&self, name: &str, base: &str) -> Vec<(usize, f64)> {
+        let base = self.medians(base);
+        let ratio = |(x, value): (usize, f64)| {
+            base.iter().find(|(at, _)| *at == x).map(|(_, base)| (x, value / base))
+        };
+        self.medians(name).into_iter().filter_map(ratio).collect()
+    }
+}
+
+/// Formats the lowest and highest of some values, or one value if they round to the same.
+pub(super) fn range(values: &[(usize, f64)], decimals: usize) -> String {
+    let Spread { min, max, .. } = Spread::of(values.iter().map(|(_, value)| *value));
+    let [min, max] = [min, max].map(|value| format!("{value:.decimals$}"));
+    if min == max { min } else { format!("{min} to {max}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csv_has_a_row_for_each_point_and_marks_those_without_a_majority() {
+        let mut panel = Panel::new("3 members", "dead members", String::new());
+        panel.add(("a, b", "ms", Style::Line(0)), 1, [3.0, 1.0, 2.5]);
+        panel.add(("a, b", "ms", Style::Line(0)), 2, []);
+        panel.no_majority.push(2);
+        let figure = Figure { name: Name::Crashes, caption: Vec::new(), panels: vec![panel] };
+        let expected = "panel,x_label,x,series,unit,median,min,max\n\
+            \"3 members\",\"dead members\",1,\"a, b\",ms,2.500,1.000,3.000\n\
+            \"3 members\",\"dead members\",2,\"no majority\",,,,\n";
+        assert_eq!(figure.csv(), expected);
+    }
+}

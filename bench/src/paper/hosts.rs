@@ -1,0 +1,100 @@
+//! The running development cluster of `--hosts`.
+
+use super::nodes::Nodes;
+use crate::http::Endpoint;
+use alloy_primitives::U64;
+use anyhow::{Context, ensure};
+use serde::Deserialize;
+use serde_json::json;
+
+/// `evm_setIntervalMining` reads a smaller number as seconds.
+const INTERVAL_MS_MIN: u64 = 100;
+
+/// A cluster that can run the experiments, and its way of mining before them.
+#[derive(Debug)]
+pub(super) struct Hosts {
+    endpoints: Vec<Endpoint>,
+    pub(super) chain_id: u64,
+    pub(super) client_version: String,
+    /// The gas limit of its blocks.
+    pub(super) gas_limit: u64,
+    is_automining: bool,
+    block_time_ms: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ClusterReport {
+    chain_id: u64,
+    block_time_ms: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Block {
+    gas_limit: U64,
+}
+
+/// Parses `host:port` or `http://host:port`.
+pub(super) fn parse_host(text: &str) -> Result<Endpoint, String> {
+    let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    if address.contains('/') || !address.contains(':') {
+        return Err("expected host:port of a member that serves plain HTTP".to_owned());
+    }
+    format!("http://{address}").parse()
+}
+
+impl Hosts {
+    /// Checks that the cluster is an idle development chain. It changes nothing.
+    pub(super) async fn inspect(endpoints: &[Endpoint]) -> anyhow::Result<Self> {
+        let mut nodes = Nodes::connect(endpoints).await?;
+        let leader = nodes.leader().await?;
+        let is_automining = nodes.call("anvil_getAutomine", json!([])).await.context(
+            "--hosts needs test methods: a chain with \"development\": true, and no --test-key",
+        )?;
+        let block: Block = nodes.call("eth_getBlockByNumber", json!(["latest", false])).await?;
+        let gas_limit = block.gas_limit.to();
+        ensure!(
+            leader.pool_pending == 0,
+            "the cluster of --hosts must be idle: its pool is in use"
+        );
+        let ClusterReport { chain_id, block_time_ms } =
+            nodes.call("blockraft_clusterReport", json!([])).await?;
+        let (endpoints, client_version) = (endpoints.to_vec(), leader.client_version);
+        Ok(Self { endpoints, chain_id, client_version, gas_limit, is_automining, block_time_ms })
+    }
+
+    /// Returns the number of members.
+    pub(super) fn count(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    /// Opens new connections to all members.
+    pub(super) async fn connect(&self) -> anyhow::Result<Nodes> {
+        Nodes::connect(&self.endpoints).await
+    }
+
+    /// Restores the way of mining. A block time below 100 ms becomes 100 ms.
+    pub(super) async fn resume_mining(&self) -> anyhow::Result<()> {
+        let mut nodes = self.connect().await?;
+        match self.block_time_ms {
+            0 => nodes.command("evm_setAutomine", json!([self.is_automining])).await,
+            ms => nodes.command("evm_setIntervalMining", json!([ms.max(INTERVAL_MS_MIN)])).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_addresses_or_plain_urls() {
+        for text in ["127.0.0.1:8545", "http://127.0.0.1:8545", "http://127.0.0.1:8545/"] {
+            assert_eq!(parse_host(text), Ok(Endpoint::local(8545)));
+        }
+        for text in ["a", "https://a:8545", "a:8545/key", "a:port"] {
+            assert!(parse_host(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! `blockraft-bench paper`: the experiments of the BlockRaFT paper on real processes, as a page with seven figures.
+//!
+//! `sweeps`, `crashes` and `merkle` run the experiments. A `session` holds the systems that are compared, a `system` times one
+//! block, and `reference` checks it. `figure`, `plot` and `page` hold and write the results.
+
+mod crashes;
+mod figure;
+mod hosts;
+mod merkle;
+mod nodes;
+mod page;
+mod plot;
+mod reference;
+mod session;
+mod sweeps;
+mod system;
+
+use crate::{
+    generate::{
+        HEAVY_HASHES,
+        contracts::{Contract, Variant, WEIGHT_MAX},
+    },
+    http::Endpoint,
+    output::Format,
+    process::blockraft_binary,
+    report::machine,
+    scenario::cgroup::Groups,
+};
+use alloy_primitives::Address;
+use anyhow::{Context, anyhow, ensure};
+use clap::{Args, ValueEnum, value_parser};
+use figure::{Figure, Name};
+use hosts::Hosts;
+use page::{Data, Docs};
+use serde::Serialize;
+use session::Lab;
+use std::{collections::BTreeSet, fmt, fs, path::PathBuf, process::Command, time::Instant};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Transactions of a block in the default run.
+const TRANSACTIONS: u32 = 1_000;
+/// Transactions of a block in the paper.
+const TRANSACTIONS_FULL: u32 = 4_000;
+/// Holders that the lowest level of conflict needs.
+const HOLDERS_MAX: usize = 4_000;
+
+/// Runs the experiments of the BlockRaFT paper and writes a page.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PaperArgs {
+    /// Only these figures; all when absent.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<Name>,
+    /// Use the paper's sizes: blocks of 4,000 transactions, and each workload at each weight.
+    #[arg(long)]
+    full: bool,
+    /// Folder for `index.html`, `data.json` and the CSV files; it is created.
+    #[arg(long, default_value = "paper-report")]
+    out: PathBuf,
+    /// Also write this run into `paper.md` and `paper/` of this documentation folder.
+    #[arg(long, value_name = "FOLDER")]
+    docs: Option<PathBuf>,
+    /// All voters of a running development cluster, as `host:port`, in place of the local cluster. The run adds accounts and
+    /// blocks to its chain, and pauses its mining until the end.
+    #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
+    hosts: Vec<Endpoint>,
+    /// Transactions of a block; 4,000 with `--full`. When absent: 1,000, or as many as the blocks of `--hosts` hold.
+    #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
+    transactions: Option<u32>,
+    /// Blocks that are measured for each point.
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..=1_000))]
+    turns: u32,
+    /// The contracts that the blocks call.
+    #[arg(long, value_enum, value_delimiter = ',', default_values = ["wallet", "voting"])]
+    workloads: Vec<Contract>,
+    /// Hashes that each call computes. Without `--full`, only the first workload runs at more than the first weight.
+    #[arg(long, value_delimiter = ',', default_values_t = [0, HEAVY_HASHES], value_parser = value_parser!(u64).range(..=WEIGHT_MAX))]
+    weight: Vec<u64>,
+    /// Cluster sizes of the figures `members` and `crashes`.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7], value_parser = value_parser!(u16).range(1..=13))]
+    members: Vec<u16>,
+    /// Highest number of operations on the Merkle tree, and its number of accounts.
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(100..=10_000_000))]
+    operations: u32,
+    /// Percent of a core for each process; 0 runs without quotas. When absent: an equal share of the machine, if control groups
+    /// are available.
+    #[arg(long, value_parser = value_parser!(u64).range(..=100_000))]
+    quota: Option<u64>,
+    /// Decides the transfers and the operations.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// The `blockraft` program; the one beside this program when absent.
+    #[arg(long)]
+    bin: Option<PathBuf>,
+    /// RPC port of the first node; Raft ports begin 100 above.
+    #[arg(long, default_value_t = 21845, value_parser = value_parser!(u16).range(1..=65_000))]
+    port: u16,
+}
+
+/// The checked arguments of a run, with their defaults.
+#[derive(Debug)]
+struct Plan {
+    figures: BTreeSet<Name>,
+    /// One for each panel of a sweep.
+    variants: Vec<Variant>,
+    transactions: usize,
+    turns: usize,
+    /// Ascending.
+    members: Vec<u16>,
+    operations: usize,
+    quota: Option<u64>,
+    cores: usize,
+    seed: u64,
+    binary: PathBuf,
+    port: u16,
+}
+
+/// The result of the command.
+#[derive(Debug, Serialize)]
+struct Written {
+    seconds: u64,
+    files: Vec<PathBuf>,
+}
+
+/// Runs the command. A point that differs from the serial executor is an error.
+pub(crate) async fn run(args: &PaperArgs, format: Format) -> anyhow::Result<()> {
+    let start = Instant::now();
+    let mut plan = Plan::new(args)?;
+    let version = plan.version()?;
+    let docs = args.docs.as_deref().map(Docs::open).transpose()?;
+    let hosts = match &args.hosts[..] {
+        [] => None,
+        endpoints => Some(Hosts::inspect(endpoints).await?),
+    };
+    if let Some(hosts) = &hosts {
+        plan.fit(hosts.gas_limit, args.transactions.is_none() && !args.full)?;
+    }
+    fs::create_dir_all(&args.out).with_context(|| format!("--out {}", args.out.display()))?;
+    let figures = measure_until_signal(args, &plan, hosts.as_ref(), format).await;
+    if let Some(hosts) = &hosts
+        && let Err(error) = hosts.resume_mining().await
+    {
+        format.note(format_args!(
+            "mining is still paused on --hosts; evm_setIntervalMining resumes it: {error:#}"
+        ));
+    }
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let data = Data {
+        machine: machine(),
+        version,
+        hosts_version: hosts.map(|hosts| hosts.client_version),
+        command: format!("blockraft-bench {}", arguments.join(" ")),
+        turns: plan.turns,
+        seconds: start.elapsed().as_secs(),
+        figures: figures?,
+    };
+    let mut files = data.write(&args.out)?;
+    files.extend(docs.map(|docs| docs.write(&data)).transpose()?);
+    format.result(&Written { seconds: data.seconds, files });
+    Ok(())
+}
+
+/// Measures the figures. However it ends, no process, control group or data directory remains.
+async fn measure_until_signal(
+    args: &PaperArgs,
+    plan: &Plan,
+    hosts: Option<&Hosts>,
+    format: Format,
+) -> anyhow::Result<Vec<Figure>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let dir = tempfile::Builder::new().prefix("blockraft-paper-").tempdir()?;
+    let groups = match plan.quota {
+        Some(0) => None,
+        Some(_) => Some(Groups::new()?),
+        None if hosts.is_some() => None,
+        None => Groups::new()
+            .inspect_err(|_| {
+                format.note("no control groups (they need root): members share the cores")
+            })
+            .ok(),
+    };
+    let logs = args.out.join("logs");
+    let mut lab = Lab { plan, format, groups, hosts, dir: dir.path(), logs: &logs, started: 0 };
+    // Dropping the measurement kills its processes.
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => Err(anyhow!("interrupted")),
+        _ = terminate.recv() => Err(anyhow!("interrupted")),
+        figures = measure(&mut lab) => figures,
+    }
+}
+
+async fn measure(lab: &mut Lab<'_>) -> anyhow::Result<Vec<Figure>> {
+    let mut figures: Vec<Figure> = Vec::new();
+    let wanted = &lab.plan.figures;
+    for (index, name) in wanted.iter().enumerate() {
+        if figures.iter().any(|figure| figure.name == *name) {
+            continue;
+        }
+        lab.format.note(format_args!("figure {} of {}: {name}", index + 1, wanted.len()));
+        match name {
+            Name::Conflicts | Name::Stages => figures.extend(sweeps::conflicts(lab).await?),
+            Name::BlockSize => figures.push(sweeps::block_size(lab).await?),
+            Name::Threads => figures.push(sweeps::threads(lab).await?),
+            Name::Members => figures.push(sweeps::members(lab).await?),
+            Name::Crashes => figures.push(crashes::measure(lab).await?),
+            Name::Merkle => figures.push(merkle::measure(lab.plan, lab.format).await?),
+        }
+    }
+    figures.retain(|figure| wanted.contains(&figure.name));
+    figures.sort_by_key(|figure| figure.name);
+    Ok(figures)
+}
+
+impl Plan {
+    fn new(args: &PaperArgs) -> anyhow::Result<Self> {
+        let is_possible =
+            |name: &Name| args.hosts.is_empty() || !matches!(name, Name::Members | Name::Crashes);
+        ensure!(
+            args.only.iter().all(is_possible),
+            "the figures members and crashes start and kill members, which --hosts does not allow"
+        );
+        let figures: BTreeSet<_> = match &args.only[..] {
+            [] => Name::value_variants().iter().copied().filter(is_possible).collect(),
+            only => only.iter().copied().collect(),
+        };
+        let members = Vec::from_iter(BTreeSet::from_iter(args.members.iter().copied()));
+        ensure!(
+            !figures.contains(&Name::Crashes) || members.iter().any(|size| *size >= 3),
+            "the figure crashes needs a cluster of at least 3 in --members"
+        );
+        let mut variants = Vec::new();
+        for (index, &weight) in args.weight.iter().enumerate() {
+            let count = if args.full || index == 0 { args.workloads.len() } else { 1 };
+            for &contract in &args.workloads[..count] {
+                let variant = Variant { contract, weight };
+                ensure!(!variants.contains(&variant), "{variant} is named twice");
+                variants.push(variant);
+            }
+        }
+        let transactions = if args.full { TRANSACTIONS_FULL } else { TRANSACTIONS };
+        Ok(Self {
+            figures,
+            variants,
+            transactions: args.transactions.unwrap_or(transactions) as usize,
+            turns: args.turns as usize,
+            members,
+            operations: args.operations as usize,
+            quota: args.quota,
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            seed: args.seed,
+            binary: blockraft_binary(args.bin.as_deref())?,
+            port: args.port,
+        })
+    }
+
+    /// Checks that all blocks fit into a gas limit. If `may_shrink`, the blocks first become smaller where they need to.
+    fn fit(&mut self, gas_limit: u64, may_shrink: bool) -> anyhow::Result<()> {
+        const STEP: usize = 100;
+        while may_shrink && self.transactions > STEP && self.block_gas() > gas_limit {
+            self.transactions -= STEP;
+        }
+        let needed = self.block_gas();
+        ensure!(
+            needed <= gas_limit,
+            "the blocks of --hosts have {gas_limit} gas, and this run needs {needed}: \
+             start the chain with a higher gas limit, or lower --transactions"
+        );
+        Ok(())
+    }
+
+    /// Returns the version and commit of the node program.
+    fn version(&self) -> anyhow::Result<String> {
+        let output = Command::new(&self.binary).arg("--version").output();
+        let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
+    fn members_max(&self) -> u16 {
+        self.members.last().copied().unwrap_or(1)
+    }
+
+    /// Returns the sizes of the figure `block-size`: 1,000 to 5,000 where a block has 4,000 transactions.
+    fn block_sizes(&self) -> [usize; 5] {
+        [1, 2, 3, 4, 5].map(|quarters| self.transactions * quarters / 4)
+    }
+
+    /// Returns the powers of two below the number of cores, and that number.
+    fn thread_counts(&self) -> Vec<usize> {
+        let powers = (0..usize::BITS).map(|exponent| 1 << exponent);
+        powers.take_while(|count| *count < self.cores).chain([self.cores]).collect()
+    }
+
+    /// Returns the number of holders. Tiny runs have fewer, which shortens their setup.
+    fn holders(&self) -> usize {
+        (4 * self.transactions).clamp(HOLDERS_MAX / 10, HOLDERS_MAX)
+    }
+
+    /// Returns the sum of the gas limits in the largest block, including the blocks of the setup.
+    fn block_gas(&self) -> u64 {
+        let holders = vec![Address::ZERO; self.holders()];
+        let [.., largest] = self.block_sizes();
+        let gas = |variant: &Variant| {
+            let setup = variant.setup_calls(Address::ZERO, &holders);
+            let setup: u64 = setup.iter().map(|call| call.gas_limit).sum();
+            setup.max(variant.gas_limit() * largest as u64)
+        };
+        self.variants.iter().map(gas).max().unwrap_or(0)
+    }
+}
+
+impl fmt::Display for Written {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.files.iter().try_for_each(|file| writeln!(f, "wrote {}", file.display()))?;
+        let page = self.files[0].display();
+        write!(f, "every point passed its check, in {} s; open {page} in a browser", self.seconds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: PaperArgs,
+    }
+
+    fn plan(arguments: &str) -> anyhow::Result<Plan> {
+        let args = Line::parse_from(format!("paper {arguments}").split_whitespace()).args;
+        Plan::new(&PaperArgs { bin: Some(std::env::current_exe()?), ..args })
+    }
+
+    #[test]
+    fn a_full_run_has_the_sizes_of_the_paper_and_every_variant() {
+        let (small, full) = (plan("").unwrap(), plan("--full").unwrap());
+        assert_eq!([small.figures.len(), small.variants.len(), full.variants.len()], [7, 3, 4]);
+        assert_eq!(full.block_sizes(), [1_000, 2_000, 3_000, 4_000, 5_000]);
+        assert_eq!(Plan { cores: 6, ..full }.thread_counts(), [1, 2, 4, 6]);
+    }
+
+    #[test]
+    fn hosts_get_the_figures_and_the_blocks_that_they_can_run() {
+        let mut hosts = plan("--hosts 127.0.0.1:1").unwrap();
+        assert_eq!(hosts.figures.len(), 5);
+        assert!(hosts.fit(100_000_000, false).is_err());
+        hosts.fit(100_000_000, true).unwrap();
+        assert_eq!(hosts.transactions, 700);
+        assert!(plan("--hosts 127.0.0.1:1 --only crashes").is_err());
+    }
+}

@@ -1,0 +1,232 @@
+//! The members of one chain, over JSON-RPC: processes of this command, or a running cluster.
+
+use crate::{
+    cluster::{Cluster, ClusterPlan},
+    cpu::precise_cpu_ms,
+    http::Endpoint,
+    rpc::Client,
+    scenario::cgroup::Group,
+    send::{
+        lane::{Load, Verdict},
+        run_lanes,
+    },
+    workload::SignedTx,
+};
+use alloy_primitives::B256;
+use anyhow::{Context, bail, ensure};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+/// Time limit of each wait for the members.
+pub(super) const STEP_WITHIN: Duration = Duration::from_secs(60);
+/// Pause between two polls.
+pub(super) const POLL: Duration = Duration::from_millis(3);
+/// Transactions in one request.
+const BATCH_LEN: usize = 1_000;
+
+/// The fields of `blockraft_status` that the experiments need.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Status {
+    pub(super) node_id: u64,
+    leader: Option<u64>,
+    members: Vec<Membership>,
+    pub(super) block_number: u64,
+    pub(super) block_hash: B256,
+    pub(super) pool_pending: usize,
+    pub(super) client_version: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct Membership {
+    id: u64,
+    voter: bool,
+}
+
+/// The voters of one chain.
+pub(super) struct Nodes {
+    /// Clients of the living members, by id.
+    pub(super) living: BTreeMap<u64, Client>,
+    /// Number of voters, including dead ones.
+    pub(super) count: usize,
+    /// The processes; absent for a running cluster.
+    cluster: Option<Cluster>,
+    /// A control group for each process; empty without quotas.
+    groups: Vec<Group>,
+}
+
+impl Nodes {
+    /// Starts the processes of a plan, which puts them into `groups`.
+    pub(super) async fn start(plan: &ClusterPlan<'_>, groups: Vec<Group>) -> anyhow::Result<Self> {
+        let cluster = Cluster::start(plan).await?;
+        let living = (1..).zip(cluster.endpoints().into_iter().map(Client::new)).collect();
+        Ok(Self { living, count: plan.count.into(), cluster: Some(cluster), groups })
+    }
+
+    /// Connects to a running cluster. `hosts` must be exactly its voters.
+    pub(super) async fn connect(hosts: &[Endpoint]) -> anyhow::Result<Self> {
+        let (mut living, mut voters) = (BTreeMap::new(), Vec::new());
+        for host in hosts {
+            let mut client = Client::new(host.clone());
+            let status: Status = client.call("blockraft_status", json!([])).await?;
+            voters = status.members.iter().filter(|m| m.voter).map(|member| member.id).collect();
+            living.insert(status.node_id, client);
+        }
+        ensure!(
+            living.keys().eq(&voters) && hosts.len() == voters.len(),
+            "--hosts must name each voter of one cluster once: it has the voters {voters:?}"
+        );
+        Ok(Self { living, count: hosts.len(), cluster: None, groups: Vec::new() })
+    }
+
+    /// Returns whether the members run on this machine, and therefore share its clock.
+    pub(super) fn is_local(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    /// Returns the client of a living member.
+    pub(super) fn client(&mut self, id: u64) -> &mut Client {
+        self.living.get_mut(&id).expect("the member is alive")
+    }
+
+    /// Polls the living members until their statuses satisfy a condition, and returns those.
+    pub(super) async fn wait_until(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&[Status]) -> bool + Send,
+    ) -> anyhow::Result<Vec<Status>> {
+        let until = Instant::now() + STEP_WITHIN;
+        loop {
+            self.cluster.as_mut().map_or(Ok(()), Cluster::ensure_running)?;
+            let mut statuses = Vec::new();
+            for client in self.living.values_mut() {
+                statuses.push(client.call::<Status>("blockraft_status", json!([])).await);
+            }
+            let is_late = Instant::now() >= until;
+            match statuses.into_iter().collect::<anyhow::Result<Vec<_>>>() {
+                Ok(statuses) if holds(&statuses) => return Ok(statuses),
+                Ok(statuses) if is_late => bail!("no {what} within {STEP_WITHIN:?}: {statuses:?}"),
+                Err(error) if is_late => return Err(error.context(format!("no {what}"))),
+                _ => tokio::time::sleep(POLL).await,
+            }
+        }
+    }
+
+    /// Waits until all living members follow one of them, and returns its status.
+    pub(super) async fn leader(&mut self) -> anyhow::Result<Status> {
+        let leads = |status: &Status| status.leader == Some(status.node_id);
+        let is_agreed = |all: &[Status]| {
+            all.iter().any(leads) && all.iter().all(|status| status.leader == all[0].leader)
+        };
+        let statuses = self.wait_until("common leader", is_agreed).await?;
+        Ok(statuses.into_iter().find(leads).expect("one of them leads"))
+    }
+
+    /// Calls a method at the leader.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &mut self,
+        method: &str,
+        params: Value,
+    ) -> anyhow::Result<T> {
+        let leader = self.leader().await?.node_id;
+        self.client(leader).call(method, params).await
+    }
+
+    /// Calls a test method that may be repeated, until a leader confirms it.
+    pub(super) async fn command(&mut self, method: &str, params: Value) -> anyhow::Result<()> {
+        let until = Instant::now() + STEP_WITHIN;
+        loop {
+            match self.call::<Value>(method, params.clone()).await {
+                Ok(_) => return Ok(()),
+                Err(error) if Instant::now() >= until => return Err(error),
+                Err(_) => tokio::time::sleep(POLL).await,
+            }
+        }
+    }
+
+    /// Sends transactions to one member in order, and waits until every living member has them in its pool. Returns the
+    /// milliseconds until the last acknowledgement.
+    pub(super) async fn fill_pool(
+        &mut self,
+        gateway: u64,
+        txs: &[SignedTx],
+    ) -> anyhow::Result<f64> {
+        let start = Instant::now();
+        let load = Arc::new(Load {
+            txs: txs.to_vec(),
+            endpoints: vec![self.client(gateway).endpoint().clone()],
+            batch: BATCH_LEN,
+            tps: None,
+            start,
+            deadline: start + STEP_WITHIN,
+            stop: AtomicBool::new(false),
+        });
+        let sent = run_lanes(&load, 1).await.sent;
+        let took_ms = start.elapsed().as_secs_f64() * 1e3;
+        let refused = sent.iter().find(|tx| !matches!(tx.verdict, Verdict::Acked | Verdict::Known));
+        if let Some(tx) = refused {
+            bail!("transaction {} was not acknowledged: {:?}", tx.index, tx.verdict);
+        }
+        let count = txs.len();
+        let is_full = |all: &[Status]| all.iter().all(|status| status.pool_pending == count);
+        self.wait_until(&format!("pool of exactly {count} transactions"), is_full).await?;
+        Ok(took_ms)
+    }
+
+    /// Waits until every living member has the leader's head, and returns its number.
+    pub(super) async fn wait_for_head(&mut self) -> anyhow::Result<u64> {
+        let head = self.leader().await?.block_number;
+        self.wait_until("common head", |all| all.iter().all(|s| s.block_number >= head)).await?;
+        Ok(head)
+    }
+
+    /// Sets each member's share of a core in percent, where there are quotas. `None` removes the limit.
+    pub(super) fn limit(&self, percent: Option<u64>) -> anyhow::Result<()> {
+        self.groups.iter().try_for_each(|group| group.limit(percent))
+    }
+
+    /// Returns the CPU time of the living members in milliseconds, by id. It is empty for a running cluster.
+    pub(super) fn cpu_ms(&self) -> BTreeMap<u64, f64> {
+        let pids = self.pids().into_iter();
+        pids.filter_map(|(id, pid)| Some((id, precise_cpu_ms(pid)?))).collect()
+    }
+
+    fn pids(&self) -> BTreeMap<u64, u32> {
+        let cluster = self.cluster.iter();
+        cluster.flat_map(|cluster| cluster.running().into_iter().zip(cluster.pids())).collect()
+    }
+
+    /// Kills members with SIGKILL at the same moment.
+    pub(super) fn kill(&mut self, ids: &[u64]) -> anyhow::Result<()> {
+        let pids = self.pids();
+        let cluster = self.cluster.as_mut().context("members of --hosts cannot be killed")?;
+        // `kill_member` waits for the exit, so all signals are sent first.
+        for id in ids {
+            kill(Pid::from_raw(pids[id] as i32), Signal::SIGKILL)?;
+            self.living.remove(id);
+        }
+        ids.iter().try_for_each(|id| cluster.kill_member(*id))
+    }
+
+    /// Starts the dead members again, and waits until they have caught up.
+    pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
+        if let Some(cluster) = &mut self.cluster {
+            for (id, endpoint) in (1..).zip(cluster.endpoints()) {
+                if !cluster.running().contains(&id) {
+                    cluster.start_member(id)?;
+                    self.living.insert(id, Client::new(endpoint));
+                }
+            }
+        }
+        self.wait_for_head().await.map(drop)
+    }
+}

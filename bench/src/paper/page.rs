@@ -1,0 +1,177 @@
+//! Writes the results: the page with its data files, and the section of `docs/paper.md`.
+
+use super::{
+    figure::{Figure, Panel, Series},
+    plot::{figure_svg, panel_svg},
+};
+use crate::report::page::{escape, number};
+use anyhow::Context;
+use serde::Serialize;
+use std::{
+    fmt::{self, Write},
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// The line of `paper.md` after which everything is generated.
+const MARKER: &str =
+    "<!-- `blockraft-bench paper --docs docs` writes everything below this line. -->\n";
+
+const METHOD: &str = "Serial is a node with one thread, one node has all its threads, and the cluster is several such \
+    processes. A block's time runs from picking its first transaction until a majority has applied it. At every point, state root and \
+    receipts equal the serial executor's on all living members. Weight is the number of hashes that each call computes; 450 take \
+    about as long as a swap.";
+
+const HEAD: &str = r#"<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>BlockRaFT: the paper's experiments</title>
+<link rel="icon" href="data:,">
+<style>
+body { font: 16px/1.5 system-ui, sans-serif; margin: 0; color: #1c2430; background: #fff; }
+main { max-width: 62rem; margin: 2rem auto; padding: 0 1rem; }
+figure { margin: 0 0 1rem; }
+.panels { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 24rem), 1fr)); gap: .5rem; }
+svg { width: 100%; height: auto; }
+figcaption p { margin: .3rem 0; }
+details { overflow-x: auto; }
+table { border-collapse: collapse; font-size: .85rem; margin: .5rem 0 1rem; font-variant-numeric: tabular-nums; }
+caption { text-align: left; font-weight: 600; }
+td, th { border-bottom: 1px solid #e2e5ea; padding: .2rem .5rem; text-align: right; }
+th:first-child { text-align: left; }
+code { overflow-wrap: anywhere; }
+</style>
+<main>
+<h1>BlockRaFT: the paper's experiments</h1>
+"#;
+
+/// One run: the content of `data.json`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Data {
+    pub(super) machine: String,
+    /// Version and commit of the node program.
+    pub(super) version: String,
+    /// The client version of the cluster of `--hosts`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) hosts_version: Option<String>,
+    pub(super) command: String,
+    pub(super) turns: usize,
+    /// Duration of the run.
+    pub(super) seconds: u64,
+    pub(super) figures: Vec<Figure>,
+}
+
+/// The hand-written part of `paper.md` in a documentation folder.
+#[derive(Debug)]
+pub(super) struct Docs {
+    dir: PathBuf,
+    head: String,
+}
+
+impl Data {
+    /// Writes `index.html`, `data.json` and a CSV file for each figure. Returns their paths.
+    pub(super) fn write(&self, dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+        let mut html = HEAD.to_owned();
+        self.write_html(&mut html)?;
+        let mut files = vec![
+            write_file(dir.join("index.html"), &html)?,
+            write_file(dir.join("data.json"), &serde_json::to_string_pretty(self)?)?,
+        ];
+        for figure in &self.figures {
+            files.push(write_file(dir.join(format!("{}.csv", figure.name)), &figure.csv())?);
+        }
+        Ok(files)
+    }
+
+    fn summary(&self) -> String {
+        let Self { machine, version, turns, seconds, .. } = self;
+        let hosts = self.hosts_version.as_ref().map(|version| format!(" The hosts run {version}."));
+        format!(
+            "{version} on {machine}.{} The run took {seconds} s. A point is the median of its turns ({turns}), and its whisker is their range.",
+            hosts.unwrap_or_default()
+        )
+    }
+
+    fn write_html(&self, out: &mut String) -> fmt::Result {
+        writeln!(out, "<p><code>{}</code></p>", escape(&self.command))?;
+        writeln!(out, "<p>{}</p>\n<p>{METHOD}</p>", escape(&self.summary()))?;
+        for Figure { name, caption, panels } in &self.figures {
+            writeln!(
+                out,
+                "<h2 id=\"{name}\">{}</h2>\n<figure><div class=\"panels\">",
+                name.title()
+            )?;
+            out.extend(panels.iter().map(panel_svg));
+            out.push_str("</div><figcaption>\n");
+            caption.iter().try_for_each(|line| writeln!(out, "<p>{}</p>", escape(line)))?;
+            out.push_str("</figcaption></figure>\n<details><summary>Medians</summary>\n");
+            panels.iter().try_for_each(|panel| write_table(out, panel))?;
+            writeln!(out, "</details>\n<p><a href=\"{name}.csv\">{name}.csv</a></p>")?;
+        }
+        out.push_str("<p>Every turn: <a href=\"data.json\">data.json</a>.</p>\n</main>\n");
+        Ok(())
+    }
+}
+
+impl Docs {
+    /// Reads `paper.md` up to its marker.
+    pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
+        let path = dir.join("paper.md");
+        let text = fs::read_to_string(&path);
+        let text = text.with_context(|| format!("--docs: cannot read {}", path.display()))?;
+        let (head, _) = text.split_once(MARKER).with_context(|| {
+            format!("--docs: {} lacks the line {}", path.display(), MARKER.trim_end())
+        })?;
+        Ok(Self { dir: dir.to_owned(), head: head.to_owned() })
+    }
+
+    /// Replaces the run in `paper.md`, and writes its plots and CSV files to `paper/` beside it. Returns the path of the document.
+    pub(super) fn write(&self, data: &Data) -> anyhow::Result<PathBuf> {
+        let folder = self.dir.join("paper");
+        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+        let mut text = format!("{}{MARKER}\n## One run\n\n", self.head);
+        writeln!(text, "```sh\n{}\n```\n\n{}", data.command, data.summary())?;
+        for figure in &data.figures {
+            let (name, title) = (figure.name, figure.name.title());
+            write_file(folder.join(format!("{name}.svg")), &figure_svg(figure))?;
+            write_file(folder.join(format!("{name}.csv")), &figure.csv())?;
+            writeln!(text, "\n### {title}\n\n![{title}](paper/{name}.svg)\n")?;
+            figure.caption.iter().try_for_each(|line| writeln!(text, "- {line}"))?;
+            writeln!(text, "- Data: [{name}.csv](paper/{name}.csv).")?;
+        }
+        write_file(self.dir.join("paper.md"), &text)
+    }
+}
+
+/// Writes the medians of all series of a panel, including those that are not drawn.
+fn write_table(out: &mut String, panel: &Panel) -> fmt::Result {
+    let (title, x_label) = (escape(&panel.title), escape(panel.x_label));
+    write!(out, "<table><caption>{title}</caption><tr><th>{x_label}</th>")?;
+    panel.x.iter().try_for_each(|x| write!(out, "<th>{x}</th>"))?;
+    for Series { name, unit, points, .. } in &panel.series {
+        write!(out, "</tr>\n<tr><th>{}, {unit}</th>", escape(name))?;
+        for x in &panel.x {
+            let median =
+                points.iter().find(|point| point.x == *x).map(|point| number(point.median));
+            write!(out, "<td>{}</td>", median.unwrap_or_default())?;
+        }
+    }
+    writeln!(out, "</tr></table>")
+}
+
+fn write_file(path: PathBuf, text: &str) -> anyhow::Result<PathBuf> {
+    fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_committed_document_has_the_marker() {
+        Docs::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).unwrap();
+    }
+}

@@ -1,0 +1,180 @@
+//! The serial executor on a state of its own, which checks every block of a system against all of its living members.
+
+use crate::{rpc::Client, workload::SignedTx};
+use alloy_consensus::{
+    Block, EMPTY_ROOT_HASH, Header, ReceiptEnvelope, TxEnvelope, transaction::Recovered,
+};
+use alloy_eips::Encodable2718;
+use alloy_genesis::ChainConfig;
+use alloy_primitives::{Address, B256, Bytes, U64, U256, keccak256, map::B256Map};
+use alloy_rlp::Decodable;
+use anyhow::{Context, ensure};
+use blockraft_execution::execute_block;
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, ChainSpec, MemoryState, SlotChange, StateDiff, Transaction,
+};
+use blockraft_trie::StateTrie;
+use serde::Deserialize;
+use serde_json::json;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// A chain's state, advanced by serial execution.
+pub(super) struct Reference {
+    spec: ChainSpec,
+    state: MemoryState,
+    trie: StateTrie,
+    head: u64,
+}
+
+/// The result of `debug_accountRange`.
+#[derive(Debug, Deserialize)]
+struct AccountRange {
+    accounts: BTreeMap<Address, ListedAccount>,
+    next: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListedAccount {
+    key: B256,
+    balance: U256,
+    nonce: u64,
+    root: B256,
+    code_hash: B256,
+    code: Option<Bytes>,
+    /// Values are hex digits without a prefix.
+    #[serde(default)]
+    storage: BTreeMap<B256, String>,
+}
+
+/// The result of `eth_getProof`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Proof {
+    account_proof: Vec<Bytes>,
+}
+
+impl Reference {
+    /// Downloads a member's latest state, and verifies it against the state root of its header.
+    pub(super) async fn download(member: &mut Client) -> anyhow::Result<Self> {
+        let config: ChainConfig = member.call("debug_chainConfig", json!([])).await?;
+        let head: U64 = member.call("eth_blockNumber", json!([])).await?;
+        let header: Bytes = member.call("debug_getRawHeader", json!([head])).await?;
+        let header = Header::decode(&mut header.as_ref())?;
+        let diff = download_state(member, head).await?;
+        let (mut state, mut trie) = (MemoryState::default(), StateTrie::new());
+        state.apply(&diff);
+        trie.push(&diff)?;
+        ensure!(trie.root() == header.state_root, "the listed state is not that of block {head}");
+        Ok(Self { spec: ChainSpec::new(&config)?, state, trie, head: head.to() })
+    }
+
+    /// Executes the blocks up to `head`, and compares header, state root and receipts of each with those of every member. One of
+    /// the blocks must hold all `acknowledged` transactions, and each of them must succeed.
+    pub(super) async fn check(
+        &mut self,
+        members: &mut [&mut Client],
+        head: u64,
+        acknowledged: &[SignedTx],
+    ) -> anyhow::Result<()> {
+        let senders: B256Map<Address> = acknowledged.iter().map(|tx| (tx.hash, tx.from)).collect();
+        let mut counts = Vec::new();
+        while self.head < head {
+            self.head += 1;
+            let count = self.check_block(members, &senders).await;
+            counts.push(count.with_context(|| format!("block {}", self.head))?);
+        }
+        ensure!(
+            counts.contains(&acknowledged.len()),
+            "{} transactions were acknowledged, and the new blocks hold {counts:?}",
+            acknowledged.len()
+        );
+        Ok(())
+    }
+
+    /// Checks the block at `self.head`, and returns its number of transactions.
+    async fn check_block(
+        &mut self,
+        members: &mut [&mut Client],
+        senders: &B256Map<Address>,
+    ) -> anyhow::Result<usize> {
+        let number = U64::from(self.head);
+        let raw: Bytes = members[0].call("debug_getRawBlock", json!([number])).await?;
+        let Block { header, body } = Block::<TxEnvelope>::decode(&mut raw.as_ref())?;
+        let with_sender = |tx: TxEnvelope| {
+            let sender = senders.get(tx.tx_hash());
+            let sender = *sender.context("it holds a transaction of another client")?;
+            anyhow::Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
+        };
+        let transactions: Vec<Transaction> =
+            body.transactions.into_iter().map(with_sender).collect::<Result<_, _>>()?;
+        let executed = execute_block(&self.spec, &self.state, &header, &transactions, &[], &[])
+            .context("the serial executor rejects it")?;
+        let failed = executed.receipts.iter().position(|receipt| !receipt.status.coerce_status());
+        if let Some(index) = failed {
+            anyhow::bail!("transaction {index} failed");
+        }
+        self.state.apply(&executed.diff);
+        self.trie.push(&executed.diff)?;
+        let (root, got) = (self.trie.root(), header.state_root);
+        ensure!(got == root, "its state root is {got}, and the serial executor's is {root}");
+        let encode = |receipt: blockraft_primitives::Receipt| {
+            Bytes::from(ReceiptEnvelope::Eip1559(receipt.with_bloom()).encoded_2718())
+        };
+        let receipts: Vec<Bytes> = executed.receipts.into_iter().map(encode).collect();
+        for member in members {
+            let compared = compare(member, &header, &receipts).await;
+            compared.with_context(|| format!("member at {}", member.endpoint()))?;
+        }
+        Ok(transactions.len())
+    }
+}
+
+/// Compares a member's header, receipts and trie with a block that the serial executor has confirmed.
+async fn compare(member: &mut Client, header: &Header, receipts: &[Bytes]) -> anyhow::Result<()> {
+    let number = U64::from(header.number);
+    let raw: Bytes = member.call("debug_getRawHeader", json!([number])).await?;
+    ensure!(keccak256(raw) == header.hash_slow(), "it has another header");
+    let got: Vec<Bytes> = member.call("debug_getRawReceipts", json!([number])).await?;
+    ensure!(got == receipts, "its receipts differ from the serial executor's");
+    // A proof begins with the root node of the member's own trie.
+    let proof: Proof = member.call("eth_getProof", json!([Address::ZERO, [], number])).await?;
+    let root = proof.account_proof.first().map(keccak256);
+    ensure!(root == Some(header.state_root), "its state root differs from the serial executor's");
+    Ok(())
+}
+
+/// Returns all accounts after a block, with their code and storage.
+async fn download_state(member: &mut Client, block: U64) -> anyhow::Result<StateDiff> {
+    let (mut listed, mut start) = (BTreeMap::new(), B256::ZERO);
+    loop {
+        let params = json!([block, start, 0, false, true]);
+        let range: AccountRange = member.call("debug_accountRange", params).await?;
+        let last = range.accounts.values().map(|account| account.key).max();
+        listed.extend(range.accounts);
+        match last.filter(|_| range.next.is_some()) {
+            Some(last) => start = (U256::from_be_bytes(last.0) + U256::from(1)).into(),
+            None => break,
+        }
+    }
+    let mut diff = StateDiff::default();
+    for (address, account) in listed {
+        let ListedAccount { key, balance, nonce, root, code_hash, code, .. } = account;
+        let mut storage = Vec::new();
+        // The slots of a response are limited, so each contract has a request of its own.
+        if root != EMPTY_ROOT_HASH {
+            let range = member.call("debug_accountRange", json!([block, key, 1, true, false]));
+            let range: AccountRange = range.await.with_context(|| {
+                format!("cannot read the storage of {address}: use a new chain")
+            })?;
+            for (slot, value) in range.accounts.into_values().flat_map(|account| account.storage) {
+                let value = U256::from_str_radix(&value, 16)?;
+                storage.push(SlotChange { slot: slot.into(), value });
+            }
+        }
+        diff.codes.extend(code);
+        let change = AccountChange::Set(Account { nonce, balance, code_hash });
+        diff.accounts.push(AccountDiff { address, change, storage_wiped: false, storage });
+    }
+    Ok(diff)
+}

@@ -1,0 +1,306 @@
+//! Systems that run side by side, with the same holders and contracts, and receive the same signed blocks.
+
+use super::{
+    Plan,
+    hosts::Hosts,
+    nodes::Nodes,
+    reference::Reference,
+    system::{Detail, Sample, System},
+};
+use crate::{
+    cluster::ClusterPlan,
+    generate::{
+        Call, DEFAULT_CONFLICT,
+        conflicts::{Conflicts, Pattern},
+        contracts::Variant,
+        sign_all,
+    },
+    genesis::{CHAIN_ID, without_blobs},
+    output::Format,
+    scenario::{self, cgroup::Groups},
+    workload::SignedTx,
+};
+use alloy_primitives::{Address, B256, U64, U256, keccak256};
+use alloy_signer_local::PrivateKeySigner;
+use anyhow::Context;
+use rayon::prelude::*;
+use serde_json::json;
+use std::{fs, path::Path};
+use tempfile::TempDir;
+
+/// Wei that each holder gets for fees.
+const BALANCE: u128 = 1_000_000 * 1_000_000_000_000_000_000;
+
+/// The resources that all experiments share.
+pub(super) struct Lab<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) format: Format,
+    /// Absent where quotas are unavailable or unwanted.
+    pub(super) groups: Option<Groups>,
+    pub(super) hosts: Option<&'a Hosts>,
+    /// Parent of all data directories.
+    pub(super) dir: &'a Path,
+    /// Folder for the logs of a session that fails.
+    pub(super) logs: &'a Path,
+    /// Number of processes that were started, which names their control groups.
+    pub(super) started: usize,
+}
+
+/// The configuration of a system.
+#[derive(Clone, Debug)]
+pub(super) struct Setup {
+    pub(super) name: String,
+    /// Number of processes; `None` stands for the cluster of `--hosts`.
+    pub(super) members: Option<u16>,
+    /// Threads of each member; one for each core if absent.
+    pub(super) threads: Option<usize>,
+}
+
+/// The conditions of a session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Conditions<'a> {
+    pub(super) variants: &'a [Variant],
+    /// Percent of a core that each process has while it is timed.
+    pub(super) quota: Option<u64>,
+    /// Elections take their default time. Otherwise they are slow, so that a busy member is not replaced.
+    pub(super) has_crashes: bool,
+}
+
+/// The block of a point.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    pub(super) variant: Variant,
+    pub(super) count: usize,
+    pub(super) percent: u8,
+}
+
+/// The turns of a point.
+#[derive(Debug)]
+pub(super) struct Point {
+    /// The dependencies of each turn's block.
+    pub(super) conflicts: Vec<Conflicts>,
+    /// The name and the samples of each system.
+    pub(super) samples: Vec<(String, Vec<Sample>)>,
+}
+
+/// Running systems. Dropping them kills their processes and removes their data.
+pub(super) struct Session {
+    pub(super) systems: Vec<System>,
+    signers: Vec<PrivateKeySigner>,
+    holders: Vec<Address>,
+    nonces: Vec<u64>,
+    contracts: Vec<(Variant, Address)>,
+    chain_id: u64,
+    /// The seed of the last block.
+    seed: u64,
+    /// Declared after the systems, so that it is removed after they have ended.
+    dir: TempDir,
+}
+
+impl Lab<'_> {
+    /// Returns the percent of a core that each process gets where clusters have up to `members`.
+    pub(super) fn quota(&self, members: u16) -> Option<u64> {
+        let equal_share = 100 * self.plan.cores as u64 / u64::from(members);
+        self.groups.as_ref().map(|_| self.plan.quota.unwrap_or(equal_share))
+    }
+
+    /// Starts systems, runs an experiment on them, and stops them. The logs of a failed experiment are kept.
+    pub(super) async fn with_session<T>(
+        &mut self,
+        setups: &[Setup],
+        conditions: Conditions<'_>,
+        experiment: impl AsyncFnOnce(&mut Session) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let mut session = self.new_session().await?;
+        let result = match self.start(&mut session, setups, conditions).await {
+            Ok(()) => experiment(&mut session).await,
+            Err(error) => Err(error),
+        };
+        if result.is_err() && copy_logs(session.dir.path(), self.logs).is_ok() {
+            self.format.note(format_args!("the logs of the nodes are in {}", self.logs.display()));
+        }
+        result
+    }
+
+    async fn new_session(&self) -> anyhow::Result<Session> {
+        // The holders are new to a running chain, so that their nonces start at zero in all systems.
+        let (salt, chain_id) = match self.hosts {
+            Some(hosts) => (hosts.connect().await?.leader().await?.block_hash, hosts.chain_id),
+            None => (B256::ZERO, CHAIN_ID),
+        };
+        let signer = |index: usize| {
+            let key = keccak256([b"blockraft paper", &salt[..], &index.to_be_bytes()].concat());
+            PrivateKeySigner::from_bytes(&key)
+        };
+        let signers: Vec<_> =
+            (0..self.plan.holders()).into_par_iter().map(signer).collect::<Result<_, _>>()?;
+        Ok(Session {
+            systems: Vec::new(),
+            holders: signers.iter().map(PrivateKeySigner::address).collect(),
+            nonces: vec![0; signers.len()],
+            signers,
+            contracts: Vec::new(),
+            chain_id,
+            seed: self.plan.seed,
+            dir: TempDir::new_in(self.dir)?,
+        })
+    }
+
+    /// Starts the systems, deploys the contracts, and runs one block of each so that no measured block is the first.
+    async fn start(
+        &mut self,
+        session: &mut Session,
+        setups: &[Setup],
+        conditions: Conditions<'_>,
+    ) -> anyhow::Result<()> {
+        let deployments: Vec<_> = conditions.variants.iter().map(|v| session.deploy(*v)).collect();
+        let mut port = self.plan.port;
+        for setup in setups {
+            let prepared = async {
+                let mut nodes = match (setup.members, self.hosts) {
+                    (Some(count), _) => {
+                        self.start_nodes(session, setup, (count, port), conditions).await?
+                    }
+                    (None, hosts) => hosts.context("--hosts is missing")?.connect().await?,
+                };
+                let reference = prepare(&mut nodes, &session.holders, &deployments).await?;
+                anyhow::Ok((nodes, reference))
+            };
+            let name = setup.name.clone();
+            let (nodes, reference) = prepared.await.with_context(|| format!("start of {name}"))?;
+            session.systems.push(System { name, nodes, reference, quota: conditions.quota });
+            port += setup.members.unwrap_or(0);
+        }
+        for &variant in conditions.variants {
+            let shape = Shape { variant, count: self.plan.transactions, percent: DEFAULT_CONFLICT };
+            session.measure("warm-up", shape, 1, Detail::Time).await?;
+        }
+        Ok(())
+    }
+
+    async fn start_nodes(
+        &mut self,
+        session: &Session,
+        setup: &Setup,
+        (count, port): (u16, u16),
+        conditions: Conditions<'_>,
+    ) -> anyhow::Result<Nodes> {
+        let dir = session.dir.path().join(setup.name.replace(' ', "-"));
+        fs::create_dir(&dir)?;
+        let mut rules = without_blobs(include_str!("../../../genesis/dev.json"));
+        rules["config"]["chainId"] = json!(session.chain_id);
+        rules["config"]["blockraft"]["development"] = json!(true);
+        // Blocks stay below the gas target, so the base fee does not rise.
+        rules["gasLimit"] = json!(U64::from(2 * self.plan.block_gas()));
+        let genesis = dir.join("genesis.json");
+        fs::write(&genesis, rules.to_string())?;
+        let mut settings = "distribution = \"always\"\n".to_owned();
+        settings.extend(setup.threads.map(|threads| format!("threads = {threads}\n")));
+        settings.extend((!conditions.has_crashes).then_some(scenario::SETTINGS));
+        let mut groups = Vec::new();
+        if let Some(all) = self.groups.as_mut().filter(|_| conditions.quota.is_some()) {
+            for _ in 0..count {
+                self.started += 1;
+                groups.push(all.make(&format!("node{}", self.started))?);
+            }
+        }
+        let plan = ClusterPlan {
+            binary: &self.plan.binary,
+            genesis: &genesis,
+            dir: &dir,
+            count,
+            port,
+            raft_proxy: None,
+            env: Vec::new(),
+            settings: &settings,
+            join: groups.iter().map(|group| vec![group.procs()]).collect(),
+        };
+        Nodes::start(&plan, groups).await
+    }
+}
+
+impl Session {
+    /// Signs the next block. Each block has other transfers, and every system must receive it.
+    pub(super) fn next_block(
+        &mut self,
+        shape: Shape,
+    ) -> anyhow::Result<(Vec<SignedTx>, Conflicts)> {
+        let Shape { variant, count, percent } = shape;
+        self.seed = self.seed.wrapping_add(1);
+        let (holders_max, seed) = (self.holders.len(), self.seed);
+        let transfers = Pattern { count, percent, groups: None, holders_max, seed }.transfers()?;
+        let contract = self.contracts.iter().find(|(deployed, _)| *deployed == variant);
+        let (_, address) = contract.expect("the session has deployed its variants");
+        let calls = variant.calls(*address, &self.holders, &transfers);
+        Ok((self.sign(calls), Conflicts::of(&transfers)))
+    }
+
+    /// Measures one point. In each turn all systems get the same block, and another system goes first. Errors name the point.
+    pub(super) async fn measure(
+        &mut self,
+        label: &str,
+        shape: Shape,
+        turns: usize,
+        detail: Detail,
+    ) -> anyhow::Result<Point> {
+        let samples = self.systems.iter().map(|system| (system.name.clone(), Vec::new()));
+        let mut point = Point { conflicts: Vec::new(), samples: samples.collect() };
+        for turn in 0..turns {
+            let (txs, conflicts) = self.next_block(shape)?;
+            point.conflicts.push(conflicts);
+            for offset in 0..self.systems.len() {
+                let index = (turn + offset) % self.systems.len();
+                let sample = self.systems[index].measure(&txs, detail).await;
+                let (name, samples) = &mut point.samples[index];
+                let place = || format!("{label} ({}), {name}, turn {}", shape.variant, turn + 1);
+                samples.push(sample.with_context(place)?);
+            }
+        }
+        Ok(point)
+    }
+
+    /// Signs the transactions that deploy a variant and register all holders.
+    fn deploy(&mut self, variant: Variant) -> Vec<SignedTx> {
+        let address = self.holders[0].create(self.nonces[0]);
+        self.contracts.push((variant, address));
+        self.sign(variant.setup_calls(address, &self.holders))
+    }
+
+    fn sign(&mut self, calls: Vec<Call>) -> Vec<SignedTx> {
+        sign_all(&self.signers, &mut self.nonces, self.chain_id, calls)
+    }
+}
+
+/// Pauses mining, funds the holders and mines the deployments. Returns the serial executor on the resulting state.
+async fn prepare(
+    nodes: &mut Nodes,
+    holders: &[Address],
+    deployments: &[Vec<SignedTx>],
+) -> anyhow::Result<Reference> {
+    nodes.command("evm_setIntervalMining", json!([0])).await?;
+    nodes.command("anvil_setBalance", json!([holders, U256::from(BALANCE)])).await?;
+    let leader = nodes.leader().await?.node_id;
+    for txs in deployments {
+        nodes.fill_pool(leader, txs).await?;
+        nodes.command("evm_mine", json!([])).await?;
+        nodes.wait_for_head().await?;
+    }
+    Reference::download(nodes.client(leader)).await
+}
+
+/// Copies the logs of all systems of a session into one folder.
+fn copy_logs(session: &Path, to: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(to)?;
+    for system in fs::read_dir(session)? {
+        let system = system?;
+        for file in fs::read_dir(system.path())? {
+            let file = file?;
+            if file.path().extension().is_some_and(|extension| extension == "log") {
+                let name =
+                    format!("{}-{}", system.file_name().display(), file.file_name().display());
+                fs::copy(file.path(), to.join(name))?;
+            }
+        }
+    }
+    Ok(())
+}

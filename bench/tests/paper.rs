@@ -1,0 +1,199 @@
+//! `blockraft-bench paper` in tiny runs, with the `blockraft` program beside it.
+
+#![expect(clippy::disallowed_methods, reason = "the proxy of these tests runs on threads")]
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::{Child, Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+
+const BENCH: &str = env!("CARGO_BIN_EXE_blockraft-bench");
+const FIGURES: [&str; 7] =
+    ["conflicts", "block-size", "threads", "members", "crashes", "stages", "merkle"];
+
+/// The working directory of a run, and its first port.
+struct Run {
+    dir: TempDir,
+    port: u16,
+}
+
+/// A process that is killed when the test ends.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Run {
+    fn new(port: u16) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("tmp")).unwrap();
+        Self { dir, port }
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let tiny = format!("paper --transactions 24 --weight 0 --port {} {arguments}", self.port);
+        let mut command = Command::new(BENCH);
+        command.args(tiny.split_whitespace()).current_dir(&self.dir);
+        command.env("TMPDIR", self.dir.path().join("tmp"));
+        command
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.dir.path().join(file)).expect(file)
+    }
+
+    fn assert_nothing_is_left(&self) {
+        assert_eq!(fs::read_dir(self.dir.path().join("tmp")).unwrap().count(), 0);
+        for port in self.port..self.port + 5 {
+            assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "a node listens at {port}");
+        }
+    }
+}
+
+#[test]
+fn a_run_writes_seven_figures_and_leaves_nothing_behind() {
+    let run = Run::new(22_245);
+    fs::write(run.dir.path().join("paper.md"), include_str!("../../docs/paper.md")).unwrap();
+    let arguments =
+        "--workloads voting --turns 1 --members 1,3 --operations 200 --quota 0 --docs .";
+    let output = run.command(arguments).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    run.assert_nothing_is_left();
+
+    let data: Value = serde_json::from_str(&run.read("paper-report/data.json")).unwrap();
+    let names: Vec<_> = data["figures"].as_array().unwrap().iter().map(|f| &f["name"]).collect();
+    assert_eq!(json!(names), json!(FIGURES));
+    let (page, document) = (run.read("paper-report/index.html"), run.read("paper.md"));
+    for name in FIGURES {
+        assert!(run.read(&format!("paper-report/{name}.csv")).lines().count() > 3, "{name}");
+        assert!(run.read(&format!("paper/{name}.svg")).starts_with("<svg"), "{name}");
+        assert_eq!(document.matches(&format!("](paper/{name}.svg)")).count(), 1, "{name}");
+    }
+    assert_eq!(page.matches("<figure>").count(), 7);
+    assert!(page.contains(data["version"].as_str().unwrap()) && page.contains("No CPU quotas"));
+    let without_namespace = page.replace("xmlns=\"http://www.w3.org/2000/svg\"", "");
+    assert!(!without_namespace.contains("//") && !page.contains("<script"));
+
+    assert_eq!(run.read("paper-report/conflicts.csv").matches("\"cluster\",ms").count(), 11);
+    let crashes = run.read("paper-report/crashes.csv");
+    for row in
+        ["1,\"followers die\"", "1,\"leader dies\"", "2,\"no majority\"", "3,\"no majority\""]
+    {
+        assert!(crashes.contains(row), "{crashes}");
+    }
+}
+
+#[test]
+fn an_interrupted_run_leaves_nothing_behind() {
+    let run = Run::new(22_445);
+    let mut command = run.command("--only conflicts --workloads wallet --turns 3 --quota 0");
+    let mut bench = Running(command.stderr(Stdio::piped()).spawn().unwrap());
+    let mut lines = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("conflicts at 0 %")));
+    kill(Pid::from_raw(bench.0.id() as i32), Signal::SIGINT).unwrap();
+    assert_eq!(lines.last().as_deref(), Some("error: interrupted"));
+    assert_eq!(bench.0.wait().unwrap().code(), Some(1));
+    run.assert_nothing_is_left();
+}
+
+#[test]
+fn a_corrupted_outcome_fails_the_run_and_names_the_point() {
+    let (run, node_port) = (Run::new(22_645), 22_690);
+    let mut node = Command::new(Path::new(BENCH).with_file_name("blockraft"));
+    node.stdout(Stdio::null()).stderr(Stdio::null());
+    node.args(["dev", "--port", &node_port.to_string(), "--datadir"]);
+    let _node = Running(node.arg(run.dir.path().join("node")).spawn().unwrap());
+    let until = Instant::now() + Duration::from_secs(60);
+    while !is_automining(node_port).is_ok_and(|is_on| is_on) {
+        assert!(Instant::now() < until, "the node does not start");
+        thread::sleep(Duration::from_millis(20));
+    }
+    for (method, field, expected) in [
+        ("debug_getRawReceipts", "\"result\":[\"0x", "its receipts differ"),
+        ("eth_getProof", "\"accountProof\":[\"0x", "its state root differs"),
+    ] {
+        let proxy = corrupting_proxy(node_port, method, field);
+        let arguments = format!("--only block-size --workloads wallet --turns 1 --hosts {proxy}");
+        let output = run.command(&arguments).output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{errors}");
+        let point = "error: block-size at 12 transactions (wallet, weight 0), cluster, turn 1";
+        assert!(errors.contains(point) && errors.contains(expected), "{errors}");
+        assert!(!run.dir.path().join("paper-report/index.html").exists());
+        assert!(is_automining(node_port).unwrap(), "mining is resumed");
+        run.assert_nothing_is_left();
+    }
+}
+
+fn is_automining(port: u16) -> io::Result<bool> {
+    let body = r#"{"jsonrpc":"2.0","id":1,"method":"anvil_getAutomine","params":[]}"#;
+    let head = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
+    let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    Ok(exchange(port, &request)?.contains("\"result\":true"))
+}
+
+/// Starts a proxy that changes the digit after `field` in the third response to `method`: after the warm-up and the first point.
+/// Returns its address.
+fn corrupting_proxy(node_port: u16, method: &'static str, field: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let serve = move |client: TcpStream, calls: &AtomicUsize| -> io::Result<()> {
+        let mut client = BufReader::new(client);
+        loop {
+            let request = read_message(&mut client)?;
+            let mut response = exchange(node_port, &request)?;
+            if request.contains(method) && calls.fetch_add(1, Ordering::Relaxed) == 2 {
+                let at = response.find(field).unwrap() + field.len();
+                response.replace_range(at..=at, "1");
+            }
+            client.get_mut().write_all(response.as_bytes())?;
+        }
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let calls = Arc::clone(&calls);
+            thread::spawn(move || serve(client, &calls));
+        }
+    });
+    address
+}
+
+fn exchange(port: u16, request: &str) -> io::Result<String> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.write_all(request.as_bytes())?;
+    read_message(&mut BufReader::new(stream))
+}
+
+/// Reads one HTTP message that has a `Content-Length`.
+fn read_message(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+    let mut message = String::new();
+    while !message.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut message)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let head = message.to_lowercase();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    stream.take(length.unwrap().parse().unwrap()).read_to_string(&mut message)?;
+    Ok(message)
+}
