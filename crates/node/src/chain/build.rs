@@ -266,7 +266,8 @@ impl BlockBuilder {
             let receipts = &proposal.content.receipts;
             let is_readable =
                 receipts.len() <= 1 || json_bytes_max(receipts) <= self.receipts_bytes_max;
-            if bytes <= self.entry_bytes_max && log_bytes <= BLOCK_LOG_BYTES_MAX && is_readable {
+            if self.is_within_entry_limit(bytes) && log_bytes <= BLOCK_LOG_BYTES_MAX && is_readable
+            {
                 return Ok(proposal);
             }
             cut = match proposal.content.transactions[..] {
@@ -281,6 +282,18 @@ impl BlockBuilder {
             );
             self.chain.trie.abandon(proposal.block.header.hash())?;
         }
+    }
+
+    /// Returns whether the log entry of the next block is short enough. Edits by test methods cannot be cut from a block, so
+    /// large ones still leave room for transactions, which would otherwise be dropped as too large for any block.
+    fn is_within_entry_limit(&self, bytes: usize) -> bool {
+        let store = &self.chain.store;
+        bytes <= self.entry_bytes_max
+            || store.development().edits_on(store.head_number()).is_some_and(|edits| {
+                bytes
+                    <= blockraft_primitives::encode_diff(&edits.diff()).len()
+                        + self.entry_bytes_max / 8
+            })
     }
 
     fn try_to_build(&self, order: &BuildOrder, cut: Cut) -> Result<Proposal, NodeError> {

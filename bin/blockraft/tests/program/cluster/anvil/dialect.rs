@@ -210,3 +210,23 @@ async fn values_cleared_on_a_fork_stay_cleared_in_its_saved_state() {
     assert_eq!(quantity(&second.ask("eth_getStorageAt", json!([STRANGER, "0x1"])).await), 0);
     assert_eq!(second.ask("eth_getBalance", json!([funded])).await, "0x0");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_is_mined_behind_more_edits_than_a_block_may_have() {
+    let node = Anvil::start(&[]);
+    let ask = |method: &str, params: Value| {
+        let call = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
+        http(&node, "POST /", &call.to_string()).1
+    };
+    let noise: String = (0..1u32 << 15).map(|n| hex::encode(keccak256(n.to_be_bytes()))).collect();
+    for index in 0..=blockraft_primitives::limits::BLOCK_ENTRY_BYTES_MAX >> 20 {
+        let address = format!("0x{:040x}", 0x1000 + index);
+        ask("anvil_setCode", json!([address, format!("0x00{index:02x}{noise}")]));
+    }
+    let sent = ask("eth_sendTransactionSync", json!([{ "to": STRANGER }]));
+    assert_eq!(
+        [&sent["result"]["status"], &sent["result"]["blockNumber"]],
+        ["0x1", "0x1"],
+        "{sent}"
+    );
+}
