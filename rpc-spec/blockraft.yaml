@@ -82,15 +82,17 @@ methods:
     summary: When a transaction passed the stages of its way, as this node saw it, or null.
     description: >-
       Of transactions in the last 256 blocks. Stages that another node saw are null: `received` is known to the
-      node that the client spoke to, `begun` to `proposed` to the one that built the block (`builderId`).
+      node that the client spoke to, `begun` to `proposed` to the one that built the block (`builderId`). Likewise the gateway
+      reports `recoveredBy`, the admitting leader `admittedBy`, and the builder `executorId` and `localReason`. `partition` and
+      `shard` are those of the sender.
     params:
       - {name: Transaction hash, required: true, schema: {$ref: '#/components/schemas/hash32'}}
     result: {name: Timeline, schema: {$ref: '#/components/schemas/TxTimelineOrNull'}}
   - name: blockraft_clusterReport
     summary: 'The cluster at work: what this node sees and what its members say of themselves.'
     description: >-
-      Members with their queues, stages and lag, the last 256 blocks with who built them and how long that took, and the
-      last changes of the leader. The live page and `blockraft top` show it. Counts are plain numbers; fields may be added.
+      Members with their queues, stages and lag, the last 256 blocks with their builders, executors and times, the partition
+      map, and the last changes of the leader. The live page and `blockraft top` show it. Counts are plain numbers; fields may be added.
     params:
       - {name: Sequence number of the last known block, required: false, schema: {type: integer}}
     result:
@@ -570,6 +572,14 @@ schemas:
           nodeId: {type: integer}
           builderId: {type: [integer, 'null']}
           executorId: {type: integer}
+          localReason: {type: string}
+          partition: {type: integer}
+          shard: {type: integer}
+          recoveredBy: {type: integer}
+          admittedBy: {type: integer}
+          admitLogIndex: {type: integer}
+          blockLogIndex: {type: integer}
+          stateRoot: {$ref: '#/components/schemas/hash32'}
           startUnixMicros: {type: integer}
           stages:
             description: Microseconds after the start.

@@ -1,8 +1,8 @@
-// The live page in a real browser: it shows transactions and keeps the text of users text; the leader is killed, and the page goes
-// on at another member and shows the election with its gap.
+// The live page in a real browser: it shows partitions and the paths of transactions, and keeps the text of users text; the leader
+// is killed, and the page goes on at another member and shows the election with its gap, and the partitions at their new owners.
 // Environment: RPC_URLS and PIDS (space separated, in one order), PRIVATE_KEY, CHROMIUM; PICTURE names a file for a screenshot.
 import assert from "node:assert/strict";
-import { JsonRpcProvider, Wallet, AbiCoder, parseEther } from "ethers";
+import { JsonRpcProvider, Wallet, AbiCoder, keccak256, parseEther } from "ethers";
 import { chromium } from "playwright-core";
 
 const urls = process.env.RPC_URLS.split(" ");
@@ -26,6 +26,10 @@ try {
   await page.goto(urls[leader]);
   await shows("#sentence", /All 3 members are in step\. Node \d leads\./);
 
+  await shows("#owners", /Node 1: 86 00-55Node 2: 85 56-aaNode 3: 85 ab-ff/);
+  const colours = () => page.$$eval("#cells i", (cells) => cells.map((cell) => getComputedStyle(cell).backgroundColor));
+  assert.deepEqual([(await colours()).length, new Set(await colours()).size], [256, 3]);
+
   console.log("page: transactions");
   const wallet = new Wallet(process.env.PRIVATE_KEY, nodes[leader]);
   const sent = await wallet.sendTransaction({ to: Wallet.createRandom().address, value: parseEther("1") });
@@ -34,7 +38,10 @@ try {
   await shows("#details h1", new RegExp(`^Block ${blockNumber.toLocaleString("en-US")}$`));
   await page.click(`#details a[href="#/tx/${sent.hash}"]`);
   await shows("#details", /Resultsucceeded/);
-  await shows("#details", /Its way.*took the request.*held by a majority/);
+  const partition = keccak256(wallet.address).slice(0, 4);
+  await shows("#details", new RegExp(`Gatewaynode ${status.leader}Sender recovered bynode \\d.*log entry.*Partition${partition}, shard \\d`));
+  await shows("#details", /Executed bynode \d.*State root0x.* in log entry [\d,]+, checked by \d of 3/);
+  await shows("#details", /Its path.*took the request.*held by a majority/);
 
   console.log("page: text of users");
   // The contract reverts with whatever it is called with.
@@ -56,6 +63,9 @@ try {
   process.kill(pids[leader], "SIGKILL");
   await shows("#sentence", new RegExp(`Node ${status.leader} does not answer\\. The others carry on under node \\d\\.`));
   await shows("#elections li[data-term]", new RegExp(`took over from node ${status.leader}.*no blocks for [\\d.]+ (ms|s)`));
+  await shows(`#owners [data-node="${status.leader}"]`, /none/);
+  await shows("#partitions-rule", /each transaction runs on the owner/);
+  await page.waitForFunction(() => new Set([...document.querySelectorAll("#cells i")].map((cell) => getComputedStyle(cell).backgroundColor)).size === 2);
   await shows("#link", /seen by node \d/);
   const told = await page.textContent("#elections li[data-term]");
   console.log(`page: ${told}`);

@@ -1,6 +1,6 @@
-// The cluster as it is at one moment: a sentence, figures, the map of its members, the stages, and the member list.
+// The cluster as it is at one moment: a sentence, figures, the map of its members, the partitions, the stages, and the member list.
 
-import { brief, colour, fill, h, number, put, s, span } from "./dom.js";
+import { brief, colour, fill, h, number, partitionName, put, s, span } from "./dom.js";
 
 /** Log entries that a member lacks in ordinary work. */
 const LAG_NEAR = 64;
@@ -152,6 +152,64 @@ export class Map {
   }
 }
 
+/**
+ * Lists the ranges of partitions that a member owns.
+ * @param {number[]} owners
+ * @param {number} id
+ * @returns {string[]}
+ */
+function rangesOf(owners, id) {
+  const starts = [...owners.keys()].filter((at) => owners[at] === id && owners[at - 1] !== id);
+  return starts.map((first) => {
+    const end = owners.findIndex((owner, at) => at > first && owner !== id);
+    return `${partitionName(first)}-${partitionName((end < 0 ? owners.length : end) - 1)}`;
+  });
+}
+
+/** Ranges that the legend lists for one member. */
+const RANGES_SHOWN = 4;
+
+/** The partition map: a cell for each partition in its owner's colour, lit where the latest block changed state. */
+export class Partitions {
+  #cells = Array.from({ length: 256 }, () => h("i"));
+  #drawn = "";
+
+  /** @param {{section: HTMLElement, rule: HTMLElement, cells: HTMLElement, legend: HTMLElement}} elements */
+  constructor(elements) {
+    this.elements = elements;
+    fill(elements.cells, this.#cells);
+  }
+
+  /**
+   * @param {{leader: number | null, members: {id: number, voter: boolean, node: object | null}[], partitionMap?: {owners: number[], isBinding: boolean}}} frame
+   * @param {{changedPartitions?: number[]} | undefined} block
+   */
+  update(frame, block) {
+    const { section, rule, legend } = this.elements;
+    const map = frame.partitionMap;
+    const voters = frame.members.filter((member) => member.voter);
+    // During an election the strip keeps its place, without owners.
+    section.hidden = voters.length < 2 || (section.hidden && !map);
+    const changed = new Set(block?.changedPartitions);
+    this.#cells.forEach((cell, partition) => cell.classList.toggle("changed", changed.has(partition)));
+    const key = JSON.stringify([map, voters.map((member) => member.id)]);
+    if (key === this.#drawn) return;
+    this.#drawn = key;
+    const owners = map?.owners ?? [];
+    const placement = map?.isBinding ? "each transaction runs on the owner of its sender" : "owners are preferred where sharing is faster";
+    put(rule, map ? `${placement}; lit where the latest block changed state` : "waiting for the leader's map");
+    this.#cells.forEach((cell, partition) => {
+      cell.style.setProperty("--c", colour(owners[partition]));
+      cell.title = `Partition 0x${partitionName(partition)}${map ? `: node ${owners[partition]}` : ""}`;
+    });
+    fill(legend, voters.map(({ id }) => {
+      const [count, ranges] = [owners.filter((owner) => owner === id).length, rangesOf(owners, id)];
+      return h("li", { "data-node": id }, h("i", { class: "dot", style: { "--c": colour(id) } }), `Node ${id}: ${count || "none"} `,
+        ranges.length <= RANGES_SHOWN && h("span", { class: "mono quiet" }, ranges.join(", ")));
+    }));
+  }
+}
+
 const LOG_FROM = 1; // 10 µs
 const LOG_TO = 7; // 10 s
 const place = (us) => (100 * (Math.min(LOG_TO, Math.max(LOG_FROM, Math.log10(Math.max(us, 1)))) - LOG_FROM)) / (LOG_TO - LOG_FROM);
@@ -221,12 +279,12 @@ export class Members {
     for (const member of frame.members) {
       const { cells } = this.#rows.get(member.id);
       const { node } = member;
-      const helped = node ? node.helped.transactions + node.helped.senders : 0;
+      const helped = [[node?.helped.transactions, "tx"], [node?.helped.senders, "senders"]].filter(([count]) => count);
       put(cells[0], member.id === frame.leader ? "–" : member.lag === null ? "–" : number(member.lag));
       put(cells[1], member.heardMs === null ? "–" : `${number(member.heardMs)} ms`);
       put(cells[2], node ? this.#load(member.id, frame.at, node.cpuMs) : "–");
       put(cells[3], node ? `${number(node.memoryBytes / 2 ** 20)} MB` : "–");
-      put(cells[4], helped ? brief(helped) : "–");
+      put(cells[4], helped.map(([count, unit]) => `${brief(count)} ${unit}`).join(", ") || "–");
       cells[4].title = node ? `${number(node.helped.transactions)} transactions run, ${number(node.helped.senders)} senders recovered, ${number(node.helped.subtries)} parts of the state hashed` : "";
     }
   }

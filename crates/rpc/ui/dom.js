@@ -69,6 +69,13 @@ export const clock = (ms) => new Date(ms).toLocaleTimeString([], { hour12: false
 export const short = (hex, digits = 4) =>
   hex.length > 2 * digits + 3 ? `${hex.slice(0, digits + 2)}…${hex.slice(-digits)}` : hex;
 
+/**
+ * Formats a partition as two hexadecimal digits.
+ * @param {number} partition
+ * @returns {string}
+ */
+export const partitionName = (partition) => partition.toString(16).padStart(2, "0");
+
 /** A decimal fraction of an integer in smaller units: wei in ether, say. */
 export function units(value, decimals) {
   const negative = value < 0n;

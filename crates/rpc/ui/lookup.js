@@ -1,7 +1,7 @@
 // Looks up blocks, transactions, accounts and members, through the methods that any client has.
 
 import { decodeCall, decodeLog, plain, reason } from "./abi.js";
-import { age, clock, colour, ether, fill, h, number, short, span, units } from "./dom.js";
+import { age, clock, colour, ether, fill, h, number, partitionName, short, span, units } from "./dom.js";
 
 const TX_SHOWN = 100;
 const CALLS_SHOWN = 400;
@@ -132,13 +132,11 @@ export class Lookup {
     const decoded = tx.to && decodeCall(tx.input);
     const fee = receipt && BigInt(receipt.gasUsed) * BigInt(receipt.effectiveGasPrice ?? 0);
     const state = !receipt ? "waits for a block" : failed ? `failed: ${trace ? reason(trace.output, trace.error) : "reverted"}` : "succeeded";
-    const ran = timelines?.find((one) => one.executorId)?.executorId ?? timelines?.find((one) => one.builderId)?.builderId;
     return ["Transaction", [
       facts([
         ["Result", h("span", { class: failed ? "failed" : "" }, state)],
         ["Hash", h("span", { class: "mono" }, tx.hash)],
         receipt && ["Block", link("block", int(receipt.blockNumber), number(int(receipt.blockNumber))), `, place ${int(receipt.transactionIndex) + 1}`],
-        ran && ["Executed by", link("node", ran, `node ${ran}`)],
         ["From", account(tx.from)],
         ["To", tx.to ? account(tx.to) : receipt?.contractAddress ? ["new contract ", account(receipt.contractAddress)] : "new contract"],
         ["Value", ether(BigInt(tx.value))],
@@ -146,7 +144,7 @@ export class Lookup {
         ["Nonce", number(int(tx.nonce))],
         decoded && ["Call", call(decoded)],
       ]),
-      timelines?.length > 0 && [h("h2", {}, "Its way"), way(timelines)],
+      timelines?.length > 0 && [h("h2", {}, "Its path"), path(timelines, this.frame()?.members.length), way(timelines)],
       trace && [h("h2", {}, "Calls"), calls(trace)],
       receipt?.logs.length > 0 && [h("h2", {}, `${number(receipt.logs.length)} events`), h("ol", { class: "calls" },
         receipt.logs.slice(0, CALLS_SHOWN).map((log) => h("li", {}, h("div", {}, link("account", log.address, short(log.address)), " ",
@@ -199,10 +197,56 @@ export class Lookup {
   }
 }
 
-function parts({ build, builderId }) {
-  if (!build.parts.length) return h("p", { class: "quiet" }, `Node ${builderId} ran all transactions.`);
+/** The reasons why a leader runs a transaction itself, in the words of `blockraft tx`. */
+const LOCAL_REASONS = new Map([
+  ["off", "distribution is off"],
+  ["alone", "no member ready to take it"],
+  ["light", "too little work to dispatch"],
+  ["noGain", "no gain from dispatching"],
+  ["deposed", "leadership was changing"],
+  ["ownPartition", "it owns the partition"],
+  ["ownShare", "its own share of the block"],
+  ["late", "the assigned member did not respond in time"],
+  ["runAgain", "run again, because the first outcome was stale"],
+  ["unplanned", "added to the block after dispatch"],
+  ["localState", "other members did not have the block's state"],
+]);
+
+/**
+ * @param {string} reason
+ * @returns {string}
+ */
+const localReason = (reason) => LOCAL_REASONS.get(reason) ?? reason;
+
+/**
+ * Lists the members and log entries that a transaction passed, merged from the timelines of all members.
+ * @param {Record<string, any>[]} timelines
+ * @param {number | undefined} memberCount
+ * @returns {HTMLElement}
+ */
+function path(timelines, memberCount) {
+  const known = (key) => timelines.find((one) => one[key] !== undefined && one[key] !== null)?.[key];
+  const member = (id) => [h("i", { class: "dot", style: { "--c": colour(id) } }), link("node", id, `node ${id}`)];
+  const [gateway] = timelines.filter((one) => one.stages.received !== null).sort((a, b) => a.startUnixMicros - b.startUnixMicros);
+  const [partition, executor, reason] = ["partition", "executorId", "localReason"].map(known);
+  const checked = `checked by ${timelines.length}${memberCount ? ` of ${memberCount}` : ""}`;
+  return facts([
+    gateway && ["Gateway", member(gateway.nodeId)],
+    gateway?.recoveredBy && ["Sender recovered by", member(gateway.recoveredBy)],
+    known("admittedBy") && ["Nonce checked by", member(known("admittedBy")), " (leader)"],
+    known("admitLogIndex") && ["Admitted in", `log entry ${number(known("admitLogIndex"))}`],
+    partition !== undefined && ["Partition", `0x${partitionName(partition)}, shard ${known("shard")}`],
+    executor && ["Executed by", member(executor), reason && ` (${executor === known("builderId") ? "leader: " : ""}${localReason(reason)})`],
+    known("stateRoot") && ["State root", h("span", { class: "mono" }, short(known("stateRoot"))), ` in log entry ${number(known("blockLogIndex"))}, ${checked}`],
+  ]);
+}
+
+function parts({ build, builderId, transactionCount }) {
+  const reason = build.localReason && transactionCount ? `: ${localReason(build.localReason)}` : "";
+  if (!build.parts.length) return h("p", { class: "quiet" }, `Node ${builderId} ran all transactions${reason}.`);
   return h("p", {}, build.parts.map((part, index) => [index ? ", " : "", h("i", { class: "dot", style: { "--c": colour(part.nodeId) } }),
-    `node ${part.nodeId} ran ${number(part.transactionCount)}`]));
+    `node ${part.nodeId} ran ${number(part.transactionCount)}`,
+    part.keptCount < part.transactionCount && ` (${number(part.keptCount)} kept)`]));
 }
 
 /** Steps as bars, each where the one before ended. */

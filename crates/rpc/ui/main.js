@@ -1,6 +1,6 @@
 // Puts the page together: events come in, the moment that is looked at is drawn.
 
-import { Figures, Map, Members, Stages, rates, sentence } from "./cluster.js";
+import { Figures, Map, Members, Partitions, Stages, rates, sentence } from "./cluster.js";
 import { clock, fill, h, put, span } from "./dom.js";
 import { Feed, History } from "./feed.js";
 import { Lookup, blockRow, meaning } from "./lookup.js";
@@ -15,6 +15,7 @@ const view = { time: null, isPaused: false, ticked: 0 };
 const pick = (id) => (location.hash = `#/node/${id}`);
 const figures = new Figures($("figures"));
 const map = new Map($("map"), pick);
+const partitions = new Partitions({ section: $("partitions"), rule: $("partitions-rule"), cells: $("cells"), legend: $("owners") });
 const stages = new Stages($("stages"));
 const members = new Members($("members"), pick);
 const timeline = new Timeline($("timeline"), past, (block) => (location.hash = `#/block/${block.number}`));
@@ -48,6 +49,7 @@ function draw() {
   const rate = rates(past.blocks, time);
   figures.update(frame, rate);
   map.update(frame);
+  partitions.update(frame, rate.last);
   // What changes all the time is read in peace.
   const second = `${frame.leader} ${frame.nodeId} ${Math.floor(time / 1000)}`;
   if (second !== shown) {
