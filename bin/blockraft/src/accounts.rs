@@ -2,6 +2,7 @@
 
 use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U256, utils::parse_ether};
+use alloy_signer::k256::ecdsa::SigningKey;
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
 use blockraft_primitives::Allocation;
@@ -21,9 +22,16 @@ pub(crate) struct DevAccount {
 }
 
 impl DevAccount {
+    /// Returns the account's signer, which signs with k256.
     pub(crate) fn signer(&self) -> anyhow::Result<PrivateKeySigner> {
-        PrivateKeySigner::from_bytes(&self.private_key).context("a key that signs nothing")
+        signing_key(self.private_key).map(PrivateKeySigner::from_signing_key)
     }
+}
+
+/// Parses a private key for k256.
+pub(crate) fn signing_key(private_key: B256) -> anyhow::Result<SigningKey> {
+    SigningKey::from_slice(private_key.as_slice())
+        .context("the private key is not a valid secp256k1 key")
 }
 
 /// Where development tools derive their accounts, before the number of each.

@@ -47,6 +47,8 @@ fn main() -> ExitCode {
         Command::Db(command) => return commands::db::run(command, cli.output),
         Command::Status(args) => commands::status::run(args, cli.output),
         Command::Top(args) => commands::top::run(&args, cli.output),
+        Command::Tx(args) => commands::tx::run(&args, cli.output),
+        Command::Load(args) => commands::load::run(&args, cli.output),
         Command::Settings(command) => commands::settings::run(command, cli.output),
         Command::Snapshot(command) => commands::snapshot::run(command, cli.output),
         Command::Recover(args) => commands::recover::run(&args, cli.output),

@@ -2,7 +2,7 @@
 
 use super::{
     AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, TestKeyArg, node::DistributionArg,
-    parse_history, parse_seconds, parse_wei,
+    parse_history, parse_seconds, parse_wei, transactions::rate_parser,
 };
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
@@ -91,6 +91,9 @@ pub(crate) struct DevnetArgs {
     /// transaction to the owner of its sender's partition, and `auto` with `--block-time 0`.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributionArg>,
+    /// Send this many transactions a second, as `blockraft load` does, from accounts of their own.
+    #[arg(long, env = "BLOCKRAFT_LOAD", value_name = "TPS", value_parser = rate_parser())]
+    pub(crate) load: Option<u32>,
     /// Name in front of the answer of `web3_clientVersion`; Hardhat's network helpers need `anvil`.
     #[arg(long, env = "BLOCKRAFT_CLIENT_NAME")]
     pub(crate) client_name: Option<String>,

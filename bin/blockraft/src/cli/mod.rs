@@ -14,6 +14,7 @@ mod node;
 mod orchestration;
 mod settings;
 mod terminal;
+pub(crate) mod transactions;
 mod variables;
 
 pub(crate) use anvil::{AnvilArgs, TransactionOrder};
@@ -87,6 +88,10 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Watch the cluster at work: members, stages, blocks, changes of the leader.
     Top(TopArgs),
+    /// Show the path of a transaction: gateway, partition, executing member and log entries.
+    Tx(transactions::TxArgs),
+    /// Send transfers, token transfers and swaps to a running development chain at a steady rate.
+    Load(transactions::LoadArgs),
     /// Show or change the members of a running cluster.
     #[command(subcommand)]
     Member(MemberCommand),

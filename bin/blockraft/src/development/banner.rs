@@ -224,6 +224,9 @@ fn write_banner(
         "  cast send --rpc-url {} --private-key {} {} --value 1ether",
         first.rpc, from.private_key, to.address
     )?;
+    if cluster.is_some() {
+        writeln!(out, "  blockraft tx {} --rpc {}", from.address, first.rpc)?;
+    }
     writeln!(
         out,
         "  cast balance --rpc-url {} {} --ether",

@@ -6,6 +6,7 @@ use crate::{
     commands::{
         certificates::{self, MemberFiles},
         engine_api, init,
+        load::{self, Load, Members},
         node::{runtime, warn_of_replays},
         status,
     },
@@ -84,7 +85,9 @@ struct Plan {
     fork: Option<String>,
     /// Settings that hold keys, and so stay out of the nodes' files.
     variables: Vec<(&'static str, String)>,
-    has_test_key: bool,
+    test_key: Option<String>,
+    /// Transactions a second of `--load`.
+    load: Option<u32>,
     exit_with_parent: bool,
 }
 
@@ -110,7 +113,9 @@ impl Plan {
         let mut accounts = accounts::derive(mnemonic, accounts::DERIVATION_PATH, count)?;
         let default = args.chain.genesis.is_none().then_some(BLOCK_TIME_DEFAULT_MS);
         let block_time_ms = args.chain.block_time.map(|t| t.0).or(default);
-        let genesis = init::development_genesis(&args.chain, &accounts, block_time_ms)?;
+        let funded: Vec<_> =
+            accounts.iter().cloned().chain(args.load.map(|_| load::faucet())).collect();
+        let genesis = init::development_genesis(&args.chain, &funded, block_time_ms)?;
         let first = root.join("node-1");
         let genesis = init::existing_genesis(&first, &args.chain, genesis, &mut accounts)?;
         let own = SocketAddr::new(args.host, args.port);
@@ -123,7 +128,7 @@ impl Plan {
         .await?;
         let (fork, genesis) = (chain.summary(), chain.genesis);
         warn_of_replays(&genesis, own);
-        let has_test_key = args.key.parse()?.is_some();
+        let test_key = args.key.parse()?.and(args.key.test_key.clone());
         let mut variables = args.fork.upstream.variables();
         variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
@@ -164,7 +169,8 @@ impl Plan {
             client_name: args.client_name.clone(),
             fork,
             variables,
-            has_test_key,
+            test_key,
+            load: args.load,
             exit_with_parent: args.exit_with_parent,
         })
     }
@@ -338,7 +344,16 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
     tokio::select! {
         stop = &mut stop => Ok(stop?),
         error = watch_nodes(plan, running) => Err(error),
+        Err(error) = send_load(plan) => Err(error.context("--load failed")),
     }
+}
+
+/// Sends the transactions of `--load`, if it is given.
+async fn send_load(plan: &Plan) -> anyhow::Result<()> {
+    let Some(tps) = plan.load else { return Ok(()) };
+    let key = plan.test_key.as_deref().unwrap_or_default();
+    let urls: Vec<_> = plan.nodes.iter().map(|node| format!("{}/{key}", node.url())).collect();
+    Load::new(Members::new(&urls, None)?, tps).run().await
 }
 
 /// Reports each node that stops. Completes when all have stopped and none was started again by hand.
@@ -354,7 +369,7 @@ async fn watch_nodes(plan: &Plan, running: &mut [Child]) -> anyhow::Error {
                     "node {} stopped ({status}); start it again with: blockraft node --config {}{}",
                     node.id,
                     config_path(&node.datadir).display(),
-                    if plan.has_test_key { " --test-key KEY" } else { "" },
+                    if plan.test_key.is_some() { " --test-key KEY" } else { "" },
                 ));
             }
         }

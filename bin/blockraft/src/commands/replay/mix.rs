@@ -1,33 +1,30 @@
-//! A generated chain whose blocks are mixed like mainnet's: of ten transactions, three are transfers, four move tokens, and three
-//! are swaps. Most token transfers are of one token, every third swap is in one pool, and some payments go to one account.
+//! A generated chain whose blocks hold the [mix](crate::commands::workload) of transfers, token transfers and swaps.
 
 use super::{
     blocks::PreparedBlock,
     pre_state::{PreState, Recorder},
 };
-use crate::commands::init::DEV_GENESIS;
+use crate::commands::{
+    init::DEV_GENESIS,
+    workload::{ETHER, GWEI, UserTransaction, Workload, numbered_address},
+};
 use alloy_consensus::{
     Header, Sealable, Sealed, SignableTransaction, TxEip1559, transaction::Recovered,
 };
 use alloy_genesis::ChainConfig;
-use alloy_primitives::{Address, B256, Signature, TxKind, U256, hex, keccak256};
+use alloy_primitives::{Address, Signature, U256};
 use anyhow::ensure;
 use blockraft_execution::{BlockAttributes, BuiltBlock, build_block};
 use blockraft_primitives::{
     Account, ChainSpec, ClusterGenesis, MemoryState, StateReader, Transaction,
 };
-use std::{collections::BTreeMap, sync::Arc};
-
-const TOKEN: &str = include_str!("../../../../../bench/contracts/Token.bin");
-const POOL: &str = include_str!("../../../../../bench/contracts/Pool.bin");
+use std::sync::Arc;
 
 const USER_COUNT: u64 = 1_000;
 const POOL_COUNT: u64 = 24;
 const BLOCK_TX_COUNT: u64 = 300;
 /// Holds the transactions that set the contracts up.
 const BLOCK_GAS_LIMIT: u64 = 10_000_000_000;
-const ETHER: u128 = 1_000_000_000_000_000_000;
-const GWEI: u128 = 1_000_000_000;
 
 /// Returns the rules of the generated chain: those of `dev`, without its exemptions.
 pub(super) fn config() -> anyhow::Result<ChainConfig> {
@@ -41,31 +38,7 @@ pub(super) struct Mix<'a> {
     spec: &'a ChainSpec,
     state: MemoryState,
     head: Sealed<Header>,
-    nonces: BTreeMap<Address, u64>,
-    /// Swaps so far, by pool. Their directions take turns, so that prices stay where they are.
-    swap_counts: BTreeMap<Address, u64>,
-}
-
-fn user(number: u64) -> Address {
-    Address::from_word(keccak256(number.to_be_bytes()))
-}
-
-/// The contracts are the first creations of user 0: two tokens, then the pools.
-fn token(number: u64) -> Address {
-    user(0).create(number)
-}
-
-/// Returns the pool that a user swaps in.
-fn pool_of(number: u64) -> Address {
-    user(0).create(2 + if number.is_multiple_of(3) { 0 } else { number / 3 % POOL_COUNT })
-}
-
-fn call_data(signature: &str, words: &[B256]) -> Vec<u8> {
-    [&keccak256(signature)[..4], &words.iter().flat_map(|word| word.0).collect::<Vec<_>>()].concat()
-}
-
-fn word(value: u128) -> B256 {
-    U256::from(value).into()
+    workload: Workload,
 }
 
 impl<'a> Mix<'a> {
@@ -75,30 +48,13 @@ impl<'a> Mix<'a> {
         let mut state = MemoryState::default();
         state.apply(&genesis.state());
         let funded = Account { balance: U256::from(1_000_000 * ETHER), ..Account::default() };
-        state.accounts.extend((0..USER_COUNT).map(|number| (user(number), funded)));
+        let users: Vec<_> = (0..USER_COUNT).map(numbered_address).collect();
+        state.accounts.extend(users.iter().map(|user| (*user, funded)));
         let head = Header { gas_limit: BLOCK_GAS_LIMIT, ..genesis.header.into_inner() }.seal_slow();
-        let mut mix =
-            Self { spec, state, head, nonces: BTreeMap::new(), swap_counts: BTreeMap::new() };
-
-        let (token_code, plenty) = (hex::decode(TOKEN.trim())?, word(1_000_000_000 * ETHER));
-        let pool_code =
-            [&hex::decode(POOL.trim())?[..], &token(0).into_word()[..], &token(1).into_word()[..]]
-                .concat();
-        let codes = [&token_code; 2].into_iter().chain([&pool_code; POOL_COUNT as usize]);
-        let mut set_up: Vec<_> =
-            codes.map(|code| mix.transaction(user(0), TxKind::Create, code.clone(), 0)).collect();
-        for token in [token(0), token(1)] {
-            let pools = (0..POOL_COUNT).map(|number| user(0).create(2 + number));
-            for holder in (0..USER_COUNT).map(user).chain(pools) {
-                let mint = call_data("mint(address,uint256)", &[holder.into_word(), plenty]);
-                set_up.push(mix.transaction(user(0), token.into(), mint, 0));
-            }
-            for number in 0..USER_COUNT {
-                let approve =
-                    call_data("approve(address,uint256)", &[pool_of(number).into_word(), plenty]);
-                set_up.push(mix.transaction(user(number), token.into(), approve, 0));
-            }
-        }
+        let mut workload = Workload::new(users, POOL_COUNT);
+        let set_up = workload.set_up()?;
+        let mut mix = Self { spec, state, head, workload };
+        let set_up: Vec<_> = set_up.into_iter().map(|tx| mix.with_sender(tx)).collect();
         let built = mix.build(&mix.state, &set_up)?;
         mix.append(&built);
         Ok(mix)
@@ -107,8 +63,9 @@ impl<'a> Mix<'a> {
     /// Returns the next block, with what it reads.
     pub(super) fn next_block(&mut self) -> anyhow::Result<PreparedBlock> {
         let first = self.head.number * BLOCK_TX_COUNT;
-        let transactions: Vec<_> =
-            (first..first + BLOCK_TX_COUNT).map(|serial| self.draw(serial)).collect();
+        let drawn: Vec<_> =
+            (first..first + BLOCK_TX_COUNT).map(|serial| self.workload.draw(serial)).collect();
+        let transactions: Vec<_> = drawn.into_iter().map(|tx| self.with_sender(tx)).collect();
         let recorder = Recorder::new(&self.state);
         let built = self.build(&recorder, &transactions)?;
         let reads = recorder.into_reads();
@@ -123,56 +80,15 @@ impl<'a> Mix<'a> {
         })
     }
 
-    /// Returns the chain's transaction with this serial number.
-    fn draw(&mut self, serial: u64) -> Transaction {
-        let random = U256::from_be_bytes(keccak256(serial.to_le_bytes()).0).into_limbs();
-        let (number, kind) = (random[0] % USER_COUNT, random[1] % 10);
-        // One payment of ten goes to an exchange, and half of the others to an account that sends nothing.
-        let receiver =
-            user(if random[2].is_multiple_of(10) { 1 } else { random[3] % (2 * USER_COUNT) });
-        let (to, input, wei) = match kind {
-            0..3 => (receiver, Vec::new(), 1),
-            3..7 => (
-                token(u64::from(kind == 6)),
-                call_data("transfer(address,uint256)", &[receiver.into_word(), word(1)]),
-                0,
-            ),
-            _ => {
-                let count = self.swap_counts.entry(pool_of(number)).or_default();
-                *count += 1;
-                let arguments =
-                    [word((*count % 2).into()), word(19_000 * ETHER), user(number).into_word()];
-                (pool_of(number), call_data("swap(bool,uint256,address)", &arguments), 0)
-            }
-        };
-        self.transaction(user(number), to.into(), input, wei)
-    }
-
-    /// Nothing in a replay looks at signatures: the sender is known.
-    fn transaction(
-        &mut self,
-        sender: Address,
-        to: TxKind,
-        input: Vec<u8>,
-        wei: u64,
-    ) -> Transaction {
-        let nonce = self.nonces.entry(sender).or_default();
+    /// Completes a transaction without signing it: a replay takes the sender as known.
+    fn with_sender(&self, (user, tx): UserTransaction) -> Transaction {
         let tx = TxEip1559 {
             chain_id: self.spec.chain_id,
-            nonce: *nonce,
-            gas_limit: match to {
-                TxKind::Create => 1 << 24,
-                TxKind::Call(_) if input.is_empty() => 21_000,
-                TxKind::Call(_) => 500_000,
-            },
             max_fee_per_gas: 10 * GWEI,
             max_priority_fee_per_gas: GWEI,
-            to,
-            value: U256::from(wei),
-            input: input.into(),
-            ..TxEip1559::default()
+            ..tx
         };
-        *nonce += 1;
+        let (sender, _) = self.workload.user(user);
         Arc::new(Recovered::new_unchecked(
             tx.into_signed(Signature::test_signature()).into(),
             sender,

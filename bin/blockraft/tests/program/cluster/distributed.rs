@@ -1,6 +1,8 @@
 //! Blocks that several members ran together, under kills and pauses: equal on every member, and equal to
 //! what running them serially on a fresh state gives.
 
+mod partitions;
+
 use crate::cluster::{
     harness::{Devnet, assert_same_chain, block_number, call, client_with, eventually, signal},
     replay,

@@ -1,0 +1,65 @@
+//! Arguments of `blockraft tx` and `blockraft load`.
+
+use alloy_primitives::{Address, B256};
+use clap::{Args, builder::RangedI64ValueParser};
+use std::path::PathBuf;
+
+/// `blockraft tx`
+#[derive(Debug, Args)]
+pub(crate) struct TxArgs {
+    /// Hash of the transaction, or an address for the latest transaction that it sent.
+    #[arg(value_name = "HASH", value_parser = parse_target)]
+    pub(crate) target: TxTarget,
+    /// RPC address of any node.
+    #[arg(long, env = "BLOCKRAFT_RPC", default_value = "http://127.0.0.1:8545")]
+    pub(crate) rpc: String,
+    /// PEM file with the authority of the node's HTTPS certificate. When absent, the system's authorities; on loopback, any.
+    #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
+}
+
+/// The transaction that `blockraft tx` shows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TxTarget {
+    Hash(B256),
+    /// The latest transaction of this sender.
+    Sender(Address),
+}
+
+fn parse_target(text: &str) -> Result<TxTarget, &'static str> {
+    let text = text.trim().to_ascii_lowercase();
+    let target = text.parse().map(TxTarget::Hash).or_else(|_| text.parse().map(TxTarget::Sender));
+    target.map_err(|_| "this is neither a transaction hash nor an address")
+}
+
+/// `blockraft load`
+#[derive(Debug, Args)]
+pub(crate) struct LoadArgs {
+    /// Transactions a second.
+    #[arg(long, env = "BLOCKRAFT_LOAD", default_value_t = 200, value_parser = rate_parser())]
+    pub(crate) tps: u32,
+    /// RPC addresses of the nodes, comma separated; they take turns. Each ends in the test key, if there is one.
+    #[arg(
+        long,
+        env = "BLOCKRAFT_RPC",
+        hide_env_values = true,
+        default_value = "http://127.0.0.1:8545",
+        value_delimiter = ','
+    )]
+    pub(crate) rpc: Vec<String>,
+    /// Stop after the transactions of this many seconds; when absent, at Ctrl-C.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) seconds: Option<u32>,
+    /// Key of an account that gives a fiftieth of its ether to the senders, for good. When absent, they are funded by
+    /// `anvil_setBalance`, or else by the twentieth development account.
+    #[arg(long, env = "BLOCKRAFT_LOAD_KEY", hide_env_values = true, value_name = "KEY")]
+    pub(crate) private_key: Option<String>,
+    /// PEM file with the authority of the nodes' HTTPS certificates. When absent, the system's authorities; on loopback, any.
+    #[arg(long, env = "BLOCKRAFT_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
+}
+
+/// Returns the parser of a load's transactions a second.
+pub(super) fn rate_parser() -> RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=10_000)
+}

@@ -1,0 +1,163 @@
+//! `blockraft load` and `devnet --load`: signed transactions of the [mix](super::workload) at a steady rate.
+//!
+//! The senders are random accounts, so their nonces never collide with a user's or with another load's. If the chain refuses or
+//! loses their transactions, the generator starts again with new accounts.
+
+mod members;
+mod session;
+
+pub(crate) use members::Members;
+
+use crate::{
+    accounts::DevAccount,
+    cli::transactions::LoadArgs,
+    commands::node::runtime,
+    system::{
+        output::{self, OutputFormat, printable},
+        signals,
+    },
+};
+use alloy_primitives::{B256, U64, U256, address, b256};
+use jsonrpsee::rpc_params;
+use serde::Deserialize;
+use session::Session;
+use std::{process::ExitCode, time::Duration};
+use tokio::time::{Instant, MissedTickBehavior};
+
+/// Time between two batches.
+const TICK: Duration = Duration::from_millis(100);
+/// Time between two checks of the pool and the session.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The generator pauses while the pool holds more executable transactions than this.
+const BACKLOG_MAX: u64 = 5_000;
+/// Consecutive failures to start a session after which the generator gives up.
+const START_ATTEMPT_COUNT_MAX: u32 = 3;
+
+/// Returns the account that a new devnet with `--load` funds in its genesis, and that then funds the senders.
+pub(crate) const fn faucet() -> DevAccount {
+    DevAccount {
+        address: address!("0x1794e559F748d3cC64D232b3D3049Aab1f19ad9E"),
+        // keccak256("blockraft load")
+        private_key: b256!("0x74eb312065c6d2f89197d11bc6d4a58a14d806df209dfce3189ab812b188a83f"),
+        balance: U256::ZERO,
+    }
+}
+
+pub(crate) fn run(args: &LoadArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    // clap's own error would repeat the key.
+    let funder = args.private_key.as_deref().map(str::parse).transpose();
+    let funder =
+        funder.map_err(|_| anyhow::anyhow!("--private-key needs 64 hexadecimal digits"))?;
+    let sent = runtime()?.block_on(async {
+        let members = Members::new(&args.rpc, args.cacert.as_deref())?;
+        let total = args.seconds.map(|seconds| u64::from(seconds) * u64::from(args.tps));
+        let mut load = Load { funder, total, ..Load::new(members, args.tps) };
+        tokio::select! {
+            stop = signals::stop_requested(false) => stop?,
+            done = load.run() => done?,
+        }
+        anyhow::Ok(load.sent)
+    })?;
+    match format {
+        OutputFormat::Text => output::print(&format!("{sent} transactions were acknowledged")),
+        OutputFormat::Json => output::print_json(&serde_json::json!({ "acknowledged": sent })),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A load generator.
+pub(crate) struct Load {
+    members: Members,
+    tps: u32,
+    /// The key of the account that funds the senders, if the user has named one.
+    funder: Option<B256>,
+    /// The number of transactions after which it ends.
+    total: Option<u64>,
+    /// Acknowledged transactions of the mix, without the set-up.
+    sent: u64,
+}
+
+impl Load {
+    /// Creates a generator of `tps` transactions a second that does not end.
+    pub(crate) const fn new(members: Members, tps: u32) -> Self {
+        Self { members, tps, funder: None, total: None, sent: 0 }
+    }
+
+    /// Sends transactions until the total is reached. Fails if no session can be started.
+    pub(crate) async fn run(&mut self) -> anyhow::Result<()> {
+        let mut attempts = 0;
+        loop {
+            output::progress("load: funding accounts and deploying contracts ...");
+            attempts += 1;
+            let error = match Session::start(&mut self.members, self.funder).await {
+                Ok(session) => {
+                    attempts = 0;
+                    output::progress(&format!("load: sending {} transactions a second", self.tps));
+                    let Err(error) = self.send(session).await else { return Ok(()) };
+                    error
+                }
+                Err(error) if attempts >= START_ATTEMPT_COUNT_MAX => return Err(error),
+                Err(error) => error,
+            };
+            output::progress(&format!("load: {}; starting again", printable(&error.to_string())));
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Sends a session's transactions at the rate. After a delay it catches up by at most one second's transactions.
+    async fn send(&mut self, mut session: Session) -> anyhow::Result<()> {
+        let (start, tps) = (Instant::now(), u64::from(self.tps));
+        let (mut scheduled, mut checked_at) = (0, start);
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while let left @ 1.. = self.total.map_or(u64::MAX, |total| total - self.sent) {
+            ticks.tick().await;
+            let due = start.elapsed().as_millis() as u64 * tps / 1000;
+            let count = (due - scheduled).min(tps).min(left);
+            scheduled = due;
+            if count == 0 {
+                continue;
+            }
+            self.members.rotate();
+            session.send(&mut self.members, count).await?;
+            self.sent += count;
+            if checked_at.elapsed() >= CHECK_INTERVAL {
+                session.check(&mut self.members).await?;
+                self.wait_for_room().await;
+                checked_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits while the pool has a backlog, so that the load does not crowd out other transactions.
+    async fn wait_for_room(&mut self) {
+        #[derive(Deserialize)]
+        struct PoolStatus {
+            pending: U64,
+        }
+        let mut is_reported = false;
+        // A node whose --http.api leaves the method out is not checked.
+        while let Ok(PoolStatus { pending }) =
+            self.members.call("txpool_status", rpc_params![]).await
+            && pending.to::<u64>() > BACKLOG_MAX
+        {
+            if !std::mem::replace(&mut is_reported, true) {
+                output::progress(&format!(
+                    "load: paused while {pending} transactions wait for a block"
+                ));
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_faucets_address_belongs_to_its_key() {
+        assert_eq!(faucet().signer().unwrap().address(), faucet().address);
+    }
+}

@@ -1,0 +1,119 @@
+//! The load generator's JSON-RPC client, which takes the members in turn and avoids those that do not respond.
+
+use crate::system::client::Endpoint;
+use alloy_primitives::{B256, Bytes};
+use anyhow::anyhow;
+use jsonrpsee::{
+    core::{ClientError, client::ClientT, params::BatchRequestBuilder, traits::ToRpcParams},
+    http_client::HttpClient,
+};
+use serde::de::DeserializeOwned;
+use std::{path::Path, time::Duration};
+use tokio::time::Instant;
+
+/// How long a member may take to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member that has failed is avoided.
+const AVOID_TIME: Duration = Duration::from_secs(10);
+/// How long the first response of any member may take. Later outages are waited out.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause before a request goes to the next member.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Transactions in one batch request.
+const BATCH_LEN_MAX: usize = 100;
+/// The code of errors after which a request may be repeated, such as `no leader`.
+const UNAVAILABLE: i32 = -32002;
+
+/// The RPC ports of a cluster.
+pub(crate) struct Members {
+    /// Each client, with the time of its last failure.
+    clients: Vec<(HttpClient, Option<Instant>)>,
+    current: usize,
+    /// When the generator gives up; `None` once a member has responded.
+    deadline: Option<Instant>,
+}
+
+impl Members {
+    /// Creates clients for at least one address.
+    pub(crate) fn new(urls: &[String], authority: Option<&Path>) -> anyhow::Result<Self> {
+        let client =
+            |url: &String| Ok((Endpoint::new(url, authority)?.client(REQUEST_TIMEOUT)?, None));
+        let clients = urls.iter().map(client).collect::<anyhow::Result<_>>()?;
+        Ok(Self { clients, current: 0, deadline: Some(Instant::now() + FIRST_RESPONSE_TIMEOUT) })
+    }
+
+    /// Moves to the next member that has not failed recently, or else to the next one.
+    pub(super) fn rotate(&mut self) {
+        let count = self.clients.len();
+        let mut next = (1..=count).map(|step| (self.current + step) % count);
+        let healthy =
+            next.find(|at| self.clients[*at].1.is_none_or(|failed| failed.elapsed() > AVOID_TIME));
+        self.current = healthy.unwrap_or((self.current + 1) % count);
+    }
+
+    /// Calls a method. Fails if a member refuses the call.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &mut self,
+        method: &str,
+        params: impl ToRpcParams + Clone + Send,
+    ) -> anyhow::Result<T> {
+        loop {
+            let response = self.clients[self.current].0.request(method, params.clone()).await;
+            if let Some(result) = self.accept(method, response).await? {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Sends signed transactions in order, and returns once all are acknowledged. Fails if one is refused.
+    pub(super) async fn send(&mut self, transactions: &[Bytes]) -> anyhow::Result<()> {
+        const METHOD: &str = "eth_sendRawTransaction";
+        for transactions in transactions.chunks(BATCH_LEN_MAX) {
+            let mut batch = BatchRequestBuilder::new();
+            for raw in transactions {
+                batch.insert(METHOD, [raw])?;
+            }
+            // A transaction that is sent twice is acknowledged twice.
+            loop {
+                let client = &self.clients[self.current].0;
+                let response = client.batch_request::<B256>(batch.clone()).await.and_then(|all| {
+                    let refusal = all.into_iter().find_map(Result::err);
+                    refusal.map_or(Ok(()), |error| Err(ClientError::Call(error.into_owned())))
+                });
+                if self.accept(METHOD, response).await?.is_some() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the result of a request, or `None` if it is to be repeated at the member that is current afterwards.
+    async fn accept<T>(
+        &mut self,
+        method: &str,
+        response: Result<T, ClientError>,
+    ) -> anyhow::Result<Option<T>> {
+        match response {
+            Ok(result) => {
+                self.deadline = None;
+                Ok(Some(result))
+            }
+            Err(ClientError::Call(error)) if error.code() != UNAVAILABLE => {
+                Err(anyhow!("{method} was refused: {}", error.message()))
+            }
+            Err(ClientError::ParseError(error)) => {
+                Err(anyhow!("the response to {method} is malformed: {error}"))
+            }
+            Err(error) if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                Err(anyhow!(error).context("no member responds: name running nodes with --rpc"))
+            }
+            Err(_) => {
+                self.clients[self.current].1 = Some(Instant::now());
+                self.rotate();
+                tokio::time::sleep(RETRY_PAUSE).await;
+                Ok(None)
+            }
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! `blockraft tx`: the path of one transaction through the cluster, merged from the timelines of all members.
+
+use crate::{
+    cli::transactions::{TxArgs, TxTarget},
+    commands::node::runtime,
+    system::{
+        client::Endpoint,
+        output::{self, OutputFormat},
+    },
+};
+use alloy_primitives::{Address, B256, U64};
+use anyhow::{Context, bail};
+use blockraft_api::{BlockraftApiClient, LocalReason, TxStatus, TxTimeline};
+use blockraft_primitives::{NodeId, limits::TIMELINE_BLOCK_COUNT_MAX};
+use jsonrpsee::{core::client::ClientT, http_client::HttpClient};
+use serde::Serialize;
+use std::{process::ExitCode, time::Duration};
+use tokio::time::Instant;
+
+/// How long a node may take to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the command waits for a pending transaction's block, and for all members to apply it.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of the command. A field is `None` if the member that knew it has restarted, does not respond, or is of an earlier
+/// release.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TxPath {
+    transaction_hash: B256,
+    #[serde(flatten)]
+    status: TxStatus,
+    gateway_id: Option<NodeId>,
+    recovered_by: Option<NodeId>,
+    admitted_by: Option<NodeId>,
+    admit_log_index: Option<u64>,
+    partition: Option<u8>,
+    shard: Option<u64>,
+    builder_id: Option<NodeId>,
+    executor_id: Option<NodeId>,
+    local_reason: Option<LocalReason>,
+    state_root: Option<B256>,
+    block_log_index: Option<u64>,
+    /// The members that report having applied the block, which includes checking its state root.
+    checked_by: Vec<NodeId>,
+    member_count: usize,
+}
+
+pub(crate) fn run(args: &TxArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let path = runtime()?.block_on(fetch(args))?;
+    match format {
+        OutputFormat::Text => output::print(&path.text()),
+        OutputFormat::Json => output::print_json(&path),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn fetch(args: &TxArgs) -> anyhow::Result<TxPath> {
+    let no_response = || {
+        format!(
+            "no response from {}: name a running node with --rpc, whose --http.api does not leave out `blockraft`",
+            args.rpc
+        )
+    };
+    let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
+    tokio::time::timeout(REQUEST_TIMEOUT, node.detect_tls()).await.with_context(no_response)?;
+    let client = node.client(REQUEST_TIMEOUT)?;
+    let member_count = client.status().await.with_context(no_response)?.cluster.members.len();
+    let hash = match args.target {
+        TxTarget::Hash(hash) => hash,
+        TxTarget::Sender(sender) => latest_of(&client, sender).await?,
+    };
+    let deadline = Instant::now() + SETTLE_TIME;
+    loop {
+        let timelines = client.tx_timelines(hash).await?;
+        let status = client.tx_status(hash).await?;
+        if timelines.len() >= member_count.max(1) || Instant::now() >= deadline {
+            if status == TxStatus::Unknown && timelines.is_empty() {
+                bail!("{} does not know the transaction {hash}", args.rpc);
+            }
+            return Ok(TxPath::new(hash, status, &timelines, member_count));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the hash of a sender's latest transaction in a block.
+async fn latest_of(client: &HttpClient, sender: Address) -> anyhow::Result<B256> {
+    let count: U64 = client.request("eth_getTransactionCount", (sender, "latest")).await?;
+    let hash: Option<B256> = match count.to::<u64>().checked_sub(1) {
+        Some(nonce) => {
+            client.request("ots_getTransactionBySenderAndNonce", (sender, nonce)).await?
+        }
+        None => None,
+    };
+    hash.with_context(|| {
+        format!("no block has a transaction from {sender}: send one, or name a hash")
+    })
+}
+
+impl TxPath {
+    fn new(hash: B256, status: TxStatus, timelines: &[TxTimeline], member_count: usize) -> Self {
+        let first = |field: fn(&TxTimeline) -> Option<u64>| timelines.iter().find_map(field);
+        // A transaction may have been sent to several members; the earliest one admitted it.
+        let gateways = timelines.iter().filter(|timeline| timeline.stages.received.is_some());
+        let gateway = gateways.min_by_key(|timeline| timeline.start_unix_micros);
+        let executed = timelines.iter().find(|timeline| timeline.executor_id.is_some());
+        // Other members may have applied the block before the one that was asked.
+        let included = timelines.first().map(|timeline| U64::from(timeline.block_number));
+        let mut checked_by: Vec<_> = timelines.iter().map(|timeline| timeline.node_id).collect();
+        checked_by.sort_unstable();
+        Self {
+            transaction_hash: hash,
+            status: included.map_or(status, |block_number| TxStatus::Included { block_number }),
+            gateway_id: gateway.map(|timeline| timeline.node_id),
+            recovered_by: gateway.and_then(|timeline| timeline.recovered_by),
+            admitted_by: first(|timeline| timeline.admitted_by),
+            admit_log_index: first(|timeline| timeline.admit_log_index),
+            partition: timelines.iter().find_map(|timeline| timeline.partition),
+            shard: first(|timeline| timeline.shard),
+            builder_id: first(|timeline| timeline.builder_id),
+            executor_id: executed.and_then(|timeline| timeline.executor_id),
+            local_reason: executed.and_then(|timeline| timeline.local_reason),
+            state_root: timelines.iter().find_map(|timeline| timeline.state_root),
+            block_log_index: first(|timeline| timeline.block_log_index),
+            checked_by,
+            member_count,
+        }
+    }
+
+    fn text(&self) -> String {
+        let state = match self.status {
+            TxStatus::Included { block_number } if self.checked_by.is_empty() => format!(
+                "is in block {block_number}\nIts path is no longer known: members keep those of the last {TIMELINE_BLOCK_COUNT_MAX} blocks, until they restart."
+            ),
+            TxStatus::Included { block_number } => {
+                format!("is in block {block_number}\n{}\n{}", self.admission(), self.execution())
+            }
+            TxStatus::Pending => "is in the pool and waits for a block".to_owned(),
+            TxStatus::Queued { reason } => format!("is in the pool and cannot run yet: {reason:?}"),
+            TxStatus::Replaced { by } => format!("was replaced by {by}"),
+            TxStatus::Dropped { reason } => format!("was dropped from the pool: {reason:?}"),
+            TxStatus::Unknown => "is not known".to_owned(),
+        };
+        format!("{} {state}", self.transaction_hash)
+    }
+
+    fn admission(&self) -> String {
+        let gateway = self.gateway_id.map(|id| format!("gateway node {id}"));
+        join([
+            Some(gateway.unwrap_or_else(|| "gateway unknown".to_owned())),
+            self.recovered_by.map(|id| format!("sender recovered by node {id}")),
+            self.admitted_by.map(|id| format!("nonce checked by node {id} (leader)")),
+            self.admit_log_index.map(|index| format!("log entry {index}")),
+        ])
+    }
+
+    fn execution(&self) -> String {
+        let role = if self.executor_id == self.builder_id { "leader: " } else { "" };
+        let executor = match (self.executor_id, self.local_reason) {
+            (Some(id), Some(reason)) => format!("executed by node {id} ({role}{reason})"),
+            (Some(id), None) => format!("executed by node {id}"),
+            (None, _) => "executor unknown".to_owned(),
+        };
+        let checked = format!("checked by {} of {}", self.checked_by.len(), self.member_count);
+        let root = self.state_root.zip(self.block_log_index).map(|(root, index)| {
+            format!("root 0x{:02x}…{:02x} in log entry {index}, {checked}", root[0], root[31])
+        });
+        let place = self.partition.zip(self.shard);
+        join([
+            place.map(|(partition, shard)| format!("partition {partition:#04x}, shard {shard}")),
+            Some(executor),
+            Some(root.unwrap_or_else(|| format!("root {checked}"))),
+        ])
+    }
+}
+
+fn join<const N: usize>(steps: [Option<String>; N]) -> String {
+    steps.into_iter().flatten().collect::<Vec<_>>().join(" · ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blockraft_api::StageTimes;
+
+    fn timelines() -> [TxTimeline; 3] {
+        let common = |node_id| TxTimeline {
+            node_id,
+            block_number: 7,
+            builder_id: Some(1),
+            partition: Some(0xe9),
+            shard: Some(3),
+            admit_log_index: Some(41),
+            block_log_index: Some(43),
+            state_root: Some(B256::repeat_byte(0x5c)),
+            ..TxTimeline::default()
+        };
+        let stages = StageTimes { received: Some(0), ..StageTimes::default() };
+        [
+            TxTimeline { admitted_by: Some(1), executor_id: Some(3), ..common(1) },
+            common(2),
+            TxTimeline { recovered_by: Some(3), stages, ..common(3) },
+        ]
+    }
+
+    fn lines(timelines: &[TxTimeline]) -> Vec<String> {
+        let status = TxStatus::Included { block_number: U64::from(7) };
+        let text = TxPath::new(B256::ZERO, status, timelines, 3).text();
+        text.lines().skip(1).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_path_is_merged_from_all_members() {
+        let expected = [
+            "gateway node 3 · sender recovered by node 3 · nonce checked by node 1 (leader) · log entry 41",
+            "partition 0xe9, shard 3 · executed by node 3 · root 0x5c…5c in log entry 43, checked by 3 of 3",
+        ];
+        assert_eq!(lines(&timelines()), expected);
+    }
+
+    #[test]
+    fn the_leader_gives_its_reason() {
+        let mut all = timelines();
+        (all[0].executor_id, all[0].local_reason) = (Some(1), Some(LocalReason::Light));
+        assert!(
+            lines(&all)[1].contains("executed by node 1 (leader: too little work to dispatch)")
+        );
+    }
+
+    #[test]
+    fn nothing_is_guessed_for_members_that_do_not_report() {
+        let earlier_release =
+            TxTimeline { node_id: 2, builder_id: Some(1), ..TxTimeline::default() };
+        let expected = ["gateway unknown", "executor unknown · root checked by 1 of 3"];
+        assert_eq!(lines(&[earlier_release]), expected);
+        assert!(lines(&[])[0].starts_with("Its path is no longer known"));
+    }
+}

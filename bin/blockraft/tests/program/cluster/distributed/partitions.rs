@@ -1,0 +1,346 @@
+//! A devnet dispatches transactions by partition, and reports where each one ran.
+
+use crate::cluster::{
+    distributed::{TOKEN, call_data, deployment, metric},
+    harness::{
+        CHAIN_ID, Devnet, block_number, blockraft, call, client, eventually, free_ports, quantity,
+        receipt, signal, signed, transfer, wait,
+    },
+    replay,
+};
+use alloy_consensus::TxEip1559;
+use alloy_primitives::{Address, B256, Bytes, TxKind, keccak256};
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_api::{BlockraftApiClient, BuildReport, ClusterReport, LocalReason};
+use futures::future::join_all;
+use jsonrpsee::http_client::HttpClient;
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{BufRead, BufReader, Read},
+    process::{Child, Stdio},
+    time::{Duration, Instant},
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+/// `slot[caller] += 1`
+const COUNTER: &str = "3354600101335500";
+
+/// A devnet with its banner as text. It stops when its standard input closes.
+struct TextDevnet {
+    process: Child,
+    banner: String,
+}
+
+impl TextDevnet {
+    fn start(datadir: &std::path::Path) -> Self {
+        let port = free_ports(6);
+        let (rpc, raft) = (port.to_string(), (port + 3).to_string());
+        let mut command = blockraft(&["devnet", "--exit-with-parent", "--port", &rpc]);
+        command.args(["--raft-port", &raft, "--datadir"]).arg(datadir);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        let lines = BufReader::new(process.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let lines: Vec<_> = lines.take_while(|line| !line.starts_with("Ctrl-C")).collect();
+        Self { process, banner: lines.join("\n") }
+    }
+
+    /// Returns the words of the banner's lines that contain `text`.
+    fn lines_with(&self, text: &str) -> Vec<Vec<&str>> {
+        let lines = self.banner.lines().filter(|line| line.contains(text));
+        lines.map(|line| line.split_whitespace().collect()).collect()
+    }
+}
+
+impl Drop for TextDevnet {
+    fn drop(&mut self) {
+        // Waiting closes the standard input first.
+        self.process.wait().unwrap();
+    }
+}
+
+/// Runs the program, and returns its standard output, or its standard error if it fails.
+fn output_of(args: &[&str]) -> Result<String, String> {
+    let output = blockraft(args).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+fn contract_call(key: &PrivateKeySigner, nonce: u64, to: TxKind, input: Bytes) -> (B256, String) {
+    let tx = TxEip1559 {
+        chain_id: CHAIN_ID,
+        nonce,
+        gas_limit: 200_000,
+        max_fee_per_gas: 100_000_000_000,
+        max_priority_fee_per_gas: 1_000_000_000,
+        to,
+        input,
+        ..Default::default()
+    };
+    signed(key, tx)
+}
+
+/// Sends transactions at once, and waits until all have succeeded.
+async fn send_all(client: &HttpClient, transactions: Vec<(B256, String)>) {
+    let send = async |(hash, raw): (B256, String)| {
+        call(client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
+        hash
+    };
+    for hash in join_all(transactions.into_iter().map(send)).await {
+        assert_eq!(receipt(client, hash).await["status"], "0x1");
+    }
+}
+
+/// The builds of a chain's blocks, collected before the members forget them.
+#[derive(Default)]
+struct Builds(BTreeMap<u64, (u64, BuildReport)>);
+
+impl Builds {
+    fn add(&mut self, report: ClusterReport) {
+        for block in report.blocks {
+            self.0.extend(block.builder_id.zip(block.build).map(|build| (block.number, build)));
+        }
+    }
+
+    /// Collects the builds up to the present head from every member, since each knows its own.
+    async fn update(&mut self, net: &Devnet) -> u64 {
+        let head = block_number(&net.nodes[0].client()).await.unwrap();
+        for node in &net.nodes {
+            let report = eventually("a current report", PATIENCE, async || {
+                let report = node.client().cluster_report(None).await.ok()?;
+                (report.blocks.last()?.number >= head).then_some(report)
+            });
+            self.add(report.await);
+        }
+        head
+    }
+
+    /// Returns the kept outcomes by member in the blocks above `after`, and how many of them are not the builders' own.
+    fn kept(&self, after: u64) -> ([u64; 3], u64) {
+        let (mut kept, mut of_followers) = ([0; 3], 0);
+        for (builder, build) in self.0.range(after + 1..).map(|(_, build)| build) {
+            for part in &build.parts {
+                let count = part.kept_count.unwrap();
+                assert!(count <= part.transaction_count, "{part:?}");
+                kept[part.node_id as usize - 1] += count;
+                of_followers += if part.node_id == *builder { 0 } else { count };
+            }
+        }
+        (kept, of_followers)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_executes_the_banners_transaction_and_tx_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = TextDevnet::start(dir.path());
+    let [send, show] = ["cast send", "blockraft tx"].map(|text| net.lines_with(text).remove(0));
+    let (client, key) = (client(send[3]), send[5].parse::<PrivateKeySigner>().unwrap());
+    let partition = keccak256(key.address())[0];
+    let owner = usize::from(partition) * 3 / 256 + 1;
+    assert_eq!(net.lines_with(&format!("Node {owner} "))[0][3], "follower", "{}", net.banner);
+
+    // On a busy machine the owner may miss a deadline, and another member then runs the transaction.
+    let expected = format!(
+        "partition {partition:#04x}, shard {} · executed by node {owner} · ",
+        partition / 64
+    );
+    let mut nonce = 0;
+    let (hash, path) = eventually("the owner executes it", PATIENCE, async || {
+        let (hash, raw) = transfer(&key, nonce, send[6].parse().unwrap());
+        nonce += 1;
+        send_all(&client, vec![(hash, raw)]).await;
+        let path = output_of(&show[1..]).unwrap();
+        println!("{path}");
+        (path.contains(&expected) && path.contains("checked by 3 of 3")).then_some((hash, path))
+    })
+    .await;
+    assert!(
+        path.contains("\ngateway node 1 · sender recovered by node 1 · nonce checked by"),
+        "{path}"
+    );
+
+    let json = output_of(&["tx", &hash.to_string(), "--rpc", send[3], "-o", "json"]).unwrap();
+    let json: Value = serde_json::from_str(&json).unwrap();
+    let block =
+        call(&client, "eth_getBlockByNumber", vec![json["blockNumber"].clone(), false.into()]);
+    assert_eq!(json["stateRoot"], block.await.unwrap()["stateRoot"]);
+    assert!(json["admitLogIndex"].as_u64().unwrap() < json["blockLogIndex"].as_u64().unwrap());
+
+    let refusal = |target: &str| output_of(&["tx", target, "--rpc", send[3]]).unwrap_err();
+    assert!(refusal(&B256::ZERO.to_string()).contains("does not know the transaction"));
+    assert!(refusal(&Address::ZERO.to_string()).contains("no block has a transaction from"));
+    assert!(refusal("0x12").contains("neither a transaction hash nor an address"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_member_executes_its_part_and_the_counts_are_true() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &[]);
+    let (client, mut builds) = (net.nodes[0].client(), Builds::default());
+    let mut nonces = [0; 20];
+    let mut next = |sender: usize| {
+        nonces[sender] += 1;
+        nonces[sender] - 1
+    };
+    let codes = [COUNTER, COUNTER, COUNTER, TOKEN];
+    let create = |code| contract_call(&net.keys[0], next(0), TxKind::Create, deployment(code));
+    send_all(&client, codes.map(create).to_vec()).await;
+    let contract = |nonce: usize| TxKind::Call(net.keys[0].address().create(nonce as u64));
+
+    let deployed = builds.update(&net).await;
+    for round in 0..6 {
+        let light = |sender: usize| {
+            let to = contract((round + sender) % 3);
+            contract_call(&net.keys[sender], next(sender), to, call_data(&[]))
+        };
+        send_all(&client, (0..20).map(light).collect()).await;
+    }
+    let called = builds.update(&net).await;
+    let (kept, _) = builds.kept(deployed);
+    assert!(!kept.contains(&0), "{kept:?} of 120 light calls");
+
+    for round in 0..25 {
+        let mut transactions = Vec::new();
+        for (sender, key) in net.keys.iter().enumerate() {
+            let to = Address::from_word(keccak256([round, sender as u8]));
+            transactions.push(transfer(key, next(sender), to));
+            let input = call_data(&[to.into_word(), B256::with_last_byte(1)]);
+            transactions.push(contract_call(key, next(sender), contract(3), input));
+        }
+        send_all(&client, transactions).await;
+        builds.add(client.cluster_report(None).await.unwrap());
+    }
+    builds.update(&net).await;
+    let (kept, _) = builds.kept(called);
+    assert!(kept.iter().all(|count| *count >= 200), "{kept:?} of 1,000 transfers");
+
+    let sum = |name: &str| net.nodes.iter().map(|node| metric(&node.url, name)).sum::<u64>();
+    let by_member = [1, 2, 3]
+        .map(|id| sum(&format!("blockraft_execution_outcomes_kept_total{{member=\"{id}\"}}")));
+    assert_eq!((by_member, sum("blockraft_execution_seeds_kept_total")), builds.kept(0));
+    net.stop();
+    assert_eq!(replay::serially(&net.nodes[0].datadir).transactions, 4 + 120 + 1_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_auto_the_leader_keeps_transfers_and_probes_are_no_work_for_others() {
+    let dir = tempfile::tempdir().unwrap();
+    // The flag takes precedence over the variable, also in the nodes.
+    let variables = [("BLOCKRAFT_DISTRIBUTION", "always")];
+    let net = Devnet::start_with(dir.path(), &["--distribution", "auto"], &variables);
+    let client = net.nodes[0].client();
+    let (hash, raw) = transfer(&net.keys[0], 0, Address::repeat_byte(1));
+    send_all(&client, vec![(hash, raw)]).await;
+    let builders = eventually("the builder's timeline", PATIENCE, async || {
+        let timelines = client.tx_timelines(hash).await.ok()?;
+        timelines.into_iter().find(|timeline| Some(timeline.node_id) == timeline.builder_id)
+    })
+    .await;
+    let expected = (builders.builder_id, Some(LocalReason::Light));
+    assert_eq!((builders.executor_id, builders.local_reason), expected);
+
+    // A block with enough transfers has the leader probe the others.
+    let sum = |name: &str| net.nodes.iter().map(|node| metric(&node.url, name)).sum::<u64>();
+    let mut nonces = 0..0;
+    eventually("a probe", PATIENCE, async || {
+        nonces = nonces.end..nonces.end + 20;
+        let of_sender =
+            |key| nonces.clone().map(move |nonce| transfer(key, nonce, Address::repeat_byte(1)));
+        send_all(&client, net.keys[1..].iter().flat_map(of_sender).collect()).await;
+        (sum("blockraft_execution_probes_run_total") > 0).then_some(())
+    })
+    .await;
+    assert_eq!(sum("blockraft_execution_unit_txs_total"), 0);
+    assert_eq!(sum("blockraft_execution_seeds_kept_total"), 0);
+    let members = client.cluster_report(None).await.unwrap().members;
+    assert!(members.iter().flat_map(|m| &m.node).all(|node| node.helped.transactions == 0));
+}
+
+/// Waits until exactly these members own partitions and have run parts of a new block.
+async fn wait_for_owners(client: &HttpClient, expected: &BTreeSet<u64>) {
+    let (start, height) = (Instant::now(), block_number(client).await.unwrap());
+    eventually(&format!("{expected:?} own all partitions"), PATIENCE, async || {
+        let report = client.cluster_report(None).await.ok()?;
+        let owners: BTreeSet<u64> = report.partition_map?.owners.into_iter().collect();
+        let mut new = report.blocks.into_iter().filter(|block| block.number > height);
+        let is_shared = new.any(|block| {
+            let parts = block.build.into_iter().flat_map(|build| build.parts);
+            parts.map(|part| part.node_id).eq(expected.iter().copied())
+                && !block.changed_partitions.is_empty()
+        });
+        (owners == *expected && is_shared).then_some(())
+    })
+    .await;
+    println!("{expected:?} after {:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_move_under_load_when_a_follower_is_stopped_or_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = Devnet::start(dir.path(), &["--load", "60"]);
+    let (leader, follower) = (net.leader, net.leader % 3 + 1);
+    let client = net.node(leader).client();
+    let all = BTreeSet::from([1, 2, 3]);
+    let others = &all - &BTreeSet::from([follower]);
+    wait_for_owners(&client, &all).await;
+
+    signal(net.node(follower).pid, "STOP");
+    wait_for_owners(&client, &others).await;
+    signal(net.node(follower).pid, "CONT");
+    wait_for_owners(&client, &all).await;
+    net.node(follower).kill();
+    wait_for_owners(&client, &others).await;
+    net.node(follower).restart();
+    wait_for_owners(&client, &all).await;
+
+    for key in &net.keys {
+        let params = vec![key.address().to_string().into(), "pending".into()];
+        assert_eq!(call(&client, "eth_getTransactionCount", params).await.unwrap(), "0x0");
+    }
+    net.stop();
+    assert!(replay::serially(&net.node(leader).datadir).transactions > 500);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn load_sends_its_total_to_a_running_chain_and_every_transaction_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_many(1, dir.path(), &["--block-time", "0.1"], &[]);
+    let (client, closed) = (net.nodes[0].client(), format!("http://127.0.0.1:{}", free_ports(1)));
+    let urls = format!("{closed},{}", net.nodes[0].url);
+    let load = ["load", "--rpc", &urls, "--tps", "100", "--seconds", "1", "-o", "json"];
+    let summary: Value = serde_json::from_str(&output_of(&load).unwrap()).unwrap();
+    assert_eq!(summary["acknowledged"], 100);
+    eventually("the pool empties", PATIENCE, async || {
+        (client.status().await.ok()?.pool_pending == 0).then_some(())
+    })
+    .await;
+    let mut statuses = Vec::new();
+    for number in 1..=block_number(&client).await.unwrap() {
+        let receipts = call(&client, "eth_getBlockReceipts", vec![format!("{number:#x}").into()]);
+        let receipts = receipts.await.unwrap();
+        statuses.extend(
+            receipts.as_array().unwrap().iter().map(|receipt| quantity(&receipt["status"])),
+        );
+    }
+    assert!(statuses.len() > 100 && !statuses.contains(&0), "{statuses:?}");
+
+    let with_key =
+        |key: &str| output_of(&[&load[..], &["--private-key", key]].concat()).unwrap_err();
+    assert!(with_key(&B256::repeat_byte(7).to_string()).contains("has less than 500 ETH"));
+    let malformed = with_key("secret");
+    assert!(malformed.contains("64 hexadecimal digits") && !malformed.contains("secret"));
+}
+
+#[test]
+fn a_devnet_fails_once_all_its_nodes_have_died() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = TextDevnet::start(dir.path());
+    for node in net.lines_with("  pid ") {
+        signal(node[5].parse().unwrap(), "KILL");
+    }
+    assert_eq!(wait(&mut net.process, PATIENCE).code(), Some(1));
+    let mut errors = String::new();
+    net.process.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+    assert!(errors.contains("error: all nodes have stopped"), "{errors}");
+}
