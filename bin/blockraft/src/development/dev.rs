@@ -226,8 +226,10 @@ pub(crate) fn datadir_or_fresh(asked: Option<PathBuf>, kind: &str) -> anyhow::Re
 
 /// A new directory whose name says which process made it, see [`crate::development::anvil`].
 pub(crate) fn fresh_datadir(folder: &Path, kind: &str) -> anyhow::Result<PathBuf> {
-    for attempt in 0..1000 {
-        let name = format!("blockraft-{kind}-{}-{attempt}", std::process::id());
+    for _ in 0..1000 {
+        // Containers that share the folder may all have process id 1.
+        let suffix = alloy_primitives::B64::random();
+        let name = format!("blockraft-{kind}-{}-{suffix:x}", std::process::id());
         let datadir = folder.join(name);
         match std::fs::create_dir(&datadir) {
             Ok(()) => return Ok(datadir),
