@@ -17,7 +17,7 @@ pub(crate) const GWEI: u128 = 1_000_000_000;
 /// An unsigned transaction without chain id and fees, and the index of the user that sends it.
 pub(crate) type UserTransaction = (usize, TxEip1559);
 
-/// Generates the mix for users whose nonces begin at 0. The same users give the same transactions.
+/// Generates the mix for users whose nonces begin at 0. The result depends only on the users and the pool count.
 pub(crate) struct Workload {
     users: Vec<Address>,
     nonces: Vec<u64>,

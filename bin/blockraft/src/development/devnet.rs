@@ -467,7 +467,7 @@ async fn first_exit(plan: &Plan, running: &mut [Child]) -> anyhow::Error {
     }
 }
 
-/// Asks every node to stop, waits, and kills what does not.
+/// Sends SIGTERM to every node, and kills those that do not exit in time.
 async fn stop_all(running: Vec<Child>) {
     for child in &running {
         if let Some(pid) = child.id() {

@@ -43,5 +43,6 @@ fn the_tutorial_works_as_written() {
     Command::new("kill").args(["-KILL", "--", &group]).stderr(Stdio::null()).status().unwrap();
     let transcript = fs::read_to_string(dir.path().join("transcript")).unwrap();
     assert!(shell.wait().unwrap().success(), "{transcript}");
+    assert!(transcript.contains("partition 0xe9, shard 3 · executed by node "), "{transcript}");
     assert_eq!(transcript.matches("002a\"}").count(), 4, "{transcript}");
 }
