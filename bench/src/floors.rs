@@ -221,6 +221,7 @@ fn attributes(timestamp: u64) -> BlockAttributes {
         gasless: false,
         base_fee: None,
         exact_gas_limit: false,
+        difficulty: None,
     }
 }
 

@@ -549,6 +549,7 @@ impl Chain {
             gasless: options.gasless,
             base_fee: None,
             exact_gas_limit: false,
+            difficulty: None,
         }
     }
 

@@ -39,6 +39,8 @@ pub struct BlockAttributes {
     pub base_fee: Option<u64>,
     /// The block has the wanted gas limit, however far from the parent's.
     pub exact_gas_limit: bool,
+    /// The difficulty of a block before the merge; 1 where absent.
+    pub difficulty: Option<U256>,
 }
 
 /// The environment of the block with this header: calls, traces and re-execution.
@@ -115,7 +117,7 @@ pub fn next_header(
     Header {
         parent_hash: parent.hash(),
         beneficiary: attributes.fee_recipient,
-        difficulty: if merged { U256::ZERO } else { U256::ONE },
+        difficulty: if merged { U256::ZERO } else { attributes.difficulty.unwrap_or(U256::ONE) },
         number,
         gas_limit: next_gas_limit(spec, parent, attributes),
         timestamp: time,

@@ -38,6 +38,7 @@ impl BlockBuilder {
             gasless: options.gasless,
             base_fee: None,
             exact_gas_limit: false,
+            difficulty: None,
         }
     }
 

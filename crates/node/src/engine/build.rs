@@ -101,6 +101,7 @@ pub(super) fn build(
         gasless: rules.gasless(),
         base_fee: None,
         exact_gas_limit: false,
+        difficulty: None,
     };
     let osaka = spec.is_osaka_active_at_timestamp(request.timestamp);
     let base_fee = next_header(spec, &parent, &attributes).base_fee_per_gas.map_or(0, u128::from);

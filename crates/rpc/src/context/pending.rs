@@ -118,6 +118,7 @@ impl Api {
             timestamp: self.next_timestamp(head),
             base_fee: controls.next.base_fee,
             exact_gas_limit: controls.gas_limit.is_some(),
+            difficulty: None,
             prev_randao: controls.next.prev_randao.unwrap_or_default(),
             fee_recipient: options.fee_recipient,
             gas_limit: options.gas_limit.unwrap_or(head.gas_limit),

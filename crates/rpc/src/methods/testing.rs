@@ -45,6 +45,7 @@ fn build(
         gasless: api.is_gasless(),
         base_fee: None,
         exact_gas_limit: false,
+        difficulty: None,
     };
     let (spec, withdrawals) = (api.spec(), &attributes.withdrawals);
     let candidates = match &given {

@@ -3,15 +3,15 @@
 use crate::development::anvil::set_forks;
 use alloy_consensus::Header;
 use alloy_hardforks::EthereumHardfork;
-use alloy_primitives::{B256, U64, U256, logs_bloom};
+use alloy_primitives::{B256, U64, U256};
 use alloy_rpc_types_eth::Transaction as RpcTransaction;
 use anyhow::{Context, ensure};
-use blockraft_execution::{BlockAttributes, execute_block, next_header};
+use blockraft_execution::{BlockAttributes, build_block, next_header};
 use blockraft_fork::{Base, BlockRules, Trial, Upstream};
 use blockraft_primitives::{
     AccountChange, AccountDiff, AccountEdit, ChainSpec, ClusterGenesis, DiffIndex, DiffLayer,
     LayeredState, RestoredBlock, Settings, SettingsRecord, StateReader, Transaction,
-    encode_receipts, encode_transactions, receipts_root, transactions_root,
+    encode_receipts, encode_transactions,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -88,6 +88,7 @@ impl Prefix {
             fee_recipient: header.beneficiary,
             gas_limit: header.gas_limit,
             exact_gas_limit: true,
+            difficulty: Some(header.difficulty),
             prev_randao: header.mix_hash,
             parent_beacon_block_root: header.parent_beacon_block_root,
             base_fee: header.base_fee_per_gas,
@@ -95,47 +96,44 @@ impl Prefix {
             ..BlockAttributes::default()
         };
         let spec = self.rules(genesis, base.origin().chain_id)?;
-        let mut theirs = next_header(&spec, &genesis.header, &attributes);
-        theirs.difficulty = header.difficulty;
-        theirs.excess_blob_gas =
-            theirs.excess_blob_gas.map(|own| header.excess_blob_gas.unwrap_or(own));
         let local = DiffLayer {
             diff: Arc::new(DiffIndex::new(&genesis.state())),
             block: (genesis.header.number, genesis.hash()),
         };
-        let executed = Trial::of_block(base, transactions.len()).repeat(|trial| {
+        let built = Trial::of_block(base, transactions.len()).repeat(|trial| {
             let state = LayeredState { base: trial, layers: vec![local.clone()] };
-            execute_block(&spec, &state, &theirs, transactions, &[], &[])
-        })?;
-        let executed = executed.with_context(|| {
-            format!(
-                "cannot fork at a transaction: its block fails under the rules of {}",
-                spec.fork_of(&theirs)
-            )
-        })?;
-        let after = DiffIndex::new(&executed.diff);
+            build_block(&spec, &state, &genesis.header, &attributes, transactions)
+        })??;
+        let (theirs, hardfork) = (&built.header, spec.fork_of(&built.header));
+        if let Some(index) = (0..transactions.len()).find(|index| !built.included.contains(index)) {
+            anyhow::bail!(
+                "cannot fork at a transaction: {} of its block is invalid under the rules of {hardfork}",
+                transactions[index].tx_hash()
+            );
+        }
+        let after = DiffIndex::new(&built.diff);
         let mut edits: Vec<_> =
-            executed.diff.accounts.iter().map(|change| edit(change, &after, base)).collect();
+            built.diff.accounts.iter().map(|change| edit(change, &after, base)).collect();
         // The miner is paid only at the end of the block.
         if let Some(miner) = edits.iter_mut().find(|edit| edit.address == header.beneficiary) {
-            let reward = block_reward(spec.fork_of(&theirs));
+            let reward = block_reward(hardfork);
             miner.balance = miner.balance.map(|balance| balance.saturating_sub(reward));
         }
         let own_spec = Settings::new(genesis, SettingsRecord::default())?.spec().clone();
         let own = next_header(&own_spec, &genesis.header, &attributes);
-        let receipts = &executed.receipts;
         Ok(RestoredBlock {
+            // The header has the fields of this chain's rules.
             header: Header {
-                transactions_root: transactions_root(transactions),
-                receipts_root: receipts_root(transactions, receipts),
-                logs_bloom: logs_bloom(receipts.iter().flat_map(|receipt| &receipt.logs)),
-                gas_used: executed.gas_used,
-                blob_gas_used: own.blob_gas_used.map(|_| executed.blob_gas_used),
+                transactions_root: theirs.transactions_root,
+                receipts_root: theirs.receipts_root,
+                logs_bloom: theirs.logs_bloom,
+                gas_used: theirs.gas_used,
+                blob_gas_used: own.blob_gas_used.map(|_| theirs.blob_gas_used.unwrap_or(0)),
                 ..own
             },
             edits,
-            transactions: encode_transactions(transactions).into(),
-            receipts: encode_receipts(receipts).into(),
+            transactions: encode_transactions(&built.transactions).into(),
+            receipts: encode_receipts(&built.receipts).into(),
         })
     }
 }
