@@ -120,6 +120,11 @@ impl Base {
         self.0.failure.lock().clone()
     }
 
+    /// Returns whether the upstream has had another block at the origin's height, in this run or in one that shared its journal.
+    pub fn is_orphaned(&self) -> bool {
+        self.values().response(&orphan_mark().name()).is_some()
+    }
+
     /// Reads from another upstream from now on. Fails unless that has the same chain and origin.
     pub async fn set_upstream(&self, upstream: Arc<Upstream>) -> Result<(), ForkError> {
         self.origin().check(&upstream).await?;
@@ -166,7 +171,7 @@ impl Base {
         self.0.fetcher.load().cost(key)
     }
 
-    /// Blocks the thread until [`Self::fetch_guessed`] has ended, or for `patience`. The fetch goes on in any case.
+    /// Blocks the thread until [`Self::fetch_guessed`] has ended, or for `patience`. The fetch continues in any case.
     pub fn fetch_within(&self, keys: &[Key], patience: Duration) -> Result<(), StateError> {
         let _runtime = self.runtime().enter();
         let late = |_| {
@@ -311,6 +316,9 @@ impl Base {
             if !records.is_empty() {
                 base.add(records);
             }
+            if matches!(fetched, Err(ForkError::OtherBlock { .. })) && !base.is_orphaned() {
+                base.remember(&orphan_mark(), "true");
+            }
             let mut in_flight = base.0.in_flight.lock();
             own.iter().for_each(|key| drop(in_flight.remove(key)));
             fetched
@@ -338,6 +346,11 @@ impl Base {
         self.fetch_blocking(&[key])?;
         Ok(known(&self.values())?.expect("the fetch has succeeded"))
     }
+}
+
+/// Returns the call under which [`Base::is_orphaned`] is remembered. It is never sent.
+fn orphan_mark() -> Call {
+    Call::new("orphaned", serde_json::json!([]))
 }
 
 impl StateReader for Base {

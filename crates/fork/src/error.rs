@@ -106,7 +106,7 @@ pub enum ForkError {
     Unreachable {
         /// Scheme, host and port.
         host: String,
-        /// What the transport said.
+        /// The transport's error.
         reason: String,
     },
     /// HTTP 401 or 403.
@@ -146,7 +146,7 @@ pub enum ForkError {
     Malformed {
         /// Scheme, host and port.
         host: String,
-        /// What the parser said.
+        /// The parser's error.
         reason: String,
     },
     /// Requests are turned off.
@@ -192,7 +192,7 @@ pub enum ForkError {
     },
     /// The upstream is on another branch.
     #[error(
-        "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again, with --no-storage-caching"
+        "{host} has another block {number}: {got}, not {expected}; if the chain was reorganised, fork it again"
     )]
     OtherBlock {
         /// Scheme, host and port.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// How often the origin's hash is checked while state is read by number.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// An upstream, and what has been learnt about it.
+/// An upstream, and the methods that it is known to have.
 #[derive(Debug)]
 pub(crate) struct Fetcher {
     pub(crate) upstream: Arc<Upstream>,

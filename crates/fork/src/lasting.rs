@@ -1,5 +1,5 @@
 //! The base of a fork that outlives its process. A fetched value is read at once, and stays in memory until the log has it.
-//! Whoever writes an entry that depends on base values first waits for that, so applying an entry needs no upstream.
+//! An entry that depends on base values is proposed only after that, so applying an entry needs no upstream.
 
 use crate::{
     Base, LoggedValues, Origin, Upstream,

@@ -6,7 +6,7 @@
 //!
 //! **Invariants**: a base value never changes once it is known, unless the log has an earlier one. A failed fetch is an error, never a value. A guess of a trial
 //! decides only what is fetched. An endpoint serves a base nothing before it has shown the origin's [`Anchor`].
-//! Of a URL only scheme, host and port appear in errors and logs.
+//! Only the scheme, host and port of a URL appear in errors and logs.
 //!
 //! **Terms**: the *upstream* is the other chain's endpoint, or endpoints; the *origin* is its block that a fork continues; a
 //! *base value* is an account, slot or block hash as it is after the origin.

@@ -12,7 +12,7 @@ const HEAD_LAG_MAX: u64 = 2;
 /// The block that a user names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OriginBlock {
-    /// So many blocks below the upstream's head.
+    /// This many blocks below the upstream's head.
     BelowHead(u64),
     /// By number.
     Number(u64),

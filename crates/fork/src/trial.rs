@@ -34,7 +34,7 @@ pub struct Trial {
 struct Guesses {
     /// The keys that this run has guessed, in the order of their reads.
     missing: Vec<Key>,
-    /// The same keys, for lookup.
+    /// The keys of `missing`, for lookup.
     guessed: BTreeSet<Key>,
     /// The keys that earlier runs have guessed and no run has confirmed.
     unconfirmed: BTreeSet<Key>,

@@ -100,12 +100,16 @@ impl Fork {
             origin.is_some() || !is_offline,
             "--fork-offline needs --fork-block-number, and a cache with that block of one chain: run once without it"
         );
-        let origin = match origin {
-            Some(origin) => origin,
-            None => Origin::resolve(&upstream, block, chain_id).await?,
+        let cached = origin.map(|origin| open_base(origin, upstream.clone(), cache.as_ref()));
+        let base = match cached.filter(|base| is_offline || !base.is_orphaned()) {
+            Some(base) => base,
+            None => open_base(
+                Origin::resolve(&upstream, block, chain_id).await?,
+                upstream,
+                cache.as_ref(),
+            ),
         };
-        let family = Family::of(origin.chain_id)?;
-        let base = open_base(origin, upstream, cache.as_ref());
+        let family = Family::of(base.origin().chain_id)?;
         let head =
             Call::new("eth_getBlockByNumber", json!([U64::from(base.origin().number), false]));
         // The block is cached, because clients begin by reading it, also while the upstream is down.

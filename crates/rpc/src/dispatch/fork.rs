@@ -26,12 +26,12 @@ use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 use std::sync::Arc;
 
-/// What decides whether a call goes to the upstream.
+/// The part of a call that decides whether it goes to the upstream.
 #[derive(Clone, Copy)]
 enum Route {
     /// The parameter at this index names a state. Those before the forked block's are the upstream's.
     State(usize),
-    /// The same for a method that needs the true trie, which exists up to the forked block.
+    /// The parameter at this index names a state whose true trie is needed, which exists up to the forked block.
     Proof(usize),
     /// The first parameter names a block.
     Block,
@@ -69,7 +69,8 @@ fn route_of(method: &str) -> Option<Route> {
         | "trace_replayBlockTransactions" => Route::Block,
         "eth_getTransactionByHash" | "eth_getTransactionReceipt" | "eth_getRawTransactionByHash" | "debug_getRawTransaction"
         | "debug_traceTransaction" | "trace_transaction" | "trace_replayTransaction" | "trace_get" => Route::Transaction,
-        "eth_getLogs" | "trace_filter" | "eth_feeHistory" | "eth_newFilter" | "eth_getFilterLogs" => Route::Range,
+        "eth_getLogs" | "trace_filter" | "eth_feeHistory" | "eth_newFilter" | "eth_getFilterLogs"
+        | "eth_getFilterChanges" => Route::Range,
         "erigon_getHeaderByNumber" | "ots_hasCode" | "ots_getBlockDetails" | "ots_getBlockDetailsByHash"
         | "ots_getBlockTransactions" => Route::ExplorerBlock,
         "ots_traceTransaction" | "ots_getInternalOperations" | "ots_getTransactionError" => Route::ExplorerTrace,

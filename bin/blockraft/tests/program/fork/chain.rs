@@ -119,10 +119,10 @@ fn old_blocks_are_the_upstreams_and_its_later_ones_are_never_seen() {
     let logs: Vec<_> =
         old.iter().chain([&local]).map(|receipt| receipt["logs"][0].clone()).collect();
     assert_eq!(fork.call("eth_getLogs", everything.clone()), json!(logs));
-    assert_eq!(
-        fork.call("eth_getFilterLogs", json!([fork.call("eth_newFilter", everything)])),
-        json!(logs)
-    );
+    let filter = json!([fork.call("eth_newFilter", everything)]);
+    assert_eq!(fork.call("eth_getFilterLogs", filter.clone()), json!(logs));
+    let poll = || fork.call("eth_getFilterChanges", filter.clone());
+    assert_eq!([poll(), poll()], [json!(logs), json!([])]);
     let fees = json!(["0x3", hex(forked + 1), [50]]);
     let (joined, whole) =
         (fork.call("eth_feeHistory", fees.clone()), real.call("eth_feeHistory", fees));

@@ -171,3 +171,27 @@ fn a_fork_at_an_old_transaction_runs_it_under_its_chains_rules() {
     let fee = crate::cluster::harness::quantity(&ours["gasUsed"]) * 1_000_000_000;
     assert_eq!((balance("0x2") - balance("0x1")).to::<u64>(), fee, "no block reward");
 }
+
+#[test]
+fn a_reorganised_block_is_pinned_again_by_a_reset_and_by_the_next_run() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    let reorganise = |value: u64| {
+        upstream.node.call("anvil_rollback", json!([1]));
+        upstream.node.store(&store, 1, value);
+    };
+    let is_orphaned = |fork: &Node| {
+        let read = fork.try_call("eth_getStorageAt", json!([store, "0x2", "latest"]));
+        read.is_err_and(|error| error.contains("reorganised"))
+    };
+    upstream.node.store(&store, 1, 1);
+    let fork = upstream.fork("--fork-block-number 2");
+    assert_eq!(fork.slot(&store, 1), 1);
+    reorganise(2);
+    assert!(is_orphaned(&fork));
+    fork.call("anvil_reset", json!([{ "forking": { "blockNumber": 2 } }]));
+    assert_eq!(fork.slot(&store, 1), 2);
+    reorganise(3);
+    assert!(is_orphaned(&fork));
+    assert_eq!(upstream.fork("--fork-block-number 2").slot(&store, 1), 3);
+}

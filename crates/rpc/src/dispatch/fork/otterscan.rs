@@ -15,6 +15,9 @@ use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+/// The length of `0x` and four bytes in hexadecimal.
+const SELECTOR_TEXT_LEN: usize = 10;
+
 impl<S: Service> Fork<S> {
     /// Serves the methods that name a block.
     pub(super) async fn route_explorer_block(&self, base: &Base, call: Call) -> Routed {
@@ -122,8 +125,16 @@ async fn transactions_page(
         (receipt["logs"], receipt["logsBloom"]) = (Value::Null, Value::Null);
         receipt["timestamp"] = json!(timestamp);
     }
-    (block["transactions"], block["transactionCount"]) =
-        (json!(transactions(&block)[range]), json!(count));
+    let mut shown = transactions(&block)[range].to_vec();
+    for tx in &mut shown {
+        // The page shows only the function's selector.
+        if let Some(selector) =
+            tx["input"].as_str().and_then(|input| input.get(..SELECTOR_TEXT_LEN))
+        {
+            tx["input"] = json!(selector);
+        }
+    }
+    (block["transactions"], block["transactionCount"]) = (json!(shown), json!(count));
     Ok(json!({ "fullblock": block, "receipts": receipts }))
 }
 

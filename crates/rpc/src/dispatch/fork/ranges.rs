@@ -16,8 +16,15 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
 use std::collections::VecDeque;
 
-/// Ids and criteria of the filters that begin at or below the forked block, oldest first.
-pub(super) type OldFilters = Mutex<VecDeque<(Value, Value)>>;
+/// The filters that begin at or below the forked block, oldest first.
+pub(super) type OldFilters = Mutex<VecDeque<OldFilter>>;
+
+#[derive(Clone)]
+pub(super) struct OldFilter {
+    id: Value,
+    criteria: Value,
+    is_polled: bool,
+}
 
 impl<S: Service> Fork<S> {
     pub(super) async fn route_range(&self, base: &Base, call: Call) -> Routed {
@@ -26,14 +33,39 @@ impl<S: Service> Fork<S> {
             "eth_feeHistory" => self.fee_history(base, call).await,
             "eth_newFilter" => self.new_filter(base, first).await,
             "eth_getFilterLogs" => {
-                let criteria = self.old_filters.lock().iter().find(|(id, _)| *id == first).cloned();
-                let Some((_, criteria)) = criteria else { return Ok(None) };
+                let Some(OldFilter { criteria, .. }) = self.old_filter(&first) else {
+                    return Ok(None);
+                };
                 // Fails if the filter has expired.
                 self.local::<Box<RawValue>>(call).await?;
                 self.join_lists(base, "eth_getLogs", criteria).await
             }
+            "eth_getFilterChanges" => self.first_poll(base, call).await,
             method => self.join_lists(base, method, first).await,
         }
+    }
+
+    fn old_filter(&self, id: &Value) -> Option<OldFilter> {
+        self.old_filters.lock().iter().find(|filter| filter.id == *id).cloned()
+    }
+
+    /// In anvil's dialect a filter's first poll also has the past logs, so the upstream's are put in front.
+    async fn first_poll(&self, base: &Base, call: Call) -> Routed {
+        let is_first =
+            |filter: &OldFilter| !filter.is_polled && self.api.spec().dialect().is_anvil();
+        let Some(OldFilter { id, mut criteria, .. }) =
+            self.old_filter(&call.params[0]).filter(is_first)
+        else {
+            return Ok(None);
+        };
+        let Some((from, to)) = self.old_range(base, &criteria) else { return Ok(None) };
+        criteria["fromBlock"] = json!(U64::from(from));
+        criteria["toBlock"] = json!(U64::from(to.min(base.origin().number)));
+        let old = base.call_cached(Call::new("eth_getLogs", json!([criteria])), |_| true).await?;
+        let mut logs: Vec<Box<RawValue>> = decode(old.get())?;
+        logs.extend(self.local::<Vec<_>>(call).await?);
+        self.old_filters.lock().iter_mut().for_each(|filter| filter.is_polled |= filter.id == id);
+        raw_json(&logs).map(Some)
     }
 
     /// Serves `eth_getLogs` and `trace_filter`.
@@ -79,7 +111,7 @@ impl<S: Service> Fork<S> {
         (filter.is_object() && from <= to.min(base.origin().number)).then_some((from, to))
     }
 
-    /// Polls report local blocks alone, so the local filter begins at the forked block.
+    /// The local filter covers only local blocks, so it begins at the forked block.
     async fn new_filter(&self, base: &Base, criteria: Value) -> Routed {
         let is_tag =
             BlockNumberOrTag::deserialize(&criteria["fromBlock"]).is_ok_and(|tag| tag.is_latest());
@@ -98,7 +130,7 @@ impl<S: Service> Fork<S> {
         if filters.len() == FORK_FILTER_COUNT_MAX {
             filters.pop_front();
         }
-        filters.push_back((id.clone(), criteria));
+        filters.push_back(OldFilter { id: id.clone(), criteria, is_polled: false });
         raw_json(&id).map(Some)
     }
 

@@ -47,7 +47,9 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
             let is_present = |url: &String| {
                 url.parse().is_ok_and(|url| base.upstream().urls().any(|known| *known == url))
             };
-            *number == Some(base.origin().number) && url.as_ref().is_none_or(is_present)
+            *number == Some(base.origin().number)
+                && !base.is_orphaned()
+                && url.as_ref().is_none_or(is_present)
         }
         _ => false,
     };
