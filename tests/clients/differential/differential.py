@@ -142,10 +142,6 @@ class Pair:
         is_left = method.endswith("_dropTransaction") and self.anvil.result("txpool_status")["queued"] != "0x0"
         if is_left and kept("`anvil_dropTransaction`"):
             return None
-        if self.is_fork and method == "eth_getFilterChanges" and kept("a filter from a block below a fork"):
-            for response in (response for response in responses if "result" in response):
-                changes = response["result"]
-                response["result"] = [it for it in changes if isinstance(it, str) or quantity(it["blockNumber"]) > self.first]
         is_before_first = self.is_fork or (self.first > 0 and responses[0] == {"result": None})
         if is_before_first and params[:1] in (["safe"], ["finalized"]) and kept("`safe` and `finalized`"):
             return None

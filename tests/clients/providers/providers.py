@@ -59,7 +59,7 @@ class Forks:
         """Marks a failure as anvil's."""
         try:
             yield
-        except (RuntimeError, TimeoutError) as failure:
+        except (RuntimeError, OSError) as failure:
             if is_anvil:
                 raise AnvilFailedError from failure
             raise
