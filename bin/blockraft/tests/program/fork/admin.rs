@@ -126,7 +126,13 @@ fn an_explorer_sees_the_blocks_below_the_fork() {
             (
                 "ots_getBlockTransactions",
                 json!([number, 0, 25]),
-                &["/fullblock/transactions", "/fullblock/transactionCount", "/receipts"],
+                &[
+                    "/fullblock/transactions",
+                    "/fullblock/transactionCount",
+                    "/receipts/0/transactionHash",
+                    "/receipts/0/logs",
+                    "/receipts/0/timestamp",
+                ],
             ),
             ("ots_getBlockTransactions", json!([number, 1, 25]), &["/receipts"]),
             ("ots_hasCode", json!([store, hex(number)]), &[""]),
