@@ -11,6 +11,7 @@ mod generations;
 mod lock;
 mod log_end;
 mod retry;
+mod reuse;
 mod segments;
 mod snapshots;
 mod state;

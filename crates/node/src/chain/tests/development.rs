@@ -8,6 +8,7 @@ use blockraft_primitives::{
     AccountEdit, AdmitBatch, AppliedPosition, Control, DevelopmentCommand as Command,
     DevelopmentEntry, DevelopmentOutcome, LogEntry, SettingsContent, SettingsEntry, StateReader,
 };
+use blockraft_storage::{Sealing, Store, StoreOptions};
 use rand::{Rng, seq::IndexedRandom};
 use std::{path::Path, sync::Arc};
 
@@ -223,4 +224,35 @@ fn other_chains_refuse_such_commands() {
         assert!(matches!(outcome, DevelopmentOutcome::Refused(_)), "{outcome:?}");
     }
     assert_eq!(account(&cluster), before);
+}
+
+#[test]
+fn a_logged_command_below_the_leaders_history_is_refused_whatever_a_member_has_pruned() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new(dir.path(), &[("shanghai", 0)], 34);
+    let path = dir.path().join("pruning");
+    drop(World::new(&path, &[("shanghai", 0)], 34));
+    let options = StoreOptions { history_blocks: 2, blocks_kept: 2, ..StoreOptions::default() };
+    let store = Store::open_with(&path, options).unwrap();
+    cluster.follower = crate::chain::open(store.clone(), Default::default(), None).unwrap().0;
+    cluster.agree_on_development();
+    while store.head_number() < 290 {
+        let entry = cluster.world.build().entry;
+        cluster.apply(&entry);
+        if store.head_number() == 3 {
+            assert_eq!(cluster.command(Command::Snapshot), DevelopmentOutcome::Snapshot(0));
+        }
+        if store.head_number().is_multiple_of(10) {
+            store.persist().unwrap();
+            while store.maintain_blocks(Sealing::All).unwrap() {}
+        }
+    }
+    assert!(store.header(3).is_err(), "the follower has pruned the block");
+    for (command, to) in
+        [(Command::Revert(0), 3), (Command::Rollback { depth: 286 }, 4), (Command::Reset, 0)]
+    {
+        let command = Command::WithHistory { blocks: 20, oldest: 9, command: Box::new(command) };
+        let reason = format!("block {to} is too far back: the history begins at block 270");
+        assert_eq!(cluster.command(command), DevelopmentOutcome::Refused(reason));
+    }
 }

@@ -1,0 +1,128 @@
+//! Downloads that start from the member's own database.
+
+use crate::common::{Chain, options};
+use blockraft_storage::{
+    Sealing, Store, StoreOptions,
+    transfer::{Donor, Part, Request, Reuse, Source, TransferError},
+};
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+const SEED: u64 = 41;
+
+/// A donor that records its requests.
+struct Recording {
+    donor: Donor,
+    requests: Vec<Request>,
+}
+
+impl Source for Recording {
+    fn fetch(&mut self, request: &Request) -> Result<Part, TransferError> {
+        self.requests.push(*request);
+        self.donor.serve(request)
+    }
+}
+
+/// A chain that has the blocks of the seed up to `common`, and others from there to `head` if it `forks`.
+fn chain(common: u64, head: u64, forks: bool) -> Chain {
+    let mut chain = Chain::new(SEED, 2);
+    while chain.head() < head {
+        if forks && chain.head() == common {
+            chain.random_diff();
+        }
+        chain.extend();
+    }
+    chain
+}
+
+/// A store with the whole chain, sealed and pruned every 10 blocks.
+fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
+    let dir = TempDir::new().unwrap();
+    chain.init(dir.path());
+    let store =
+        Store::open_with(dir.path(), StoreOptions { is_durable: false, ..options }).unwrap();
+    for steps in chain.steps.chunks(10) {
+        steps.iter().for_each(|step| store.apply(step.clone()));
+        store.persist().unwrap();
+        while store.maintain_blocks(Sealing::All).unwrap() {}
+    }
+    (dir, store)
+}
+
+/// Runs a transfer that is interrupted after its local copy. Returns what was kept, the requests, and the retired file.
+fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBuf>) {
+    let mut source = Recording { donor: donor.donor(), requests: Vec::new() };
+    let (head, plan) = (store.head(), store.plan_download(&mut source, 0, Reuse::State).unwrap());
+    drop(store.begin_planned_download(plan, &|| Ok(())).unwrap());
+    let mut download = store.resume_download().unwrap().unwrap();
+    let position = download.pull(&mut source, &mut |_| {}).unwrap();
+    let staged = download.finish(&position).unwrap();
+    let retired = store.retire_for(&staged).unwrap();
+    assert_eq!(store.head(), head, "nothing counts before the switch");
+    store.install(staged).unwrap();
+    (plan.reuse, source.requests, retired)
+}
+
+#[test]
+fn a_member_keeps_all_that_the_donor_can_continue() {
+    // The last common block, the member's head and history, the donor's history; what is kept, and the oldest state afterwards.
+    for (common, own_head, own_history, donor_history, expected, oldest) in [
+        (40, 40, u64::MAX, 25, Reuse::State, 0),
+        (40, 40, u64::MAX, 20, Reuse::State, 0),
+        (33, 47, u64::MAX, 30, Reuse::State, 0),
+        (50, 70, u64::MAX, 30, Reuse::State, 0),
+        (0, 0, u64::MAX, 60, Reuse::State, 0),
+        (40, 40, u64::MAX, 19, Reuse::Blocks, 41),
+        (25, 50, 12, 10, Reuse::Blocks, 50),
+        (25, 50, 12, 50, Reuse::Blocks, 10),
+        (0, 0, u64::MAX, 20, Reuse::Nothing, 40),
+    ] {
+        println!("common {common}, head {own_head}, histories {own_history} and {donor_history}");
+        let (theirs, own) = (chain(common, 60, false), chain(common, own_head, true));
+        let (_donor_dir, donor) = store_of(&theirs, options(donor_history));
+        let (dir, store) = store_of(&own, options(own_history));
+        let (reuse, requests, retired) = transfer(&store, &donor);
+        assert_eq!(reuse, expected);
+        let pulls_state = requests.iter().any(|request| matches!(request, Request::State { .. }));
+        assert_eq!(pulls_state, reuse != Reuse::State);
+        let first_fetched = requests.iter().find_map(|request| match request {
+            Request::Blocks { from, .. } => Some(*from),
+            _ => None,
+        });
+        let kept = if pulls_state { common.min(oldest) } else { common };
+        assert_eq!(first_fetched, Some(kept + 1));
+        assert_eq!(retired.is_some(), reuse == Reuse::Blocks && own_history == u64::MAX);
+
+        drop(store);
+        let store = Store::open_with(dir.path(), options(own_history)).unwrap();
+        assert_eq!((store.persisted(), store.oldest_state()), (donor.persisted(), oldest));
+        assert_eq!(store.pool_records().unwrap(), donor.pool_records().unwrap());
+        theirs.check_store(&store, oldest);
+        theirs.check_flat_state(&store, 60);
+    }
+}
+
+#[test]
+fn blocks_that_no_donor_continues_are_saved_before_they_are_replaced() {
+    let (theirs, own) = (chain(20, 340, false), chain(20, 20, false));
+    let (_donor_dir, donor) = store_of(&theirs, StoreOptions { blocks_kept: 10, ..options(10) });
+    let (_dir, store) = store_of(&own, options(u64::MAX));
+    let (reuse, _, retired) = transfer(&store, &donor);
+    assert_eq!((reuse, store.head_number()), (Reuse::Nothing, 340));
+
+    let (_restored_dir, restored) = store_of(&chain(0, 0, false), options(u64::MAX));
+    restored.install(restored.stage_backup(&retired.unwrap(), &mut |_| {}).unwrap()).unwrap();
+    own.check_store(&restored, 0);
+}
+
+#[test]
+fn an_interrupted_local_copy_leaves_nothing() {
+    let (_donor_dir, donor) = store_of(&chain(20, 30, false), options(30));
+    let own = chain(20, 20, false);
+    let (dir, store) = store_of(&own, options(30));
+    let plan = store.plan_download(&mut donor.donor(), 0, Reuse::State).unwrap();
+    let stop = || Err(TransferError::Unavailable("stopped".to_owned()));
+    assert_eq!(store.begin_planned_download(plan, &stop).unwrap_err().to_string(), "stopped");
+    assert!(!dir.path().join("generation-1").exists());
+    own.check_store(&store, 0);
+}
