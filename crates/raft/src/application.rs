@@ -26,6 +26,12 @@ pub trait Application: Send + Sync + 'static {
     /// The position of the state on disk, which a restart does not go back behind. The log is cut up to here.
     fn persisted(&self) -> AppliedPosition;
 
+    /// Whether a replay of the whole log would give another state than this one. The first entry is then cut at once, so that new
+    /// members pull the state. It extends [`crate::RaftConfig::has_unlogged_state`] to a state that comes about after the start.
+    fn has_unlogged_state(&self) -> bool {
+        false
+    }
+
     /// Responds to another member's [`crate::pull`].
     fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError>;
 

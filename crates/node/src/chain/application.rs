@@ -116,7 +116,8 @@ impl ChainApplication {
                     self.gap.skip(index);
                     return Ok(ApplyResponse::None);
                 }
-                // The only member has no donor, and no chain to differ from.
+                // The only member has no donor. A later member could apply the entry, so it must never replay this log.
+                store.set_unlogged()?;
                 tracing::error!(index, %error, "log entry refused: it unwinds below the history");
                 self.chain.apply_blank(AppliedPosition { position: Some(position), ..applied });
                 ApplyResponse::None
@@ -185,6 +186,10 @@ impl Application for ChainApplication {
 
     fn persisted(&self) -> AppliedPosition {
         self.chain.store.persisted()
+    }
+
+    fn has_unlogged_state(&self) -> bool {
+        self.chain.store.is_unlogged()
     }
 
     fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {

@@ -7,11 +7,19 @@ use super::{
     probe::Probe,
     split_brain::is_own_chain,
 };
-use crate::{chain::Chain, error::NodeError, peers::Peers};
+use crate::{
+    chain::Chain,
+    error::NodeError,
+    peers::{Peers, pull::fetch},
+};
 use alloy_eips::Encodable2718;
 use alloy_primitives::hex;
 use blockraft_primitives::{NodeId, Transaction, node_number};
-use blockraft_storage::StorageError;
+use blockraft_storage::{
+    StorageError,
+    transfer::{Part, Request},
+};
+use futures::future::join_all;
 use std::sync::Arc;
 
 /// Bytes of evidence after which no further transaction is saved.
@@ -42,10 +50,38 @@ impl OutvotedTask {
         let error = NodeError::OtherChain { leader: node_number(leader), from };
         tracing::error!(evidence, "{error}");
         if is_own_chain(&self.chain.store) {
-            return error;
+            match self.retire().await {
+                Ok(()) => return error,
+                Err(error) => {
+                    tracing::error!(%error, "old blocks or states that no other member has cannot be saved")
+                }
+            }
         }
         self.faults.set(Fault::SecondCluster, Some(format!("{error}: {}", NodeError::REJOIN_HINT)));
         std::future::pending().await
+    }
+
+    /// Saves a backup if this member keeps old blocks or states for good that no other member has.
+    async fn retire(&self) -> Result<(), NodeError> {
+        let raft = self.peers.raft.status().borrow().clone();
+        let others = raft.members.iter().filter(|member| member.id != raft.id);
+        let ask = others.map(|member| fetch(&self.peers.transport, member.id, Request::Summary));
+        let (mut first_block, mut oldest_state) = (u64::MAX, u64::MAX);
+        for part in join_all(ask).await {
+            if let Ok(Part::Summary(summary)) = part {
+                first_block = first_block.min(summary.first_block);
+                oldest_state = oldest_state.min(summary.oldest_state);
+            }
+        }
+        let store = self.chain.store.clone();
+        let retired = tokio::task::spawn_blocking(move || store.retire(first_block, oldest_state));
+        if let Some(file) = retired.await.map_err(|_| NodeError::TaskEnded("backup"))?? {
+            tracing::warn!(
+                "no other member has this one's oldest blocks or states: they are saved in {}, which `blockraft snapshot restore` reads",
+                file.display()
+            );
+        }
+        Ok(())
     }
 
     /// Bisects for the last block that the leader has too. A block about which it says nothing counts as different.

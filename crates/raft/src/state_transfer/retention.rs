@@ -133,7 +133,9 @@ impl Retention {
         let followers = followers.into_iter().filter(|matched| Some(*matched) >= state.cut);
         let needed = followers.chain(held).min();
         let marks = Marks { cut: state.cut, persisted: persisted.index, oversize, needed, forced };
-        let Some(cut) = next_cut(&self.config, marks) else { return };
+        let unlogged = self.application.has_unlogged_state().then_some(0);
+        let cut = next_cut(&self.config, marks).max(unlogged.filter(|_| state.cut.is_none()));
+        let Some(cut) = cut else { return };
         state.cut = Some(cut);
         if needed.is_some_and(|needed| needed < cut) {
             tracing::warn!(

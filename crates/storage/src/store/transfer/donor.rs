@@ -26,6 +26,8 @@ use std::{
 const ACCOUNT_BATCH_LEN: usize = 1024;
 /// More than an account or a slot takes in a part.
 const KEY_BYTES: usize = 128;
+/// The marker file of [`Store::set_unlogged`].
+const UNLOGGED: &str = "UNLOGGED";
 
 /// Serves parts. The store prunes no history while this exists.
 #[derive(Debug)]
@@ -64,6 +66,16 @@ impl Store {
     /// Whether another member was pulling the state when this one stopped.
     pub fn was_donating(&self) -> bool {
         self.hold_file().exists()
+    }
+
+    /// Records durably that a replay of the log would give another state, so that new members must pull it.
+    pub fn set_unlogged(&self) -> Result<(), StorageError> {
+        write_file(&self.dir().root().join(UNLOGGED), &[])
+    }
+
+    /// Whether [`Self::set_unlogged`] was ever called for this directory.
+    pub fn is_unlogged(&self) -> bool {
+        self.dir().root().join(UNLOGGED).exists()
     }
 
     fn hold_file(&self) -> PathBuf {

@@ -107,13 +107,21 @@ impl Store {
 
     /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has. Returns the file.
     pub fn retire_for(&self, staged: &Staged) -> Result<Option<PathBuf>, TransferError> {
-        let (next, head) = (staged.store(), self.head());
-        let first_block = |store: &Store| store.database().chain.blocks.range().map(|r| r.start);
-        let loses_blocks =
-            self.blocks_kept() == u64::MAX && first_block(next)? > first_block(self)?;
-        let loses_states =
-            self.history_blocks() == u64::MAX && next.oldest_state() > self.oldest_state();
-        if head.number == self.genesis().header.number || !(loses_blocks || loses_states) {
+        let next = staged.store();
+        self.retire(next.database().chain.blocks.range()?.start, next.oldest_state())
+    }
+
+    /// Saves this store as a backup if it keeps all blocks and has one below `first_block`, or keeps all states and has one below
+    /// `oldest_state`. Returns the file.
+    pub fn retire(
+        &self,
+        first_block: u64,
+        oldest_state: u64,
+    ) -> Result<Option<PathBuf>, TransferError> {
+        let (head, stored) = (self.head(), self.database().chain.blocks.range()?);
+        let loses_blocks = self.blocks_kept() == u64::MAX && stored.start < first_block;
+        let loses_states = self.history_blocks() == u64::MAX && self.oldest_state() < oldest_state;
+        if stored.is_empty() || !(loses_blocks || loses_states) {
             return Ok(None);
         }
         let folder = self.dir().root().join(RETIRED);
