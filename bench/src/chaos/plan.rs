@@ -74,6 +74,8 @@ pub(crate) struct Plan {
     replicas: u64,
     /// Members that still run the older program.
     old_members: Vec<u64>,
+    /// Faults that every second step after the upgrade begins with, so that a short run has each of them.
+    opening: Vec<Fault>,
     step_count: u64,
 }
 
@@ -83,7 +85,17 @@ impl Plan {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut old_members = if upgrades { (1..=members).collect() } else { Vec::new() };
         old_members.shuffle(&mut rng);
-        Self { rng, members, replicas, old_members, step_count: 0 }
+        let mut voter = || rng.random_range(1..=members);
+        let mut opening = vec![
+            Fault::Absence(members + 1),
+            Fault::Absence(voter()),
+            Fault::ShortLog { id: voter(), kept_percent: 30 },
+            Fault::Compaction(voter()),
+            Fault::Backup(voter()),
+            Fault::Backup(members + 1),
+        ];
+        opening.shuffle(&mut rng);
+        Self { rng, members, replicas, old_members, opening, step_count: 0 }
     }
 
     /// Whether a member runs the older program after the steps drawn so far.
@@ -94,9 +106,12 @@ impl Plan {
     /// Draws one to three faults.
     pub(crate) fn next_step(&mut self) -> Step {
         let is_upgrading = self.is_upgrading();
-        let upgrade = self.old_members.pop_if(|_| self.step_count.is_multiple_of(2));
+        let mut faults = Vec::new();
+        if self.step_count.is_multiple_of(2) {
+            faults
+                .extend(self.old_members.pop().map(Fault::Upgrade).or_else(|| self.opening.pop()));
+        }
         self.step_count += 1;
-        let mut faults = Vec::from_iter(upgrade.map(Fault::Upgrade));
         let count = self.rng.random_range(1..=3);
         while faults.len() < count && !faults.iter().any(Fault::comes_alone) {
             let fault = self.draw();
@@ -309,6 +324,12 @@ mod tests {
             assert!(kinds(first).is_disjoint(&["full disk", "wipe", "clock jump"].into()));
             assert!(!kinds(rest).contains("upgrade"));
         }
+    }
+
+    #[test]
+    fn a_short_run_has_the_faults_that_meet_pruning() {
+        let expected = ["absence", "shortened log", "compaction", "backup"].into();
+        assert!((0..20).all(|seed| kinds(&steps(seed, false)[..11]).is_superset(&expected)));
     }
 
     #[test]

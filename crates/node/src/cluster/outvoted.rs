@@ -89,6 +89,8 @@ impl OutvotedTask {
         let store = &self.chain.store;
         let mut high = store.head_number();
         let mut low = high.saturating_sub(SEARCHED_BLOCK_COUNT_MAX);
+        // Pruned blocks can be neither compared nor saved.
+        low = low.max(store.first_block().unwrap_or(0));
         while low < high {
             let middle = high - (high - low) / 2;
             let response = self.peers.ask(leader, &Probe { block: Some(middle) }).await;
