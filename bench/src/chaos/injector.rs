@@ -90,7 +90,7 @@ impl Injector {
             }
             Fault::ShortLog { id, kept_percent } => {
                 self.wiped.push(*id);
-                // The member persists all that it has applied when it stops.
+                // A clean stop persists every applied entry, so the cut lies below the persisted index.
                 self.wait_until_caught_up(*id).await?;
                 self.cluster.stop_member(*id).await?;
                 self.shorten_log(*id, *kept_percent)

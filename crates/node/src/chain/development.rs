@@ -1,4 +1,4 @@
-//! What clients of a development chain change beside transactions: accounts, time, blocks on demand, and the way back.
+//! Applies the commands of test methods: account edits, time, blocks on demand, snapshots and reverts.
 
 mod restore;
 
@@ -297,7 +297,7 @@ impl DevelopedBlock {
         }
     }
 
-    /// All that the block changes, given what its transactions do.
+    /// Returns the block's whole diff: the pending edits, then `diff` of its transactions.
     pub(super) fn changes(&self, diff: StateDiff) -> StateDiff {
         match &self.edits {
             Some(edits) => edits.followed_by(&diff),

@@ -1,6 +1,6 @@
 //! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds.
 //!
-//! The member goes on storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
+//! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
 //! transfer brings a later one. The entries behind that state are then applied from the log.
 
 use crate::error::NodeError;

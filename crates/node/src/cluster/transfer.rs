@@ -309,7 +309,7 @@ impl TransferTask {
         Ok(staged)
     }
 
-    /// Pulls what is missing from one donor, and checks the state root.
+    /// Pulls the missing parts from one donor, and checks the state root.
     fn download(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
         let (donor, mut download) = self.open(donors, run)?;
         // Removed on success.
