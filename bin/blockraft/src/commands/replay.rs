@@ -94,7 +94,7 @@ pub(crate) fn run(args: &ReplayArgs, format: OutputFormat) -> anyhow::Result<Exi
             add(set.replay(Path::new("generated"), &mix.next_block()?)?);
         }
     }
-    let failed = finish(&set, &reports, args.page.as_deref(), format)?;
+    let failed = finish(&set, &reports, args, format)?;
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -121,7 +121,7 @@ fn set_of(args: &ReplayArgs, config: ChainConfig) -> anyhow::Result<Set> {
 fn finish(
     set: &Set,
     reports: &[BlockReport],
-    page: Option<&Path>,
+    args: &ReplayArgs,
     format: OutputFormat,
 ) -> anyhow::Result<usize> {
     let total = Total::of(reports, set.executors, set.repeats);
@@ -144,8 +144,9 @@ fn finish(
             output::print(&result.to_string());
         }
     }
-    if let Some(file) = page {
-        fs::write(file, page::html(reports, &total))
+    if let Some(file) = &args.page {
+        let origin = page::Origin::now(set, args.generate.is_some());
+        fs::write(file, page::html(&origin, reports, &total))
             .with_context(|| format!("cannot write {}", file.display()))?;
         output::progress(&format!("the page is in {}", file.display()));
     }

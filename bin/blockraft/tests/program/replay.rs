@@ -104,8 +104,10 @@ fn a_generated_mix_runs_on_a_devnet_and_gives_a_page() {
     let result = on_three_members(&["--generate", "4", "--page", page.to_str().unwrap()], &[]);
     assert_eq!((&result["passed"], &result["state"]), (&json!(4), &json!("warm")));
     let page = fs::read_to_string(page).unwrap();
-    assert_eq!(page.matches("class=bar").count(), 4 * 4, "four plots of four blocks");
-    assert!(page.contains("member 3") && page.contains("warm"));
+    assert_eq!(page.matches("class=bar").count(), 4 * 5, "three speeds, stages and shares");
+    for text in ["member 3", "warm", "4 generated blocks", "</span>load", "on a cluster", " UTC"] {
+        assert!(page.contains(text), "{text}");
+    }
 }
 
 /// A copy of a block to tamper with, codes and all.

@@ -3,16 +3,62 @@
 use super::{
     WARM,
     report::{BlockReport, Speed, Stages, Total},
+    run::Set,
 };
+use std::{env::consts, fs, time::SystemTime};
 
 const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:60rem;margin:2rem auto;padding:0 1rem;color:#1c2430}\
     table{border-collapse:collapse;width:100%}td,th{padding:.15rem .5rem;text-align:left;font-variant-numeric:tabular-nums}\
-    .plot td:last-child{width:65%}.bar{display:flex;height:.9rem}.key{display:inline-block;width:.8rem;height:.8rem;margin:0 .3rem 0 .8rem}\
-    .failed{color:#b3261e}";
+    .plot td:last-child{width:55%}.bar{display:flex;height:.7rem;margin:2px 0}\
+    .key{display:inline-block;width:.8rem;height:.8rem;margin:0 .3rem 0 .8rem}.failed{color:#b3261e}";
 const COLOURS: [&str; 6] = ["#2f6fb3", "#e08a1e", "#3f9b6b", "#a05bb8", "#c2503f", "#7a8594"];
 
+/// The circumstances of a replay.
+#[derive(Debug)]
+pub(super) struct Origin {
+    is_generated: bool,
+    chain_id: u64,
+    /// Where the engine ran, as a phrase.
+    engine: String,
+    machine: String,
+    unix_seconds: u64,
+}
+
+/// The arrangement of a block's values. Both use one scale for the whole plot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    /// The values are parts of one bar.
+    Stacked,
+    /// Each value has a bar of its own.
+    Grouped,
+}
+
+impl Origin {
+    /// Describes a replay that ends now, on this machine.
+    pub(super) fn now(set: &Set, is_generated: bool) -> Self {
+        let engine = match set.cluster {
+            Some(_) => "on a cluster".to_owned(),
+            None => {
+                format!("in one process (executors: {}, threads: {})", set.executors, set.threads)
+            }
+        };
+        let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let model = processors.lines().find(|line| line.starts_with("model name"));
+        let model =
+            model.and_then(|line| line.split_once(": ")).map_or(consts::ARCH, |(_, name)| name);
+        let cores = crate::system::processors::threads(None);
+        Self {
+            is_generated,
+            chain_id: set.spec.chain_id,
+            engine,
+            machine: format!("{model}, {cores} cores, {}", consts::OS),
+            unix_seconds: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+        }
+    }
+}
+
 /// Returns the page.
-pub(super) fn html(reports: &[BlockReport], total: &Total) -> String {
+pub(super) fn html(origin: &Origin, reports: &[BlockReport], total: &Total) -> String {
     let failures: String = reports
         .iter()
         .filter(|report| report.error.is_some())
@@ -22,17 +68,65 @@ pub(super) fn html(reports: &[BlockReport], total: &Total) -> String {
         true => "<p>Gas, bloom and, from Byzantium on, the receipts root are the header's in every block.</p>".to_owned(),
         false => failures,
     };
-    let speed = |of: fn(&Speed) -> f64| {
-        move |report: &BlockReport| Some(vec![of(report.speed.as_ref()?)])
+    let blocks = match origin.is_generated {
+        true => format!("{} generated blocks", reports.len()),
+        false => format!("{} blocks of chain {}", reports.len(), origin.chain_id),
     };
-    let stages = |report: &BlockReport| {
-        let Stages { dispatch_seconds, commit_seconds, .. } = report.stages?;
-        Some(vec![dispatch_seconds * 1e3, commit_seconds * 1e3])
+    let about = format!(
+        "blockraft {} on {}, {}. The engine ran {}.",
+        env!("BLOCKRAFT_VERSION"),
+        origin.machine,
+        utc(origin.unix_seconds),
+        origin.engine
+    );
+    format!(
+        "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\"><title>Replay</title>\
+         <style>{STYLE}</style><h1>Replay of {blocks}</h1><p>{}</p>{}<p>{WARM}</p>{verdict}{}</html>\n",
+        escape(&about),
+        summary(total),
+        plots(reports)
+    )
+}
+
+/// Returns the totals of the blocks that passed, with the meaning of each speed.
+fn summary(total: &Total) -> String {
+    let Total { transactions, gas_used, conflicts, executed_again, .. } = total;
+    let counts = format!(
+        "<p>{transactions} transactions, {:.2} Mgas. {conflicts} outcomes had read state that an earlier transaction then changed, \
+         and {executed_again} transactions ran a second time.</p>",
+        *gas_used as f64 / 1e6
+    );
+    let Some(speed) = total.speed else { return counts };
+    format!(
+        "{counts}<ul><li>The <b>engine</b> runs transactions in parallel: {:.1} Mgas/s.\
+         <li>The <b>serial executor</b> runs them one by one and is the reference for all results: {:.1} Mgas/s. \
+         The engine has {:.2} times that speed.\
+         <li>The <b>plain loop</b> is revm alone, on a state in memory: {:.1} Mgas/s. The engine has {:.2} times that speed.</ul>",
+        speed.engine_mgas_per_second,
+        speed.serial_mgas_per_second,
+        speed.speed_up,
+        speed.plain_mgas_per_second,
+        speed.speed_up_over_plain
+    )
+}
+
+fn plots(reports: &[BlockReport]) -> String {
+    let rows = |values: fn(&BlockReport) -> Option<Vec<f64>>| -> Vec<_> {
+        reports.iter().filter_map(|report| Some((report.block?, values(report)?))).collect()
     };
-    let shares = |report: &BlockReport| {
-        Some(report.shares.iter().map(|share| share.transactions as f64).collect())
-            .filter(|_| report.error.is_none())
-    };
+    let speeds = rows(|report| {
+        let Speed { engine_mgas_per_second, serial_mgas_per_second, plain_mgas_per_second, .. } =
+            report.speed?;
+        Some(vec![engine_mgas_per_second, serial_mgas_per_second, plain_mgas_per_second])
+    });
+    let stages = rows(|report| {
+        let Stages { load_seconds, dispatch_seconds, commit_seconds } = report.stages?;
+        Some(vec![load_seconds * 1e3, dispatch_seconds * 1e3, commit_seconds * 1e3])
+    });
+    let shares = rows(|report| {
+        let counts = report.shares.iter().map(|share| share.transactions as f64);
+        report.error.is_none().then(|| counts.collect())
+    });
     let executors = reports.iter().map(|report| &report.shares).max_by_key(|shares| shares.len());
     let executors: Vec<_> = executors
         .into_iter()
@@ -42,46 +136,30 @@ pub(super) fn html(reports: &[BlockReport], total: &Total) -> String {
             None => format!("executor {}", share.executor),
         })
         .collect();
-    let plots = [
-        plot("Mgas/s of the engine", &[], reports, speed(|speed| speed.engine_mgas_per_second)),
-        plot(
-            "Mgas/s of the serial executor",
-            &[],
-            reports,
-            speed(|speed| speed.serial_mgas_per_second),
-        ),
-        plot(
-            "Milliseconds of each stage",
-            &["dispatch".to_owned(), "commit".to_owned()],
-            reports,
-            stages,
-        ),
-        plot("Transactions that each ran", &executors, reports, shares),
-    ];
-    format!(
-        "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\"><title>Replay</title>\
-         <style>{STYLE}</style><h1>Replay of {} blocks</h1><p>{}</p><p>{WARM}</p>{verdict}{}</html>\n",
-        reports.len(),
-        escape(&total.to_string()),
-        plots.concat()
-    )
+    let executors: Vec<_> = executors.iter().map(String::as_str).collect();
+    let systems = ["engine", "serial executor", "plain loop"];
+    let stage_names = ["load (in no speed)", "dispatch", "commit"];
+    [
+        plot("Mgas/s", &systems, Layout::Grouped, &speeds),
+        plot("Milliseconds of each stage", &stage_names, Layout::Stacked, &stages),
+        plot("Transactions of each executor", &executors, Layout::Stacked, &shares),
+    ]
+    .concat()
 }
 
-/// Returns a bar for each block that has values, in parts with these names; nothing if no block has any.
-fn plot(
-    title: &str,
-    parts: &[String],
-    reports: &[BlockReport],
-    values: impl Fn(&BlockReport) -> Option<Vec<f64>>,
-) -> String {
-    let rows: Vec<_> =
-        reports.iter().filter_map(|report| Some((report.block?, values(report)?))).collect();
-    let Some(longest) = rows.iter().map(|(_, values)| values.iter().sum::<f64>()).reduce(f64::max)
-    else {
-        return String::new();
+/// Returns a plot with a row for each block and a colour for each name; nothing if there are no rows.
+fn plot(title: &str, names: &[&str], layout: Layout, rows: &[(u64, Vec<f64>)]) -> String {
+    let length = |(_, values): &(u64, Vec<f64>)| match layout {
+        Layout::Stacked => values.iter().sum(),
+        Layout::Grouped => values.iter().copied().fold(0.0, f64::max),
+    };
+    let Some(longest) = rows.iter().map(length).reduce(f64::max) else { return String::new() };
+    let (between_figures, between_parts) = match layout {
+        Layout::Stacked => (" + ", ""),
+        Layout::Grouped => (" / ", "</div><div class=bar>"),
     };
     let colours = || COLOURS.iter().cycle();
-    let key = |(part, colour)| format!("<span class=key style=background:{colour}></span>{part}");
+    let key = |(name, colour)| format!("<span class=key style=background:{colour}></span>{name}");
     let row = |(block, values): &(u64, Vec<f64>)| {
         let digits = |value: &f64| if value.fract() == 0.0 || *value >= 100.0 { 0 } else { 1 };
         let figures: Vec<_> =
@@ -92,16 +170,57 @@ fn plot(
                 100.0 * value / longest.max(f64::MIN_POSITIVE)
             )
         };
-        let bar: String = values.iter().zip(colours()).map(part).collect();
-        format!("<tr><th>{block}<td>{}<td><div class=bar>{bar}</div>", figures.join(" + "))
+        let parts: Vec<_> = values.iter().zip(colours()).map(part).collect();
+        let (figures, bars) = (figures.join(between_figures), parts.join(between_parts));
+        format!("<tr><th>{block}<td>{figures}<td><div class=bar>{bars}</div>")
     };
-    let keys: String = parts.iter().zip(colours()).map(key).collect();
+    let keys: String = names.iter().zip(colours()).map(key).collect();
     format!(
         "<h2>{title}</h2><p>by block{keys}</p><table class=plot>{}</table>",
         rows.iter().map(row).collect::<String>()
     )
 }
 
+/// Formats a time as a date with hours and minutes.
+fn utc(unix_seconds: u64) -> String {
+    let (mut year, mut month, mut days) = (1970_u64, 1, unix_seconds / 86_400);
+    loop {
+        let is_leap =
+            year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+        let length = match month {
+            2 => 28 + u64::from(is_leap),
+            4 | 6 | 9 | 11 => 30,
+            _ => 31,
+        };
+        if days < length {
+            let (hour, minute) = (unix_seconds / 3_600 % 24, unix_seconds / 60 % 60);
+            return format!("{year}-{month:02}-{:02} {hour:02}:{minute:02} UTC", days + 1);
+        }
+        (year, month, days) = (year + month / 12, month % 12 + 1, days - length);
+    }
+}
+
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compared_series_share_one_scale() {
+        let rows = [(1, vec![75.0, 100.0]), (2, vec![50.0, 25.0])];
+        let html = plot("Mgas/s", &["engine", "serial"], Layout::Grouped, &rows);
+        let widths: Vec<_> =
+            html.split("style=width:").skip(1).filter_map(|rest| rest.split('%').next()).collect();
+        assert_eq!(widths, ["75.00", "100.00", "50.00", "25.00"]);
+    }
+
+    #[test]
+    fn dates_follow_the_calendar() {
+        assert_eq!(utc(0), "1970-01-01 00:00 UTC");
+        assert_eq!(utc(1_709_251_199), "2024-02-29 23:59 UTC");
+        assert_eq!(utc(1_735_689_600), "2025-01-01 00:00 UTC");
+    }
 }

@@ -109,21 +109,21 @@ pub(super) struct BlockReport {
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Speed {
-    plain_mgas_per_second: f64,
+    pub(super) plain_mgas_per_second: f64,
     pub(super) serial_mgas_per_second: f64,
     pub(super) engine_mgas_per_second: f64,
     /// Of the engine over the serial executor.
-    speed_up: f64,
+    pub(super) speed_up: f64,
     /// Of the engine over the plain loop.
-    speed_up_over_plain: f64,
+    pub(super) speed_up_over_plain: f64,
 }
 
 /// All blocks that passed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Total {
-    transactions: usize,
-    gas_used: u64,
+    pub(super) transactions: usize,
+    pub(super) gas_used: u64,
     /// Of each turn.
     plain_seconds: Vec<f64>,
     /// Of each turn.
@@ -131,9 +131,9 @@ pub(super) struct Total {
     /// Of each turn.
     engine_seconds: Vec<f64>,
     #[serde(flatten)]
-    speed: Option<Speed>,
-    conflicts: usize,
-    executed_again: usize,
+    pub(super) speed: Option<Speed>,
+    pub(super) conflicts: usize,
+    pub(super) executed_again: usize,
     /// Transactions that each executor ran.
     pub(super) share_per_executor: Vec<usize>,
 }
