@@ -66,14 +66,17 @@ pub enum NodeError {
     },
     /// The log of the only voter lacks entries that its database has applied.
     #[error(
-        "the raft log in {0}/log is missing or has lost entries: it lacks entry {applied}, which the database has applied, and \
+        "{1}: the raft log is missing or has lost entries: it lacks entry {applied}, which the database has applied, and \
          no other voter has a copy. Nothing was changed. Put the log back, or continue without the last transactions: \
          blockraft recover --datadir {0} --accept-log-loss",
-        datadir.display()
+        datadir.display(),
+        path.display()
     )]
     LogLost {
         /// The data directory.
         datadir: PathBuf,
+        /// The log's last file, or its folder if it has none.
+        path: PathBuf,
         /// The index of the last entry in the database.
         applied: u64,
     },

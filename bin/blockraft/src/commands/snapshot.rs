@@ -163,7 +163,7 @@ fn restore(args: SnapshotRestoreArgs) -> anyhow::Result<(Value, String)> {
     let (backup, name) = open(&file)?;
     let genesis = choose_genesis(&backup, genesis.as_deref())?.with_context(|| {
         let name = name.display();
-        format!("{name} has no genesis, like all backups of earlier releases: name the chain's genesis file with --genesis")
+        format!("{name} has no genesis, because an earlier release saved it: name the chain's genesis file with --genesis")
     })?;
     let identity = init::identity(&genesis, member.id, &cluster_name)?;
     let MemberArg { raft_addr, rpc_addr, .. } = member;

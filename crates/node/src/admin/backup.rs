@@ -115,7 +115,7 @@ impl BackupService {
         let is_driven = self.mode == ChainMode::ConsensusClient;
         stream.write_u8(if is_driven { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
-        let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_applied_entries());
+        let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_chain());
         loop {
             let mut line = String::new();
             let mut limited = (&mut stream).take(OPERATOR_REQUEST_BYTES_MAX);
@@ -138,8 +138,10 @@ impl BackupService {
         }
     }
 
-    fn has_applied_entries(&self) -> bool {
+    /// Whether this member has more than its genesis.
+    fn has_chain(&self) -> bool {
         self.store.applied().position.is_some()
+            || self.store.head_number() > self.store.genesis().header.number
     }
 
     /// Returns the text of a fault that rules out a backup.
@@ -151,13 +153,13 @@ impl BackupService {
 }
 
 /// Describes how a member at block `head` is behind its cluster; `None` if it is not known to be.
-fn lag(status: &ClusterStatus, head: u64, has_applied_entries: bool) -> Option<String> {
+fn lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
     let highest = status.syncing.map_or(0, |range| range.highest_block);
     if status.transfers.iter().any(|transfer| transfer.id == status.node_id) {
         Some("it is waiting for the state from another member".to_owned())
     } else if highest > head {
         Some(format!("it is catching up, and has reached block {head} of {highest}"))
-    } else if !has_applied_entries && head == 0 {
+    } else if !has_chain {
         Some("it has not received the chain of a cluster yet".to_owned())
     } else {
         None
@@ -188,7 +190,7 @@ mod tests {
             transfers: pulling.iter().map(|&id| Transfer { id, ..Transfer::default() }).collect(),
             ..ClusterStatus::default()
         };
-        for (case, status, head, has_applied_entries, is_refused) in [
+        for (case, status, head, has_chain, is_refused) in [
             ("in sync", status(None, &[]), 5, true, false),
             ("without a leader", status(Some(5), &[]), 5, true, false),
             ("leads a member that pulls", status(None, &[2]), 5, true, false),
@@ -196,7 +198,7 @@ mod tests {
             ("catches up", status(Some(9), &[]), 5, true, true),
             ("waits to be added", status(Some(0), &[]), 0, false, true),
         ] {
-            assert_eq!(lag(&status, head, has_applied_entries).is_some(), is_refused, "{case}");
+            assert_eq!(lag(&status, head, has_chain).is_some(), is_refused, "{case}");
         }
     }
 }

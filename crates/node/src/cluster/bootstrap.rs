@@ -14,7 +14,7 @@ use blockraft_raft::{
     Member, MembershipChangeError, RaftNode, Transport, has_lost_entries, members_at, members_ever,
     needs_new_id, skip_lost_entries, survey,
 };
-use blockraft_storage::Store;
+use blockraft_storage::{StorageError, Store};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -44,14 +44,18 @@ pub(crate) fn give_new_id(store: &mut Store) -> Result<(), NodeError> {
 pub(crate) fn settle_id(store: &mut Store, datadir: &Path) -> Result<(), NodeError> {
     let (log, applied, id) = (store.raft_log(), store.applied(), store.identity().node_id);
     if has_lost_entries(&log, &applied)? {
-        let (log_path, index) = (datadir.join("log"), applied.position.unwrap_or_default().index);
+        let index = applied.position.unwrap_or_default().index;
+        let path = match log.check_reaches(index) {
+            Err(StorageError::LogBehind { path, .. }) => path,
+            _ => datadir.join("log"),
+        };
         if survey(&log, &applied)?.voters.iter().eq([&id]) {
-            return Err(NodeError::LogLost { datadir: datadir.to_owned(), applied: index });
+            return Err(NodeError::LogLost { datadir: datadir.to_owned(), path, applied: index });
         }
         tracing::error!(
             "the raft log in {} has lost entries: it lacks entry {index}, which the database has applied. This member gets \
              them from the others, and votes again once it has caught up",
-            log_path.display()
+            path.display()
         );
     }
     if needs_new_id(&log, &applied, id)? {

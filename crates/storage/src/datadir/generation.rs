@@ -37,7 +37,7 @@ impl DataDir {
     /// Returns the generation in use. Fails unless it has a chain, because opening would create an empty one.
     pub(crate) fn current(&self) -> Result<Generation, StorageError> {
         let text = read_if_there(&self.root.join(CURRENT))?;
-        let number = text.map_or(Some(0), |text| text.trim().parse().ok());
+        let number = text.map_or(Some(0), |text| text.split_whitespace().next()?.parse().ok());
         let mut failure = StorageError::beyond_repair(
             self.root.join(CURRENT).display().to_string(),
             "it holds no generation number",
@@ -65,8 +65,11 @@ impl DataDir {
     }
 
     /// Switches to another generation: from here on a restart opens that one.
-    pub(crate) fn set_current(&self, generation: u64) -> Result<(), StorageError> {
-        write_file(&self.root.join(CURRENT), format!("{generation}\n").as_bytes())
+    pub(crate) fn set_current(&self, number: u64) -> Result<(), StorageError> {
+        // Earlier releases would delete the folders on volumes as generation 0. The suffix makes them refuse the directory first.
+        let is_linked = list(&self.generation(number).root)?.iter().any(|path| path.is_symlink());
+        let suffix = if is_linked { " linked" } else { "" };
+        write_file(&self.root.join(CURRENT), format!("{number}{suffix}\n").as_bytes())
     }
 
     /// Returns the generations above `number` that have a folder, in ascending order.

@@ -4,7 +4,7 @@
 //! LOCK            held by the process that has the directory open (a kernel lock: it dies with it)
 //! genesis.json    the chain; written last by `init`, so a directory that has it is whole
 //! identity        cluster and node, JSON
-//! CURRENT         number of the generation in use; absent for 0
+//! CURRENT         number of the generation in use; absent for 0. `linked` follows it if the generation has folders on volumes
 //! log/            Raft log, and the directory's format
 //! chain/ state-NN/                 generation 0: chain and state shards
 //! generation-G/chain/ ../state-NN/ generation G, made by a transfer or a restore
@@ -208,7 +208,10 @@ impl DataDir {
             let Some(name) = path.file_name() else { continue };
             // A run of `init` that was killed may have moved some of it already.
             match generation::number_of(&path) {
-                Some(number) => self.generation(number).replace_with(&path)?,
+                Some(number) => {
+                    self.generation(number).replace_with(&path)?;
+                    self.set_current(number)?;
+                }
                 None => volumes::replace(&path, &self.root.join(name))?,
             }
             fail::fail_point!("init-moved", |_| Err(StorageError::Injected {

@@ -212,10 +212,13 @@ fn a_shard_that_cannot_be_read_is_named_with_what_heals_it() {
     chain().init(dir.path());
     let shard = dir.path().join("state-01");
     let refusal = || Store::open_with(dir.path(), options(HISTORY)).unwrap_err().to_string();
-    let expected =
-        |problem: &str| format!("state shard 1 is damaged: {problem}: run `blockraft db repair`");
-    fs::write(shard.join("mdbx.dat"), [0x5a; 3 * 4096]).unwrap();
+    let (file, advice) =
+        (shard.join("mdbx.dat"), "Put the file back, or run `blockraft db repair`");
+    let expected = |problem: &str| {
+        format!("state shard 1 is damaged: {}: {problem}. {advice}", file.display())
+    };
+    fs::write(&file, [0x5a; 3 * 4096]).unwrap();
     assert_eq!(refusal(), expected("file is not an MDBX file"));
     fs::remove_dir_all(shard).unwrap();
-    assert_eq!(refusal(), expected("has no marker"));
+    assert_eq!(refusal(), expected("it is missing"));
 }

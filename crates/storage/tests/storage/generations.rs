@@ -102,6 +102,8 @@ fn the_chain_stays_on_its_volume_through_transfers_and_restores() {
     let check = |generation: &str| {
         chain.check_store(&Store::open_with(dir.path(), options(8)).unwrap(), 0);
         assert_eq!(names(volume.path()), [generation]);
+        let current = fs::read_to_string(dir.path().join("CURRENT")).unwrap();
+        assert!(current.trim().parse::<u64>().is_err(), "earlier releases must refuse it");
         assert!(volume.path().join(generation).join("mdbx.dat").exists());
     };
     for generation in ["generation-1", "generation-2"] {

@@ -112,3 +112,35 @@ async fn a_signal_leaves_no_unfinished_backup() {
         assert_eq!((wait(&mut save, Duration::from_secs(20)).code(), files()), (Some(130), 0));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_and_an_export_name_the_first_block_of_a_pruned_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let net = Devnet::start_many(
+        1,
+        &dir.path().join("old"),
+        &["--block-time", "0", "--blocks", "4"],
+        &[],
+    );
+    let (old, file) = (&net.nodes[0].datadir, dir.path().join("pruned.snap"));
+    let (client, file) = (net.nodes[0].client(), file.to_str().unwrap());
+    // A backup has 256 more blocks than the member serves.
+    let first = eventually("blocks are pruned", Duration::from_secs(120), async || {
+        call(&client, "anvil_mine", vec!["0x30".into()]).await.unwrap();
+        let _ = fs::remove_file(file);
+        let saved = run(old, &["snapshot", "save", file]).unwrap();
+        saved["firstBlock"].as_u64().filter(|first| *first > 1)
+    })
+    .await;
+    let new = dir.path().join("new");
+    let restore = ["snapshot", "restore", file, "--member", "7=127.0.0.1:0/127.0.0.1:0"];
+    assert_eq!(run(&new, &restore).unwrap()["firstBlock"], first);
+
+    let out = dir.path().join("chain.rlp");
+    let export = ["export", "--out", out.to_str().unwrap()];
+    let refused = run(&new, &export).unwrap_err();
+    assert!(refused.contains(&format!("--from {first}")) && !out.exists(), "{refused}");
+    let from = first.to_string();
+    let exported = run(&new, &[&export[..], &["--from", &from]].concat()).unwrap();
+    assert_eq!(exported["bytes"], fs::metadata(&out).unwrap().len());
+}
