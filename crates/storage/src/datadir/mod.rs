@@ -11,6 +11,8 @@
 //! generation-G/download            how far the transfer into it has come
 //! generation-G/genesis.json        the genesis after a fork's reset, until it has replaced the one above
 //! HOLD            there while another member pulls the state: a restart keeps the history for it
+//! UNLOGGED        marks a state that a replay of the log would not give: new members pull it
+//! retired/        backups of old blocks and states that a transfer or a rejoin could not keep
 //! init.tmp/       an `init` that has not finished
 //! operator.sock   where a running node takes commands; not a file of this crate
 //! ```

@@ -48,7 +48,7 @@ impl Staging {
         self.dir.forget_genesis()?;
         datadir::remove_dir(&self.dir.snapshots())?;
         // A later generation of the old chain would be opened instead of the new chain's first.
-        for name in ["CURRENT", "HOLD"] {
+        for name in ["CURRENT", "HOLD", "UNLOGGED"] {
             datadir::remove_dir(&self.dir.root().join(name))?;
         }
         self.dir.later_generations(0)?.iter().try_for_each(Generation::remove)?;
