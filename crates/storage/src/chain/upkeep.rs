@@ -1,7 +1,8 @@
 //! Background work on the stored blocks: sealing, indexing, merging and pruning, one bounded step at a time.
 //!
 //! Every step writes and syncs its new files, then lists them in one MDBX transaction, then deletes the files that they
-//! replace. A crash leaves at most files that are not listed, and the first step after a start deletes those.
+//! replace. A crash leaves at most files that are not listed, and the first step after a start deletes those,
+//! except for a segment whose id will be issued again.
 
 use super::{
     blocks::{Blocks, Place, set_genesis_if_empty, set_head},

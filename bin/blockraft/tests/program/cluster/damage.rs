@@ -142,7 +142,8 @@ fn flip_segments(datadir: &std::path::Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_segment_is_healed_by_repair_and_while_the_node_runs() {
     let dir = tempfile::tempdir().unwrap();
-    let mut net = Devnet::start(dir.path(), &[]);
+    // No block may follow the backup, which must have every damaged one.
+    let mut net = Devnet::start(dir.path(), &["--block-time", "0"]);
     let id = net.nodes.iter().map(|node| node.id).find(|id| *id != net.leader).unwrap();
     let (client, datadir) = (net.node(id).client(), net.node(id).datadir.clone());
     // Only a node that the test has started can be stopped gracefully.

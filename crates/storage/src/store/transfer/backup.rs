@@ -51,7 +51,7 @@ impl Saved {
     }
 }
 
-/// Writes all that `source` has to a new file. The file gets its name after it has been read back and verified.
+/// Writes a full backup of `source` to a new file. The file gets its name after it has been read back and verified.
 pub fn save_to_file(
     source: &mut dyn BackupSource,
     path: &Path,
@@ -67,7 +67,7 @@ pub fn save_to_file(
     Ok(saved)
 }
 
-/// Writes all that `source` has to a stream, which `name` stands for in errors. The last part is written after the others have
+/// Writes a full backup of `source` to a stream, which `name` stands for in errors. The last part is written after the others have
 /// been verified, so the output of a failed save is never a complete backup.
 pub fn save_to_stream(
     source: &mut dyn BackupSource,

@@ -53,7 +53,7 @@ struct BlockFile {
     base: u64,
 }
 
-/// Brings the backup in `folder` up to date, or begins one. The whole backup is read and verified, not only what was added.
+/// Brings the backup in `folder` up to date, or begins one. The whole backup is read and verified, not only the new files.
 ///
 /// # Errors
 /// [`TransferError::Unavailable`] when the source's chain does not continue the backup. After any error the backup is unchanged.
