@@ -50,6 +50,8 @@ class Forks:
             stack.callback(node.stop)
             with self.tolerating(command is ANVIL):
                 wait_for(node.is_up, "a fork to start")
+            # The gas of a swap depends on whether time has passed since the last one.
+            node.result("anvil_setBlockTimestampInterval", 12)
             proxy.take_usage()
             self.sides.append((node, proxy))
 
