@@ -114,6 +114,7 @@ pub(crate) async fn serve(
 }
 
 async fn start_and_serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::Result<ExitCode> {
+    signals::exit_during_start();
     let node = Node::start(config).await?;
     serve_started(node, signals::stop_requested(exit_with_parent)).await
 }
