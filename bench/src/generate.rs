@@ -28,8 +28,8 @@ sol! {
     function transfer(address to, uint256 value) returns (bool);
 }
 
-/// Creation code of `contracts/Token.sol`.
-const TOKEN_CREATION_CODE: &str = include_str!("../contracts/Token.bin");
+/// Creation code of `bin/blockraft/contracts/Token.sol`.
+const TOKEN_CREATION_CODE: &str = include_str!("../../bin/blockraft/contracts/Token.bin");
 /// Deploying the token takes 387,000 gas or so.
 const DEPLOY_GAS: u64 = 600_000;
 /// A mint writes two slots, of which the first may be new.

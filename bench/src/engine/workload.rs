@@ -1,6 +1,6 @@
 //! Blocks to measure with, on a state that transactions made: tokens, pools, and accounts with funds.
 //!
-//! The heavy call is a swap in `contracts/Pool.sol`: some 24 reads and 10 writes of storage, two tokens
+//! The heavy call is a swap in `bin/blockraft/contracts/Pool.sol`: some 24 reads and 10 writes of storage, two tokens
 //! moved, and the arithmetic of a concentrated-liquidity exchange.
 
 use crate::{predeploys::predeploys, recovery::signed};
@@ -19,8 +19,8 @@ use blockraft_primitives::{Account, ChainSpec, MemoryState, Receipt, Transaction
 use blockraft_recovery::SignedHash;
 use std::{collections::BTreeMap, sync::Arc};
 
-const TOKEN_CREATION_CODE: &str = include_str!("../../contracts/Token.bin");
-const POOL_CREATION_CODE: &str = include_str!("../../contracts/Pool.bin");
+const TOKEN_CREATION_CODE: &str = include_str!("../../../bin/blockraft/contracts/Token.bin");
+const POOL_CREATION_CODE: &str = include_str!("../../../bin/blockraft/contracts/Pool.bin");
 
 const CHAIN_ID: u64 = 1337;
 /// Far more than any block here uses; the base fee then falls to nothing and stays there.
