@@ -176,7 +176,7 @@ pub(crate) enum DistributionArg {
     /// If it is predicted to save time.
     #[default]
     Auto,
-    /// Every block.
+    /// Every block. Each transaction is executed by the owner of its sender's partition.
     Always,
 }
 
