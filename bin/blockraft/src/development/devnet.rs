@@ -341,10 +341,16 @@ async fn supervise(plan: &Plan, running: &mut [Child], format: OutputFormat) -> 
         OutputFormat::Text => output::print(&banner.text()),
         OutputFormat::Json => output::print_json(&banner),
     }
+    let load = async {
+        if let Err(error) = send_load(plan).await {
+            output::error(&error.context("--load has stopped; the nodes keep running"), format);
+        }
+        std::future::pending().await
+    };
     tokio::select! {
         stop = &mut stop => Ok(stop?),
         error = watch_nodes(plan, running) => Err(error),
-        Err(error) = send_load(plan) => Err(error.context("--load failed")),
+        never = load => never,
     }
 }
 
