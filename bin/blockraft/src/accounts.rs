@@ -2,10 +2,10 @@
 
 use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, U256, utils::parse_ether};
-use alloy_signer::k256::ecdsa::SigningKey;
 use alloy_signer_local::{MnemonicBuilder, PrivateKeySigner, coins_bip39::English};
 use anyhow::Context;
 use blockraft_primitives::Allocation;
+use k256::ecdsa::SigningKey;
 use serde::Serialize;
 
 /// The phrase that every Ethereum development tool knows.

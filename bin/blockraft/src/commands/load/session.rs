@@ -8,9 +8,9 @@ use crate::{
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Signature, U64, U128, U256};
-use alloy_signer::k256::ecdsa::SigningKey;
 use anyhow::{Context, ensure};
 use jsonrpsee::rpc_params;
+use k256::ecdsa::SigningKey;
 use serde::{Deserialize, de::IgnoredAny};
 use std::time::Duration;
 
