@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a program may take until it answers.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+/// How long a program may take until it answers. A first start builds the trie of the whole state.
+const READY_WITHIN: Duration = Duration::from_secs(300);
 /// How long a program may take to end when it is asked to.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
