@@ -38,7 +38,7 @@ use std::{collections::BTreeSet, fmt, fs, path::PathBuf, process::Command, time:
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Transactions of a block in the default run.
-const TRANSACTIONS: u32 = 1_000;
+const TRANSACTIONS: u32 = 800;
 /// Transactions of a block in the paper.
 const TRANSACTIONS_FULL: u32 = 4_000;
 /// Holders that the lowest level of conflict needs.
@@ -63,7 +63,7 @@ pub(crate) struct PaperArgs {
     /// blocks to its chain, and pauses its mining until the end.
     #[arg(long, value_delimiter = ',', value_parser = hosts::parse_host, conflicts_with_all = ["quota", "members"])]
     hosts: Vec<Endpoint>,
-    /// Transactions of a block; 4,000 with `--full`. When absent: 1,000, or as many as the blocks of `--hosts` hold.
+    /// Transactions of a block; 4,000 with `--full`. When absent: 800, or as many as the blocks of `--hosts` hold.
     #[arg(long, value_parser = value_parser!(u32).range(20..=40_000))]
     transactions: Option<u32>,
     /// Blocks that are measured for each point.

@@ -11,7 +11,7 @@ use crate::{
     cluster::ClusterPlan,
     generate::{
         Call, DEFAULT_CONFLICT,
-        conflicts::{Conflicts, Pattern},
+        conflicts::{Conflicts, Pattern, Transfer},
         contracts::Variant,
         sign_all,
     },
@@ -30,6 +30,8 @@ use tempfile::TempDir;
 
 /// Wei that each holder gets for fees.
 const BALANCE: u128 = 1_000_000 * 1_000_000_000_000_000_000;
+/// Distance between the first holders of consecutive blocks.
+const HOLDER_STRIDE: usize = 37;
 
 /// The resources that all experiments share.
 pub(super) struct Lab<'a> {
@@ -231,6 +233,11 @@ impl Session {
         let transfers = Pattern { count, percent, groups: None, holders_max, seed }.transfers()?;
         let contract = self.contracts.iter().find(|(deployed, _)| *deployed == variant);
         let (_, address) = contract.expect("the session has deployed its variants");
+        // A high level has few holders. With the same ones in every block, their partitions would decide the whole point.
+        let first = (seed % holders_max as u64) as usize * HOLDER_STRIDE;
+        let shift = |index: usize| (first + index) % holders_max;
+        let shifted = |t: &Transfer| Transfer { from: shift(t.from), to: shift(t.to) };
+        let transfers: Vec<_> = transfers.iter().map(shifted).collect();
         let calls = variant.calls(*address, &self.holders, &transfers);
         Ok((self.sign(calls), Conflicts::of(&transfers)))
     }
