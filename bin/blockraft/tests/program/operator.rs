@@ -116,7 +116,7 @@ fn files_that_root_makes_belong_to_the_directorys_owner() {
     let data = dir.path().join("data");
     fs::create_dir(&data).unwrap();
     if chown(&data, Some(4711), Some(4712)).is_err() {
-        return eprintln!("SKIPPED: only root can give a directory away");
+        return crate::packs::skip::skip("root, to change the owner of a directory", None);
     }
     write_genesis(dir.path(), |_| {});
     assert!(run(dir.path(), "init --genesis genesis.json --datadir data").0);

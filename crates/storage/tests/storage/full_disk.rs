@@ -1,12 +1,16 @@
 //! A file system that is really full: nothing is lost, readers go on, and room heals it.
 
 use crate::common::Chain;
+use crate::skip::skip;
 use blockraft_storage::{
     LogRecord, Maintenance, PlainTables, StorageError, Store, StoreOptions,
     transfer::backup::save_to_file,
 };
 use std::{fs, path::Path, process::Command};
 use tempfile::TempDir;
+
+/// The requirement of all tests in this file.
+const MOUNTING: &str = "the right to mount a tmpfs";
 
 /// A file system of a few MiB in memory; unmounted when dropped.
 struct SmallDisk(TempDir);
@@ -37,10 +41,7 @@ impl Drop for SmallDisk {
 #[test]
 fn a_full_disk_loses_nothing_and_room_heals_it() {
     let Some(disk) = SmallDisk::mount(192) else {
-        eprintln!(
-            "SKIPPED: a_full_disk_loses_nothing_and_room_heals_it needs the right to mount a tmpfs"
-        );
-        return;
+        return skip(MOUNTING, None);
     };
     let mut chain = Chain::new(31, 2);
     let datadir = disk.path().join("data");
@@ -92,8 +93,7 @@ fn a_full_disk_loses_nothing_and_room_heals_it() {
 #[test]
 fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
     let Some(disk) = SmallDisk::mount(192) else {
-        eprintln!("SKIPPED: snapshots on a full disk need the right to mount a tmpfs");
-        return;
+        return skip(MOUNTING, None);
     };
     let mut chain = Chain::new(32, 2);
     let datadir = disk.path().join("data");
@@ -121,8 +121,7 @@ fn a_disk_that_is_too_full_for_a_download_keeps_room_for_the_log() {
 #[test]
 fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
     let Some(disk) = SmallDisk::mount(64) else {
-        eprintln!("SKIPPED: starts on a full disk need the right to mount a tmpfs");
-        return;
+        return skip(MOUNTING, None);
     };
     let chain = Chain::new(33, 2);
     let datadir = disk.path().join("data");
@@ -143,8 +142,7 @@ fn a_start_on_a_full_disk_names_the_disk_and_what_is_needed() {
 #[test]
 fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
     let Some(disk) = SmallDisk::mount(64) else {
-        eprintln!("SKIPPED: a log on a full disk needs the right to mount a tmpfs");
-        return;
+        return skip(MOUNTING, None);
     };
     let chain = Chain::new(34, 1);
     let datadir = disk.path().join("data");
@@ -172,8 +170,7 @@ fn the_log_of_a_full_disk_takes_the_same_entry_when_there_is_room() {
 #[test]
 fn a_write_that_fits_in_part_counts_as_a_full_disk() {
     let Some(disk) = SmallDisk::mount(64) else {
-        eprintln!("SKIPPED: a partial write needs the right to mount a tmpfs");
-        return;
+        return skip(MOUNTING, None);
     };
     let datadir = disk.path().join("data");
     Chain::new(35, 1).init(&datadir);
@@ -197,8 +194,7 @@ fn a_write_that_fits_in_part_counts_as_a_full_disk() {
 #[test]
 fn a_disk_that_fills_while_a_large_transaction_writes_pages_early_counts_as_full() {
     let Some(disk) = SmallDisk::mount(96) else {
-        eprintln!("SKIPPED: a large write to a full disk needs the right to mount a tmpfs");
-        return;
+        return skip(MOUNTING, None);
     };
     let tables = PlainTables::open(&disk.path().join("tables"), 1 << 28).unwrap();
     let (filler, spare) = (disk.path().join("filler"), disk.path().join("spare"));

@@ -13,6 +13,8 @@ mod log_end;
 mod retry;
 mod reuse;
 mod segments;
+#[path = "../../../../tests/skip.rs"]
+mod skip;
 mod snapshots;
 mod state;
 mod unwind;

@@ -23,7 +23,7 @@ pub(super) fn first_release(dir: &Path) -> Option<PathBuf> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
     let packed = beside(std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from));
     let Ok(packed) = File::open(packed) else {
-        eprintln!("\n**** SKIPPED: the first release's program is not there ****\n");
+        crate::packs::skip::skip("the program of release 850412d", None);
         return None;
     };
     let program = dir.join("first-release");

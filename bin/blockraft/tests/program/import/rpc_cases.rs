@@ -12,8 +12,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The cases in the pack, of the 232 of the public suite.
-const CASE_COUNT: usize = 167;
+/// The number of cases in the partial pack, and in the one that `tests/suites/fetch.py` downloads.
+const CASE_COUNTS: [usize; 2] = [167, 232];
 
 /// One `.io` file: requests with the answers that are expected.
 struct Case {
@@ -169,5 +169,5 @@ async fn the_public_cases_are_answered_to_the_letter() {
     let cases = cases(&chain.folder);
     let wrong: Vec<String> = cases.iter().filter_map(|case| run(&server, case).err()).collect();
     assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), wrong.join("\n"));
-    assert_eq!(cases.len(), CASE_COUNT);
+    assert!(CASE_COUNTS.contains(&cases.len()), "{} cases", cases.len());
 }
