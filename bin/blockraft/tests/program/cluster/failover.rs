@@ -33,12 +33,20 @@ async fn killing_the_leader_under_load_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(700)).await;
         let leader = leader(&clients).await;
         let others: Vec<_> = survivors(&net, &clients, leader);
-        let before = highest(&others).await;
         net.node(leader).kill();
         let killed = Instant::now();
-        eventually("blocks go on", Duration::from_secs(5), async || {
-            (highest(&others).await > before).then_some(())
+        // Blocks of the old leader may still arrive, so the count begins once another member leads.
+        let before = eventually("another leader", Duration::from_secs(5), async || {
+            let status = call(&others[0], "blockraft_status", vec![]).await.ok()?;
+            status["leader"].as_u64().filter(|id| *id != leader)?;
+            Some(highest(&others).await)
         })
+        .await;
+        eventually(
+            "a new block",
+            Duration::from_secs(5).saturating_sub(killed.elapsed()),
+            async || (highest(&others).await > before).then_some(()),
+        )
         .await;
         println!("round {round}: next block {} ms after the kill", killed.elapsed().as_millis());
         net.node(leader).restart();
