@@ -1,4 +1,4 @@
-//! One block: which transactions are in it, what its header says, and running it on one thread.
+//! Block-level execution: transaction selection, header fields, and the serial and access-list execution paths.
 
 pub(crate) mod build;
 pub(crate) mod execute;

@@ -1,4 +1,4 @@
-//! Everything that touches revm: environments, system calls, instructions, the state as revm reads it.
+//! The revm integration: environments, system calls, custom instructions and database adapters.
 
 pub(crate) mod access_list;
 pub(crate) mod balances;

@@ -1,13 +1,15 @@
-//! Executes and builds blocks over revm: in parallel, with the result of serial execution.
+//! Executes and builds blocks on revm, using optimistic parallel execution with the same result as serial execution. As in
+//! Block-STM, transactions run speculatively and are validated by their read sets. Unlike Block-STM, each worker has a private
+//! state instead of a shared multi-version one, and a single committer re-executes stale transactions in block order.
 //!
-//! **Door**: [`execute`] runs a given block and [`build()`] makes one of ordered candidates, both with [`ExecutionOptions`].
-//! [`execute_share`] runs a part of a block for another member. [`execute_block`] and [`build_block`] use one thread,
-//! [`execute_listed`] a block access list. [`evm_env`] and [`StateDatabase`] serve calls that change nothing (`eth_call`).
+//! **Door**: [`execute`] runs an existing block and [`build()`] builds one from ordered candidates, both with [`ExecutionOptions`].
+//! [`execute_share`] runs part of a block for another member. [`execute_block`] and [`build_block`] use one thread, and
+//! [`execute_listed`] uses a block access list. [`evm_env`] and [`StateDatabase`] serve read-only calls (`eth_call`).
 //!
-//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the same parent state, attributes and
-//! candidates give the same block, bit for bit, on any number of threads and members. [`execute_block`] takes no shortcut and is the oracle. A
-//! reverting transaction is a receipt, never an error; only a state that cannot be read, or a block that breaks a rule, is an
-//! `Err`.
+//! **Invariants**: pure: no clock, no randomness, no file, no await. Without a [`Deadline`], the same parent
+//! state, attributes and candidates give the same block, bit for bit, on any number of threads and members.
+//! [`execute_block`] uses no fast path and is the test oracle. A reverting transaction is a receipt, never an
+//! error; only a state that cannot be read, or a block that breaks a rule, is an `Err`.
 //!
 //! The parent state is a `&dyn StateReader`: it is read behind a cache, and a type parameter would compile revm again for each kind
 //! of state.

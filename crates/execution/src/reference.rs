@@ -1,5 +1,5 @@
-//! The oracle: executes blocks with revm's own handler, one transaction after the other and without shortcuts. All other ways to
-//! run a block have to give the same result.
+//! The reference executor: runs blocks serially with revm's own handler and no fast paths. It is
+//! the oracle that all other execution paths must match.
 
 use crate::{
     block::{
@@ -14,9 +14,9 @@ use alloy_primitives::B256;
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader, Transaction};
 use blockraft_validation::receipts_root_and_bloom;
 
-/// Executes a block in its order and checks the header's gas used, receipts root, bloom, blob gas,
-/// requests hash and access list hash. The state root is the caller's to check: it takes a trie. Every fork from Frontier to
-/// Amsterdam; the rules between a header and its parent's are not looked at.
+/// Executes a block serially and checks the header's gas used, receipts root, bloom, blob gas,
+/// requests hash and access list hash. The caller checks the state root, which needs a trie.
+/// Supports every fork from Frontier to Amsterdam. The header is not validated against its parent.
 ///
 /// `state` is that of the parent block; `ommers` and `withdrawals` are empty where the fork has none.
 pub fn execute_block(
@@ -31,9 +31,9 @@ pub fn execute_block(
     serial::run(&input, state, RunnerOptions::reference(transactions.len()))
 }
 
-/// [`execute_block`] for blocks before Byzantium, whose receipts carry the state root after their
-/// transaction: `root_of` gives the root of the parent state under a diff. Each diff it gets covers those
-/// before it, so they may be applied one upon the other.
+/// Like [`execute_block`], for blocks before Byzantium, whose receipts contain the state root after
+/// each transaction. `root_of` returns the root of the parent state with a diff applied. Each diff
+/// includes the earlier ones, so they may be applied on top of each other.
 pub fn execute_block_with_roots(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -53,8 +53,7 @@ pub fn execute_block_with_roots(
     serial::check_result(spec, header, output, roots, None)
 }
 
-/// Executes one transaction alone, without what a block does before and after its transactions: what the
-/// public state tests ask for.
+/// Executes a single transaction without a block's pre- and post-execution steps, as the public state tests require.
 pub fn execute_transaction(
     spec: &ChainSpec,
     state: &dyn StateReader,

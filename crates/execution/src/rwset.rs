@@ -1,4 +1,4 @@
-//! Read and write sets: what a transaction read and wrote, which is enough to tell later whether it would do the same again.
+//! Read and write sets of transactions. As in Block-STM, the read set is used to validate an optimistic execution later.
 
 pub(crate) mod outcome;
 pub(crate) mod packed;
@@ -28,9 +28,9 @@ pub(crate) enum Read {
     /// The account exists with this code hash and at least this balance. Neither the transaction nor the payment of its fee
     /// depends on more.
     Shape(Address, B256, U256),
-    /// The account has no code; its balance may be anything. With the account of the parent state if that was read, so that
-    /// the committer need not read it to add to its balance; a missing account is given as an empty one. An account that was
-    /// there is there still.
+    /// The account has no code; its balance is irrelevant. Includes the parent state's account if
+    /// that was read, so that the committer can credit it without another read. A missing account
+    /// is given as an empty one. An account that existed must still exist.
     Codeless(Address, Option<Account>),
     /// A storage slot.
     Slot(Address, U256, U256),
@@ -39,7 +39,7 @@ pub(crate) enum Read {
 }
 
 impl Read {
-    /// The account, or that of the slot.
+    /// Returns the address of the account that was read, or that owns the slot.
     #[inline]
     pub(crate) fn address(&self) -> Address {
         match self {
@@ -52,10 +52,10 @@ impl Read {
     }
 }
 
-/// What a transaction or a system call writes.
+/// The write set of a transaction or a system call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Writes {
-    /// Final values, in no order.
+    /// The final values of the written accounts, unordered.
     pub(crate) accounts: Vec<AccountDiff>,
     /// Changes of balances that were not read, on top of `accounts`.
     pub(crate) deltas: Vec<BalanceDelta>,
@@ -63,7 +63,7 @@ pub(crate) struct Writes {
     pub(crate) codes: Vec<(B256, Bytecode)>,
 }
 
-/// Wei added to a balance, whatever it is; modulo 2^256 where wei is taken.
+/// An amount of wei added to a balance without reading it. A debit is represented modulo 2^256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BalanceDelta {
     pub(crate) address: Address,
@@ -79,15 +79,15 @@ impl Writes {
     }
 }
 
-/// Whether balance deltas cannot be applied to such an account: it exists and is empty (EIP-161 leftovers in made-up states),
-/// or its balance could overflow. Blocks that touch one run serially.
+/// Returns whether the account forces serial execution, because balance deltas cannot be applied to it. That is the
+/// case if it exists but is empty (possible in synthetic states despite EIP-161), or if its balance could overflow.
 #[inline]
 pub(crate) fn needs_serial(account: Account) -> bool {
     account.is_empty() || account.balance.bit_len() > 192
 }
 
-/// Analysed code. Bytes that only look like an EIP-7702 delegation were deployed before London (EIP-3541) and run as ordinary
-/// code.
+/// Analyses `code`. Bytes that only look like an EIP-7702 delegation were deployed before London
+/// (EIP-3541) and run as ordinary code.
 pub(crate) fn bytecode(code: Bytes) -> Bytecode {
     Bytecode::new_raw_checked(code.clone()).unwrap_or_else(|_| Bytecode::new_legacy(code))
 }

@@ -1,4 +1,4 @@
-//! The state while a block runs: caches over the parent state, and what is in the block.
+//! State during block execution: caches over the parent state, the committed changes and the transaction selection.
 
 pub(crate) mod block_state;
 pub(crate) mod commit_state;

@@ -32,10 +32,10 @@ use blockraft_primitives::{
 use blockraft_validation::transactions_root;
 use std::sync::Arc;
 
-/// A block that was executed but has no state root yet, so no hash.
+/// An executed block whose state root, and therefore its hash, is not known yet.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BuiltBlock {
-    /// Complete but for the state root, which is zero until [`BuiltBlock::seal`].
+    /// The header. Its state root is zero until [`BuiltBlock::seal`].
     pub header: Header,
     /// Indices of the candidates that are in the block, ascending.
     pub included: Vec<usize>,
@@ -45,22 +45,22 @@ pub struct BuiltBlock {
     pub dropped: Vec<(usize, DropReason)>,
     /// The included transactions, in block order.
     pub transactions: Vec<Transaction>,
-    /// One an included transaction.
+    /// One receipt per included transaction.
     pub receipts: Vec<Receipt>,
     /// Net change of the state.
     pub diff: StateDiff,
-    /// Gas of all transactions, as the header has it.
+    /// The header's `gasUsed`.
     pub gas_used: u64,
-    /// EIP-4895; `None` before Shanghai.
+    /// The withdrawals (EIP-4895); `None` before Shanghai.
     pub withdrawals: Option<Withdrawals>,
-    /// EIP-7685; empty before Prague.
+    /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
     /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
 impl BuiltBlock {
-    /// The priority fees of all transactions, wei: what the fee recipient earns.
+    /// Returns the total priority fees that the fee recipient earns, in wei.
     pub fn tips(&self) -> U256 {
         let base_fee = self.header.base_fee_per_gas.unwrap_or_default();
         let mut gas_before = 0;
@@ -72,7 +72,7 @@ impl BuiltBlock {
         tips.fold(U256::ZERO, |sum, tip| sum + tip)
     }
 
-    /// Completes the header.
+    /// Sets the state root and computes the block hash.
     pub fn seal(mut self, state_root: B256) -> CommittedBlock {
         self.header.state_root = state_root;
         let block = SealedBlock {
@@ -92,10 +92,9 @@ impl BuiltBlock {
 
 /// Builds the block that follows `parent`, whose state is `state`.
 ///
-/// `candidates` come in the order in which they shall run, each sender's in nonce order. A candidate that
-/// cannot run in this block is skipped, and with it all later ones of its sender; one that can never run,
-/// or that makes the EVM panic, is dropped, and the block goes on as if it had not been there. An empty
-/// block is a block. Errors only when the state cannot be read or the attributes fit no block.
+/// `candidates` are in execution order, with each sender's in nonce order. A candidate that cannot run in this block is skipped,
+/// along with its sender's later ones. A candidate that can never run, or that makes the EVM panic, is dropped without affecting
+/// the block. The block may be empty. Fails only if the state cannot be read or the attributes are invalid.
 pub fn build_block(
     spec: &ChainSpec,
     state: &dyn StateReader,
@@ -178,7 +177,7 @@ pub(crate) fn assemble(
     let hash_transactions = || transactions_root(&envelopes);
     let hash_receipts = || hashed.root_and_bloom(&transactions, &output.receipts);
     let list = output.access_list.take();
-    // Waking a thread takes longer than hashing so little.
+    // For at most one transaction, waking a thread costs more than the hashing.
     let (list, (transactions_root, receipts)) = match transactions.len() {
         0 | 1 => (list.map(AccessListBuilder::seal), (hash_transactions(), hash_receipts())),
         _ => AccessListBuilder::seal_beside(list, || rayon::join(hash_transactions, hash_receipts)),
@@ -201,7 +200,7 @@ pub(crate) fn assemble(
     }
 }
 
-/// Whether a block can have these attributes.
+/// Validates the timestamp and the extra data of the attributes.
 pub(crate) fn check_attributes(
     spec: &ChainSpec,
     parent: &Header,

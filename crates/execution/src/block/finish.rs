@@ -20,8 +20,9 @@ use std::mem::take;
 /// Receipts root and bloom.
 pub(super) type ReceiptRoots = (B256, Bloom);
 
-/// Ends a block whose transactions are committed. Returns the roots of a given block, too: in one that is built, the
-/// transactions are known only now. `None` if the state [needs serial execution](CommitState::needs_serial).
+/// Finalizes a block whose transactions are committed. For an existing block it also returns the
+/// receipts root and bloom; for a block being built, the transactions are known only now. Returns
+/// `None` if the state [needs serial execution](CommitState::needs_serial).
 pub(super) fn finish(
     input: &BlockInput<'_>,
     env: &EvmEnv,
@@ -75,10 +76,10 @@ impl BlockEnd {
     }
 }
 
-/// The receipts, and what follows from them.
+/// A block's receipts and the values derived from them.
 struct BlockReceipts {
     receipts: Vec<Receipt>,
-    /// The hashes of the first receipts, if there are no roots yet.
+    /// Hashes of the leading receipts, if `roots` is not computed yet.
     hashed: HashedReceipts,
     roots: Option<ReceiptRoots>,
     deposits: Result<Requests, BlockExecutionError>,

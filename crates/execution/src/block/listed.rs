@@ -1,5 +1,5 @@
-//! Executes a given block with its block access list (EIP-7928): all transactions run in parallel, each on the values that the
-//! list gives for its step.
+//! Executes an existing block using its block access list (EIP-7928). All transactions run in
+//! parallel, each on the values that the list gives for its step.
 //!
 //! The first step runs on the parent state. If each step makes exactly the changes in the list, then by induction every step has
 //! run on the right state, and the list is correct. If not, or if a transaction is invalid, the block runs serially, which finds
@@ -34,9 +34,9 @@ use state::{ListedState, ListedView};
 use std::sync::Arc;
 use steps::{StepResult, StepRunner};
 
-/// Transactions that one thread runs in a row, at most.
+/// Maximum number of consecutive transactions that one thread runs.
 const RUN_TOGETHER: usize = 4 * TOGETHER;
-/// Parts of a short block for each thread.
+/// Number of chunks per thread into which a short block is split.
 const PARTS_PER_THREAD: usize = 16;
 
 /// A block with its access list, and the values of the parent state that the list names.
@@ -50,8 +50,8 @@ pub struct ListedBlock<'a> {
 }
 
 impl<'a> ListedBlock<'a> {
-    /// Reads the values that the list names, on all threads of the current rayon pool. Returns `None` if the list cannot be
-    /// correct, or if the block may change more than a list can hold.
+    /// Reads the values that the list names, on all threads of the current rayon pool. Returns `None` if the
+    /// list cannot be correct, or if the block may make changes that an access list cannot express.
     ///
     /// # Errors
     /// The parent state cannot be read.
@@ -78,8 +78,8 @@ impl<'a> ListedBlock<'a> {
     }
 
     /// Executes the block on all threads of the current rayon pool and checks its header, as
-    /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is wrong, or if the block changes
-    /// more than a list can hold.
+    /// [`execute_block`](crate::execute_block) does. Returns `None` if the list or the block is
+    /// invalid, or if the block makes changes that an access list cannot express.
     pub fn execute(&self) -> Option<ExecutedBlock> {
         let ((before, access_list), transactions) = rayon::join(
             || rayon::join(|| self.run_before(), || seal_rlp(alloy_rlp::encode(self.list))),
@@ -109,7 +109,7 @@ impl<'a> ListedBlock<'a> {
         serial::check_result(spec, header, output, roots, Some(access_list)).ok()
     }
 
-    /// Makes the system calls before the transactions. Returns how many changes of the list they made.
+    /// Runs the pre-execution system calls. Returns the number of listed changes that they made.
     fn run_before(&self) -> Option<usize> {
         let BlockInput { spec, header, .. } = self.input;
         let view = ListedView { state: &self.state, step: 0 };
@@ -118,11 +118,11 @@ impl<'a> ListedBlock<'a> {
         self.state.confirm_list(&runner.into_access_list()?)
     }
 
-    /// Returns the receipts, their gas, and how many changes of the list the transactions made.
+    /// Runs all transactions in parallel. Returns the receipts, the gas used, and the number of listed changes that they made.
     fn run_transactions(&self) -> Option<(Vec<Receipt>, GasUsed, usize)> {
         let transactions = self.input.transactions;
         let new_runner = || StepRunner::new(&self.state, &self.env, self.input.header);
-        // Few, heavy transactions make short parts, so that threads end together.
+        // A block with few, heavy transactions gets small chunks, so that the threads finish together.
         let len = (transactions.len() / (PARTS_PER_THREAD * rayon::current_num_threads()))
             .clamp(1, RUN_TOGETHER);
         let parts = transactions.par_chunks(len).enumerate();
@@ -145,8 +145,8 @@ impl<'a> ListedBlock<'a> {
     }
 }
 
-/// Executes a block with its access list. Returns `None` if [`execute_block`](crate::execute_block) has to: the list or the block
-/// is wrong, or the block changes more than a list can hold.
+/// Executes a block using its access list. Returns `None` if the caller must fall back to [`execute_block`](crate::execute_block):
+/// the list or the block is invalid, or the block makes changes that an access list cannot express.
 pub fn execute_listed(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

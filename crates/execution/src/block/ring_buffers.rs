@@ -1,4 +1,4 @@
-//! Spares a fork the fetches of slots that every block overwrites.
+//! Lets a fork avoid fetching the ring buffer slots that every block overwrites.
 
 use crate::BuildInput;
 use alloy_eips::{eip2935, eip4788};
@@ -9,8 +9,9 @@ use blockraft_primitives::{Account, ChainSpec, StateError, StateReader};
 /// Slots of each ring buffer (EIP-2935, EIP-4788).
 const RING_LEN: u64 = 8191;
 
-/// A state in which the slots that a block's system calls overwrite (EIP-2935, EIP-4788) are not read. They hold a value that no
-/// call writes, so every write is a change; the calls come first and their gas does not count, so no result depends on it.
+/// A state wrapper that skips reading the slots that a block's system calls overwrite (EIP-2935,
+/// EIP-4788). It returns a value that no call writes, so every write is a change. The calls run
+/// first and their gas is not counted, so no result depends on that value.
 #[derive(Debug)]
 pub struct RingBuffers<S> {
     state: S,

@@ -1,5 +1,5 @@
-//! One block in progress: system calls, transactions, rewards and withdrawals, in the order that
-//! Ethereum prescribes. Building and given blocks share it.
+//! Serial execution of one block: system calls, transactions, rewards and withdrawals, in protocol
+//! order. Used both to build blocks and to execute existing ones.
 
 mod database;
 
@@ -49,20 +49,20 @@ pub(crate) struct Runner<'a> {
 /// How a transaction is run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum HandlerKind {
-    /// revm's handler and instructions: the oracle's.
+    /// revm's own handler and instructions. This is the test oracle.
     #[default]
     Reference,
-    /// With shortcuts: plain transfers without the EVM, calls without their prologue.
+    /// Uses fast paths: plain transfers bypass the EVM, and calls skip their prologue.
     Fast,
 }
 
-/// What [`HandlerKind::Fast`] needs to know of the block.
+/// Per-block parameters of [`HandlerKind::Fast`].
 struct Shortcuts {
     transfers: TransferRules,
     prices: CallPrices,
 }
 
-/// How a block runs on one thread.
+/// Options for serial execution of a block.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RunnerOptions {
     pub(crate) handler: HandlerKind,
@@ -73,7 +73,7 @@ pub(crate) struct RunnerOptions {
 }
 
 impl RunnerOptions {
-    /// The oracle's options.
+    /// Returns the options of the reference executor, which uses no fast paths.
     pub(crate) fn reference(tx_count: usize) -> Self {
         Self { tx_count, ..Self::default() }
     }
@@ -97,7 +97,7 @@ struct TxEffects {
     success: bool,
     gas_used: GasUsed,
     logs: Vec<Log>,
-    /// The accounts that it loaded, as revm leaves them.
+    /// revm's post-transaction state of the accounts that it loaded.
     state: EvmState,
 }
 
@@ -105,14 +105,14 @@ struct TxEffects {
 #[derive(Debug)]
 pub(crate) struct BlockOutput {
     pub(crate) receipts: Vec<Receipt>,
-    /// Hashes of the first receipts, if there are any yet.
+    /// Hashes of the leading receipts that were hashed during execution.
     pub(crate) hashed: HashedReceipts,
     pub(crate) requests: Requests,
-    /// As the header has it.
+    /// The header's `gasUsed`.
     pub(crate) gas_used: u64,
     pub(crate) blob_gas_used: u64,
     pub(crate) diff: StateDiff,
-    /// `None` before Amsterdam. It is not encoded and hashed yet: that runs beside the roots.
+    /// The block access list; `None` before Amsterdam. It is encoded and hashed later, in parallel with the roots.
     pub(crate) access_list: Option<AccessListBuilder>,
 }
 
@@ -143,7 +143,7 @@ impl<'a> Runner<'a> {
         Ok(runner)
     }
 
-    /// As [`Self::begin`], without changes and calls before the transactions.
+    /// Like [`Self::begin`], but skips the irregular changes and the pre-execution system calls.
     pub(crate) fn without_system_calls(
         spec: &'a ChainSpec,
         env: EvmEnv,
@@ -168,7 +168,7 @@ impl<'a> Runner<'a> {
         self.evm.ctx.db_mut()
     }
 
-    /// The present values of all accounts and slots that were read or written so far.
+    /// Returns the current values of all accounts and slots read or written so far.
     pub(crate) fn touched_values(&mut self) -> StateDiff {
         self.database().state.touched_values()
     }
@@ -179,13 +179,13 @@ impl<'a> Runner<'a> {
         receipt.status = Eip658Value::PostState(root);
     }
 
-    /// Receipts and net change, without what a block does after its transactions.
+    /// Returns the receipts and the state diff, without running the post-execution steps.
     pub(crate) fn into_parts(self) -> (Vec<Receipt>, StateDiff) {
         let database = self.evm.ctx.journaled_state.database;
         (self.progress.receipts, database.state.into_diff())
     }
 
-    /// Gas that is left for transactions, of the kind of which there is less.
+    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state gas.
     pub(crate) fn gas_left(&self) -> u64 {
         self.progress.gas.left()
     }
@@ -195,13 +195,13 @@ impl<'a> Runner<'a> {
         self.progress.blob_gas_used
     }
 
-    /// Runs a transaction on top of those before it. A refused one leaves the state as it was.
+    /// Runs a transaction on the state after the previous ones. A rejected transaction leaves the state unchanged.
     pub(crate) fn run(&mut self, tx: &Transaction) -> Result<(), Refusal> {
         let room = self.progress.gas.check_room(tx.gas_limit());
         room.map_err(|available| Refusal::Gas { available })?;
         let step = self.progress.receipts.len() as u64 + 1;
         self.database().begin_step(step);
-        // The panic can only leave the EVM half way; the block's state is written after success.
+        // A panic can corrupt only the EVM, because the block's state is written only after success.
         match catch_unwind(AssertUnwindSafe(|| self.transact(tx))) {
             Ok(Ok(effects)) => {
                 self.include(tx, effects);
@@ -212,7 +212,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// After a panic: the same block with a fresh EVM, without the transaction that panicked.
+    /// Replaces the EVM after a panic. The block continues without the transaction that panicked.
     pub(crate) fn recover(self) -> Self {
         let (state, env) = EthEvm::new(self.evm, false).finish();
         Self { evm: new_evm(state, env).into_inner(), ..self }
@@ -261,7 +261,8 @@ impl<'a> Runner<'a> {
         })
     }
 
-    /// Runs a transaction without committing it. Commits a plain transfer, which leaves no accounts to commit.
+    /// Runs a transaction without committing it. A plain transfer is the exception: it is committed
+    /// at once and returns no accounts.
     fn transact(&mut self, tx: &Transaction) -> Result<TxEffects, EVMError<DatabaseError>> {
         let Some(Shortcuts { transfers, prices }) = &self.shortcuts else {
             let ResultAndState { result, state } = self.evm.transact(tx.as_ref().to_tx_env())?;
@@ -294,7 +295,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Separates a failure to read the state from a block that breaks a rule.
+    /// Converts the result of system calls, distinguishing a failed state read from an invalid block.
     fn check<T>(&mut self, result: Result<T, BlockExecutionError>) -> Result<T, ExecutionError> {
         match (self.database().failure.take(), result) {
             (Some(failure), _) => Err(ExecutionError::State(failure)),

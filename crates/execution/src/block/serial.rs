@@ -1,4 +1,4 @@
-//! Executes given blocks on one thread.
+//! Executes existing blocks on one thread.
 
 use super::{
     runner::{BlockOutput, HandlerKind, Runner, RunnerOptions},
@@ -14,24 +14,24 @@ use alloy_primitives::{B256, Bloom, Bytes, Sealed};
 use blockraft_primitives::{ChainSpec, Receipt, StateDiff, StateReader};
 use blockraft_validation::receipts_root_and_bloom;
 
-/// The result of a given block.
+/// The result of executing an existing block.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExecutedBlock {
-    /// One a transaction, in block order.
+    /// One receipt per transaction, in block order.
     pub receipts: Vec<Receipt>,
     /// Net change of the state.
     pub diff: StateDiff,
-    /// Gas of all transactions, as the header has it.
+    /// The header's `gasUsed`.
     pub gas_used: u64,
-    /// EIP-4844; zero before Cancun.
+    /// The blob gas used (EIP-4844); zero before Cancun.
     pub blob_gas_used: u64,
-    /// EIP-7685; empty before Prague.
+    /// The execution requests (EIP-7685); empty before Prague.
     pub requests: Requests,
     /// RLP of the block access list (EIP-7928), whose hash is in the header; `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
-/// Executes a given block on this thread.
+/// Executes an existing block on this thread.
 pub(crate) fn run(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -54,7 +54,7 @@ pub(crate) fn run(
     check_result(spec, header, output, roots, list)
 }
 
-/// The executed block, if its header agrees with the result. `roots` are the root and bloom of its receipts.
+/// Checks the header against the execution output and returns the executed block. `roots` are the receipts root and the bloom.
 pub(crate) fn check_result(
     spec: &ChainSpec,
     header: &Header,

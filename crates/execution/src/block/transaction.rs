@@ -1,4 +1,4 @@
-//! A single transaction by way of a worker and a committer: what the public state tests run for several members.
+//! Runs a single transaction through a worker and a committer, so that the public state tests cover the multi-member path.
 
 use crate::{
     evm::{

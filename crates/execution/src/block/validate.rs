@@ -7,7 +7,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bloom};
 use blockraft_primitives::ChainSpec;
 
-/// Header fields that execution gives, except the state root.
+/// The header fields that execution determines, except the state root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Commitments {
     pub(crate) gas_used: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Commitments {
 }
 
 impl Commitments {
-    /// Fields that the fork does not have are absent.
+    /// Collects the fields from the execution output. Fields that the fork does not have are `None`.
     pub(crate) fn new(
         spec: &ChainSpec,
         timestamp: u64,

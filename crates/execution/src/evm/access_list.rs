@@ -1,7 +1,7 @@
-//! Draws up the block access list (EIP-7928) while a block runs: every account and slot that it loads, and their changes.
+//! Builds the block access list (EIP-7928) during execution: every account and slot that the block loads, and their changes.
 //!
-//! Step 0 has the system calls before the transactions, step `n` the n-th transaction, and the last step the end of the
-//! block. A value that is the same before and after a step is no change.
+//! Step 0 has the system calls before the transactions, step `n` the n-th transaction, and the last step the
+//! end of the block. A value that is the same before and after a step is not recorded as a change.
 
 mod rlp;
 
@@ -22,7 +22,7 @@ use revm::state::Account as EvmAccount;
 use rlp::ReverseRlp;
 use std::{cmp::Reverse, convert::Infallible};
 
-/// About the bytes that an account, a slot or a change takes in the RLP.
+/// Approximate RLP size of an account, a slot or a change, in bytes.
 const ITEM_BYTES: usize = 32;
 
 /// The accounts and slots that a block has loaded so far, with their changes.
@@ -36,7 +36,7 @@ pub struct AccessListBuilder {
     codes: B256Map<Bytes>,
 }
 
-/// The values that one account had.
+/// The change history of one account.
 #[derive(Debug)]
 struct AccountHistory {
     address: Address,
@@ -64,14 +64,14 @@ struct ChangeLog {
 struct Change {
     step: u64,
     value: U256,
-    /// The position of the same value's change before this one.
+    /// Position of the previous change to the same value.
     previous: Option<u32>,
 }
 
 impl AccessListBuilder {
     /// Creates a builder with room for a block of this many plain transfers.
     pub(crate) fn with_capacity(tx_count: usize) -> Self {
-        // The system calls add a few.
+        // The system calls add a few accounts.
         let (mut list, tx_count) = (Self::default(), tx_count + 8);
         list.positions.reserve(2 * tx_count);
         list.accounts.reserve(2 * tx_count);
@@ -84,7 +84,7 @@ impl AccessListBuilder {
         self.changes.step = step;
     }
 
-    /// Adds an account that a transaction or call loaded, as revm leaves it.
+    /// Adds an account from revm's state after a transaction or system call.
     pub fn add(&mut self, address: Address, left: &EvmAccount) {
         let is_gone = left.is_selfdestructed();
         let now = if is_gone { Account::default() } else { account_of(&left.info) };
@@ -167,7 +167,7 @@ impl AccessListBuilder {
         seal_rlp(self.encode())
     }
 
-    /// Seals a list while other threads do `other`: its hash is one long computation that no second thread can share.
+    /// Seals `list` in parallel with `other`. Hashing the list is one long computation that cannot be split across threads.
     pub(crate) fn seal_beside<T: Send>(
         list: Option<Self>,
         other: impl FnOnce() -> T + Send,
@@ -227,7 +227,7 @@ impl AccessListBuilder {
         out.finish()
     }
 
-    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, last first.
+    /// Writes `address, slot changes, slot reads, balance changes, nonce changes, code changes`, in reverse order.
     fn encode_account(&self, account: &AccountHistory, out: &mut ReverseRlp) {
         let code = |hash: U256| self.codes.get(&B256::from(hash)).map_or(&[][..], |code| &code[..]);
         self.changes.encode(&account.code_hash, out, |out, hash| out.bytes(code(hash)));
@@ -272,7 +272,7 @@ impl AccountHistory {
 }
 
 impl ChangeLog {
-    /// Returns the changes of a value, last first.
+    /// Returns the changes of a value, newest first.
     fn of(&self, history: &History) -> impl Iterator<Item = &Change> + use<'_> {
         let mut next = history.last;
         std::iter::from_fn(move || {

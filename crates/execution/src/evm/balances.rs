@@ -1,15 +1,15 @@
-//! Finds out which balances a transaction read.
+//! Tracks which balances a transaction depends on.
 //!
-//! revm loads whole accounts, but most transactions do not depend on the balance: they run the code, or add ether. Such a
-//! balance is no read, and its change is a delta, so that transactions do not conflict over it. A balance is read by BALANCE,
-//! SELFBALANCE and SELFDESTRUCT, by the sender's payment and by creations. A call that sends ether only needs a balance that
-//! is large enough.
+//! revm loads whole accounts, but most transactions do not depend on the balance: they run the code, or add
+//! ether. Such a balance is not recorded as a read, and its change is recorded as a delta, so that
+//! transactions do not conflict over it. A balance is read by BALANCE, SELFBALANCE and SELFDESTRUCT, by the
+//! sender's payment and by creations. A call that sends ether only needs a balance that is large enough.
 
 use crate::rwset::{BalanceDelta, Read};
 use alloy_primitives::{Address, U256};
 use revm::state::{Account as EvmAccount, EvmState};
 
-/// Balances that the present transaction read.
+/// The balances that the current transaction read.
 #[derive(Debug, Default)]
 pub(crate) struct BalanceReads {
     /// Whether the transaction tried to create a contract, which depends on the nonce at its address.
@@ -35,20 +35,20 @@ impl BalanceReads {
         self.payments.clear();
     }
 
-    /// The transaction depends on the balance itself.
+    /// Records that the transaction depends on the exact balance of `address`.
     pub(crate) fn read(&mut self, address: Address) {
         if !self.read.contains(&address) {
             self.read.push(address);
         }
     }
 
-    /// A contract creates another one, which depends on its balance and nonce.
+    /// Records a contract creation, which depends on the creator's balance and nonce.
     pub(crate) fn create(&mut self, creator: Address) {
         self.read(creator);
         self.creates = true;
     }
 
-    /// A call sends ether, if the balance suffices.
+    /// Records a call that sends ether. If the balance is insufficient, it counts as read.
     pub(crate) fn spend(&mut self, from: Address, wei: U256, balance: U256) {
         if balance < wei {
             self.read(from);
@@ -91,11 +91,11 @@ impl BalanceReads {
         }
     }
 
-    /// The least balance before the transaction with which every call can send its ether.
+    /// Returns the minimum starting balance with which every recorded payment from `address` succeeds.
     fn balance_needed(&self, address: Address, seen: U256) -> U256 {
         let payments = self.payments.iter().filter(|payments| payments.from == address);
-        // Ether that came in before the call need not have been there. A balance on a stale state may be below zero, which is
-        // nearly 2^256: the sum must not wrap.
+        // Ether received before the call reduces the required starting balance. On a stale state a
+        // balance may have wrapped below zero to nearly 2^256, so the sum must saturate.
         let needed = payments.map(|Payment { wei, balance, .. }| match balance.checked_sub(seen) {
             Some(received) => wei.saturating_sub(received),
             None => wei.saturating_add(seen - balance),

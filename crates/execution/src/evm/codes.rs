@@ -1,5 +1,5 @@
-//! A cache of analysed codes that lives longer than a block: finding a code's jump destinations takes longer than a call of it,
-//! and most blocks call the same contracts as those before them.
+//! A cache of analysed bytecode, shared across blocks. Jump destination analysis takes longer than
+//! a call, and most blocks call the same contracts as earlier ones.
 
 use super::database::DatabaseError;
 use crate::rwset::bytecode;
@@ -8,12 +8,12 @@ use blockraft_primitives::{StateReader, limits::CODE_CACHE_BYTES_MAX};
 use revm::state::Bytecode;
 use std::sync::{Arc, RwLock};
 
-/// Analysed codes by hash, for all blocks and states. Clones share their content. Holds at most [`CODE_CACHE_BYTES_MAX`] and
-/// drops what was not used for long.
+/// Analysed bytecode by hash, valid for all blocks and states. Clones share the cache. It holds at
+/// most [`CODE_CACHE_BYTES_MAX`] and evicts entries that were not used recently.
 #[derive(Clone, Debug, Default)]
 pub struct CodeCache(Arc<RwLock<Generations>>);
 
-/// When the young codes fill half of the cache, they become the old ones, and the old ones are dropped.
+/// The cache's two generations. When the young one fills half of the cache, it replaces the old one, which is dropped.
 #[derive(Debug, Default)]
 struct Generations {
     young: B256Map<Bytecode>,
@@ -21,7 +21,7 @@ struct Generations {
     young_bytes: usize,
 }
 
-/// Memory of an entry beside its code, at most: a jump table and its part of two maps.
+/// Upper bound on an entry's memory overhead: a jump table and its share of the two maps.
 const ENTRY_BYTES: usize = 512;
 
 impl CodeCache {

@@ -1,10 +1,9 @@
-//! EIP-7610: nothing is created at an address that has storage. From Amsterdam on it is, and the old storage goes.
+//! EIP-7610: contract creation fails at an address that has storage. From Amsterdam on it succeeds and clears the old storage.
 //!
-//! revm refuses a creation where it finds a nonce or code, and does not ask about storage. An account that
-//! has storage and neither of these is therefore shown to it with the code hash [`TAKEN`]: zero, which revm
-//! takes for "no code" wherever it asks whether an account is empty, and for code where it creates. Only
-//! EXTCODEHASH would tell the difference, so that instruction is ours. What revm hands back is turned into
-//! an account without code again.
+//! revm rejects a creation at an address with a nonce or code, but does not check storage. An account that has only
+//! storage is therefore passed to revm with the code hash [`TAKEN`], which is zero. revm treats zero as "no code" when
+//! it checks for an empty account, and as code when it creates a contract. Only EXTCODEHASH could observe the
+//! difference, so we replace that instruction. Accounts that revm returns are converted back to having no code.
 //!
 //! Such accounts are from before EIP-161 (a constructor that stored something and returned no code), or
 //! from a genesis file.
@@ -24,25 +23,25 @@ use revm::{
     state::AccountInfo,
 };
 
-/// The code hash under which an account with storage and nothing else goes.
+/// Sentinel code hash for an account that has storage but no nonce or code.
 pub(crate) const TAKEN: B256 = B256::ZERO;
 
-/// Whether storage keeps contracts from being created in this fork.
+/// Returns whether existing storage prevents contract creation in `fork` (EIP-7610).
 pub(crate) fn guards_storage(fork: SpecId) -> bool {
     fork < SpecId::AMSTERDAM
 }
 
-/// Whether only storage could keep a contract from being created at this account's address.
+/// Returns whether the account has no nonce and no code, so that only storage could prevent a creation at its address.
 pub(crate) fn is_open(account: &Account) -> bool {
     account.nonce == 0 && !account.has_code()
 }
 
-/// The code hash that revm's account really has.
+/// Returns the real code hash of a revm account, mapping the sentinel back to the empty hash.
 pub(crate) fn code_hash(info: &AccountInfo) -> B256 {
     if info.code_hash == TAKEN { KECCAK256_EMPTY } else { info.code_hash }
 }
 
-/// An EVM that does not show [`TAKEN`] to contracts, and meters stores as its fork does.
+/// Creates an EVM that hides [`TAKEN`] from contracts and meters SSTORE as its fork requires.
 pub(crate) fn new_evm<DB: Database>(
     db: DB,
     env: EvmEnv,
@@ -57,7 +56,7 @@ pub(crate) fn new_evm<DB: Database>(
     EthEvm::new(evm, false)
 }
 
-/// EXTCODEHASH, which says zero of empty accounts alone.
+/// EXTCODEHASH that returns zero only for empty accounts, and the empty code hash for the sentinel.
 fn extcodehash<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {

@@ -1,7 +1,6 @@
-//! Constantinople, which Petersburg replaced at the block at which it was to begin: Petersburg's rules, and
-//! net gas metering of SSTORE (EIP-1283). revm knows only Petersburg. The later metering of Istanbul
-//! (EIP-2200) differs in its prices and in its stipend rule, so the same formulas serve with prices of their
-//! own.
+//! Support for Constantinople, which Petersburg superseded at its activation block. It has Petersburg's rules
+//! plus net gas metering of SSTORE (EIP-1283), and revm implements only Petersburg. Istanbul's metering
+//! (EIP-2200) differs only in its prices and its stipend rule, so its formulas are reused with other prices.
 
 use alloy_hardforks::EthereumHardforks;
 use blockraft_primitives::ChainSpec;
@@ -15,11 +14,11 @@ use revm::{
     primitives::{Address, hardfork::SpecId},
 };
 
-/// A store that changes nothing for good costs as much as a load (EIP-1283).
+/// Cost of an SSTORE that is a no-op or writes a dirty slot: the same as SLOAD (EIP-1283).
 const NO_CHANGE_GAS: u64 = 200;
-/// Less what every store costs.
+/// Cost of setting a zero slot, excluding the base cost of every SSTORE.
 const SET_GAS: u64 = 20_000 - NO_CHANGE_GAS;
-/// Less what every store costs.
+/// Cost of overwriting a non-zero slot, excluding the base cost of every SSTORE.
 const RESET_GAS: u64 = 5_000 - NO_CHANGE_GAS;
 
 /// Whether the rules of block `number` are Constantinople's.
@@ -39,12 +38,12 @@ pub(crate) fn set_prices(cfg: &mut CfgEnv) {
     ]);
 }
 
-/// Whether the prices are those of [`set_prices`], and [`sstore`] therefore the instruction.
+/// Returns whether [`set_prices`] was applied, in which case the EVM must use [`sstore`].
 pub(crate) fn has_prices(cfg: &CfgEnv) -> bool {
     cfg.spec == SpecId::PETERSBURG && cfg.gas_params.sstore_static_gas() == NO_CHANGE_GAS
 }
 
-/// SSTORE, paid by what it changes of the value before the transaction.
+/// SSTORE with net gas metering (EIP-1283): the cost depends on the slot's value before the transaction.
 pub(crate) fn sstore<W: InterpreterTypes, H: Host + ?Sized>(
     context: InstructionContext<'_, H, W>,
 ) -> InstructionExecResult {

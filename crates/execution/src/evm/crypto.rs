@@ -23,9 +23,9 @@ impl Crypto for WithoutSetup {
     }
 }
 
-/// Makes it the provider of all EVMs of this process. revm fixes the provider when the first precompile runs.
+/// Installs this crypto provider for all EVMs in the process. revm fixes the provider when the first precompile runs.
 pub(super) fn install() {
     static INSTALLED: Once = Once::new();
-    // A refusal leaves the default, whose results are the same.
+    // If installation fails, the default provider stays, and it gives the same results.
     INSTALLED.call_once(|| _ = install_crypto(WithoutSetup));
 }

@@ -1,4 +1,4 @@
-//! The flat state as revm reads it.
+//! Adapts the flat state to revm's database interface.
 
 use super::collision::{self, TAKEN, is_open};
 use crate::rwset::bytecode;
@@ -50,22 +50,21 @@ impl ParentBlock {
     }
 }
 
-/// A [`StateReader`] as a read-only revm database without a cache. Calls that change nothing run on it through revm's `CacheDB`
-/// or `State`.
+/// A [`StateReader`] as a read-only revm database without a cache. Read-only calls run on it through revm's `CacheDB` or `State`.
 #[derive(Clone, Copy, Debug)]
 pub struct StateDatabase<S> {
     reader: S,
-    /// Whether old storage keeps contracts from being created (EIP-7610).
+    /// Whether existing storage prevents contract creation (EIP-7610).
     guards_storage: bool,
 }
 
 impl<S> StateDatabase<S> {
-    /// For an EVM of this fork.
+    /// Creates the database for an EVM that runs `fork`.
     pub fn new(reader: S, fork: SpecId) -> Self {
         Self { reader, guards_storage: collision::guards_storage(fork) }
     }
 
-    /// The state below.
+    /// Returns the underlying state reader.
     pub fn reader(&self) -> &S {
         &self.reader
     }
@@ -94,8 +93,8 @@ impl<S: StateReader> DatabaseRef for StateDatabase<S> {
     }
 }
 
-/// An account without its code, which revm reads by hash when it runs. `is_taken` says that storage alone prevents a creation
-/// at this address.
+/// Converts an account to revm's type, without its code, which revm loads by hash. `is_taken` means
+/// that storage alone prevents a creation at this address.
 pub(crate) fn account_info(account: Account, is_taken: bool) -> AccountInfo {
     AccountInfo {
         balance: account.balance,
@@ -106,7 +105,7 @@ pub(crate) fn account_info(account: Account, is_taken: bool) -> AccountInfo {
     }
 }
 
-/// An account as revm has it, without its code.
+/// Converts revm's account to ours, dropping the code.
 pub(crate) fn account_of(info: &AccountInfo) -> Account {
     Account { nonce: info.nonce, balance: info.balance, code_hash: collision::code_hash(info) }
 }

@@ -13,39 +13,38 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{ChainSpec, Transaction};
 use revm::{context::TxEnv, primitives::hardfork::SpecId};
 
-/// What the proposer of a block chooses; the rest of the header follows from the parent and the
-/// transactions.
+/// The header fields that a block's proposer chooses. The rest follow from the parent and the transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlockAttributes {
-    /// Seconds; not below the parent's.
+    /// Unix time in seconds, not below the parent's.
     pub timestamp: u64,
     /// Receives the priority fees.
     pub fee_recipient: Address,
-    /// Wanted gas limit; a block moves towards it by less than 1/1024 of the parent's (EIP-1559).
+    /// Target gas limit; a block moves towards it by less than 1/1024 of the parent's (EIP-1559).
     pub gas_limit: u64,
     /// PREVRANDAO (EIP-4399).
     pub prev_randao: B256,
-    /// At most 32 bytes.
+    /// The header's extra data, at most 32 bytes.
     pub extra_data: Bytes,
-    /// EIP-4788; zero where absent from Cancun on, ignored before.
+    /// The parent beacon block root (EIP-4788). Defaults to zero from Cancun on, and is ignored before.
     pub parent_beacon_block_root: Option<B256>,
-    /// EIP-4895; ignored before Shanghai.
+    /// The withdrawals (EIP-4895); ignored before Shanghai.
     pub withdrawals: Vec<Withdrawal>,
-    /// EIP-7843; the parent's plus one where absent. Ignored before Amsterdam.
+    /// The slot number (EIP-7843). Defaults to the parent's plus one, and is ignored before Amsterdam.
     pub slot_number: Option<u64>,
-    /// Base fee zero for ever.
+    /// Whether the base fee is fixed at zero.
     pub gasless: bool,
-    /// Wei a gas; as it follows from the parent if absent.
+    /// Base fee override, in wei per gas. If `None`, the base fee is derived from the parent.
     pub base_fee: Option<u64>,
-    /// The block has the wanted gas limit, however far from the parent's.
+    /// Whether to use `gas_limit` exactly, ignoring the bound on the change from the parent's.
     pub exact_gas_limit: bool,
     /// The difficulty of a block before the merge; 1 where absent.
     pub difficulty: Option<U256>,
 }
 
-/// The environment of the block with this header: calls, traces and re-execution.
+/// Returns the EVM environment of the block with this header, for calls, traces and re-execution.
 pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
-    // Every EVM begins with an environment from here.
+    // Every EVM gets its environment here, so the provider is installed before any precompile runs.
     crypto::install();
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
@@ -95,9 +94,9 @@ pub fn next_evm_env(
     evm_env(spec, &next_header(spec, parent, attributes))
 }
 
-/// The header of the block to be built on `parent`, as far as it is known before execution: roots, bloom
-/// and gas used are still those of nothing. Fields that the fork does not have are absent. Where no consensus client
-/// counts slots, the first block with a slot number has its height for one.
+/// Returns the header of the next block on `parent`, with the fields that are known before execution. Roots,
+/// bloom and gas used have their empty values, and fields that the fork lacks are `None`. If no consensus
+/// client supplies slot numbers, the first block that has one uses its height.
 pub fn next_header(
     spec: &ChainSpec,
     parent: &Sealed<Header>,
@@ -137,8 +136,8 @@ pub fn next_header(
     }
 }
 
-/// The step that EIP-1559 allows towards the wanted limit. The London fork block doubles the limit that
-/// it starts from.
+/// Returns the next block's gas limit: as close to the target as EIP-1559 allows. The London
+/// activation block starts from twice its parent's limit.
 fn next_gas_limit(spec: &ChainSpec, parent: &Header, attributes: &BlockAttributes) -> u64 {
     if attributes.exact_gas_limit {
         return attributes.gas_limit;

@@ -12,7 +12,7 @@ pub enum ExecutionError {
     /// The parent state could not be read. The block may be valid.
     #[error(transparent)]
     State(#[from] DatabaseError),
-    /// A transaction of a given block is invalid at its position.
+    /// A transaction of an existing block is invalid at its position.
     #[error("transaction {index} ({hash}) is invalid: {error}")]
     Transaction {
         /// Index in the block.
@@ -36,7 +36,7 @@ pub enum ExecutionError {
         /// Gas that was left.
         available: u64,
     },
-    /// The EVM itself failed on a transaction of a given block.
+    /// The EVM itself failed on a transaction of an existing block.
     #[error("transaction {index} ({hash}) made the executor fail: {reason}")]
     Poison {
         /// Index in the block.
@@ -57,12 +57,12 @@ pub enum ExecutionError {
         /// The first field that differs.
         mismatch: HeaderMismatch,
     },
-    /// A block may load an account or a slot for every 2,000 gas of its limit (EIP-7928).
+    /// The block access list exceeds its limit of one account or slot per 2,000 gas of the block's gas limit (EIP-7928).
     #[error("block access list of {got} accounts and slots, at most {limit} are allowed")]
     AccessListSize {
         /// Accounts and slots that the block loads.
         got: u64,
-        /// By its gas limit.
+        /// The maximum that the block's gas limit allows.
         limit: u64,
     },
     /// The timestamp is before the parent's.
@@ -73,7 +73,7 @@ pub enum ExecutionError {
         /// The parent's.
         parent: u64,
     },
-    /// Headers carry at most 32 bytes of extra data.
+    /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
     ExtraData {
         /// Its length.
@@ -84,7 +84,7 @@ pub enum ExecutionError {
 /// A header field that differs from the result of execution.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderMismatch {
-    /// Sum of the transactions' gas.
+    /// The gas used differs from the sum over the transactions.
     #[error("gas used {got}, expected {expected}")]
     GasUsed {
         /// In the header.
@@ -92,7 +92,7 @@ pub enum HeaderMismatch {
         /// From execution.
         expected: u64,
     },
-    /// Root of the receipt trie.
+    /// The receipts root differs.
     #[error("receipts root {got}, expected {expected}")]
     ReceiptsRoot {
         /// In the header.
@@ -100,7 +100,7 @@ pub enum HeaderMismatch {
         /// From execution.
         expected: B256,
     },
-    /// Bloom of all logs.
+    /// The logs bloom differs.
     #[error("logs bloom {got}, expected {expected}")]
     LogsBloom {
         /// In the header.
@@ -108,7 +108,7 @@ pub enum HeaderMismatch {
         /// From execution.
         expected: Box<Bloom>,
     },
-    /// EIP-4844; absent before Cancun.
+    /// The blob gas used differs (EIP-4844). It is absent before Cancun.
     #[error("blob gas used {got:?}, expected {expected:?}")]
     BlobGasUsed {
         /// In the header.
@@ -116,7 +116,7 @@ pub enum HeaderMismatch {
         /// From execution.
         expected: Option<u64>,
     },
-    /// EIP-7685; absent before Prague.
+    /// The requests hash differs (EIP-7685). It is absent before Prague.
     #[error("requests hash {got:?}, expected {expected:?}")]
     RequestsHash {
         /// In the header.
@@ -124,7 +124,7 @@ pub enum HeaderMismatch {
         /// From execution.
         expected: Option<B256>,
     },
-    /// EIP-7928; absent before Amsterdam.
+    /// The block access list hash differs (EIP-7928). It is absent before Amsterdam.
     #[error("block access list hash {got:?}, expected {expected:?}")]
     AccessListHash {
         /// In the header.

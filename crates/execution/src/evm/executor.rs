@@ -55,8 +55,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         self.state
     }
 
-    /// Runs a transaction on the state, which stays as it is. `output` receives what it read and wrote; its allocations are
-    /// reused.
+    /// Runs a transaction without modifying the state. Its reads and writes go to `output`, whose allocations are reused.
     pub(crate) fn run(&mut self, tx: &Transaction, output: &mut TxOutput) -> Result<(), Refusal> {
         output.writes.clear();
         output.reservation = GasReservation::of(tx);
@@ -66,7 +65,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         database.sender = Some(tx.signer());
         database.clear_reads();
         let writes = &mut output.writes;
-        // The panic can only leave the EVM half way; the state is written after success.
+        // A panic can corrupt only the EVM, because the state is written only after success.
         let result = match catch_unwind(AssertUnwindSafe(|| self.transact(tx, writes))) {
             Ok(result) => result.map_err(Refusal::from),
             Err(_) => {
@@ -101,7 +100,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             let gas_used = GasUsed::before_amsterdam(TRANSFER_GAS);
             return Ok(TxResult { success: true, gas_used, logs });
         }
-        // The EVM repeats the reads that showed that this is no plain transfer.
+        // Discard the reads that ruled out a plain transfer, because the EVM repeats them.
         self.database().clear_reads();
         let EvmResult { success, gas_used, logs, mut state } =
             handler::transact(&mut self.evm, tx, &self.prices, TipPayment::ByCaller)?;
@@ -110,7 +109,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         Ok(TxResult { success, gas_used, logs })
     }
 
-    /// Adds the writes of a transaction, of which revm left this state.
+    /// Adds a transaction's writes to `writes`, from revm's post-transaction `state`.
     fn collect_writes(
         &mut self,
         tx: &Transaction,
@@ -118,7 +117,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         state: &mut EvmState,
         writes: &mut Writes,
     ) {
-        // An authorization reads a nonce and may leave no trace of that.
+        // Keep full reads for EIP-7702 transactions: an authorization reads a nonce, possibly without any visible change.
         if !tx.is_eip7702() {
             let TxDatabase { balances, reads, .. } = self.database();
             balances.release(tx.signer(), reads, state, &mut writes.deltas);
@@ -136,8 +135,8 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         }
     }
 
-    /// Records the slots of a contract that was created, or was to be: revm does not read them, because nothing is created
-    /// where storage is.
+    /// Records reads for the slots of a contract whose creation was attempted. revm does not read
+    /// them, because an address with storage cannot be created at.
     fn record_new_slots(&mut self, state: &EvmState) {
         let database = self.database();
         let read = database.reads.iter().filter(|read| matches!(read, Read::Slot(..))).count();
@@ -153,14 +152,15 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
             let slots = account.storage.keys().filter(|slot| !is_read(*address, **slot));
             unread.extend(slots.map(|slot| (*address, *slot)));
         }
-        // Members that agree send the same bytes.
+        // Sort, so that members with the same outcome send the same bytes.
         unread.sort_unstable();
         for (address, slot) in unread {
             database.record(Read::Slot(address, slot, U256::ZERO), false);
         }
     }
 
-    /// Runs a plain transfer without the EVM, and returns its logs. Returns `None` and writes nothing if it is not plainly one.
+    /// Runs a plain transfer without the EVM and returns its logs. Returns `None` and writes
+    /// nothing if the fast path does not apply.
     fn transfer(
         &mut self,
         tx: &Transaction,
@@ -193,7 +193,7 @@ impl<'a, S: StateSource> TxExecutor<'a, S> {
         Ok(Some(rules.logs(tx.signer(), receiver, value)))
     }
 
-    /// The fee recipient's share: from London on, what exceeds the base fee.
+    /// Returns the fee recipient's share of the fee. From London on, that is the part above the base fee.
     fn tip(&self, tx: &TxEnvelope, gas_used: u64) -> U256 {
         let base_fee = self.env.block_env.basefee;
         let price = tx.effective_gas_price(Some(base_fee));

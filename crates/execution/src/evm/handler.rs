@@ -1,4 +1,4 @@
-//! Runs a transaction by revm's handler, as far as its receipt and the state need it.
+//! Runs a transaction through revm's handler, computing only the receipt and the state changes.
 
 use super::{
     database::DatabaseError,
@@ -38,7 +38,7 @@ use revm::{
 };
 use std::marker::PhantomData;
 
-/// A map with more accounts is not kept for the next transaction, because clearing takes as long as the map is large.
+/// Maximum capacity of a state map that is reused for the next transaction. Clearing a map takes time proportional to its capacity.
 const STATE_CAPACITY_KEPT: usize = 112;
 
 /// An EVM over the state of a block.
@@ -98,7 +98,7 @@ pub(crate) enum TipPayment {
     ByCaller,
 }
 
-/// Runs a transaction. A refused one changes nothing.
+/// Runs a transaction. A rejected transaction changes nothing.
 pub(crate) fn transact<DB: BlockDatabase>(
     evm: &mut BlockEvm<DB>,
     tx: &Transaction,
@@ -142,7 +142,7 @@ pub(crate) fn recycle_state<DB: BlockDatabase>(evm: &mut BlockEvm<DB>, mut state
 /// revm's own handler.
 type Revm<DB> = MainnetHandler<BlockEvm<DB>, EVMError<DatabaseError>, EthFrame>;
 
-/// revm's handler with shortcuts that give the same result.
+/// revm's handler with fast paths that give the same result.
 struct TxHandler<'p, DB> {
     prices: &'p CallPrices,
     tip: TipPayment,
@@ -180,8 +180,8 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
     type Error = EVMError<DatabaseError>;
     type HaltReason = HaltReason;
 
-    /// As revm, but counts the bytes of a call's input once and several at a time. From Amsterdam on the gas also depends on the
-    /// sender and the value.
+    /// Computes the intrinsic gas like revm, but scans the calldata only once, several bytes at a
+    /// time. From Amsterdam on the gas also depends on the sender and the value.
     fn validate_initial_tx_gas(
         &self,
         evm: &mut Self::Evm,
@@ -197,7 +197,7 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
         Revm::default().validate_initial_tx_gas(evm)
     }
 
-    /// As revm, but calls begin after their [prologue](prologue).
+    /// Like revm's loop, but calls start after their [prologue](prologue).
     fn run_exec_loop(
         &mut self,
         evm: &mut Self::Evm,
@@ -232,7 +232,7 @@ impl<DB: BlockDatabase> Handler for TxHandler<'_, DB> {
     }
 }
 
-/// Prices of a call's input: the intrinsic gas, and the floor of EIP-7623.
+/// Calldata prices: the intrinsic gas and the EIP-7623 floor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallPrices {
     without_input: InitialAndFloorGas,
@@ -261,7 +261,7 @@ impl CallPrices {
     }
 }
 
-/// Counts in `u8`, so that the compiler can use wide registers.
+/// Counts the zero bytes. It sums in `u8`, so that the compiler can vectorise the loop.
 fn count_zeros(input: &[u8]) -> u64 {
     let count = |bytes: &[u8]| bytes.iter().map(|byte| u8::from(*byte == 0)).sum::<u8>();
     input.chunks(u8::MAX.into()).map(|bytes| u64::from(count(bytes))).sum()

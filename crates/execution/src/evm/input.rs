@@ -1,4 +1,4 @@
-//! What a block is run from, and how.
+//! Inputs and options of block execution.
 
 use super::{
     codes::CodeCache,
@@ -12,39 +12,39 @@ use blockraft_primitives::{ChainSpec, Transaction};
 use revm::primitives::hardfork::SpecId;
 use std::{fmt, ops::RangeInclusive};
 
-/// Forks in which blocks run in parallel. Before EIP-161 empty accounts stay.
+/// Forks in which blocks run in parallel. Earlier forks keep empty accounts (before EIP-161).
 pub(crate) const PARALLEL_FORKS: RangeInclusive<SpecId> =
     SpecId::SPURIOUS_DRAGON..=SpecId::AMSTERDAM;
 
-/// A given block, in parts.
+/// An existing block to execute.
 #[derive(Clone, Copy, Debug)]
 pub struct BlockInput<'a> {
-    /// The rules.
+    /// The chain specification.
     pub spec: &'a ChainSpec,
     /// The block's header.
     pub header: &'a Header,
-    /// In block order.
+    /// The transactions, in block order.
     pub transactions: &'a [Transaction],
-    /// Empty from the merge on.
+    /// The ommers; empty from the merge on.
     pub ommers: &'a [Header],
-    /// Empty before Shanghai.
+    /// The withdrawals; empty before Shanghai.
     pub withdrawals: &'a [Withdrawal],
 }
 
 /// A block to be built: see [`build_block`](crate::build_block).
 #[derive(Clone, Copy, Debug)]
 pub struct BuildInput<'a> {
-    /// The rules.
+    /// The chain specification.
     pub spec: &'a ChainSpec,
-    /// The block that it follows.
+    /// The parent block's header.
     pub parent: &'a Sealed<Header>,
-    /// What the proposer chooses.
+    /// The header fields that the proposer chooses.
     pub attributes: &'a BlockAttributes,
-    /// In the order in which they shall run.
+    /// The candidate transactions, in execution order.
     pub candidates: &'a [Transaction],
 }
 
-/// How to run a block. The result depends only on its limits of time.
+/// Options for executing or building a block. Only the time limits can affect the result.
 #[derive(Default)]
 pub struct ExecutionOptions {
     /// Threads of the current rayon pool to use.
@@ -52,16 +52,16 @@ pub struct ExecutionOptions {
     /// Outcomes that other members computed on the same parent state, by the index of their transaction. Missing, stale and
     /// duplicate ones only cost time.
     pub remote_outcomes: Vec<(usize, Outcome)>,
-    /// Ends transactions that run for too long.
+    /// Aborts transactions that run for too long.
     pub watchdog: Option<Watchdog>,
-    /// Ends a block that is built.
+    /// Stops adding transactions to a block being built.
     pub deadline: Option<Deadline>,
     /// Analysed codes of earlier blocks.
     pub code_cache: Option<CodeCache>,
 }
 
 impl ExecutionOptions {
-    /// Some threads and nothing else.
+    /// Returns the default options with the given number of threads.
     pub fn threads(threads: usize) -> Self {
         Self { threads, ..Self::default() }
     }

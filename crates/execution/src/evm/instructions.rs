@@ -1,5 +1,5 @@
-//! Instructions that replace revm's: some check whether the transaction's time is up, some record reads of balances, and some
-//! are faster for frequent code of compilers.
+//! Replacements for revm's instructions. They check the transaction's time limit, record balance
+//! reads, or speed up common compiler output.
 
 mod chains;
 pub(crate) mod mappings;
@@ -23,15 +23,15 @@ use revm::{
 };
 use std::fmt;
 
-/// What these instructions need of the database of an EVM that runs a block.
+/// The database interface that the custom instructions require.
 pub(crate) trait BlockDatabase: Database<Error = DatabaseError> + fmt::Debug {
-    /// The transaction's time.
+    /// Returns the timer of the current transaction.
     fn watch(&self) -> &Watch;
     /// Records reads of balances; `None` if they are not recorded.
     fn balances(&mut self) -> Option<&mut BalanceReads>;
 }
 
-/// The EVM's error for a transaction whose time is up.
+/// The EVM error message for a transaction that exceeded its time limit.
 pub(crate) const OVERDUE: &str = "ran past its time";
 
 type Context<'a, DB> = InstructionContext<'a, EthEvmContext<DB>, EthInterpreter>;
@@ -134,7 +134,7 @@ fn check<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionExecResu
     Ok(())
 }
 
-/// Ends the transaction, in a call of any depth.
+/// Aborts the whole transaction, from any call depth.
 #[cold]
 fn halt_on_timeout<DB: BlockDatabase>(host: &mut EthEvmContext<DB>) -> InstructionResult {
     host.error = Err(ContextError::Custom(OVERDUE.to_owned()));

@@ -1,5 +1,5 @@
-//! The plain loop: revm over its own database in memory, one transaction after the other. Benchmarks measure the other ways of
-//! running a block against it. It makes no system calls, pays no rewards and checks no header.
+//! The benchmark baseline: serial revm over its own in-memory database. It makes no system calls,
+//! pays no rewards and checks no header.
 
 use super::error::ExecutionError;
 use alloy_consensus::Eip658Value;
@@ -18,10 +18,10 @@ use revm::{
 #[derive(Clone, Debug)]
 pub struct PlainState(CacheDB<EmptyDB>);
 
-/// The result of the plain loop.
+/// The result of a block on the baseline executor.
 #[derive(Debug)]
 pub struct PlainBlock {
-    /// One a transaction.
+    /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
     /// Touched accounts, sorted.
     pub accounts: Vec<Address>,
@@ -55,7 +55,7 @@ impl PlainState {
         Self(database)
     }
 
-    /// Runs the transactions, each on what those before it left, and keeps their receipts.
+    /// Runs the transactions serially and returns their receipts.
     pub fn run(
         &mut self,
         env: &EvmEnv,
@@ -64,7 +64,7 @@ impl PlainState {
         self.run_noting(env, transactions, |_| {})
     }
 
-    /// [`Self::run`], with the change that a trie and a store would need next.
+    /// Like [`Self::run`], but also collects the changes that a trie and a store would need.
     pub fn run_block(
         &mut self,
         env: &EvmEnv,

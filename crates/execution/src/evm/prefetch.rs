@@ -1,8 +1,9 @@
-//! Prepares what transactions will ask for: the hashes of mapping entries, and the [`signatures`] that they carry.
+//! Precomputes values that transactions will probably need: the hashes of mapping entries, and the
+//! [`signatures`] in their calldata.
 //!
-//! Solidity hashes 64 bytes to find an entry of a mapping, which takes a good part of a token transfer's time. Most entries are
-//! known from the call: that of the sender and those of accounts in the arguments, in the mappings that the same function used
-//! last time. Hashed for several transactions at once they take half as long. A wrong guess only costs time.
+//! Solidity hashes 64 bytes to locate a mapping entry, which is a large part of a token transfer's time. Most entries can be
+//! predicted from the call: their keys are the sender and the addresses in the arguments, in the mappings that the same function
+//! used last time. Hashing them for several transactions at once halves the cost. A wrong prediction only costs time.
 
 use super::{
     instructions::mappings::{EntryKey, cache_hashes, drain_misses},
@@ -14,16 +15,16 @@ use blockraft_keccak::hash_short;
 use blockraft_primitives::Transaction;
 use std::cell::{OnceCell, RefCell};
 
-/// Transactions whose hashes are computed together: most token transfers need two, and four are computed at once.
+/// Number of transactions whose hashes are computed together. Most token transfers need two hashes, and four are computed at once.
 pub(crate) const TOGETHER: usize = 8;
 
-/// Functions that a thread remembers, a power of two.
+/// Size of a thread's function cache, a power of two.
 const FUNCTIONS: usize = 64;
 
-/// Entries that are remembered of a function.
+/// Maximum number of mapping entries remembered per function.
 const ENTRIES_MAX: usize = 4;
 
-/// Arguments that may be the key of an entry.
+/// Number of leading arguments that are considered as mapping keys.
 const ARGUMENTS_MAX: u8 = 4;
 
 thread_local! {
@@ -42,7 +43,7 @@ struct Function {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     key: KeySource,
-    /// The mapping's number among the contract's variables.
+    /// The mapping's storage slot number.
     mapping: u64,
 }
 
@@ -53,11 +54,11 @@ enum KeySource {
     Argument(u8),
 }
 
-/// What is prepared for the transactions that a thread runs, in their order.
+/// Predictions for the transactions that a thread runs, in execution order.
 #[derive(Debug)]
 pub(crate) struct Prefetch<'a> {
     transactions: Vec<&'a Transaction>,
-    /// By group of [`TOGETHER`] transactions.
+    /// The predicted hashes for each group of [`TOGETHER`] transactions.
     groups: Box<[OnceCell<Vec<PredictedHash>>]>,
 }
 
@@ -76,8 +77,8 @@ impl<'a> Prefetch<'a> {
         Self { transactions, groups }
     }
 
-    /// Puts the hashes for the transaction at `index` into this thread's cache. The first of a group announces the group's
-    /// [`signatures`].
+    /// Puts the hashes for the transaction at `index` into this thread's cache. The first
+    /// transaction of a group also registers the group's [`signatures`].
     pub(crate) fn prepare(&self, index: usize) {
         if index.is_multiple_of(TOGETHER) {
             let rest = &self.transactions[index..];
@@ -146,14 +147,14 @@ impl Function {
         self.contract == other.contract && self.selector == other.selector
     }
 
-    /// Its position among the functions that a thread remembers.
+    /// Returns this function's index in the thread's function cache.
     fn position(&self) -> usize {
         let [a, b, c, d] = self.selector;
         let mixed = [a, b, c, d].into_iter().zip(self.contract.0.0);
         mixed.fold(0, |position, (a, b)| position * 7 + usize::from(a ^ b)) % FUNCTIONS
     }
 
-    /// Replaces another function that had this position, and adds an entry if there is room.
+    /// Adds `entry` if there is room, first evicting any other function that occupies this cache index.
     fn learn(&mut self, function: &Self, entry: Entry) {
         if !self.is(function) {
             *self = function.clone();
@@ -166,7 +167,8 @@ impl Function {
 }
 
 impl Entry {
-    /// The entry that was hashed with this key, if the call names it. Nested mappings have a hash in place of the number.
+    /// Returns the entry that `key` addresses, if its mapping key is the sender or an argument.
+    /// Nested mappings, which have a hash in place of the slot number, are not recognised.
     fn find(key: &EntryKey, tx: &Transaction) -> Option<Self> {
         let (word, mapping) = key.split_at(32);
         let (zeros, mapping) = mapping.split_last_chunk()?;

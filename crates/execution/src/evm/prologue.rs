@@ -1,9 +1,9 @@
 //! Skips the first instructions of a call.
 //!
-//! Before Solidity's contracts read the state, they set up their memory, refuse unexpected ether, search the called function and
-//! check its arguments: more than half of the instructions of a token transfer. The result depends on the code, the function's
-//! selector, the length of the input and little else. Each thread remembers the interpreter's state behind this prologue, and
-//! the next such call starts there.
+//! Before a Solidity contract reads the state, it sets up its memory, rejects unexpected ether, dispatches on
+//! the selector and checks the arguments. This prologue is more than half of the instructions of a token
+//! transfer. Its result depends on the code, the selector, the input length and little else. Each thread
+//! caches the interpreter's state after the prologue, and the next matching call starts there.
 
 mod origins;
 
@@ -21,7 +21,7 @@ use revm::{
 };
 use std::cell::RefCell;
 
-/// Functions that a thread remembers, a power of two.
+/// Size of a thread's prologue cache, a power of two.
 const FUNCTIONS: usize = 1024;
 
 /// Limits of a prologue: its instructions, and the values that it leaves on the stack.
@@ -37,11 +37,11 @@ thread_local! {
 #[derive(Debug)]
 struct Function {
     key: Key,
-    /// Recorded at the second call, because many functions are called only once.
+    /// The cached prologue. It is recorded on the second call, because many functions are called only once.
     prologue: Option<Box<Prologue>>,
 }
 
-/// What the prologue of a call without ether depends on.
+/// The cache key: the inputs that determine the prologue of a call that sends no ether.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Key {
     selector: [u8; 4],
@@ -50,7 +50,7 @@ struct Key {
     code_hash: B256,
 }
 
-/// The interpreter's state behind a prologue.
+/// The interpreter's state after a prologue.
 #[derive(Debug)]
 struct Prologue {
     /// Positions in the input of arguments that must fit into an address.
@@ -60,11 +60,11 @@ struct Prologue {
     pc: usize,
     stack: Vec<(Origin, U256)>,
     memory: Vec<u8>,
-    /// Words of the memory that are not the same in each call.
+    /// Memory words that vary between calls, with their origins.
     words: Vec<(usize, Origin)>,
 }
 
-/// Moves a call that is about to start behind its prologue.
+/// Advances a call that is about to start past its prologue, if the prologue is cached.
 pub(crate) fn skip(interpreter: &mut Interpreter, host: &mut impl Host) {
     let Some(key) = Key::of(interpreter) else { return };
     FUNCTIONS_HERE.with_borrow_mut(|functions| match &mut functions[key.position()] {
@@ -89,7 +89,7 @@ impl Key {
         Some(Self { selector, input_len, spec: interpreter.runtime_flag.spec_id, code_hash })
     }
 
-    /// Its position among the functions that a thread remembers.
+    /// Returns this key's index in the thread's prologue cache.
     fn position(&self) -> usize {
         let code = self.code_hash.first_chunk().expect("it is longer");
         (u32::from_ne_bytes(self.selector) ^ u32::from_ne_bytes(*code)) as usize % FUNCTIONS
@@ -155,7 +155,7 @@ impl Prologue {
 }
 
 impl Origin {
-    /// The value in another call; `None` if it is the same in all.
+    /// Returns the value for a call with this input and caller, or `None` if the value is constant.
     fn value(self, input: &[u8], caller: Address) -> Option<U256> {
         match self {
             Self::Same => None,

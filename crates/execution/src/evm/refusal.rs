@@ -1,4 +1,4 @@
-//! Why a transaction does not run.
+//! Reasons for rejecting a transaction during execution.
 
 use super::{database::DatabaseError, error::ExecutionError, instructions::OVERDUE};
 use alloy_consensus::Transaction as _;
@@ -17,9 +17,9 @@ pub(crate) enum Refusal {
     Failed(String),
     /// It ran for too long.
     Overdue,
-    /// The EVM panicked: it is to be made anew before anything else.
+    /// The EVM panicked and must be recreated before it is used again.
     Panicked,
-    /// The parent state could not be read: the block cannot go on.
+    /// The parent state could not be read, so the block must be aborted.
     State(DatabaseError),
 }
 
@@ -35,7 +35,7 @@ impl From<EVMError<DatabaseError>> for Refusal {
 }
 
 impl Refusal {
-    /// The error of a given block, in which no transaction may be refused.
+    /// Converts the rejection into the error of an existing block, in which every transaction must be valid.
     pub(crate) fn of_given(self, index: usize, tx: &Transaction) -> ExecutionError {
         let hash: B256 = *tx.tx_hash();
         match self {

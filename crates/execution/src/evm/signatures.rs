@@ -1,8 +1,8 @@
-//! The `ecrecover` precompile, with signatures that are recovered together.
+//! The `ecrecover` precompile, with batched signature recovery.
 //!
-//! Its input is known ahead where a call carries it whole: hash, v, r and s as four words in a row. When a contract asks for one
-//! of those, the ones that follow it are recovered with it, in vector lanes. A wrong guess only costs time. A hash that the
-//! contract computes itself is not known, and its signature is recovered alone.
+//! The precompile's input is known in advance if the calldata contains it as four consecutive words: hash, v, r and s. When a
+//! contract requests one such input, the following ones are recovered in the same SIMD batch. A wrong prediction only costs time. A
+//! hash that the contract computes itself cannot be predicted, so its signature is recovered individually.
 
 use alloy_consensus::Transaction as _;
 use alloy_evm::precompiles::PrecompilesMap;
@@ -31,23 +31,24 @@ const INPUT_LEN: usize = 128;
 /// The precompile's price in every fork.
 const GAS: u64 = 3_000;
 
-/// Signatures that are recovered together, at most. More gain little, and cost more if they are not asked for.
+/// Maximum batch size. Larger batches gain little, and waste more work if the results are not requested.
 const BATCH_LEN_MAX: usize = 16;
 
-/// The seed is known, so a signature can be made that the lanes give up on. It then takes a third longer than it does alone.
+/// The batch recoverer. Its seed is public, so a crafted signature can force the fallback from the
+/// SIMD path, which takes a third longer than recovering it individually.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| Recoverer::new(B256::ZERO));
 
 thread_local! {
     static EXPECTED: RefCell<Expected> = RefCell::default();
 }
 
-/// The inputs that the next transactions of a thread carry.
+/// The `ecrecover` inputs found in the calldata of a thread's next transactions.
 #[derive(Debug, Default)]
 struct Expected {
     /// Positions in `signed`.
     positions: FbMap<INPUT_LEN, usize>,
     signed: Vec<SignedHash>,
-    /// The signers of the first of `signed`.
+    /// The signers recovered so far, for a prefix of `signed`.
     signers: Vec<Option<Address>>,
 }
 
@@ -65,7 +66,7 @@ pub(crate) fn precompiles(fork: SpecId) -> PrecompilesMap {
     }))
 }
 
-/// Notes the inputs in the transactions that this thread runs next, and forgets earlier ones.
+/// Scans the transactions that this thread runs next for `ecrecover` inputs, and discards earlier ones.
 pub(crate) fn expect(transactions: &[&Transaction]) {
     EXPECTED.with_borrow_mut(|expected| {
         if !expected.signed.is_empty() {
@@ -75,7 +76,7 @@ pub(crate) fn expect(transactions: &[&Transaction]) {
     });
 }
 
-/// The precompile.
+/// The `ecrecover` precompile, which uses a batched result if the input was predicted.
 fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
     let whole = input.first_chunk().filter(|_| gas_limit >= GAS);
     let signer = whole.and_then(|input| EXPECTED.with_borrow_mut(|all| all.signer(input)));
@@ -85,9 +86,9 @@ fn recover(input: &[u8], gas_limit: u64) -> EthPrecompileResult {
 }
 
 impl Expected {
-    /// Adds the inputs in a call's data. They do not overlap, so each is paid for with its bytes.
+    /// Adds the `ecrecover` inputs found in calldata. They do not overlap, so the calldata gas pays for each one.
     fn add(&mut self, data: &[u8]) {
-        // Words end where the data does, with a selector before them or without.
+        // Align words to the end of the data, which works with or without a leading selector.
         let mut rest = &data[data.len() % 32..];
         while let Some((input, after)) = rest.split_first_chunk() {
             let Some(signed) = parse(input) else {
@@ -102,7 +103,8 @@ impl Expected {
         }
     }
 
-    /// The signer, if there is one; outer `None` for an input that is not expected, or too far ahead.
+    /// Returns the signer of `input`, or `Some(None)` if the signature is invalid. Returns `None`
+    /// if the input was not predicted or lies beyond the next batch.
     fn signer(&mut self, input: &[u8; INPUT_LEN]) -> Option<Option<Address>> {
         let at = *self.positions.get(&FixedBytes(*input))?;
         let next = self.signers.len()..self.signed.len().min(self.signers.len() + BATCH_LEN_MAX);

@@ -6,7 +6,7 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::Account;
 use revm::state::Bytecode;
 
-/// The parent state with the changes of the block so far: that of a worker, or that which the committer writes to.
+/// The parent state plus the block's changes so far, as seen by a worker or by the committer.
 ///
 /// A read also returns whether the value is still that of the parent state.
 pub(crate) trait StateSource {

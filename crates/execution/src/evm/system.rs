@@ -37,8 +37,9 @@ use revm::{
 /// Execution gas of a system call (EIP-7002, EIP-7251, EIP-8282).
 const SYSTEM_CALL_GAS_MAX: u64 = 30_000_000;
 
-/// Runs the part before the transactions: the balance changes of the DAO fork, the system contracts that an operator has
-/// asked for, and the calls of EIP-2935 and EIP-4788. Errors when the state cannot be read, or a header lacks what its fork has.
+/// Runs the part before the transactions: the balance changes of the DAO fork, the system contracts
+/// that an operator has scheduled for installation, and the calls of EIP-2935 and EIP-4788. Errors
+/// when the state cannot be read, or a header lacks what its fork has.
 pub fn before_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -59,8 +60,8 @@ where
     SystemCaller::new(spec).apply_pre_execution_changes(header, evm)
 }
 
-/// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then rewards and withdrawals. Errors when the
-/// state cannot be read, a deposit's log is malformed, or a contract that gives out requests fails.
+/// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then rewards and
+/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails.
 pub fn after_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
@@ -145,7 +146,8 @@ pub fn request_contracts(spec: &ChainSpec, timestamp: u64) -> &'static [Address]
     }
 }
 
-/// EIP-779. All of these accounts exist afterwards: emptied ones were not cleared before EIP-158.
+/// Moves the balances of the DAO fork (EIP-779). All affected accounts exist afterwards, because
+/// empty accounts were not cleared before EIP-158.
 fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
     let mut refund: u128 = 0;
     for address in dao_fork::DAO_HARDFORK_ACCOUNTS {
@@ -162,7 +164,7 @@ fn move_dao_balances<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
     state.increment_balances([(dao_fork::DAO_HARDFORK_BENEFICIARY, refund)])
 }
 
-/// Gives each system contract without code its code, and nonce 1 as a deployment would. A balance stays.
+/// Installs each system contract that has no code yet, with nonce 1 as after a deployment. Existing balances are kept.
 fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), D::Error> {
     for (address, code) in [
         (eip4788::BEACON_ROOTS_ADDRESS, &eip4788::BEACON_ROOTS_CODE),
@@ -184,9 +186,8 @@ fn install_contracts<D: Database + DatabaseCommit>(state: &mut D) -> Result<(), 
     Ok(())
 }
 
-/// Calls the contract of EIP-7002, EIP-7251 or EIP-8282, which must not fail, and returns the requests that it gives
-/// out; none where there is no contract. The limit is checked here because revm's leaves room for what a later fork
-/// charges.
+/// Calls the request contract of EIP-7002, EIP-7251 or EIP-8282 and returns its requests, which are empty if there is no contract.
+/// The call must not fail. The gas limit is checked here because revm's includes room for a later fork's charges.
 fn call_for_requests<E>(evm: &mut E, contract: Address) -> Result<Bytes, String>
 where
     E: Evm<DB: Database + DatabaseCommit>,

@@ -5,7 +5,7 @@ use alloy_primitives::{Address, Signature};
 use blockraft_primitives::Transaction;
 use std::sync::Arc;
 
-/// A transaction of this sender with a signature that was not checked.
+/// Returns a transaction from `sender` with a dummy signature.
 pub(crate) fn unsigned(sender: Address, tx: TxEip1559) -> Transaction {
     let signed = TxEnvelope::from(tx.into_signed(Signature::test_signature()));
     Arc::new(Recovered::new_unchecked(signed, sender))

@@ -23,13 +23,13 @@ pub(crate) const TRANSFER_GAS: u64 = 21_000;
 /// The rules of transfers in one block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferRules {
-    /// Only in [`PARALLEL_FORKS`].
+    /// Whether the fast path is enabled, which it is only in [`PARALLEL_FORKS`].
     enabled: bool,
-    /// From Amsterdam on, ether that moves is logged (EIP-7708), and a transfer that creates its receiver costs more (EIP-2780).
+    /// Whether Amsterdam is active: ether transfers emit a log (EIP-7708), and one that creates its receiver costs more (EIP-2780).
     is_amsterdam: bool,
-    /// EIP-2930.
+    /// Whether EIP-2930 is active.
     has_access_lists: bool,
-    /// EIP-1559. Before it the fee recipient gets all of the fee, as with a base fee of nothing.
+    /// Whether EIP-1559 is active. Before it, the fee recipient gets the whole fee, as with a base fee of zero.
     has_base_fee: bool,
     chain_id: u64,
     base_fee: u128,
@@ -37,7 +37,7 @@ pub(crate) struct TransferRules {
     fee_recipient: Address,
 }
 
-/// What a transfer moves.
+/// The amounts of a plain transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
     /// Wei to the receiver.
@@ -48,7 +48,7 @@ pub(crate) struct Transfer {
     pub(crate) tip: U256,
 }
 
-/// A plain transfer that ran: the accounts of the sender, the receiver and the fee recipient after it, and its logs.
+/// The result of a plain transfer: the new accounts of the sender, the receiver and the fee recipient, and the logs.
 pub(crate) struct TransferResult {
     pub(crate) accounts: [(Address, Option<Account>); 3],
     pub(crate) logs: Vec<Log>,
@@ -74,7 +74,7 @@ impl TransferRules {
         self.fee_recipient
     }
 
-    /// Whether only a transfer to an account that exists is plain.
+    /// Returns whether the fast path requires the receiver to exist.
     pub(crate) fn needs_receiver(&self) -> bool {
         self.is_amsterdam
     }
@@ -89,7 +89,7 @@ impl TransferRules {
         vec![Log::new_unchecked(ETH_TRANSFER_LOG_ADDRESS, topics, data)]
     }
 
-    /// Runs a plain transfer on the accounts that `read` returns. Returns `None` if it is not plainly one.
+    /// Runs a plain transfer on the accounts that `read` returns. Returns `None` if the fast path does not apply.
     pub(crate) fn run<E>(
         &self,
         tx: &Recovered<TxEnvelope>,
@@ -117,7 +117,7 @@ impl TransferRules {
         Ok(Some(TransferResult { accounts, logs: self.logs(sender, receiver, value) }))
     }
 
-    /// The receiver of a transaction that may be a plain transfer, going by its own fields.
+    /// Returns the receiver if the transaction's own fields qualify it as a plain transfer.
     pub(crate) fn receiver_of(&self, tx: &Recovered<TxEnvelope>) -> Option<Address> {
         if !tx.input().is_empty() {
             return None;
@@ -142,8 +142,8 @@ impl TransferRules {
         tx.to().filter(|to| plain && !is_reserved(to) && is_priced(to))
     }
 
-    /// The transfer, if the sender can make it: no code, the nonce right, funds enough. That the receiver
-    /// has no code either, and that no empty account is touched (EIP-161), is checked by the caller.
+    /// Computes the amounts if the sender has no code, the right nonce and enough funds. The caller
+    /// checks that the receiver has no code and that no empty account is touched (EIP-161).
     pub(crate) fn resolve(&self, tx: &TxEnvelope, sender: &Account) -> Option<Transfer> {
         let value = tx.value();
         let worst_fee = U256::from(tx.max_fee_per_gas()) * U256::from(tx.gas_limit());
@@ -164,8 +164,8 @@ impl TransferRules {
     }
 }
 
-/// The account with more ether. Returns `None` in rare cases that are left to the EVM: a touched empty account is deleted
-/// (EIP-161), and a balance may overflow.
+/// Returns the account with `wei` added to its balance. Returns `None` in rare cases that are left
+/// to the EVM: a touched empty account is deleted (EIP-161), and a balance may overflow.
 fn add_balance(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
     if wei.is_zero() {
         return (!account.is_some_and(|account| account.is_empty())).then_some(account);
@@ -175,7 +175,7 @@ fn add_balance(account: Option<Account>, wei: U256) -> Option<Option<Account>> {
     Some(Some(Account { balance, ..account }))
 }
 
-/// Precompiles of every fork, known and to come, have tiny addresses.
+/// Returns whether the address is in the low range that current and future precompiles use.
 fn is_reserved(address: &Address) -> bool {
     address.0[..18].iter().all(|byte| *byte == 0)
 }

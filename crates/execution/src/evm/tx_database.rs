@@ -1,4 +1,4 @@
-//! The state as revm reads it for one transaction. Reads are recorded.
+//! A revm database that records the reads of one transaction.
 
 use super::{
     access_list::AccessListBuilder,
@@ -26,14 +26,14 @@ use std::fmt;
 /// A revm database over the state of a block. Only system calls commit to it.
 pub(crate) struct TxDatabase<'a, S> {
     state: &'a S,
-    /// The transaction's sender: its nonce is at least one before anything is created.
+    /// The transaction's sender. It needs no storage collision check, because its nonce is at least one before anything is created.
     pub(crate) sender: Option<Address>,
     pub(crate) reads: Vec<Read>,
-    /// Which of `reads` returned what the block itself had written, ascending.
+    /// Indices of the `reads` that returned a value written earlier in the block, ascending.
     pub(crate) block_reads: Vec<u32>,
     pub(crate) balances: BalanceReads,
     pub(crate) watch: Watch,
-    /// Receives what system calls load and change; `None` before Amsterdam.
+    /// Records the accesses of system calls; `None` before Amsterdam.
     pub(crate) access_list: Option<AccessListBuilder>,
     /// The first read that failed.
     pub(crate) failure: Option<DatabaseError>,
@@ -43,7 +43,7 @@ pub(crate) struct TxDatabase<'a, S> {
 }
 
 impl<'a, S: StateSource> TxDatabase<'a, S> {
-    /// For an EVM of this fork.
+    /// Creates the database for an EVM that runs `fork`.
     pub(crate) fn new(state: &'a S, fork: SpecId, watch: Watch) -> Self {
         Self {
             state,
@@ -73,7 +73,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
         Ok(account)
     }
 
-    /// Whether the account has no code and, if `must_exist`, is not empty. Only a yes is recorded.
+    /// Whether the account has no code and, if `must_exist`, is not empty. The read is recorded only if the result is `true`.
     pub(crate) fn is_codeless(
         &mut self,
         address: Address,
@@ -119,7 +119,7 @@ impl<'a, S: StateSource> TxDatabase<'a, S> {
     }
 }
 
-/// revm asks for it.
+/// Required by revm.
 impl<S> fmt::Debug for TxDatabase<'_, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TxDatabase").field("reads", &self.reads).finish_non_exhaustive()

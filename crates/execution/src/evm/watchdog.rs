@@ -1,4 +1,4 @@
-//! Ends transactions and blocks that run for too long.
+//! Time limits for transactions and blocks.
 
 use std::{
     fmt,
@@ -8,13 +8,13 @@ use std::{
     },
 };
 
-/// Ends a block that is built, by the caller's clock: once it has passed, the remaining candidates are skipped. It is checked
-/// between transactions, and never before the block has one.
+/// The time limit for building a block, on the caller's clock. Once it has passed, the remaining candidates
+/// are skipped. It is checked between transactions, and only after the first one is included.
 #[derive(Clone)]
 pub struct Deadline(Arc<dyn Fn() -> bool + Send + Sync>);
 
 impl Deadline {
-    /// Creates one that has passed when `has_passed` returns `true`.
+    /// Creates a deadline that has passed once `has_passed` returns `true`.
     pub fn new(has_passed: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(has_passed))
     }
@@ -30,10 +30,10 @@ impl fmt::Debug for Deadline {
     }
 }
 
-/// Ends transactions that run for too long, by the caller's clock. Clones share the clock.
+/// Aborts transactions that run for too long, on the caller's clock. Clones share the clock.
 ///
-/// A transaction during which [`Watchdog::tick`] was called more often than the limit ends at its next jump or call. A block
-/// that is built drops it as poison, a given block fails.
+/// A transaction during which [`Watchdog::tick`] is called more often than the limit is aborted at
+/// its next jump or call. A block being built drops it as poison; an existing block fails.
 #[derive(Clone, Debug)]
 pub struct Watchdog {
     ticks: Arc<AtomicU32>,
@@ -41,18 +41,18 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Lets a transaction run for `tick_count_max` full ticks.
+    /// Creates a watchdog that lets a transaction run for `tick_count_max` full ticks.
     pub fn new(tick_count_max: u32) -> Self {
         Self { ticks: Arc::default(), tick_count_max }
     }
 
-    /// Time passes. To be called at even intervals while blocks run.
+    /// Advances the clock by one tick. Call it at regular intervals while blocks run.
     pub fn tick(&self) {
         self.ticks.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The time of one thread's present transaction.
+/// The timer of one thread's current transaction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watch {
     dog: Option<Watchdog>,
@@ -60,7 +60,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Starts the time.
+    /// Creates and starts the timer.
     pub(crate) fn new(dog: Option<Watchdog>) -> Self {
         let mut watch = Self { dog, started: 0 };
         watch.restart();
@@ -72,7 +72,7 @@ impl Watch {
         self.dog.is_some()
     }
 
-    /// Starts a transaction.
+    /// Restarts the timer for a new transaction.
     pub(crate) fn restart(&mut self) {
         if let Some(dog) = &self.dog {
             self.started = dog.ticks.load(Ordering::Relaxed);

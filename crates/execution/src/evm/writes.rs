@@ -1,4 +1,4 @@
-//! The writes of a transaction, taken from the state that revm leaves.
+//! Extracts a transaction's writes from revm's post-transaction state.
 
 use super::collision;
 use crate::rwset::Writes;
@@ -6,12 +6,12 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange};
 use revm::state::{Account as EvmAccount, EvmState};
 
-/// Accounts with up to this many slots get a list of that length; of others the changed slots are counted first.
+/// For accounts with up to this many loaded slots, room for all is allocated. For larger ones the changed slots are counted first.
 const SLOTS_NOT_COUNTED: usize = 4;
 
 impl Writes {
-    /// Adds what revm leaves of a transaction or a system call; a touched empty account is deleted (EIP-161). Moves new
-    /// codes out of `state`.
+    /// Adds the writes in revm's state after a transaction or a system call; a touched empty
+    /// account is deleted (EIP-161). Moves new codes out of `state`.
     pub(crate) fn add_evm(&mut self, state: &mut EvmState) {
         let count = state.values().filter(|account| account.is_touched()).count();
         self.accounts.reserve_exact(count);

@@ -12,25 +12,25 @@ use std::collections::VecDeque;
 /// The most transactions that a worker takes at once.
 const BATCH_LEN_MAX: usize = 32;
 
-/// Sum of gas limits from which a batch takes no further transaction. A worker finishes its batch even if the block has ended.
+/// Sum of gas limits at which a batch is closed. A worker finishes its batch even if the block has ended.
 const BATCH_GAS: u64 = 30_000_000;
 
-/// Transactions whose input is prefetched: memory takes about as long to answer as it takes to assign that many.
+/// Prefetch distance for calldata, in transactions: a memory access takes about as long as assigning this many.
 const PREFETCHED: usize = 8;
 
-/// Arguments that are searched for accounts: enough for most calls.
+/// Number of leading arguments that are scanned for addresses, enough for most calls.
 const ARGUMENTS_MAX: usize = 12;
 
-/// Transactions that may wait for a worker because of a [hint](Assigner::hints). If the hint is wrong, the others would have
-/// nothing to do.
+/// Queue length up to which a [hint](Assigner::hints) may send transactions to a worker. Without a
+/// limit, a wrong hint would leave the other workers idle.
 const HINTED_QUEUE_MAX: usize = 16;
 
 /// Locations that a transaction changes, on average.
 const LOCATIONS_PER_TX: usize = 3;
 
-/// Assigns transactions, nearly in block order. Transactions that will probably conflict go to the same worker: those of one
-/// sender, to an account that it pays, and to the same holder of a token. So do exchanges of the same two tokens, and calls of
-/// one contract without accounts as arguments, unless that worker has much to do.
+/// Assigns transactions to workers, roughly in block order, so that likely conflicts stay on one worker. Transactions share a
+/// worker if they have the same sender, if one pays the other's sender, or if they involve the same token holder. So do swaps of
+/// the same token pair, and calls to one contract without address arguments, unless that worker's queue is long.
 #[derive(Debug)]
 pub(crate) struct Assigner<'a> {
     transactions: &'a [Transaction],
@@ -40,7 +40,7 @@ pub(crate) struct Assigner<'a> {
     next: usize,
     /// The worker that changes a location.
     owners: HashMap<u32, u16>,
-    /// The last worker of two exchanged tokens, or of a contract that is called without accounts as arguments.
+    /// The worker that last got a token pair, or a contract called without address arguments.
     hints: HashMap<u32, u16>,
     /// Assigned transactions that the worker has not taken.
     queues: Vec<VecDeque<usize>>,
@@ -70,8 +70,8 @@ impl<'a> Assigner<'a> {
         self.transactions
     }
 
-    /// Adds contracts whose calls mostly depend on one another. No worker runs further ones: after the first that was stale, its
-    /// state would be wrong for all others.
+    /// Marks contracts whose calls mostly conflict with each other. Workers run no further calls to
+    /// them: after the first stale one, a worker's state would be wrong for all the rest.
     pub(crate) fn add_hot_contracts(&mut self, contracts: Vec<Address>) {
         self.hot_contracts.extend(contracts);
     }
@@ -81,10 +81,10 @@ impl<'a> Assigner<'a> {
         !self.hot_contracts.is_empty() && to().is_some_and(|to| self.hot_contracts.contains(&to))
     }
 
-    /// Adds the worker's next transactions to `batch`; none if there are no more. Calls of hot contracts, which are for the
-    /// committer, go to `hot`.
+    /// Appends the worker's next transactions to `batch`, which stays empty if none remain. Calls
+    /// to hot contracts go to `hot`, for the committer to run.
     pub(crate) fn take(&mut self, worker: usize, batch: &mut Vec<usize>, hot: &mut Vec<usize>) {
-        // Small batches at the start, when it is not known what conflicts, and at the end, when other workers would wait.
+        // Use small batches at the start, when conflicts are still unknown, and at the end, when other workers would be idle.
         let from_an_end = self.next.min(self.indices.len() - self.next);
         let len = (from_an_end / 8).clamp(1, BATCH_LEN_MAX);
         let mut gas = 0_u64;
@@ -113,7 +113,7 @@ impl<'a> Assigner<'a> {
         }
     }
 
-    /// The worker that owns a location of the transaction, or is hinted at; else `worker`.
+    /// Chooses a worker for `tx`: the owner of one of its locations, else a hinted worker, else `worker`.
     fn owner(&mut self, tx: &Transaction, worker: usize) -> usize {
         let (sender, to) = (short_id(tx.signer()), tx.to().map(short_id));
         let contract = to.filter(|_| !tx.input().is_empty());
@@ -126,7 +126,7 @@ impl<'a> Assigner<'a> {
         ];
         let locations = locations.into_iter().flatten();
         let without_accounts = contract.filter(|_| accounts.iter().all(Option::is_none));
-        // Exchanges have the two tokens as neighbouring arguments, and store both balances in one slot.
+        // Swaps pass the two tokens as adjacent arguments, and store both reserves in one slot.
         let exchanges = accounts.windows(2).filter_map(|pair| Some(pair[0]? ^ pair[1]?));
         let hints = without_accounts.into_iter().chain(exchanges);
         let is_free = |owner: &&u16| self.queues[usize::from(**owner)].len() < HINTED_QUEUE_MAX;
@@ -142,20 +142,20 @@ impl<'a> Assigner<'a> {
     }
 }
 
-/// A hash of an account. Two of them, combined by XOR, stand for what a contract stores about an account. A collision only
-/// sends two transactions to the same worker.
+/// Returns a 32-bit hash of an address. The XOR of two hashes identifies a contract's storage for
+/// an account. A collision only sends two transactions to the same worker.
 fn short_id(account: Address) -> u32 {
     let [a, b, c, d, .., e, f, g, h] = account.0.0;
     u32::from_le_bytes([a, b, c, d]).rotate_left(5) ^ u32::from_le_bytes([e, f, g, h])
 }
 
-/// The accounts among the arguments of a call, by argument.
+/// Returns the short id of each call argument that looks like an address.
 fn account_arguments(tx: &Transaction) -> [Option<u32>; ARGUMENTS_MAX] {
     let mut accounts = [None; ARGUMENTS_MAX];
     let arguments = tx.input().get(4..).unwrap_or_default().chunks_exact(32);
     for (account, argument) in accounts.iter_mut().zip(arguments) {
         let (zeros, address) = argument.split_at(12);
-        // A number looks the same, but is hardly ever so large.
+        // A number has the same form as an address, but is rarely this large.
         let is_address = zeros.iter().all(|byte| *byte == 0) && address[..4] != [0; 4];
         *account = is_address.then(|| short_id(Address::from_slice(address)));
     }

@@ -1,4 +1,4 @@
-//! What is committed of a block, beside its state.
+//! The committer's progress through a block: receipts, gas and transaction selection.
 
 use super::receipts::ReceiptChunk;
 use crate::{
@@ -24,9 +24,9 @@ pub(crate) struct Progress {
     pub(crate) receipts: Vec<Receipt>,
     /// Gas of the transactions whose receipts are in chunks.
     chunked_gas: u64,
-    /// Receipts that were hashed while later transactions ran, in no order.
+    /// Receipts that were hashed while later transactions ran, in arbitrary order.
     pub(crate) hashed: Vec<ReceiptChunk>,
-    /// `None` in a given block, where a refused transaction is an error.
+    /// The selection of a block being built. `None` for an existing block, where a rejected transaction is an error.
     pub(crate) selection: Option<Selection>,
     pub(crate) failure: Option<ExecutionError>,
 }
@@ -54,8 +54,8 @@ impl Progress {
         self.tx_count += 1;
     }
 
-    /// Moves the receipts since the last chunk out, if their transactions used at least `gas_min`. `transactions` are all of a
-    /// given block.
+    /// Takes the receipts since the last chunk, if their transactions used at least `gas_min`. For
+    /// an existing block, `transactions` is its whole list.
     pub(crate) fn next_chunk(
         &mut self,
         transactions: &[Transaction],
@@ -73,7 +73,7 @@ impl Progress {
         Some(ReceiptChunk::new(&included[..self.tx_count], receipts))
     }
 
-    /// Leaves a transaction out if a block that is built has no room for it. Returns whether it did.
+    /// Skips `tx` if the block being built has no room for it. Returns whether it was skipped.
     pub(crate) fn skip_unfit(&mut self, tx: &Transaction) -> bool {
         let Some(selection) = &mut self.selection else { return false };
         if !selection.admits(self.gas.left(), self.blob_gas_used, tx) {
@@ -87,7 +87,7 @@ impl Progress {
         true
     }
 
-    /// Leaves a refused transaction out of a block that is built; fails a given one.
+    /// Handles a rejected transaction: a block being built leaves it out, and an existing block fails.
     pub(crate) fn refuse(&mut self, tx: &Transaction, refusal: Refusal) {
         match &mut self.selection {
             Some(selection) if !matches!(refusal, Refusal::State(_)) => {

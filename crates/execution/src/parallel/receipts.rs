@@ -1,5 +1,5 @@
-//! Hashes receipts while later transactions run. At the end of the block the workers would have to synchronise once more, and
-//! wait for the one that hashes the largest receipt.
+//! Hashes receipts while later transactions run. If they were hashed at the end of the block, the workers
+//! would have to synchronise once more, and wait for the one that hashes the largest receipt.
 
 use alloy_consensus::Typed2718;
 use blockraft_primitives::{Receipt, Transaction};
@@ -15,7 +15,7 @@ pub(crate) struct ReceiptChunk {
 }
 
 impl ReceiptChunk {
-    /// The last receipts of these transactions.
+    /// Creates a chunk of `receipts`, which belong to the last of `transactions`.
     pub(crate) fn new(transactions: &[Transaction], receipts: Vec<Receipt>) -> Self {
         let first = transactions.len() - receipts.len();
         let tx_types = transactions[first..].iter().map(|tx| tx.ty()).collect();

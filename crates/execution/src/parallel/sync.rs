@@ -1,5 +1,5 @@
-//! Locks and flags that workers share: the standard library's. In unit tests those of shuttle, which runs threads step by
-//! step in orders that it draws from a seed.
+//! Synchronisation primitives for the workers. Unit tests replace the standard library's with
+//! shuttle's, which explores seeded thread interleavings.
 
 #[cfg(test)]
 pub(super) use shuttle::sync::{Mutex, MutexGuard, atomic};

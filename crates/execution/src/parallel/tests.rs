@@ -1,4 +1,4 @@
-//! In any order of its workers' steps, a block has the result of serial execution.
+//! Checks that every interleaving of the workers gives the result of serial execution.
 
 use super::*;
 use crate::{
@@ -36,7 +36,7 @@ struct Block {
     transactions: Vec<Transaction>,
     receipts: Vec<Receipt>,
     diff: StateDiff,
-    /// Some missing, some stale.
+    /// Outcomes of other members, some of them missing or stale.
     remote_outcomes: Vec<(usize, Outcome)>,
 }
 
@@ -173,7 +173,7 @@ fn tx(sender: Address, nonce: u64, to: Address, wei: u64) -> Transaction {
     unsigned(sender, tx)
 }
 
-/// Runs a check in many orders of its threads' steps, the same ones each time.
+/// Runs `check` under many thread interleavings, drawn from a fixed seed.
 fn in_any_order(orders: usize, check: impl Fn() + Send + Sync + 'static) {
     const SEED: u64 = 20_260_722;
     let mut config = Config::new();

@@ -1,5 +1,5 @@
-//! A worker: runs transactions in their order on a state of its own, and returns their outcomes. A thread of the member that
-//! makes the block and another member that helps are both workers.
+//! Optimistic execution: a worker runs transactions in order on a private state and returns their
+//! outcomes. It is either a thread of the member that builds the block, or another member.
 
 use crate::{
     evm::{
@@ -25,10 +25,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-/// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their outcomes for the member
-/// that makes the block: see [`ExecutionOptions::remote_outcomes`]. A refused transaction has none.
+/// Runs the transactions at `indices` (ascending) of a block on the parent state, and returns their outcomes for the
+/// member that builds the block: see [`ExecutionOptions::remote_outcomes`]. A rejected transaction has no outcome.
 ///
-/// Of the options, the watchdog and the code cache count.
+/// Only the watchdog and the code cache of `options` are used.
 pub fn execute_share(
     input: &BlockInput<'_>,
     state: &dyn StateReader,
@@ -51,10 +51,10 @@ pub fn execute_share(
     Ok(outcomes.into_iter().filter_map(ran).collect())
 }
 
-/// Runs transactions on a state of its own.
+/// Runs transactions optimistically on a private state.
 ///
-/// Transactions run in groups, and the outcomes of a group are packed together: the instructions for the one
-/// and the other do not fit into a processor's innermost cache.
+/// Transactions run in groups, and a group's outcomes are packed afterwards, because the code for
+/// execution and for packing does not fit into the L1 instruction cache together.
 pub(crate) struct Worker<'a, 's> {
     transactions: &'a [Transaction],
     executor: TxExecutor<'a, RefCell<BlockState<'s>>>,

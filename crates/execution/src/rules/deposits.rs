@@ -15,8 +15,8 @@ const DEPOSIT_EVENT: B256 =
 const FIELDS: [(usize, usize); 5] = [(160, 48), (256, 32), (320, 8), (384, 96), (512, 8)];
 const DATA_LEN: usize = 576;
 
-/// The requests that a block's deposits are. An event that is not laid out as the deposit contract lays them out makes its
-/// block invalid, even where an ABI decoder would make sense of it.
+/// Extracts a block's deposit requests from its receipts. An event that deviates from the deposit
+/// contract's exact layout makes the block invalid, even if an ABI decoder would accept it.
 pub(crate) fn deposits(
     spec: &ChainSpec,
     receipts: &[Receipt],

@@ -1,4 +1,4 @@
-//! The gas sums of a block: what senders pay, and from Amsterdam on execution gas and state gas.
+//! Gas accounting of a block: the gas that senders pay for and, from Amsterdam on, execution gas and state gas.
 
 use alloy_evm::EvmEnv;
 use alloy_hardforks::EthereumHardforks;
@@ -9,7 +9,7 @@ use std::ops::AddAssign;
 /// The least gas that a transaction of Osaka or before uses.
 const TX_GAS_MIN: u64 = 21_000;
 
-/// The same from Amsterdam on (EIP-2780).
+/// The least gas that a transaction uses from Amsterdam on (EIP-2780).
 const TX_GAS_MIN_AMSTERDAM: u64 = 12_000;
 
 /// Gas of one transaction or of several.
@@ -41,13 +41,13 @@ impl GasUsed {
         }
     }
 
-    /// `gasUsed` of a header whose transactions used this.
+    /// Returns the header's `gasUsed` for these totals.
     pub fn in_header(&self) -> u64 {
         self.execution.max(self.state)
     }
 
-    /// Whether a block with these transactions has room for one more; if not, how much gas it has left of the kind that is
-    /// short. `tx_gas_limit_cap` is how much execution gas a transaction may use (EIP-7825).
+    /// Checks that a block with this usage has room for another transaction. The error is the remaining gas
+    /// of the kind that is insufficient. `tx_gas_limit_cap` limits a transaction's execution gas (EIP-7825).
     pub fn check_room(
         &self,
         block_gas_limit: u64,
@@ -87,7 +87,7 @@ impl BlockGas {
         Self { used: GasUsed::default(), limit: env.block_env.gas_limit, tx_cap }
     }
 
-    /// Gas that is left for transactions, of the kind of which there is less.
+    /// Returns the gas left for transactions: the smaller of the remaining execution gas and state gas.
     pub(crate) fn left(&self) -> u64 {
         self.limit - self.used.in_header()
     }
@@ -97,7 +97,7 @@ impl BlockGas {
         self.used.check_room(self.limit, tx_gas_limit, self.tx_cap)
     }
 
-    /// Whether the block has room for a transaction that used this much, and its gas limit allows for it.
+    /// Returns whether `used` is within the transaction's gas limit and the block has room for that limit.
     pub(crate) fn admits(&self, tx_gas_limit: u64, used: &GasUsed) -> bool {
         let execution_max = self.tx_cap.map_or(tx_gas_limit, |cap| cap.min(tx_gas_limit));
         used.paid.max(used.state) <= tx_gas_limit

@@ -8,14 +8,14 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::AccountChange;
 use revm::state::Bytecode;
 
-/// Receipt, reads and writes of a transaction that ran on some state.
+/// The result of an optimistic execution: a transaction's receipt, read set and write set.
 ///
 /// Execution is deterministic, so the outcome is valid on every state where each read returns the same value.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub(crate) result: TxResult,
     pub(crate) rwset: ReadWriteSet,
-    /// Boxed, because few outcomes have any and all of them are moved around.
+    /// Newly deployed code. Boxed, because few outcomes have any and all outcomes are moved often.
     pub(crate) codes: Option<Box<NewCodes>>,
 }
 
@@ -30,14 +30,14 @@ impl NewCodes {
     }
 }
 
-/// What a transaction read and wrote, before it is packed. Its allocations are reused for the next transaction.
+/// A transaction's result, reads and writes before packing. Its allocations are reused for the next transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TxOutput {
     /// `None` if the transaction was refused.
     pub(crate) result: Option<TxResult>,
     pub(crate) reservation: GasReservation,
     pub(crate) reads: Vec<Read>,
-    /// Indices of the reads that returned what the block itself had written, ascending.
+    /// Indices of the reads that returned a value written earlier in the block, ascending.
     pub(crate) block_reads: Vec<u32>,
     pub(crate) writes: Writes,
 }
@@ -54,7 +54,7 @@ impl TxOutput {
 }
 
 impl Outcome {
-    /// Locations of the final values: a slot, or `None` for the account itself. Balance deltas never conflict and are left out.
+    /// Returns the written locations: a slot, or `None` for the account itself. Balance deltas never conflict and are omitted.
     pub fn writes(&self) -> impl Iterator<Item = (Address, Option<U256>)> + '_ {
         let mut address = Address::ZERO;
         self.rwset.records().filter_map(move |record| match record {

@@ -1,11 +1,11 @@
-//! A transaction's read and write set in one piece of memory.
+//! A transaction's read and write set, packed into one contiguous buffer.
 //!
-//! The committer validates the outcomes of a whole block one after the other, and most of that time it waits for memory. So a
-//! set lies in one piece, holds each location once, and is sent as it lies.
+//! The committer validates a block's outcomes sequentially, and memory latency dominates that work.
+//! A set is therefore contiguous, holds each location once, and uses the same layout on the wire.
 //!
-//! It has the gas reservation, the tip, and a series of records: an account, then the slots of it that were read next. Each
-//! record has the value that was read and the one that was written, in numbers of 16 or 32 bytes. Values are exact, because a
-//! shortened one could make a stale read look valid.
+//! The layout is the gas reservation, the tip, and a series of records: an account, followed by the slots of
+//! it that were read next. Each record has the value read and the value written, as numbers of 16 or 32
+//! bytes. Values are never truncated, because that could make a stale read look valid.
 
 mod pack;
 mod records;
@@ -36,10 +36,10 @@ impl GasReservation {
 /// Size of a processor's cache line.
 const LINE_BYTES: usize = 64;
 
-/// Lines that are prefetched of a set: enough for most, and few enough for several sets at once.
+/// Number of leading cache lines to prefetch: enough for most sets, and few enough to prefetch several sets at once.
 const LINES_PREFETCHED: usize = 8;
 
-/// Lines up to which the rest of a set is prefetched: then the processor recognises the pattern itself.
+/// Maximum number of cache lines to prefetch for a set. Beyond it, the hardware prefetcher takes over.
 const LINES_PREFETCHED_MAX: usize = 64;
 
 impl ReadWriteSet {
@@ -62,13 +62,13 @@ impl ReadWriteSet {
         }
     }
 
-    /// The bytes that are sent.
+    /// Returns the wire encoding.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// First byte of a record: what was read.
+/// Values of a record's first byte, which describes the read.
 mod read_kind {
     pub(super) const KIND: u8 = 0x0f;
     /// An account that was not read itself.
@@ -85,18 +85,18 @@ mod read_kind {
 
     /// The account has code.
     pub(super) const CODE: u8 = 0x10;
-    /// The block itself had written the value; otherwise it is from the parent state.
+    /// The value was written earlier in the block. Without this flag it comes from the parent state.
     pub(super) const FROM_BLOCK: u8 = 0x20;
     /// Numbers of the record have 32 bytes. Most are below 2^128 and have 16.
     pub(super) const WIDE: u8 = 0x40;
 }
 
-/// Second byte of a record: what was written.
+/// Flags of a record's second byte, which describes the write.
 mod write_kind {
-    /// Of a slot.
+    /// In a slot record: the slot was written.
     pub(super) const SLOT: u8 = 0x01;
 
-    /// Of an account, as all that follow.
+    /// The account was deleted. This and the following flags apply to account records.
     pub(super) const DELETED: u8 = 0x01;
     pub(super) const SET: u8 = 0x02;
     /// The account that was set has code.

@@ -1,4 +1,4 @@
-//! Outcomes as bytes, for the way from a member that ran them to the leader.
+//! The wire encoding of outcomes that a member sends to the leader.
 //!
 //! A version byte, then an RLP list of outcomes: the transaction's index, whether it succeeded, its gas, its logs, its
 //! [`ReadWriteSet`], new codes and, where the block has them, its execution gas and state gas. Equal outcomes give equal bytes.
@@ -15,10 +15,10 @@ use alloy_rlp::{Decodable, Encodable, Error, Header, RlpEncodable};
 /// Version of the encoding and of the read and write sets in it.
 pub const OUTCOMES_VERSION: u8 = 8;
 
-/// Version of outcomes with the gas sums of Amsterdam. Versions but these two are refused.
+/// Version of outcomes that include Amsterdam's execution gas and state gas. Only these two versions are accepted.
 const OUTCOMES_VERSION_AMSTERDAM: u8 = 9;
 
-/// Why bytes are no outcomes.
+/// An error in decoding outcomes.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum OutcomesError {
     /// Encoded by another version, or empty.

@@ -1,5 +1,5 @@
-//! The state of a block that one thread runs, alone or as one of several workers: a cache over the parent state, with what the
-//! thread's transactions wrote.
+//! One thread's view of a block's state, for serial execution or for a worker: a cache over the
+//! parent state, plus the thread's writes.
 
 use super::sort::sort;
 use crate::{
@@ -26,18 +26,19 @@ pub(crate) struct BlockState<'a> {
     reader: &'a dyn StateReader,
     parent: ParentBlock,
     code_cache: Option<CodeCache>,
-    /// Accounts and slots are lists with an index: a hash table with such large entries soon exceeds the processor's cache.
+    /// The cached accounts. Accounts and slots use index maps, because a hash table with such large
+    /// entries soon exceeds the CPU cache.
     accounts: AddressIndexMap<CachedAccount>,
     /// Codes that were read or written.
     codes: B256Map<Bytecode>,
 }
 
-/// Factor by which an account's slots grow: every transaction may use the same token.
+/// Growth factor of an account's slot map. It is large because every transaction may use the same token.
 const GROWTH: usize = 8;
 
 #[derive(Debug)]
 pub(crate) struct CachedAccount {
-    /// In the parent state.
+    /// The account in the parent state.
     pub(crate) before: Option<Account>,
     pub(crate) now: Option<Account>,
     /// Whether the parent's storage was cleared.
@@ -49,13 +50,13 @@ pub(crate) struct CachedAccount {
 
 #[derive(Clone, Copy, Debug)]
 struct CachedSlot {
-    /// In the parent state; zero if the storage was cleared.
+    /// The value in the parent state, or zero if the storage was cleared.
     before: U256,
     now: U256,
 }
 
 impl<'a> BlockState<'a> {
-    /// `account_count` is an estimate of how many accounts the thread will read.
+    /// Creates an empty cache. `account_count` is an estimate of how many accounts the thread will read.
     pub(crate) fn new(
         reader: &'a dyn StateReader,
         parent: ParentBlock,
@@ -129,8 +130,8 @@ impl<'a> BlockState<'a> {
         self.parent.block_hash(self.reader, number)
     }
 
-    /// Caches what transactions will probably read. A read that fails is skipped: the transaction that needs the value
-    /// repeats it and reports the error.
+    /// Prefetches the accounts and slots that transactions will probably read. A read that fails is
+    /// skipped: the transaction that needs the value repeats it and reports the error.
     ///
     /// Each loop does one step for all locations, so that the processor waits for several memory accesses at once.
     pub(crate) fn prefetch(
@@ -141,7 +142,7 @@ impl<'a> BlockState<'a> {
         let Self { reader, accounts: cached, .. } = self;
         let mut missing = Vec::with_capacity(2 * TOGETHER);
         for address in accounts {
-            // Neighbours often call the same contract.
+            // Adjacent transactions often call the same contract.
             if !missing.contains(&address) && !cached.contains_key(&address) {
                 missing.push(address);
             }
@@ -191,8 +192,8 @@ impl<'a> BlockState<'a> {
         Ok(())
     }
 
-    /// Applies what a transaction left of one account. revm marks accounts so that this rule holds in
-    /// every fork: touched and empty is gone (EIP-161), unless it was created.
+    /// Applies one account of revm's post-transaction state. revm marks accounts so that one rule holds in
+    /// every fork: a touched empty account is deleted (EIP-161), unless it was just created.
     pub(crate) fn write_evm(&mut self, address: Address, account: EvmAccount) {
         if !account.is_touched() {
             return;
@@ -231,8 +232,8 @@ impl<'a> BlockState<'a> {
         StateDiff { accounts, codes: codes.into_values().collect() }
     }
 
-    /// The present values of everything that was read or written. Applied on top of an earlier result, it also restores old
-    /// values.
+    /// Returns the current values of everything that was read or written. Applied on top of an
+    /// earlier result, it also restores values that changed back.
     pub(crate) fn touched_values(&self) -> StateDiff {
         let mut accounts: Vec<AccountDiff> = self
             .accounts
@@ -322,7 +323,7 @@ impl CachedAccount {
         }
     }
 
-    /// Writes a slot. `before` counts if it was not read through this cache.
+    /// Writes a slot. `before` is used only if the slot is not cached yet.
     fn write_slot(&mut self, slot: U256, before: U256, now: U256) {
         let cached = CachedSlot { before, now };
         self.slots.entry(slot).and_modify(|slot| slot.now = now).or_insert(cached);

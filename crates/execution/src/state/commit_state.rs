@@ -1,7 +1,7 @@
-//! The state that the committer writes to: the block's net change in the making.
+//! The committer's state, which accumulates the block's net change.
 //!
-//! Transactions are committed in block order, so of each location only the present value matters. It lies in the list that
-//! becomes the state diff; what is not in there is as in the parent state.
+//! Transactions are committed in block order, so only the current value of each location matters. It is stored in the
+//! list that becomes the state diff. Locations that are not in the list have their parent state value.
 
 mod changes;
 mod diff;
@@ -36,7 +36,7 @@ pub(crate) struct CommitState<'a> {
 const FEE_RECIPIENT: usize = 0;
 
 impl<'a> CommitState<'a> {
-    /// `account_count` is an estimate of how many accounts the block will write.
+    /// Creates the state. `account_count` is an estimate of how many accounts the block will write.
     pub(crate) fn new(
         reader: &'a dyn StateReader,
         parent: ParentBlock,
@@ -68,7 +68,7 @@ impl<'a> CommitState<'a> {
         }
     }
 
-    /// Everything that the block has written so far, for a worker that starts now.
+    /// Returns all of the block's writes so far, to initialise a worker that starts late.
     pub(crate) fn writes_so_far(&self) -> Result<Writes, DatabaseError> {
         let changes = &mut *self.changes.borrow_mut();
         self.settle_tips(changes)?;

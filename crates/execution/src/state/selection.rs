@@ -1,4 +1,4 @@
-//! Which candidates go into a block that is built.
+//! Selects the candidates that go into a block being built.
 
 use crate::{
     evm::{env::BlockAttributes, refusal::Refusal, watchdog::Deadline},
@@ -11,15 +11,15 @@ use alloy_primitives::{Address, map::AddressSet};
 use blockraft_primitives::{ChainSpec, DropReason, Transaction, limits::BLOCK_TX_COUNT_MAX};
 use revm::context_interface::result::InvalidTransaction;
 
-/// Bytes of transactions in a block from Osaka on: EIP-7934 allows 8 MiB of RLP for the whole block; the
-/// rest is for the header and the withdrawals.
+/// Maximum size of a block's transactions from Osaka on. EIP-7934 allows 8 MiB of RLP for the whole
+/// block; the rest is for the header and the withdrawals.
 const BLOCK_TX_BYTES_MAX: usize = 8 * 1024 * 1024 - 64 * 1024;
 
-/// Gas between two checks of the deadline: some tens of milliseconds of the slowest code.
+/// Gas between two checks of the deadline. The slowest code uses this much in tens of milliseconds.
 const DEADLINE_CHECK_GAS: u64 = 500_000;
 
-/// Candidates that ask for more gas than is left, after which a block counts as full. Workers would otherwise run the whole
-/// pool in search of one that fits.
+/// Number of candidates that may exceed the remaining gas before the block is considered full.
+/// Workers would otherwise run the whole pool in search of one that fits.
 const MISFIT_COUNT_MAX: usize = 256;
 
 /// The candidates that are in the block so far, and those that are not.
@@ -41,12 +41,12 @@ pub(crate) struct Selection {
     deadline: Option<Deadline>,
     /// Gas that was left when the deadline was last checked.
     checked_at_gas: u64,
-    /// The block takes no further candidate.
+    /// Whether the block accepts no further candidates.
     is_closed: bool,
 }
 
 impl Selection {
-    /// `expected` is an estimate of how many candidates will be included.
+    /// Creates an empty selection. `expected` is an estimate of how many candidates will be included.
     pub(crate) fn new(
         spec: &ChainSpec,
         header: &Header,
@@ -124,7 +124,7 @@ impl Selection {
         }
     }
 
-    /// Why to drop a refused transaction; `None` where it may run later.
+    /// Returns the reason to drop a rejected transaction, or `None` if it may run in a later block.
     fn verdict(&self, refusal: Refusal, tx: &Transaction) -> Option<DropReason> {
         use InvalidTransaction as I;
         match refusal {

@@ -1,4 +1,4 @@
-//! Brings a state diff into its order.
+//! Sorts a state diff into its canonical order.
 
 use alloy_primitives::{Address, U256};
 use blockraft_primitives::{AccountDiff, SlotChange};
@@ -64,7 +64,7 @@ fn sort_by_words<T>(
     for near in sorted.chunk_by_mut(|a, b| bucket(a.0) == bucket(b.0)) {
         near.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| order(&items[a.1], &items[b.1])));
     }
-    // Into a new list, so that the processor can fetch several items at once.
+    // Collect into a new list, so that the processor can fetch several items at once.
     *items = sorted.into_iter().map(|(_, at)| take(&mut items[at])).collect();
 }
 
@@ -90,7 +90,7 @@ fn bucket_sort(
     sorted
 }
 
-/// An account with more slots than that is sorted by the second thread.
+/// Number of slots above which an account's storage is sorted by the second thread.
 const SLOTS_SORTED_APART: usize = 1_000;
 
 /// Lists up to this length are sorted in place.

@@ -119,7 +119,7 @@ fn transfers_cost_by_who_gets_them_and_are_logged() {
     let block = chain.build(&transactions.collect::<Vec<_>>());
     let used: Vec<u64> = block.receipts.iter().map(|receipt| receipt.cumulative_gas_used).collect();
     assert_eq!(used, [12_000, 27_000, 48_000, 252_600]);
-    // State gas is a sum of its own, and the greater one here.
+    // State gas is summed separately, and is the greater sum here.
     assert_eq!(block.header.gas_used, 183_600);
     assert_eq!(block.header.slot_number, Some(1));
     let logged: Vec<usize> = block.receipts.iter().map(|receipt| receipt.logs.len()).collect();
@@ -199,7 +199,7 @@ fn credits_are_listed_with_their_transaction() {
     assert_eq!(counts, (1..40).collect::<Vec<_>>());
 }
 
-/// What plain transfers cost depends on whether the receiver exists, which an earlier transaction may decide.
+/// The cost of a plain transfer depends on whether the receiver exists, which an earlier transaction may change.
 #[test]
 fn a_transfer_depends_on_the_existence_of_its_receiver() {
     let mut chain = Chain::new(rules_of("Amsterdam"));

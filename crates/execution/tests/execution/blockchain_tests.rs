@@ -22,7 +22,7 @@ const EXCUSED: [&str; 3] = [
     "dynamicAccountOverwriteEmpty_Paris",
 ];
 
-/// A second opinion on a block that the oracle has run.
+/// Another execution path, to compare with the oracle's result for a block.
 type Engine = fn(&BlockInput<'_>, &MemoryState, &ExecutedBlock) -> Result<(), String>;
 
 /// Runs a test's valid blocks, each on its parent; returns how many there were.
@@ -122,7 +122,7 @@ fn execution_spec_tests_give_their_state_roots() {
     });
 }
 
-/// Runs a block with outcomes of members that got its transactions in turn.
+/// Runs a block with outcomes from members that were assigned its transactions round-robin.
 fn compare(
     input: &BlockInput<'_>,
     parent: &MemoryState,

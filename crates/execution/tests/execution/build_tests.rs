@@ -1,4 +1,4 @@
-//! Building blocks: what goes in, what stays out, what the header says.
+//! Tests of block building: which candidates are included or left out, and the resulting header.
 
 use crate::chain::{
     CHAIN_ID, Chain, ETHER, FEE_RECIPIENT, GWEI, call, cancun, from, osaka, shanghai, user,
@@ -258,7 +258,7 @@ fn block_fills_to_its_gas_limit_and_no_further() {
     let attributes = chain.attributes();
     let big = |nonce| TxEip1559 { gas_limit: 16_000_000, ..call(nonce, user(9), 1) };
     let txs = [from(user(1), big(0)), from(user(2), big(0)), from(user(3), call(0, user(9), 1))];
-    // Gas that was asked for and not used is free again for those behind.
+    // Unused gas is available to later transactions.
     assert_eq!(chain.build_with(&attributes, &txs).included, [0, 1, 2]);
     chain.deploy(CONTRACT, bytes!("5b5f56"));
     let burn = |sender: u64| {
@@ -326,8 +326,8 @@ fn legacy_transaction_without_chain_id_runs() {
     assert_eq!(chain.build(&[from(user(1), tx)]).included, [0]);
 }
 
-/// What goes round the EVM in building goes through it in `execute_block`, which [`Chain::build`] asks
-/// for a second opinion.
+/// Transfers that take the fast path during building must match `execute_block`, which runs them in
+/// the EVM. [`Chain::build`] compares the two.
 #[test]
 fn transfers_around_the_evm_equal_those_through_it() {
     let seed = 0x7a5f;

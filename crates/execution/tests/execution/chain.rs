@@ -48,7 +48,7 @@ pub(crate) fn osaka() -> ChainSpec {
     rules_of("Osaka")
 }
 
-/// The rules of Cancun: self-destructs of old contracts no longer, requests not yet.
+/// The rules of Cancun: SELFDESTRUCT no longer deletes existing contracts, and there are no requests yet.
 pub(crate) fn cancun() -> ChainSpec {
     rules_of("Cancun")
 }
@@ -167,7 +167,7 @@ impl Chain {
     }
 }
 
-/// A transaction that calls `to`: 100,000 gas, a tip of 1 gwei and at most 10 gwei a gas.
+/// A transaction that calls `to`: 100,000 gas, a tip of 1 gwei and at most 10 gwei per gas.
 pub(crate) fn call(nonce: u64, to: Address, value: u128) -> TxEip1559 {
     TxEip1559 {
         chain_id: CHAIN_ID,

@@ -37,7 +37,7 @@ fn outcomes<S: StateReader>(
     shares.into_iter().flat_map(|indices| share(input, state, &indices)).collect()
 }
 
-/// Builds on outcomes and compares with building serially; returns what was skipped and dropped.
+/// Builds a block from outcomes and compares it with a serial build. Returns the skipped and the dropped candidates.
 fn check_build<S: StateReader>(
     chain: &Chain,
     state: &S,
@@ -101,7 +101,7 @@ fn sender_that_received_less_than_a_member_saw_cannot_pay() {
     let (payer, late, early) = (CONTRACTS[PAYER].0, user(70), user(71));
     chain.fund(payer, 400);
     let asks = |sender| from(sender, call(0, payer, 0));
-    // All that the late one has if it gets the 400 wei.
+    // The late sender's whole balance, assuming that it receives the 400 wei.
     let mut alone = chain.clone();
     alone.build(&[asks(late)]);
     let fee = 21_000 * 10 * GWEI;
@@ -109,7 +109,7 @@ fn sender_that_received_less_than_a_member_saw_cannot_pay() {
     let spends = TxEip1559 { gas_limit: 21_000, ..call(1, user(80), wei) };
     let mut candidates = vec![asks(early), asks(late), from(late, spends)];
     candidates.extend(independent(60));
-    // The second caller is in the state that the first one left.
+    // The second caller's outcome was computed on the state after the first.
     assert_eq!(check_build(&chain, &chain.state, &candidates, (1, 61)), (vec![2], vec![]));
 
     let parent = chain.clone();
@@ -170,7 +170,7 @@ fn state_that_fails_once_leaves_no_wrong_block() {
     let mut chain = Chain::new(osaka());
     deploy(&mut chain);
     let parent = chain.state.clone();
-    // Each third one counts what all count, and each other third pays the same account.
+    // A third of the transactions increment a shared counter, and another third pay the same account.
     let called = |n: u64| match n % 3 {
         0 => call(0, CONTRACTS[COUNTER].0, 0),
         1 => call(0, user(80), 5),

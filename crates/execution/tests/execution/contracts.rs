@@ -10,11 +10,11 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
     (address!("0000000000000000000000000000000000c00001"), bytes!("5f546001015f5500")),
     // Adds one to the caller's slot: independent.
     (address!("0000000000000000000000000000000000c00002"), bytes!("3354600101335500")),
-    // Keeps the balance of the argument.
+    // Stores the balance of the argument.
     (address!("0000000000000000000000000000000000c00003"), bytes!("5f35315f5500")),
-    // Keeps the balance of the fee recipient.
+    // Stores the balance of the fee recipient.
     (address!("0000000000000000000000000000000000c00004"), bytes!("41315f5500")),
-    // Calls the argument with the value it got; keeps whether that went well.
+    // Forwards the call's value to the argument, and stores whether that succeeded.
     (address!("0000000000000000000000000000000000c00005"), bytes!("5f5f5f5f345f355af15f5500")),
     // Delegates to the argument.
     (address!("0000000000000000000000000000000000c00006"), bytes!("5f5f5f5f5f355af45f5500")),
@@ -23,11 +23,11 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
         address!("0000000000000000000000000000000000c00007"),
         bytes!("6a6133ff6000526002601ef35f525f35600b601534f55f355500"),
     ),
-    // Counts in transient storage, then keeps the count.
+    // Increments a counter in transient storage, then stores it.
     (address!("0000000000000000000000000000000000c00008"), bytes!("5f5c6001015f5d5f5c5f5500")),
     // Flips the caller's slot: refunds.
     (address!("0000000000000000000000000000000000c00009"), bytes!("335415335500")),
-    // Keeps the history contract's answer for the parent.
+    // Stores the history contract's result for the parent block.
     (
         address!("0000000000000000000000000000000000c0000a"),
         bytes!(
@@ -43,16 +43,15 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
     (address!("0000000000000000000000000000000000c0000c"), bytes!("5f546001015f555f5ffd")),
     // Self-destructs in favour of the caller.
     (address!("0000000000000000000000000000000000c0000d"), bytes!("33ff")),
-    // Keeps its own balance: reads what plain credits brought.
+    // Stores its own balance, and so reads earlier plain transfers to it.
     (address!("0000000000000000000000000000000000c0000e"), bytes!("475f5500")),
     // Runs for ever.
     (address!("0000000000000000000000000000000000c0000f"), bytes!("5b5f56")),
-    // Keeps the hash of the parent.
+    // Stores the hash of the parent.
     (address!("0000000000000000000000000000000000c00010"), bytes!("60014303405f5500")),
-    // Keeps the random value of the block.
+    // Stores the random value of the block.
     (address!("0000000000000000000000000000000000c00011"), bytes!("445f5500")),
-    // A pool: takes what the argument says of one thing and gives the other by constant product, to the
-    // caller's slot; logs.
+    // A constant-product pool: swaps the amount in the argument, credits the caller's slot, and logs.
     (
         address!("0000000000000000000000000000000000c00012"),
         bytes!(
@@ -78,7 +77,7 @@ pub(crate) const CONTRACTS: [(Address, Bytes); 21] = [
     ),
 ];
 
-/// Places in [`CONTRACTS`].
+/// Indices into [`CONTRACTS`].
 pub(crate) const COUNTER: usize = 0;
 pub(crate) const FACTORY: usize = 6;
 pub(crate) const TOKEN: usize = 10;
@@ -86,13 +85,13 @@ pub(crate) const POOL: usize = 17;
 pub(crate) const PAYER: usize = 19;
 pub(crate) const EMPTY_FACTORY: usize = 20;
 
-/// What [`CONTRACTS`] creates at [`FACTORY`]: a contract that self-destructs when it is called.
+/// The creation code that [`CONTRACTS`] runs at [`FACTORY`]: a contract that self-destructs when it is called.
 pub(crate) const CHILD_CREATION_CODE: Bytes = bytes!("6133ff6000526002601ef3");
 
-/// What [`CONTRACTS`] creates at [`EMPTY_FACTORY`].
+/// The creation code that [`CONTRACTS`] runs at [`EMPTY_FACTORY`].
 pub(crate) const EMPTY_CREATION_CODE: Bytes = bytes!("3031600116600957005b60006000fd");
 
-/// Puts the contracts on a chain, in code that its rules know.
+/// Deploys the contracts, rewriting their code for the chain's fork if necessary.
 pub(crate) fn deploy(chain: &mut Chain) {
     let shanghai = chain.spec.is_shanghai_active_at_timestamp(chain.head.timestamp);
     for (address, code) in &CONTRACTS {
@@ -105,8 +104,8 @@ pub(crate) fn deploy(chain: &mut Chain) {
     chain.fund(FEE_RECIPIENT, 10 * ETHER);
 }
 
-/// The same code for forks before Shanghai: `PUSH1 0` in place of `PUSH0`. Nothing here jumps but to its
-/// beginning.
+/// Rewrites `code` for forks before Shanghai, replacing `PUSH0` with `PUSH1 0`. Shifting offsets is
+/// safe because these contracts jump only to their beginning.
 fn without_push0(code: &[u8]) -> Bytes {
     let (mut out, mut at) = (Vec::with_capacity(code.len()), 0);
     while let Some(&opcode) = code.get(at) {

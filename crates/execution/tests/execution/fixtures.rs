@@ -65,7 +65,7 @@ pub(crate) struct TestBlock {
     pub(crate) expect_exception: Option<String>,
 }
 
-/// Streams the tests of a packed suite; `None`, loudly, where the fixtures are not on this machine.
+/// Streams the tests of a packed suite; prints a message and returns `None` if the fixtures are missing.
 pub(crate) fn tests_of(
     pack: &str,
 ) -> Option<impl Iterator<Item = (String, BlockchainTest)> + Send + use<>> {

@@ -1,4 +1,4 @@
-//! Blocks whose transactions depend on each other in every way that we could think of, from a seed.
+//! Generates seeded blocks whose transactions conflict in many different ways.
 
 use crate::{
     chain::{CHAIN_ID, Chain, ETHER, FEE_RECIPIENT, GWEI, call, from, user},
@@ -22,20 +22,20 @@ use blockraft_primitives::Transaction;
 use rand::{Rng, rngs::SmallRng};
 use std::collections::BTreeMap;
 
-/// What a block is made of.
+/// The kind of transactions in a generated block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Family {
     /// Transfers among many accounts.
     Transfers,
     /// Transfers of which most touch a few accounts (Zipf).
     Zipf,
-    /// Everybody pays one, one pays everybody.
+    /// All accounts pay one hub, and one hub pays all accounts.
     Hubs,
     /// Senders that earlier transactions of the block fund.
     Chains,
-    /// The fee recipient sends too, and its balance is looked at.
+    /// The fee recipient also sends transactions, and its balance is read.
     FeeRecipient,
-    /// Balances are looked at that others credit.
+    /// Transactions read balances that others credit.
     Balances,
     /// One hot counter.
     Hot,
@@ -47,7 +47,7 @@ pub(crate) enum Family {
     Nested,
     /// Contracts are created, called, destroyed and created again.
     Creations,
-    /// What fails, between what does not: reverts, gas that runs out, and transactions that may not run.
+    /// Failing transactions mixed with successful ones: reverts, out-of-gas, and invalid transactions.
     Failing,
     /// Refunds, access lists, transient storage.
     Storage,
@@ -55,9 +55,9 @@ pub(crate) enum Family {
     Delegations,
     /// The history contract, BLOCKHASH, PREVRANDAO.
     History,
-    /// Calls that do not meet.
+    /// Calls that do not conflict.
     Independent,
-    /// All of it.
+    /// A mix of all families.
     Everything,
 }
 
@@ -81,7 +81,7 @@ pub(crate) const FAMILIES: [Family; 17] = [
     Family::Everything,
 ];
 
-/// A block in the making.
+/// Generates the transactions of one block.
 pub(crate) struct Generator<'a> {
     pub(crate) rng: &'a mut SmallRng,
     chain: &'a Chain,
@@ -169,8 +169,8 @@ impl<'a> Generator<'a> {
         self.push(sender, TxEip1559 { input, ..call(0, CONTRACTS[TOKEN].0, 0) });
     }
 
-    /// Half of these are in no block: a gap before the nonce, too little gas to begin, no funds, a tip above
-    /// the fee.
+    /// Adds a failing transaction. Half of these cannot be included: a gap before the nonce, too
+    /// little gas to begin, no funds, a tip above the fee.
     fn failing(&mut self) {
         let sender = self.someone();
         let outsider = user(self.rng.random_range(60..99));

@@ -1,4 +1,4 @@
-//! The crate from outside: its door, with data in and data out.
+//! Integration tests of the crate's public API.
 
 #![expect(
     clippy::unwrap_used,

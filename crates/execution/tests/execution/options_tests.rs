@@ -22,7 +22,7 @@ const ENDLESS: Address = address!("0000000000000000000000000000000000d00001");
 /// In a loop: asks for the hash of the grandparent and forgets it.
 const ENDLESS_CODE: Bytes = bytes!("5b6002430340505f56");
 
-/// Calls to the counter by many, with `special` in between.
+/// Returns a block of many calls to the counter, with `special` among them.
 fn block_around(special: Transaction) -> Vec<Transaction> {
     let input = bytes!("01");
     let count = |n| from(user(n), TxEip1559 { input: input.clone(), ..call(0, COUNTER, 0) });

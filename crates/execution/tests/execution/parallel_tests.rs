@@ -34,11 +34,11 @@ fn seeds() -> std::ops::Range<u64> {
     }
 }
 
-/// Blocks upon one another, from one seed.
+/// Number of consecutive blocks generated from one seed.
 const BLOCKS_PER_SEED: u64 = 5;
 
-/// Forks whose rules blocks have, the latest more often. Their number has no factor in common with that of the families, so
-/// that seeds in a row come to every pair.
+/// The forks to test, with recent ones repeated. Their number is coprime to the number of families,
+/// so consecutive seeds cover every pair.
 const FORKS: [&str; 20] = [
     "Osaka",
     "Amsterdam",
@@ -119,7 +119,7 @@ pub(crate) fn shares(
     outcomes
 }
 
-/// Outcomes of all transactions, which the members got in turn.
+/// Returns the outcomes of all transactions, assigned to the members round-robin.
 pub(crate) fn dealt(
     input: &BlockInput<'_>,
     parent: &MemoryState,
@@ -151,7 +151,7 @@ pub(crate) fn check(rng: &mut SmallRng, input: &BlockInput<'_>, parent: &MemoryS
     again
 }
 
-/// Compares blocks of which members ran all transactions, in turn, with the oracle.
+/// Compares execution with the oracle when members ran all transactions, assigned round-robin.
 fn check_complete(
     rng: &mut SmallRng,
     input: &BlockInput<'_>,
@@ -261,7 +261,7 @@ fn check_next(
     }
 }
 
-/// What the generated blocks were like.
+/// Statistics about the generated blocks.
 #[derive(Debug, Default)]
 struct Stats {
     candidates: usize,
@@ -319,7 +319,7 @@ fn refused_transaction_is_named_as_the_oracle_names_it() {
     let attributes = chain.attributes();
     let parent = chain.state.clone();
     let block = build_block(&chain.spec, &parent, &chain.head, &attributes, &candidates).unwrap();
-    // The same block with one transaction taken out of the middle of its sender's.
+    // Remove one transaction at a time, which may leave a gap in its sender's nonces.
     for missing in 0..block.transactions.len() {
         let mut transactions = block.transactions.clone();
         transactions.remove(missing);
@@ -371,7 +371,7 @@ fn only_stale_transactions_run_again() {
     deploy(&mut chain);
     let parent = chain.state.clone();
     let [shared, own] = [COUNTER, COUNTER + 1].map(|place| CONTRACTS[place].0);
-    // Members take turns: each counts on its own what both count.
+    // Transactions alternate between the members, so each increments the shared counter without seeing the other's writes.
     let called = |n: u64| if n.is_multiple_of(9) { shared } else { own };
     let candidates: Vec<_> = (1..=90).map(|n| from(user(n), call(0, called(n), 0))).collect();
     let block = chain.build(&candidates);

@@ -1,4 +1,4 @@
-//! The state before each step of a block, by its access list.
+//! The state before each step of a block, derived from its access list.
 
 use crate::{
     evm::{
@@ -27,7 +27,7 @@ use std::{
 /// The values of the parent state that the list names, and their changes by step.
 pub(super) struct ListedState<'a> {
     reader: &'a dyn StateReader,
-    /// In the order of the list.
+    /// The accounts, in access list order.
     accounts: Vec<ListedAccount>,
     /// Positions in `accounts`.
     positions: AddressMap<u32>,
@@ -37,7 +37,7 @@ pub(super) struct ListedState<'a> {
     change_count: usize,
 }
 
-/// A value before the block and after each step that changes it, by the list.
+/// A value before the block, and its listed value after each step that changes it.
 #[derive(Debug)]
 struct Values<T> {
     before: T,
@@ -92,13 +92,14 @@ impl<T: Copy + PartialEq> Values<T> {
         self.changes.last().map_or(self.before, |(_, value)| *value)
     }
 
-    /// Whether each change gives another value.
+    /// Returns whether every listed change differs from the previous value.
     fn is_strict(&self) -> bool {
         let mut value = self.before;
         self.changes.iter().all(|(_, next)| std::mem::replace(&mut value, *next) != *next)
     }
 
-    /// The number of changes of a step that ends with this value, 0 or 1. `None` if the list has another value.
+    /// Checks the value after `step` against the list. Returns the number of changes listed for the
+    /// step (0 or 1), or `None` on a mismatch.
     fn confirm(&self, step: u64, value: T) -> Option<usize> {
         let later = self.changes.partition_point(|(at, _)| *at <= step);
         match self.changes[..later].last() {
@@ -155,7 +156,7 @@ impl ListedAccount {
         Ok((is_strict && !is_empty).then_some(listed))
     }
 
-    /// Compares the account after a step with the list. Returns the number of its changes, `None` if the list has other values.
+    /// Checks the account after `step` against the list. Returns the number of changes, or `None` on a mismatch.
     fn confirm(&self, step: u64, now: &Account) -> Option<usize> {
         set(&self.is_loaded);
         Some(
@@ -208,7 +209,8 @@ impl ListedAccount {
 }
 
 impl<'a> ListedState<'a> {
-    /// `None` where the list names a change that is none, or does not say all.
+    /// Reads the parent values of all listed accounts and slots. Returns `None` if a listed change
+    /// changes nothing, or if the list cannot express the block's effect.
     pub(super) fn read(
         reader: &'a dyn StateReader,
         list: &BlockAccessList,
@@ -238,7 +240,7 @@ impl<'a> ListedState<'a> {
         self.positions.get(address).map(|at| &self.accounts[*at as usize])
     }
 
-    /// The state diff that follows from the list, which has the diff's order.
+    /// Returns the state diff that the list implies. The list is already in the diff's order.
     pub(super) fn diff(&self, list: &BlockAccessList) -> StateDiff {
         let accounts = self.accounts.par_iter().zip(list);
         let accounts = accounts.filter_map(|(account, listed)| account.diff(listed.address));
@@ -291,7 +293,7 @@ impl<'a> ListedState<'a> {
             && self.reader.has_storage(*address).unwrap_or(true)
     }
 
-    /// Compares an account after a plain transfer with the list. Returns the number of its changes, `None` if they differ.
+    /// Checks an account after a plain transfer against the list. Returns the number of changes, or `None` on a mismatch.
     pub(super) fn confirm_transfer(
         &self,
         step: u64,
@@ -301,7 +303,7 @@ impl<'a> ListedState<'a> {
         self.find(address)?.confirm(step, &now.unwrap_or_default())
     }
 
-    /// The same for an account that a transaction loaded, as revm leaves it.
+    /// Checks an account in revm's post-transaction state against the list. Returns the number of changes, or `None` on a mismatch.
     pub(super) fn confirm(&self, step: u64, address: &Address, left: &EvmAccount) -> Option<usize> {
         let listed = self.find(address)?;
         if left.is_created() && self.has_storage_to_lose(address, listed) {
@@ -319,13 +321,12 @@ impl<'a> ListedState<'a> {
         Some(changes)
     }
 
-    /// Compares what one step has loaded and changed, as a list of its own, with the block's. The number of changes;
-    /// `None` where they differ.
+    /// Checks the access list of a single step against the block's. Returns the number of changes, or `None` on a mismatch.
     pub(super) fn confirm_list(&self, own: &BlockAccessList) -> Option<usize> {
         let mut changes = 0;
         for account in own {
             let listed = self.find(&account.address)?;
-            // Such a list does not say where something was created.
+            // An access list does not record contract creations.
             if self.has_storage_to_lose(&account.address, listed) {
                 return None;
             }
@@ -404,7 +405,7 @@ fn hash_of(code: &Bytes) -> B256 {
     if code.is_empty() { KECCAK256_EMPTY } else { keccak256(code) }
 }
 
-/// Sets a flag. Most are set already, and a write would take their memory from the other threads' caches.
+/// Sets a flag unless it is already set. Most are, and a write would invalidate the cache line for the other threads.
 fn set(flag: &AtomicBool) {
     if !flag.load(Ordering::Relaxed) {
         flag.store(true, Ordering::Relaxed);

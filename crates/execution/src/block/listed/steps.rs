@@ -1,4 +1,4 @@
-//! One thread's transactions of a listed block.
+//! Runs one thread's share of the transactions of a block that has an access list.
 
 use super::state::ListedState;
 use crate::{
@@ -34,11 +34,11 @@ pub(super) struct StepResult {
     pub(super) success: bool,
     pub(super) gas_used: GasUsed,
     pub(super) logs: Vec<Log>,
-    /// Changes of the list that the transaction made.
+    /// Number of listed changes that the transaction made.
     pub(super) change_count: usize,
 }
 
-/// Runs transactions in any order, with the shortcuts of a worker.
+/// Runs transactions in any order, using the same fast paths as a worker.
 pub(super) struct StepRunner<'a> {
     evm: BlockEvm<StepState<'a>>,
     transfers: TransferRules,
@@ -82,7 +82,7 @@ impl<'a> StepRunner<'a> {
         let run = |(number, tx)| {
             prefetch.prepare(number);
             self.evm.ctx.journaled_state.database.step = (first + number) as u64 + 1;
-            // After a panic nothing of this run is used.
+            // After a panic, all results of this run are discarded.
             catch_unwind(AssertUnwindSafe(|| self.transact(tx))).ok()?
         };
         transactions.iter().enumerate().map(run).collect()

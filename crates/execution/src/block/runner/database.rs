@@ -27,15 +27,15 @@ use std::fmt;
 pub(super) struct RunnerDatabase<'a> {
     pub(super) state: BlockState<'a>,
     pub(super) watch: Watch,
-    /// `None` before Amsterdam.
+    /// The block access list being built; `None` before Amsterdam.
     pub(super) access_list: Option<AccessListBuilder>,
-    /// The first read that failed: alloy-evm turns errors of system calls into text.
+    /// The first failed read. It is kept here because alloy-evm converts errors of system calls to strings.
     pub(super) failure: Option<DatabaseError>,
     /// See [`guards_storage`].
     guards_storage: bool,
 }
 
-/// alloy-evm requires it; the reader has none.
+/// Required by alloy-evm. It cannot be derived, because the reader is not `Debug`.
 impl fmt::Debug for RunnerDatabase<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RunnerDatabase").field("failure", &self.failure).finish_non_exhaustive()
@@ -43,7 +43,7 @@ impl fmt::Debug for RunnerDatabase<'_> {
 }
 
 impl<'a> RunnerDatabase<'a> {
-    /// For an EVM of this fork.
+    /// Creates the database for an EVM that runs `fork`.
     pub(super) fn new(state: BlockState<'a>, fork: SpecId, watch: Watch, tx_count: usize) -> Self {
         let access_list =
             (fork >= SpecId::AMSTERDAM).then(|| AccessListBuilder::with_capacity(tx_count));
@@ -59,7 +59,8 @@ impl<'a> RunnerDatabase<'a> {
         }
     }
 
-    /// Runs a plain transfer without the EVM, and returns its logs. Returns `None` and changes nothing if it is not plainly one.
+    /// Runs a plain transfer without the EVM and returns its logs. Returns `None` and changes
+    /// nothing if the fast path does not apply.
     pub(super) fn transfer(
         &mut self,
         rules: &TransferRules,
@@ -83,7 +84,7 @@ impl<'a> RunnerDatabase<'a> {
         self.note_failure(account)
     }
 
-    /// Notes the first failure.
+    /// Records the error of `result` if it is the first, and passes `result` through.
     fn note_failure<T>(&mut self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         if let Err(error) = &result {
             self.failure.get_or_insert_with(|| error.clone());
@@ -91,7 +92,7 @@ impl<'a> RunnerDatabase<'a> {
         result
     }
 
-    /// Applies what a transaction or call left of one account.
+    /// Applies one account of revm's state after a transaction or system call.
     fn commit_account(&mut self, address: Address, account: EvmAccount) {
         if let Some(list) = &mut self.access_list {
             list.add(address, &account);

@@ -1,12 +1,13 @@
-//! Writes RLP from its end to its start. A list's header then follows its items, so no length is computed ahead.
+//! An RLP encoder that writes back to front. A list's header is written after its items, so no
+//! length has to be computed in advance.
 
 use alloy_primitives::U256;
 use alloy_rlp::{EMPTY_LIST_CODE, EMPTY_STRING_CODE};
 
-/// Payloads from this length on have the length behind the first byte of the header.
+/// Minimum payload length that uses the long header form, in which the length follows the first byte.
 const LONG_LEN_MIN: usize = 56;
 
-/// An encoding in reverse order. Items are written last first.
+/// An RLP encoding in reverse byte order. Items are written in reverse order.
 pub(super) struct ReverseRlp(Vec<u8>);
 
 impl ReverseRlp {

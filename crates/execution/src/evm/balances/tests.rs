@@ -40,7 +40,7 @@ fn received_ether_is_a_delta() {
 #[test]
 fn sent_ether_needs_a_balance() {
     let mut balances = cleared();
-    // 20 came in before 50 went out, then 80 could be sent of what was left.
+    // The pool receives 20 and pays 50. The second payment of 60 raises the required starting balance to 90.
     balances.spend(POOL, U256::from(50), U256::from(120));
     balances.spend(POOL, U256::from(60), U256::from(70));
     let (reads, deltas) = release(&balances, 10);

@@ -1,11 +1,11 @@
-//! Instructions that also run the next one, if it is the one that compilers mostly put there.
+//! Superinstructions: instructions that also run the next one if it is the one that compilers usually emit there.
 //!
-//! The interpreter reaches each instruction by an indirect jump, which processors predict badly: it takes longer than most
-//! instructions. `PUSH2 JUMPI` with the `JUMPDEST` behind it, or several `POP`s, need one such jump instead of three. Each link
-//! is revm's own instruction and charges its own gas, so results, gas and errors stay the same. No chain leads back to its
-//! start, or a loop of a contract would nest calls without end.
+//! The interpreter dispatches each instruction by an indirect jump, which processors predict badly and which
+//! costs more than most instructions. `PUSH2 JUMPI` and the target `JUMPDEST`, or several `POP`s, need one
+//! dispatch instead of three. Each link is revm's own instruction and charges its own gas, so results, gas
+//! and errors are unchanged. No chain is cyclic: otherwise a loop in a contract would recurse without bound.
 //!
-//! The pairs are frequent in contracts of solc. More pairs make short calls slower, because there is more code to load.
+//! The chosen pairs are frequent in solc's output. Adding more slows down short calls, because there is more code to load.
 
 use super::{BlockDatabase, Context, check};
 use alloy_evm::eth::EthEvmContext;
@@ -83,7 +83,7 @@ pub(crate) fn install<DB: BlockDatabase>(
     put(opcode::DUP3, dup::<3, DB>);
 }
 
-/// Skips the next instruction and charges its gas, if it is this one. Returns whether it is.
+/// If the next instruction is `opcode`, advances past it, charges its static gas and returns `true`.
 #[inline(always)]
 fn takes<DB: BlockDatabase>(
     context: &mut Context<'_, DB>,
@@ -100,7 +100,7 @@ fn takes<DB: BlockDatabase>(
     Ok(true)
 }
 
-/// JUMP, unless the transaction's time is up.
+/// JUMP that first checks the transaction's time limit.
 #[inline]
 fn jump_in_time<DB: BlockDatabase>(context: Context<'_, DB>) -> InstructionExecResult {
     check(context.host)?;

@@ -1,9 +1,9 @@
 //! KECCAK256 with a cache for mapping entries.
 //!
-//! Solidity finds an entry of a mapping by hashing 64 bytes: the key and the mapping's number. Contracts read the same entry
-//! several times, and neighbours in a block call the same contracts. Each thread caches the last of these hashes, and some that
-//! are [predicted](crate::evm::prefetch): few enough to stay in the processor's innermost cache. A larger cache behind it
-//! serves calls with the same input, which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
+//! Solidity locates a mapping entry by hashing 64 bytes: the key and the mapping's slot number. Contracts read the same entry
+//! several times, and adjacent transactions call the same contracts. Each thread caches the most recent hashes and some
+//! [predicted](crate::evm::prefetch) ones, few enough to stay in the L1 cache. A larger second-level cache serves calls with the
+//! same input, which hash the same hundreds of keys and cannot run in parallel if they write the same slots.
 
 use super::{BlockDatabase, Context};
 use crate::rwset::SPREAD;
@@ -21,11 +21,11 @@ use std::cell::RefCell;
 /// The bytes that are hashed to find an entry.
 pub(crate) type EntryKey = [u8; 64];
 
-/// Hashes in a thread's cache, a power of two.
+/// Size of a thread's first-level hash cache, a power of two.
 const CACHE_LEN: usize = 64;
 
-/// Pairs of hashes in the cache behind it, a power of two: 384 KiB, which fit into the processor's second level. With one place
-/// for each key, a tenth of a call's 450 keys would push each other out in every call.
+/// Number of two-way sets in the second-level cache, a power of two. Its 384 KiB fit into the L2 cache. If it
+/// were direct-mapped, a tenth of a call's 450 keys would evict each other in every call.
 const RECENT_LEN: usize = 2048;
 
 /// Misses that a thread remembers until [`drain_misses`].
@@ -33,7 +33,7 @@ const MISSES_MAX: usize = 16;
 
 struct HashCache {
     hashes: Box<[(EntryKey, B256)]>,
-    /// The newer of each pair first.
+    /// The second-level cache. The newer entry of each set comes first.
     recent: Box<[[(EntryKey, B256); 2]]>,
     misses: Vec<EntryKey>,
 }
@@ -46,14 +46,14 @@ thread_local! {
     });
 }
 
-/// Adds hashes that will be asked for.
+/// Inserts predicted hashes into this thread's cache.
 pub(crate) fn cache_hashes<'a>(hashes: impl Iterator<Item = (&'a EntryKey, B256)>) {
     CACHE.with_borrow_mut(|cache| {
         hashes.for_each(|(key, hash)| cache.hashes[position(key) % CACHE_LEN] = (*key, hash));
     });
 }
 
-/// Passes on the keys that were not in the cache since the last call.
+/// Calls `take` with each recorded cache miss since the last call.
 pub(crate) fn drain_misses(take: impl FnMut(&EntryKey)) {
     CACHE.with_borrow_mut(|cache| {
         cache.misses.iter().for_each(take);
@@ -108,7 +108,7 @@ pub(crate) fn hash_of(key: &EntryKey) -> B256 {
     })
 }
 
-/// Returns what an unused place holds: the key of zeros.
+/// Returns the initial value of a cache entry: the all-zero key and its hash.
 fn unused() -> (EntryKey, B256) {
     ([0; _], hash_one([0; size_of::<EntryKey>()]))
 }
@@ -156,7 +156,7 @@ mod tests {
         let keys = (0..).map(key).filter(|key| position(key) % RECENT_LEN == place);
         let keys: Vec<EntryKey> = keys.take(2).collect();
         keys.iter().for_each(|key| assert_eq!(hash_of(key), keccak256(key)));
-        // A hash that was computed anew would not have the mark.
+        // A recomputed hash would not have the mark.
         let mark = B256::repeat_byte(7);
         CACHE.with_borrow_mut(|cache| cache.recent[place].iter_mut().for_each(|at| at.1 = mark));
         keys.iter().for_each(|key| assert_eq!(hash_of(key), mark));

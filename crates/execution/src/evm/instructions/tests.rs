@@ -70,7 +70,7 @@ fn program(rng: &mut SmallRng) -> Vec<u8> {
     code
 }
 
-/// A chain charges the gas of the next instruction without a look at the fork.
+/// A chain charges the next instruction's static gas regardless of the fork.
 #[test]
 fn gas_of_links_is_the_same_in_every_fork() {
     for spec in (0..).map_while(SpecId::try_from_u8) {

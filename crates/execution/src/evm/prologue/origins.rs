@@ -26,7 +26,7 @@ const SELECTOR: Origin = Origin::Argument(0);
 #[derive(Debug, Default)]
 pub(crate) struct Origins {
     pub(crate) stack: Vec<Origin>,
-    /// Words of the memory that are not the same in each call.
+    /// Memory words that vary between calls, with their origins.
     pub(crate) words: Vec<(usize, Origin)>,
     /// Arguments that fit into an address. The other origins are only right if they do.
     pub(crate) addresses: Vec<usize>,
@@ -122,7 +122,7 @@ impl Origins {
         origin
     }
 
-    /// The word of memory that the next instruction uses, if it is aligned and tracked.
+    /// Returns the offset of the memory word that the next instruction uses, if it is aligned and tracked.
     fn word(&self, interpreter: &Interpreter) -> Option<usize> {
         self.expect_same(1)?;
         let at = usize::try_from(*interpreter.stack.data().last()?).ok()?;

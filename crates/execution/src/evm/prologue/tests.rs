@@ -49,7 +49,7 @@ const SINGLE: [u8; 32] = [
     GAS,
 ];
 
-/// A piece of a contract. Most begin with what compilers do with a call's input.
+/// Returns a random code snippet. Most begin with the calldata handling that compilers emit.
 fn piece(rng: &mut SmallRng) -> Vec<u8> {
     let addresses = [&[PUSH20][..], &[0xff; 20]].concat();
     match rng.random_range(0..14) {
@@ -65,7 +65,7 @@ fn piece(rng: &mut SmallRng) -> Vec<u8> {
     }
 }
 
-/// Pieces, over some of which a call may jump. What is in memory and on top of the stack at the end is returned.
+/// Generates a program of random snippets, some of which may be jumped over. It returns its memory and the top of its stack.
 fn program(rng: &mut SmallRng) -> Bytes {
     let mut code = vec![PUSH1, 1, PUSH1, 2, PUSH1, 3, PUSH1, 4];
     for _ in 0..rng.random_range(1..30) {
@@ -105,8 +105,8 @@ fn call(rng: &mut SmallRng) -> (InputsImpl, u64) {
     (inputs, if rng.random_ratio(1, 8) { rng.random_range(0..300) } else { 100_000 })
 }
 
-/// The memory of a call. What a contract calls another one with lies in its own memory, before the other one's; an empty
-/// input lies nowhere, and says so as revm does.
+/// Creates the memory of a call. A nested call's input lies in the caller's memory, before the
+/// callee's. An empty input has no range, which is marked as in revm.
 fn memory_of(inputs: &mut InputsImpl) -> SharedMemory {
     let mut memory = SharedMemory::new();
     if inputs.depth == 0 {

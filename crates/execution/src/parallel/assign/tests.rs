@@ -22,7 +22,7 @@ fn pay_tokens(token: Address, sender: u8, receiver: u8) -> Transaction {
     tx(sender, token, 0, [&selector[..], holder.as_slice(), &[0; 32]].concat())
 }
 
-/// The transactions of two workers that take turns.
+/// Returns the transactions assigned to two workers that request work alternately.
 fn assigned(transactions: &[Transaction]) -> [Vec<usize>; 2] {
     let mut assigner = Assigner::new(transactions, (0..transactions.len()).collect(), 2);
     let mut assigned = [Vec::new(), Vec::new()];
@@ -44,7 +44,7 @@ fn independent_transactions_are_assigned_in_turn() {
 
 #[test]
 fn transactions_that_share_an_account_go_to_one_worker() {
-    // The same sender; a sender that was paid; one that received tokens; one that pays a known holder.
+    // In order: a repeated sender, a sender that was paid, one that received tokens, and one that pays a known holder.
     let transactions = [
         pay(1, 2),
         pay(9, 8),
@@ -73,7 +73,7 @@ fn exchanges_of_two_tokens_go_to_one_worker() {
         let input = [0; 4].into_iter().chain(numbers.into_iter().flatten()).chain(path);
         tx(sender, Address::repeat_byte(exchange), 0, input.collect())
     };
-    // There, back at another exchange, another pair, and on from there.
+    // A swap, its reverse on another exchange, an unrelated pair, and a swap that continues from it.
     let transactions = [
         swap(1, 0x70, &[ether, token]),
         swap(2, 0x80, &[token, ether]),

@@ -10,7 +10,7 @@ use std::mem::{replace, take};
 #[derive(Debug)]
 pub(crate) struct Packer {
     fee_recipient: Address,
-    /// Kept for its allocation.
+    /// Scratch buffer, reused between transactions.
     bytes: Vec<u8>,
 }
 
@@ -19,8 +19,8 @@ impl Packer {
         Self { fee_recipient, bytes: Vec::new() }
     }
 
-    /// Packs one transaction. `block_reads` are the indices of the reads that returned what the block itself had written,
-    /// ascending. Every written slot was read. Moves the changes of accounts out of `writes`.
+    /// Packs one transaction. `block_reads` are the indices of the reads that returned a value written earlier in the
+    /// block, ascending. Every written slot was read. Moves the changes of accounts out of `writes`.
     pub(crate) fn pack(
         &mut self,
         reservation: GasReservation,
@@ -66,7 +66,8 @@ impl Packer {
         ReadWriteSet(self.bytes.as_slice().into())
     }
 
-    /// Accounts whose storage was cleared come last: what the transaction read there has to be validated first.
+    /// Packs the accounts whose storage was cleared. They come last, because the transaction's
+    /// reads of them must be validated first.
     fn wiped_accounts(&mut self, writes: &mut Writes) {
         for position in 0..writes.accounts.len() {
             let AccountDiff { address, ref mut storage_wiped, .. } = writes.accounts[position];
@@ -123,7 +124,7 @@ impl Packer {
         }
     }
 
-    /// Begins a record. `numbers` has all bits that are set in its numbers; returns how many bytes each of them takes.
+    /// Begins a record and returns the byte length of its numbers. `numbers` is the bitwise OR of all of them.
     fn begin(&mut self, read: u8, write: u8, numbers: U256) -> usize {
         let [_, _, third, fourth] = numbers.into_limbs();
         let (wide, len) = if third | fourth == 0 { (0, 16) } else { (read_kind::WIDE, 32) };
@@ -190,7 +191,7 @@ fn kind_of(read: &Read) -> u8 {
     }
 }
 
-/// Lists up to this length are searched item by item, longer ones are sorted.
+/// Maximum length of a list that is searched linearly. Longer lists are sorted.
 const UNSORTED_LEN_MAX: usize = 8;
 
 fn position_of<T, K: Ord>(key: &K, items: &[T], key_of: impl Fn(&T) -> &K) -> Option<usize> {
@@ -200,8 +201,8 @@ fn position_of<T, K: Ord>(key: &K, items: &[T], key_of: impl Fn(&T) -> &K) -> Op
     items.iter().position(|item| key_of(item) == key)
 }
 
-/// Sorts the lists that are searched or packed in their own order: a transaction gives the same bytes on every member. Sums up
-/// the deltas of each balance.
+/// Sorts the lists that are binary-searched or packed in list order, so that a transaction packs to
+/// the same bytes on every member. Merges the deltas of each balance.
 fn sort(Writes { accounts, deltas, .. }: &mut Writes) {
     if accounts.len() > UNSORTED_LEN_MAX || accounts.iter().any(|account| account.storage_wiped) {
         accounts.sort_unstable_by_key(|account| account.address);
@@ -221,7 +222,7 @@ fn sort(Writes { accounts, deltas, .. }: &mut Writes) {
     });
 }
 
-/// What a transaction writes to an account.
+/// A transaction's write to one account.
 struct AccountWrite {
     change: AccountChange,
     storage_wiped: bool,
@@ -238,8 +239,7 @@ impl Default for AccountWrite {
     }
 }
 
-/// Moves the change of an account out of `writes`, where it has this position. Returns no change while its storage is marked
-/// as cleared.
+/// Moves the change of an account out of `writes`, at `position`. Returns no change while its storage is marked as cleared.
 fn take_write(position: Option<usize>, address: Address, writes: &mut Writes) -> AccountWrite {
     let mut write = AccountWrite::default();
     if let Some(AccountDiff { change, storage_wiped, storage, .. }) =

@@ -6,18 +6,18 @@ use crate::rwset::{Read, needs_serial};
 use alloy_primitives::{Address, B256, KECCAK256_EMPTY, U256};
 use blockraft_primitives::{Account, AccountChange};
 
-/// What a transaction read and wrote of an account or a slot.
+/// A transaction's read and write of one account or slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
     Account(TouchedAccount<'a>),
-    /// A slot of the last account.
+    /// A slot of the preceding account.
     Slot(TouchedSlot<'a>),
 }
 
 /// An account without its slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TouchedAccount<'a> {
-    /// Read kind, write kind, number of written slots (255 stands for more), address.
+    /// Read kind, write kind, number of written slots (saturating at 255), address.
     head: &'a [u8; HEAD_LEN],
     /// The values that were read, then those that were written.
     values: &'a [u8],
@@ -32,10 +32,10 @@ pub(crate) struct TouchedSlot<'a> {
     values: &'a [u8],
 }
 
-/// Gas limit, blob gas and tip.
+/// Length of a set's preface: gas limit, blob gas and tip.
 const PREFACE_LEN: usize = 2 * 8 + 16;
 
-/// Three bytes and an address.
+/// Length of an account record's head: three bytes and an address.
 const HEAD_LEN: usize = 3 + 20;
 
 impl<'a> TouchedAccount<'a> {
@@ -72,7 +72,7 @@ impl<'a> TouchedAccount<'a> {
         self.read_kind() & read_kind::KIND != read_kind::NOTHING
     }
 
-    /// Whether the account of the parent state was read, and no more than that.
+    /// Returns whether the record depends only on the account's value in the parent state.
     #[inline]
     pub(crate) fn is_parent_read(&self) -> bool {
         self.read_kind() & read_kind::KIND < read_kind::NO_STORAGE && !self.is_block_read()
@@ -99,13 +99,13 @@ impl<'a> TouchedAccount<'a> {
         account(self.values, self.read_kind(), self.read_kind() & read_kind::CODE != 0)
     }
 
-    /// Whether the block itself had written what was read.
+    /// Returns whether the value read was written earlier in the block.
     #[inline]
     pub(crate) fn is_block_read(&self) -> bool {
         self.read_kind() & read_kind::FROM_BLOCK != 0
     }
 
-    /// What was read.
+    /// Decodes the read, or returns `None` if the account itself was not read.
     pub(crate) fn read(&self) -> Option<Read> {
         let address = *self.address();
         Some(match self.read_kind() & read_kind::KIND {
@@ -130,7 +130,7 @@ impl<'a> TouchedAccount<'a> {
         self.read_kind() & read_kind::KIND == read_kind::CODELESS_ACCOUNT
     }
 
-    /// The account of the parent state, if it comes along for a balance delta.
+    /// Returns the parent state's account, if it was included for applying a balance delta.
     #[inline]
     pub(crate) fn parent_account(&self) -> Option<Account> {
         self.has_parent_account().then(|| self.old_value())
@@ -212,7 +212,7 @@ impl TouchedSlot<'_> {
         self.is_written().then(|| number(&self.values[number_len(self.read_kind)..]))
     }
 
-    /// Whether the block itself had written what was read.
+    /// Returns whether the value read was written earlier in the block.
     #[inline]
     pub(crate) fn is_block_read(&self) -> bool {
         self.read_kind & read_kind::FROM_BLOCK != 0
@@ -228,8 +228,8 @@ fn account(bytes: &[u8], read_kind: u8, has_code: bool) -> Account {
     Account { nonce: u64::from_le_bytes(*nonce), balance: number(balance), code_hash }
 }
 
-/// Decodes a number. It is copied in halves, as it will be copied on: a processor stalls if it reads a larger piece of memory
-/// than it has just written.
+/// Decodes a number. It is copied in halves to match later copies: a load that is wider than the
+/// preceding store causes a store-forwarding stall.
 #[inline]
 fn number(bytes: &[u8]) -> U256 {
     let mut number = [0; 32];
@@ -246,20 +246,21 @@ fn number_len(read_kind: u8) -> usize {
     if read_kind & read_kind::WIDE == 0 { 16 } else { 32 }
 }
 
-/// Bytes of what was read of an account.
+/// Returns the byte length of the values read in an account record.
 #[inline]
 fn read_len(read_kind: u8) -> usize {
     READ_LENS[usize::from(read_kind)].into()
 }
 
-/// Bytes of what was written to an account.
+/// Returns the byte length of the values written in an account record.
 #[inline]
 fn write_len(write_kind: u8, read_kind: u8) -> usize {
     let lens = if read_kind & read_kind::WIDE == 0 { &WRITE_LENS[0] } else { &WRITE_LENS[1] };
     lens[usize::from(write_kind)].into()
 }
 
-/// Both lengths come from tables, because records are decoded more often than anything else is done with them.
+/// Length of the values read, by read kind. Lengths come from lookup tables because decoding is the
+/// most frequent operation on records.
 const READ_LENS: [u8; 256] = {
     let mut lens = [0; 256];
     let mut kind = 0;
@@ -277,7 +278,7 @@ const READ_LENS: [u8; 256] = {
     lens
 };
 
-/// With numbers of 16 bytes and of 32.
+/// Length of the values written, by write kind, for 16-byte and for 32-byte numbers.
 const WRITE_LENS: [[u8; 256]; 2] = [write_lens(16), write_lens(32)];
 
 const fn write_lens(number: u8) -> [u8; 256] {
@@ -301,13 +302,13 @@ fn hash_of_code(bytes: &[u8]) -> B256 {
 const CHECKED: &str = "lengths are checked when a set is decoded";
 
 impl ReadWriteSet {
-    /// Decodes a set that was sent. Returns `None` if the bytes are not one.
+    /// Decodes a set received from another member. Returns `None` if the bytes are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut records = Records(bytes.get(PREFACE_LEN..)?);
         while !records.0.is_empty() {
             let account = records.account()?;
             while let Some(slot) = records.slot() {
-                // The account says whether slots of it were written.
+                // A written slot must be reflected in its account's record.
                 if slot.is_written() && !account.is_changed() {
                     return None;
                 }
@@ -342,7 +343,7 @@ impl ReadWriteSet {
     }
 }
 
-/// The records that are left. Reading an account and then its slots is faster than reading whatever comes next.
+/// A cursor over the remaining records. Reading an account and then its slots is faster than using the iterator.
 pub(crate) struct Records<'a>(&'a [u8]);
 
 impl<'a> Records<'a> {

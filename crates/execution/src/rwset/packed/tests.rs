@@ -1,4 +1,4 @@
-//! What is packed comes out again.
+//! Round-trip tests of packed read and write sets.
 
 use super::*;
 use crate::rwset::{BalanceDelta, Read, Writes};
@@ -74,7 +74,7 @@ fn writes_are_packed_with_the_reads_of_their_location() {
 
 #[test]
 fn the_order_of_writes_does_not_change_the_bytes() {
-    // Few and many, with and without storage that was emptied.
+    // Short and long lists, with and without cleared storage.
     for (count, storage_wiped) in [(3, false), (3, true), (12, false), (12, true)] {
         let address = |number: u64| Address::with_last_byte(number as u8);
         let slots = |of: u64| (0..count).map(move |number| slot(number, of + number + 1));

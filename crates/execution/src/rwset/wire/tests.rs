@@ -1,4 +1,4 @@
-//! Outcomes as bytes and back.
+//! Round-trip tests of the outcome encoding.
 
 use super::*;
 use crate::rwset::{

@@ -1,4 +1,4 @@
-//! What the block has changed so far, in the list that becomes its state diff.
+//! The block's changes so far, stored in the list that becomes its state diff.
 
 mod undo;
 
@@ -13,8 +13,8 @@ use revm::state::Bytecode;
 use std::hash::BuildHasher;
 use undo::Undo;
 
-/// Slots of an account that are searched one by one. An account with more gets an index at the first search: slots that a
-/// single transaction writes are never searched.
+/// Maximum number of an account's slots that are searched linearly. An account with more is indexed
+/// on its first search, so slots that only one transaction writes are never indexed.
 const SLOTS_UNINDEXED: usize = 8;
 
 /// Factor by which a full list of slots grows: every transaction may write the same account.
@@ -23,16 +23,16 @@ const GROWTH: usize = 4;
 /// The accounts and slots that the block has changed so far.
 #[derive(Debug)]
 pub(super) struct Changes {
-    /// In the order of their first write, as are their slots.
+    /// The changed accounts. Accounts and their slots are in order of first write.
     pub(super) accounts: Vec<AccountDiff>,
-    /// By position in `accounts`.
+    /// Metadata for each entry of `accounts`.
     pub(super) notes: Vec<Note>,
     /// Slots that were written more than once and may have their old value again: the position of the account and that of
     /// the slot in its list. May name a slot twice.
     pub(super) rewritten_slots: Vec<(u32, u32)>,
     /// Codes that came with accounts.
     pub(super) codes: B256Map<Bytecode>,
-    /// Wei for the fee recipient that its balance does not have yet.
+    /// Accumulated tips, in wei, that are not yet added to the fee recipient's balance.
     pub(super) tips: U256,
     undo: Undo,
     positions: Index,
@@ -41,17 +41,17 @@ pub(super) struct Changes {
     slot_hasher: FbBuildHasher<32>,
 }
 
-/// What has to be known of an account beside its change.
+/// Metadata about a changed account.
 #[derive(Debug, Default)]
 pub(super) struct Note {
-    /// Whether the parent's account is needed to say what changed.
+    /// Whether the account must be compared with the parent state to compute the net change.
     pub(super) needs_parent: bool,
     /// How many of its slots are indexed.
     indexed: u32,
 }
 
 impl Changes {
-    /// `account_count` is an estimate.
+    /// Creates an empty list with room for about `account_count` accounts.
     pub(super) fn with_capacity(account_count: usize) -> Self {
         Self {
             accounts: Vec::with_capacity(account_count),
@@ -106,7 +106,7 @@ impl Changes {
         position.is_some_and(|position| self.accounts[position].storage_wiped)
     }
 
-    /// Applies what a transaction makes of an account. Its slots follow.
+    /// Applies a transaction's write to an account. Its slots are applied separately.
     #[inline]
     pub(super) fn apply(&mut self, position: usize, touched: &TouchedAccount<'_>) {
         if touched.is_written() {
@@ -123,7 +123,7 @@ impl Changes {
         }
     }
 
-    /// Adds to a balance. `parent` is the account of the parent state, which counts if the account was not written before.
+    /// Adds to a balance. `parent` is the account of the parent state, which is used only if the account was not written before.
     #[inline]
     pub(super) fn credit(&mut self, position: usize, parent: Option<Account>, wei: U256) {
         let change = &mut self.accounts[position].change;
@@ -139,13 +139,13 @@ impl Changes {
         *change = AccountChange::Set(Account { nonce, balance, code_hash });
     }
 
-    /// Puts the parent's account in the list, so that something can be added to it.
+    /// Copies the parent state's account into the list, so that it can be credited.
     pub(super) fn load(&mut self, position: usize, account: Option<Account>) {
         self.write(position, account.map_or(AccountChange::Deleted, AccountChange::Set), false);
         self.notes[position].needs_parent = true;
     }
 
-    /// Writes an account. Its slots follow.
+    /// Writes an account. Its slots are written separately.
     #[inline]
     pub(super) fn write(&mut self, position: usize, change: AccountChange, storage_wiped: bool) {
         if storage_wiped {
@@ -194,7 +194,7 @@ impl Changes {
             grow(storage);
         }
         storage.push(change);
-        // Then `found` comes from the index.
+        // Above this length, `found` comes from the index.
         if at > SLOTS_UNINDEXED {
             self.slot_positions.insert(found, at);
             self.notes[position].indexed = at as u32 + 1;
@@ -234,8 +234,8 @@ impl Changes {
         if (self.notes[position].indexed as usize) < len {
             self.index_slots(position, len);
         }
-        // The index may hold positions from before the storage was cleared, and hashes of other accounts: the slot itself
-        // decides.
+        // The index may hold positions from before the storage was cleared, and hashes of other
+        // accounts: compare the slot key itself.
         let storage = &self.accounts[position].storage;
         let is_it = |at: usize| storage.get(at).is_some_and(|change| change.slot == *slot);
         self.slot_positions.find(self.slot_hash(position, slot), is_it)
@@ -254,7 +254,7 @@ impl Changes {
         self.notes[position].indexed = len as u32;
     }
 
-    /// Contracts use the same slot numbers, so the account is hashed too.
+    /// Hashes a slot together with its account's position, because contracts use the same slot numbers.
     #[inline]
     fn slot_hash(&self, position: usize, slot: &U256) -> u64 {
         self.slot_hasher.hash_one(slot) ^ (position as u64).wrapping_mul(SPREAD)

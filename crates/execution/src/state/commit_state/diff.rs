@@ -21,7 +21,7 @@ impl CommitState<'_> {
         let code = |hash| {
             let code = match codes.get(&hash) {
                 Some(code) => code.clone(),
-                // The code is an old one, or a faulty member did not send it.
+                // The code already existed, or a faulty member did not send it.
                 None => code_of(code_cache.as_ref(), reader, hash)?,
             };
             Ok((hash, code.original_bytes()))
@@ -32,13 +32,13 @@ impl CommitState<'_> {
     }
 }
 
-/// Removes what has the parent's value again. Returns the hashes of codes that accounts have now and had not before.
+/// Removes changes that equal the parent state's value. Returns the hashes of newly assigned code.
 fn remove_unchanged(
     changes: &mut Changes,
     reader: &dyn StateReader,
 ) -> Result<Vec<B256>, DatabaseError> {
     let Changes { accounts, notes, rewritten_slots, .. } = changes;
-    // From the back, so that the last slot can take the place of a removed one.
+    // Iterate in descending order, so that `swap_remove` does not move a slot that is still to be visited.
     rewritten_slots.sort_unstable_by(|a, b| b.cmp(a));
     rewritten_slots.dedup();
     for (position, at) in rewritten_slots {
@@ -61,7 +61,7 @@ fn remove_unchanged_slot(
     at: usize,
     reader: &dyn StateReader,
 ) -> Result<(), DatabaseError> {
-    // In cleared storage every value but zero is a change. The position may be from before that.
+    // In cleared storage every non-zero value is a change. The position may also predate the clearing.
     let Some(change) = storage.get(at).filter(|_| !*storage_wiped) else { return Ok(()) };
     if parent_slot(reader, *address, change.slot)? == change.value {
         storage.swap_remove(at);
@@ -69,7 +69,7 @@ fn remove_unchanged_slot(
     Ok(())
 }
 
-/// Removes what is the same as in the parent's account. Returns the hash of the code if it is a new one.
+/// Removes the parts of a change that equal the parent state's account. Returns the code hash if the code is new.
 fn compare(account: &mut AccountDiff, parent: Option<Account>) -> Option<B256> {
     if account.storage_wiped {
         account.storage.retain(|change| !change.value.is_zero());

@@ -11,7 +11,7 @@ pub(super) struct Index {
 /// The result of a search. An item that was not found can be inserted with it, without another search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Probe {
-    /// As a cell, but without a position if the item was not found.
+    /// The cell's value, without a position if the item was not found.
     cell: u64,
     /// The item's cell, or a free one.
     at: usize,
@@ -41,14 +41,14 @@ fn encode(position: usize) -> u64 {
     u32::try_from(position + 1).expect("a block has fewer locations").into()
 }
 
-/// Factor by which the table grows: memory is cheap, and moving cells is not.
+/// Growth factor of the table. It is large because rehashing costs more than the memory.
 const GROWTH: usize = 4;
 
 /// Cells of the smallest table.
 const CELLS_MIN: usize = 16;
 
 impl Index {
-    /// `count` is an estimate of how many items will be inserted.
+    /// Creates an index with room for about `count` items.
     pub(super) fn with_capacity(count: usize) -> Self {
         let cells = (count + count / 2).next_power_of_two().max(CELLS_MIN);
         Self { cells: vec![0; cells], len: 0 }

@@ -1,4 +1,4 @@
-//! Changes that follow one another, against a state that holds every value.
+//! Tests sequences of commits against a plain in-memory state.
 
 use super::*;
 use crate::{
@@ -67,7 +67,7 @@ fn outcome(reads: &[Read], block_reads: &[u32], writes: Writes) -> Outcome {
     output.pack(&mut Packer::new(MINER)).unwrap()
 }
 
-/// What a transaction with these writes reads now.
+/// Returns the read set that a transaction with these writes would have on the current state.
 fn reads(state: &TestState<'_>, writes: &Writes) -> Vec<Read> {
     let reads = writes.accounts.iter().flat_map(|AccountDiff { address, storage, .. }| {
         let slots = storage.iter().map(|change| change.slot);
@@ -244,7 +244,7 @@ fn a_read_of_the_parent_state_is_valid_until_another_value_is_written() {
     assert!(is_valid(&state, Read::Codeless(ALICE, None), false));
 }
 
-/// Something that a transaction may do to the present state.
+/// Returns random writes that are valid on the current state.
 fn random_writes(rng: &mut SmallRng, state: &TestState<'_>) -> Writes {
     let address = Address::repeat_byte(rng.random_range(1..20));
     let now = state.account(address).unwrap().0;

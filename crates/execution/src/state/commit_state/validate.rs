@@ -1,5 +1,5 @@
-//! Validates a transaction's reads and applies its writes, record by record: nearly every outcome is valid, so each record is
-//! read once.
+//! Read-set validation of optimistic executions. Reads are validated and writes applied in a single
+//! pass over the records, because nearly every outcome is valid.
 
 use super::{CommitState, FEE_RECIPIENT, changes::Changes, index::Probe};
 use crate::{
@@ -13,13 +13,14 @@ use alloy_primitives::{Address, U256};
 use blockraft_primitives::{Account, SlotChange};
 
 impl CommitState<'_> {
-    /// Commits a transaction that ran elsewhere, if each of its reads would return the same value now. Returns whether it did;
-    /// a stale transaction leaves the state as it was.
+    /// Validates an optimistically executed transaction and commits it if each of its reads would return the
+    /// same value now. Returns whether it was committed. A stale transaction leaves the state unchanged.
     ///
     /// A value that was read from the parent state is valid as long as the block has not written the location: the members
     /// agree on the parent by its hash, and a worker of this node reads the same state. All others are compared.
     ///
-    /// The block has written few of the locations that a transaction reads; what needs a closer look has its own function.
+    /// Few of the locations that a transaction reads were written by the block, so the comparisons
+    /// are in separate functions, off the hot path.
     #[inline]
     pub(crate) fn commit(&self, rwset: &ReadWriteSet) -> Result<bool, DatabaseError> {
         let changes = &mut *self.changes.borrow_mut();
@@ -133,7 +134,8 @@ impl CommitState<'_> {
         Ok(())
     }
 
-    /// Whether the account is what the transaction read. `is_from_parent` says that the block has not written it.
+    /// Returns whether the transaction's read of the account is still valid. `is_from_parent` means
+    /// that the block has not written the account.
     #[inline]
     fn is_account_valid(
         &self,
@@ -173,7 +175,7 @@ impl CommitState<'_> {
         })
     }
 
-    /// Whether the slot is what the transaction read. `written` is its value if the block has written it.
+    /// Returns whether the transaction's read of the slot is still valid. `written` is its value if the block has written it.
     #[inline]
     fn is_slot_valid(
         &self,

@@ -1,25 +1,25 @@
-//! Restores the changes if a later read of the same transaction proves stale.
+//! The undo log, which rolls back a transaction's writes if one of its later reads proves stale.
 
 use super::{Changes, Note};
 use crate::rwset::packed::TouchedAccount;
 use alloy_primitives::U256;
 use blockraft_primitives::{AccountChange, SlotChange};
 
-/// What the present transaction has overwritten.
+/// The values that the current transaction has overwritten.
 #[derive(Debug, Default)]
 pub(super) struct Undo {
-    /// Lengths of [`Changes::accounts`] and [`Changes::rewritten_slots`] before it.
+    /// Lengths of [`Changes::accounts`] and [`Changes::rewritten_slots`] before the transaction.
     account_count: usize,
     rewritten_count: usize,
     log: Vec<OldValue>,
 }
 
-/// An old value, after the position of its account.
+/// An overwritten value. The first field is the position of its account.
 #[derive(Debug)]
 enum OldValue {
     Account(usize, AccountChange),
     SlotCount(usize, usize),
-    /// With the slot's position.
+    /// A slot's position and old value.
     Slot(usize, usize, U256),
     /// All slots, and whether the parent's storage was cleared before.
     Storage(usize, Vec<SlotChange>, bool),
