@@ -1,23 +1,22 @@
-//! Where the nodes of one subtrie live: four vectors and indices into them.
+//! The arena that stores the nodes of one subtrie: vectors, and indices into them.
 //!
-//! A branch is a header and a *run* of exactly as many places as it has children, in two parallel
-//! vectors: child nodes (4 bytes each: walking touches little memory) and child references (32 bytes
-//! each: hashing a branch reads one contiguous piece instead of sixteen nodes). Freed runs are kept in
-//! a list for each length.
+//! A branch is a header plus a *run*: a contiguous range with one entry per child in two parallel vectors. One holds
+//! child nodes (4 bytes each, so a traversal touches little memory), and the other child references (32 bytes each, so
+//! hashing a branch reads one range instead of sixteen nodes). Freed runs are kept in one free list per length.
 
 use crate::{cold::Stub, encode::NodeRef, leaf::Leaf, memory::Tick, record::Weight};
 
-/// A node of an arena: nothing, a leaf, a branch or a stub.
+/// A handle to a node in an arena: empty, a leaf, a branch or a stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Node(u32);
 
-/// A [`Node`] taken apart.
+/// A decoded [`Node`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Empty,
     Leaf(u32),
     Branch(u32),
-    /// A node that was evicted with all below it.
+    /// An evicted node, including all its descendants.
     Stub(u32),
 }
 
@@ -56,25 +55,25 @@ impl Node {
 /// A branch. Masks have a bit for each nibble.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Branch {
-    /// Start of its run. In a freed header: the next freed one.
+    /// Start of the branch's run. In a freed header, the index of the next freed header.
     pub(crate) run: u32,
-    /// Children that exist: two at least.
+    /// Mask of the existing children, of which there are at least two.
     pub(crate) mask: u16,
-    /// Children whose reference must be taken again. If a bit is set here, the bits that lead here are
-    /// set in all ancestors.
+    /// Mask of the children whose reference must be recomputed. If a bit is set here, the bits on
+    /// the path to this branch are set in all ancestors.
     pub(crate) dirty: u16,
-    /// Children whose reference is their RLP.
+    /// Mask of the children whose reference is their inline RLP instead of a hash.
     pub(crate) inline: u16,
-    /// The nibble of the key that this branch tells apart.
+    /// Index of the key nibble that selects the child.
     pub(crate) depth: u8,
-    /// Zero until it is counted, and again after a change.
+    /// The cached weight. Zero until it is computed, and reset by a change.
     pub(crate) weight: Weight,
     /// The tick of the last change below it.
     pub(crate) changed: Tick,
 }
 
 impl Branch {
-    /// Notes a change below it.
+    /// Records a change below this branch and invalidates its cached weight.
     #[inline]
     pub(crate) const fn touch(&mut self, clock: Tick) {
         self.weight = Weight::ZERO;
@@ -112,7 +111,7 @@ pub(crate) struct Arena<L: Leaf> {
     free_stubs: Vec<u32>,
     free_leaves: Vec<u32>,
     free_branch: u32,
-    /// First freed run of each length from 2; the first child of a freed run names the next.
+    /// Heads of the free lists of runs, for lengths 2 to 16. The first child of a freed run links to the next run.
     free_runs: [u32; 15],
 }
 
@@ -171,7 +170,7 @@ impl<L: Leaf> Arena<L> {
         std::mem::take(&mut self.leaves[index as usize])
     }
 
-    /// A branch at `depth` whose children, in the order of their nibbles, are all dirty.
+    /// Inserts a branch at `depth` with `children` in nibble order, all marked dirty.
     pub(crate) fn insert_branch(&mut self, depth: usize, mask: u16, children: &[Node]) -> Node {
         let (depth, changed) = (depth as u8, self.clock);
         let branch = Branch { mask, dirty: mask, depth, changed, ..Branch::default() };
@@ -216,7 +215,7 @@ impl<L: Leaf> Arena<L> {
         branch.dirty = 0;
     }
 
-    /// Gives the branch one more child, a dirty one.
+    /// Adds a child to the branch and marks it dirty.
     pub(crate) fn add_child(&mut self, index: u32, nibble: usize, child: Node) {
         let branch = self.branches[index as usize];
         let (old, count) = (branch.run as usize, branch.child_count());
@@ -233,7 +232,7 @@ impl<L: Leaf> Arena<L> {
         branch.touch(self.clock);
     }
 
-    /// Takes a child from a branch that has three or more.
+    /// Removes a child from a branch that has at least three.
     pub(crate) fn remove_child(&mut self, index: u32, nibble: usize) {
         let branch = self.branches[index as usize];
         let (old, count) = (branch.run as usize, branch.child_count());
@@ -250,7 +249,7 @@ impl<L: Leaf> Arena<L> {
         branch.touch(self.clock);
     }
 
-    /// Drops the header and the run, not the children.
+    /// Frees a branch's header and run, but not its children.
     pub(crate) fn remove_branch(&mut self, index: u32) {
         let branch = self.branches[index as usize];
         self.remove_run(branch.run as usize, branch.child_count());
@@ -300,7 +299,7 @@ impl<L: Leaf> Arena<L> {
     }
 }
 
-/// Makes room for `more`, growing by an eighth: a vector that doubles would waste a third of a trie.
+/// Reserves room for `more` items, growing by an eighth. Doubling would waste a third of the trie's memory.
 pub(crate) fn reserve<T>(items: &mut Vec<T>, more: usize) {
     if items.capacity() - items.len() < more {
         items.reserve_exact(more.max(items.len() / 8));

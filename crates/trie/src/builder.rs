@@ -38,7 +38,7 @@ impl SubtrieBuilder {
     /// their hashes; slots that are zero are skipped.
     ///
     /// # Errors
-    /// The order is broken, or the hashed address has another prefix.
+    /// Fails if the keys are out of order, or if the hashed address has another prefix.
     pub fn add_account(
         &mut self,
         hashed_address: B256,
@@ -82,7 +82,7 @@ impl SubtrieBuilder {
 }
 
 impl BuiltSubtrie {
-    /// Its root.
+    /// Returns the subtrie's root.
     pub fn root(&self) -> SubtrieRoot {
         SubtrieRoot::new(self.prefix, self.top.clone())
     }
@@ -93,7 +93,7 @@ impl StateTrie {
     /// the builder of that prefix.
     ///
     /// # Errors
-    /// The first that `fill` returns.
+    /// Returns the first error of `fill`.
     pub fn build<E: Send>(
         fill: impl Fn(u8, &mut SubtrieBuilder) -> Result<(), E> + Sync,
     ) -> Result<Self, E> {
@@ -105,7 +105,7 @@ impl StateTrie {
         Ok(Self::from_subtries(built.collect::<Result<Vec<_>, E>>()?))
     }
 
-    /// Puts subtries together; those not given are empty.
+    /// Assembles a trie from subtries. Missing ones are empty.
     pub fn from_subtries(built: impl IntoIterator<Item = BuiltSubtrie>) -> Self {
         let mut trie = Self::default();
         for subtrie in built {

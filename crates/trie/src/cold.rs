@@ -1,7 +1,7 @@
-//! Stubs: nodes that were evicted to their hash, and are read back when a change or a proof needs them.
+//! Stubs: nodes that were evicted from memory, leaving only their hash. They are reloaded when a change or a proof needs them.
 //!
-//! A node is evicted only when the disk has everything below it, and is read back before anything below it changes. So the disk
-//! below a stub is the trie's content, however far behind it is elsewhere. What is read back must hash to the parent's reference.
+//! A node is evicted only when everything below it is on disk, and is reloaded before anything below it changes. The disk's content
+//! below a stub is therefore current, however far it lags elsewhere. Reloaded nodes must hash to the parent's reference.
 
 use crate::{
     TrieError, TrieSource,
@@ -24,7 +24,7 @@ pub(crate) struct Stub {
     pub(crate) weight: Weight,
 }
 
-/// The surroundings of a change to a subtrie.
+/// The context of a change to a subtrie: the current tick, and a way to reload stubs.
 pub(crate) trait Context<L: Leaf>: Sync {
     /// The tick of the change.
     fn clock(&self) -> Tick;
@@ -55,7 +55,7 @@ impl<L: Leaf> Context<L> for CompleteTrie {
 /// The context of the account trie, or of a storage trie.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateContext<'a> {
-    /// `None` in a trie without stubs.
+    /// The source of evicted nodes; `None` in a trie without stubs.
     pub(crate) source: Option<&'a dyn TrieSource>,
     /// The owner of a storage trie.
     pub(crate) account: Option<B256>,
@@ -83,7 +83,7 @@ impl<L: FlatLeaf> Context<L> for StateContext<'_> {
         let source = self.source.expect("a trie with stubs has a source");
         let loader = Loader { source, budget: &MemoryBudget::new(0), sink: None, tick: Tick::ZERO };
         let span = Span::new(self.account, &stub.key, stub.depth.into());
-        // The table is a cache: if its record is wrong, the flat state decides.
+        // The table is only a cache: if its record is wrong, retry from the flat state.
         let attempts: &[bool] = if stub.weight.is_heavy() { &[true, false] } else { &[false] };
         for has_records in attempts {
             let piece = loader.load::<L>(&span, *has_records)?;
@@ -98,7 +98,7 @@ impl<L: FlatLeaf> Context<L> for StateContext<'_> {
     }
 }
 
-/// The nodes that may be evicted.
+/// The bounds that determine which nodes may be evicted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Eviction {
     /// The flat state has the changes up to this tick.
@@ -108,7 +108,7 @@ pub(crate) struct Eviction {
 }
 
 impl<L: Leaf> Subtrie<L> {
-    /// Follows `key`, and reads back the stubs on the way.
+    /// Walks towards `key`, reloading the stubs on the path.
     pub(crate) fn reveal(
         &mut self,
         key: &B256,
@@ -121,7 +121,7 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// Reads back the sibling of the leaf of `key`, if it is the only one: it moves up when the leaf is removed.
+    /// Reloads the sibling of the leaf of `key` if it is the only one, because it moves up when the leaf is removed.
     pub(crate) fn reveal_sibling(
         &mut self,
         walk: &Walk,

@@ -1,12 +1,12 @@
 //! RLP of trie nodes, written straight from 32-byte keys: no nibble is ever unpacked into a byte.
 //!
-//! A node sits at a *start*: the number of nibbles that its ancestors consumed. The same leaf or branch
-//! has another encoding at another start, which is all that extension nodes are: a branch at depth `d`
-//! that starts at `s < d` is wrapped into an extension over the key nibbles `s..d`.
+//! A node's *start* is the number of nibbles that its ancestors consumed. A leaf or branch is
+//! encoded differently depending on its start, and extension nodes arise only from this: a branch
+//! at depth `d` that starts at `s < d` is wrapped in an extension over the key nibbles `s..d`.
 
 use alloy_primitives::{B256, Bytes, keccak256};
 
-/// Nibbles of a key.
+/// Number of nibbles in a key.
 pub(crate) const KEY_NIBBLES: usize = 64;
 /// RLP of the empty string: an absent child, an absent value.
 const EMPTY_STRING: u8 = 0x80;
@@ -30,7 +30,7 @@ pub(crate) fn common_prefix(a: &B256, b: &B256) -> usize {
     KEY_NIBBLES
 }
 
-/// `key` with everything behind its first `nibbles` set to zero.
+/// Returns `key` with all but its first `nibbles` nibbles set to zero.
 pub(crate) fn truncate_key(key: &B256, nibbles: usize) -> B256 {
     let mut out = B256::ZERO;
     out.0[..nibbles.div_ceil(2)].copy_from_slice(&key.0[..nibbles.div_ceil(2)]);
@@ -65,7 +65,7 @@ impl NodeRef {
         Self { bytes, len: rlp.len() as u8 }
     }
 
-    /// Reads what a parent keeps: 32 bytes, and whether they hold RLP.
+    /// Creates a reference from the form that a parent stores: 32 bytes, and whether they hold inline RLP.
     pub(crate) fn stored(bytes: &[u8; 32], inline: bool) -> Self {
         // A node shorter than 32 bytes is a list with a one-byte header.
         let len = if inline { bytes[0] - 0xc0 + 1 } else { 32 };
@@ -80,7 +80,7 @@ impl NodeRef {
         &self.bytes
     }
 
-    /// The hash of the node, of which this is the root: a root is hashed however short it is.
+    /// Returns the node's hash for use as a trie root. A root is hashed even if its RLP is short.
     pub(crate) fn root_hash(&self) -> B256 {
         if self.is_inline() {
             keccak256(&self.bytes[..usize::from(self.len)])
@@ -103,7 +103,7 @@ impl NodeRef {
     }
 }
 
-/// Writes the leaf with `key` and `value` that starts at `start`, replacing what `out` holds.
+/// Writes the leaf with `key` and `value` that starts at `start`, overwriting `out`.
 pub(crate) fn leaf(key: &B256, start: usize, value: &[u8], out: &mut Vec<u8>) {
     out.clear();
     let path_len = path_encoded_len(KEY_NIBBLES - start);
@@ -112,7 +112,7 @@ pub(crate) fn leaf(key: &B256, start: usize, value: &[u8], out: &mut Vec<u8>) {
     string(value, out);
 }
 
-/// Writes the extension over the nibbles `start..end` of `key`, replacing what `out` holds.
+/// Writes the extension over the nibbles `start..end` of `key`, overwriting `out`.
 pub(crate) fn extension(key: &B256, start: usize, end: usize, child: &NodeRef, out: &mut Vec<u8>) {
     out.clear();
     list_header(path_encoded_len(end - start) + child.encoded_len(), out);
@@ -120,7 +120,7 @@ pub(crate) fn extension(key: &B256, start: usize, end: usize, child: &NodeRef, o
     child.encode(out);
 }
 
-/// Writes the branch that `child` describes nibble by nibble, replacing what `out` holds.
+/// Writes the branch that `child` describes nibble by nibble, overwriting `out`.
 pub(crate) fn branch(child: impl Fn(usize) -> Option<NodeRef>, out: &mut Vec<u8>) {
     out.clear();
     let children: [Option<NodeRef>; 16] = std::array::from_fn(child);

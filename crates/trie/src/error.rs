@@ -1,16 +1,16 @@
-//! What can go wrong at the door.
+//! Errors of the trie's public API.
 
 use alloy_primitives::B256;
 
-/// A trie that is not what it should be, or cannot be made from what was given.
+/// An error in building, updating or verifying a trie.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrieError {
-    /// The state is not the one of the header.
+    /// The state root differs from the header's.
     #[error("state root mismatch: got {got}, expected {expected}")]
     RootMismatch {
-        /// Of the trie.
+        /// The trie's root.
         got: B256,
-        /// Of the header.
+        /// The header's state root.
         expected: B256,
     },
     /// Leaves came out of order, twice, or under another prefix.
@@ -21,23 +21,23 @@ pub enum TrieError {
         /// The hashed address or slot.
         key: B256,
     },
-    /// The source or the sink failed. A trie that was being changed is of no use any more.
+    /// The source or the sink failed. If this happened during an update, the trie must be discarded.
     #[error("{0}")]
     Source(String),
-    /// The flat state below a stub does not hash to its reference. The trie is of no use any more.
+    /// The flat state below a stub does not hash to its reference. The trie must be discarded.
     #[error("flat state below the first {nibbles} nibbles of {key} is not the trie's")]
     FlatStateDiffers {
         /// A hashed address or slot.
         key: B256,
-        /// How much of it counts.
+        /// The number of significant nibbles in `key`.
         nibbles: usize,
     },
-    /// A state root needs the roots of all subtries.
+    /// Some subtrie roots are missing or duplicated.
     #[error("state root from {got} different subtries ({given} given), expected 256")]
     IncompleteRoots {
-        /// Different prefixes.
+        /// Number of distinct prefixes.
         got: usize,
-        /// Roots given.
+        /// Number of roots given.
         given: usize,
     },
 }

@@ -16,7 +16,7 @@ pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     type SideTable: Clone + Default + std::fmt::Debug + Send + Sync;
     /// The hashed address or slot.
     fn key(&self) -> &B256;
-    /// Counts the leaf and its slots.
+    /// Returns the leaf's weight: one, plus the weight of its storage.
     fn weight(&self, _side: &mut Self::SideTable) -> Weight {
         Weight::ONE
     }
@@ -30,7 +30,7 @@ pub(crate) trait Leaf: Clone + Default + std::fmt::Debug + Send + Sync {
     fn move_to(&self, _from: &mut Self::SideTable, _to: &mut Self::SideTable) -> Self {
         self.clone()
     }
-    /// Writes the value as the trie stores it, replacing what `out` holds.
+    /// Writes the value as the trie stores it, overwriting `out`.
     fn encode_value(&self, side: &Self::SideTable, out: &mut Vec<u8>);
 }
 
@@ -55,7 +55,7 @@ impl Leaf for SlotLeaf {
     }
 }
 
-/// An account. What only few accounts have is kept aside, so that a leaf is one cache line.
+/// An account leaf. Rarely used fields are stored in a side table, so that a leaf fits in one cache line.
 #[derive(Clone, Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct AccountLeaf {
@@ -66,11 +66,11 @@ pub(crate) struct AccountLeaf {
     extra: ExtraIndex,
 }
 
-/// Place of an account's extra in its subtrie; zero is none.
+/// One-based index of an account's extra fields in its subtrie's side table. Zero means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExtraIndex(u32);
 
-/// The rest of an account that has code, storage or 2^128 wei and more.
+/// The extra fields of an account that has code, storage, or a balance of at least 2^128 wei.
 #[derive(Clone, Debug)]
 pub(crate) struct AccountExtra {
     code_hash: B256,
@@ -78,9 +78,9 @@ pub(crate) struct AccountExtra {
     pub(crate) storage: Option<Box<StorageTrie>>,
     /// The tick of the account's last change.
     changed: Tick,
-    /// As of the last time that storage was hashed.
+    /// The storage root as of the last hashing.
     pub(crate) storage_root: B256,
-    /// Whether `storage_root` must be taken again.
+    /// Whether `storage_root` must be recomputed.
     pub(crate) storage_dirty: bool,
 }
 
@@ -97,12 +97,12 @@ impl Default for AccountExtra {
     }
 }
 
-/// The extras of one subtrie.
+/// The side table of extra account fields for one subtrie.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extras {
     items: Vec<AccountExtra>,
     free: Vec<ExtraIndex>,
-    /// Those whose storage root must be taken again; may name one twice.
+    /// Entries whose storage root must be recomputed. May contain duplicates.
     pub(crate) dirty: Vec<ExtraIndex>,
 }
 
@@ -175,7 +175,7 @@ impl AccountLeaf {
         }
     }
 
-    /// The storage of this account, to be changed.
+    /// Returns the account's storage trie for modification, creating it if needed, and marks its root dirty.
     pub(crate) fn storage_mut<'a>(&mut self, extras: &'a mut Extras) -> &'a mut StorageTrie {
         if self.extra == ExtraIndex(0) {
             self.extra = extras.insert();
@@ -192,7 +192,7 @@ impl AccountLeaf {
         }
     }
 
-    /// Puts storage in place that hashes to `root`.
+    /// Sets the account's storage trie, which is already hashed to `root`.
     pub(crate) fn set_clean_storage(
         &mut self,
         storage: StorageTrie,
@@ -207,7 +207,7 @@ impl AccountLeaf {
         extra.storage_root = root;
     }
 
-    /// Forgets the storage. Says whether there was any.
+    /// Clears the storage. Returns whether there was any.
     pub(crate) fn wipe_storage(&mut self, extras: &mut Extras) -> bool {
         let had_storage = self.has_storage(extras);
         if had_storage {
@@ -237,7 +237,7 @@ impl AccountLeaf {
         extras.get_mut(self.extra)
     }
 
-    /// Gives back what the account keeps aside, before its leaf is dropped.
+    /// Frees the account's side table entry. Call it before dropping the leaf.
     pub(crate) fn release(&mut self, extras: &mut Extras) {
         extras.remove(self.extra);
         self.extra = ExtraIndex(0);
@@ -293,7 +293,7 @@ impl Leaf for AccountLeaf {
     }
 }
 
-/// Writes an account as the trie stores it, replacing what `out` holds.
+/// Writes an account as the trie stores it, overwriting `out`.
 #[inline]
 pub(crate) fn encode_account(account: &Account, storage_root: &B256, out: &mut Vec<u8>) {
     out.clear();

@@ -1,8 +1,8 @@
-//! Loads the nodes over a span of keys from a [`TrieSource`]: for a start, for a past block, and in the place of a stub.
+//! Loads the nodes for a span of keys from a [`TrieSource`]: at startup, for a historical block, or to replace a stub.
 //!
-//! Where the table has a record, its children become stubs, and only those above stale keys are loaded in turn. Elsewhere the flat
-//! state is read, in pieces of bounded size that are hashed side by side. Once the [`MemoryBudget`] is used up, a finished piece
-//! hands its records to the sink and shrinks to its root, so that a span of any size is loaded in little memory.
+//! Where the table has a record, its children become stubs, and only those above stale keys are loaded recursively. Elsewhere the
+//! flat state is read in pieces of bounded size, which are hashed in parallel. Once the [`MemoryBudget`] is exhausted, each
+//! finished piece passes its records to the sink and is evicted down to its root, so a span of any size loads in little memory.
 
 use crate::{
     BuiltSubtrie, TrieError, TrieSource,
@@ -21,7 +21,7 @@ use blockraft_primitives::Account;
 use rayon::prelude::*;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
-/// Leaves that are read and hashed in one piece.
+/// Maximum number of leaves that are read and hashed in one piece.
 const PIECE_LEAVES_MAX: usize = 1024;
 
 /// The bytes that loaded nodes may still take; shared by the partitions of one trie.
@@ -34,7 +34,7 @@ impl MemoryBudget {
         Self(AtomicIsize::new(bytes.try_into().unwrap_or(isize::MAX)))
     }
 
-    /// Takes bytes, and returns whether they were there.
+    /// Deducts `bytes` from the budget, and returns whether it covered them.
     fn take(&self, bytes: usize) -> bool {
         self.0.fetch_sub(bytes as isize, Ordering::Relaxed) >= bytes as isize
     }
@@ -48,7 +48,7 @@ impl BuiltSubtrie {
     /// [`Self::records`].
     ///
     /// # Errors
-    /// Those of the source and the sink, and a flat state that is out of order.
+    /// Fails if the source or the sink fails, or if the flat state is out of order.
     pub fn load(
         prefix: u8,
         source: &dyn TrieSource,
@@ -68,9 +68,9 @@ impl BuiltSubtrie {
     }
 }
 
-/// A leaf that the flat state has.
+/// A leaf type that can be loaded from the flat state.
 pub(crate) trait FlatLeaf: Leaf {
-    /// Its value there.
+    /// The leaf's value in the flat state.
     type Value: Send + Sync;
 
     /// Visits the leaves of a span.
@@ -153,7 +153,7 @@ pub(crate) struct Loader<'a> {
 pub(crate) struct Piece<L: Leaf> {
     pub(crate) trie: Subtrie<L>,
     pub(crate) top: SubtrieTop,
-    /// The budget had no room for it, and the sink has its records.
+    /// Whether the piece was evicted because it exceeded the budget. The sink then has its records.
     is_shrunk: bool,
 }
 
@@ -171,7 +171,7 @@ impl<L: Leaf> From<Piece<L>> for Child<L> {
 }
 
 impl Loader<'_> {
-    /// Loads a span. The table is used only with `has_records`: below a light node it may hold leftovers.
+    /// Loads a span. The table is used only if `has_records` is set, because it may hold outdated records below a light node.
     pub(crate) fn load<L: FlatLeaf>(
         &self,
         span: &Span,
@@ -242,7 +242,7 @@ impl Loader<'_> {
         let Some((last, _)) = leaves.get(PIECE_LEAVES_MAX) else {
             return self.build(span, &leaves, has_records);
         };
-        // The children before that of the last leaf were read whole.
+        // All children before the one that contains the last leaf were read completely.
         let unfinished = nibble(last, span.depth);
         let before = |digit| leaves.partition_point(|(key, _)| nibble(key, span.depth) < digit);
         let child = |digit: usize| match digit < unfinished {

@@ -1,4 +1,5 @@
-//! A trie over a source: ticks that tell which changes the disk has, flushes of records, and eviction in small steps.
+//! Memory management of a trie over a source: logical time that tracks which changes are on disk,
+//! record flushes, and incremental eviction.
 
 use crate::{
     BuiltSubtrie, StateTrie, TrieSource, cold::Eviction, parallel::ROW, record::RecordUpdate,
@@ -6,12 +7,12 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// A moment in the life of one trie. Every branch remembers the tick of the last change below it.
+/// A logical timestamp within one trie. Every branch stores the tick of the last change below it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tick(pub u32);
 
 impl Tick {
-    /// The tick of nodes that were read back.
+    /// The tick of nodes that were reloaded from a stub.
     pub(crate) const ZERO: Self = Self(0);
     /// The tick of the nodes that a trie is opened with.
     pub const LOADED: Self = Self(1);
@@ -29,12 +30,12 @@ pub(crate) struct EvictionCursor {
 pub struct EvictionStep {
     /// The bytes that were freed.
     pub freed_bytes: usize,
-    /// The partition that this step has finished, if it has.
+    /// The partition that this step completed, if any.
     pub finished: Option<u8>,
 }
 
 impl StateTrie {
-    /// Creates a trie of loaded partitions; the others are empty. Stubs are read back from `source`.
+    /// Creates a trie of loaded partitions; the others are empty. Stubs are reloaded from `source`.
     pub fn open(
         partitions: impl IntoIterator<Item = BuiltSubtrie>,
         source: Arc<dyn TrieSource>,
@@ -48,12 +49,13 @@ impl StateTrie {
         self.source = Some(source);
     }
 
-    /// The number of keys that were written or proved since the trie was created: the measure of its growth.
+    /// Returns the number of keys written or proved since the trie was created, as a measure of its growth.
     pub const fn touched_keys(&self) -> u64 {
         self.touched_keys
     }
 
-    /// Hashes what changed, and returns a tick that is not below any change so far, and below every later one.
+    /// Hashes pending changes and advances the clock. The returned tick is at least that of every
+    /// change so far, and below that of every later one.
     pub fn tick(&mut self) -> Tick {
         self.root();
         let next = self.clock.0.checked_add(1).expect("a tick stands for many keys");
@@ -68,8 +70,9 @@ impl StateTrie {
         update
     }
 
-    /// Evicts the nodes of the next partition in turn; one with large contracts takes 16 steps. The source's flat state has all changes
-    /// up to `persisted`, and its table those up to `flushed` of each partition; later ones stay. The root and all proofs stay the same.
+    /// Evicts the nodes of the next partition, round-robin. A partition with large contracts takes 16 steps. The
+    /// source's flat state must have all changes up to `persisted`, and its table those up to each partition's entry in
+    /// `flushed`; nodes with later changes stay in memory. The root and all proofs are unaffected.
     pub fn evict(&mut self, persisted: Tick, flushed: &[Tick; 256]) -> EvictionStep {
         self.root();
         let EvictionCursor { prefix, row } = self.cursor;

@@ -1,4 +1,4 @@
-//! Subtries as things of their own: their roots, the state root from 256 of them.
+//! Operations on individual subtries: computing their roots, and assembling the state root from all 256.
 
 use crate::{
     StateTrie, TrieError,
@@ -13,8 +13,8 @@ use alloy_rlp::{BufMut, Decodable, Encodable, Header};
 use blockraft_primitives::PartitionSet;
 use std::collections::BTreeSet;
 
-/// The root node of a subtrie, from its owner. The state root follows from all 256. 35 bytes for a subtrie of more
-/// than a few accounts.
+/// The root node of a subtrie, as reported by the member that hashed it. The state root follows
+/// from all 256. It encodes to 35 bytes if the subtrie has more than a few accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubtrieRoot {
     prefix: u8,
@@ -31,7 +31,7 @@ impl SubtrieRoot {
         self.prefix
     }
 
-    /// Whether no account is there.
+    /// Returns whether the subtrie has no accounts.
     pub fn is_empty(&self) -> bool {
         self.top == SubtrieTop::Empty
     }
@@ -40,7 +40,7 @@ impl SubtrieRoot {
 /// The state root from the roots of all subtries, in any order.
 ///
 /// # Errors
-/// One of the 256 is missing or there twice.
+/// Fails if a subtrie is missing or duplicated.
 pub fn assemble_root(roots: &[SubtrieRoot]) -> Result<B256, TrieError> {
     let prefixes: BTreeSet<u8> = roots.iter().map(SubtrieRoot::prefix).collect();
     if roots.len() != PARTS || prefixes.len() != PARTS {
@@ -54,33 +54,33 @@ pub fn assemble_root(roots: &[SubtrieRoot]) -> Result<B256, TrieError> {
 }
 
 impl StateTrie {
-    /// The root of one subtrie. Hashes what changed there, and nothing else.
+    /// Returns the root of one subtrie, hashing only that subtrie's pending changes.
     pub fn subtrie_root(&mut self, prefix: u8) -> SubtrieRoot {
         self.accounts.hash_parts(|p| p == prefix, hash_storages);
         SubtrieRoot::new(prefix, self.accounts.top(prefix).clone())
     }
 
-    /// The roots of some subtries, in the order of their prefixes. Hashes what changed there on the rayon
-    /// pool of the caller, and nothing else: the rest waits until it is asked for.
+    /// Returns the roots of the given subtries in prefix order. Their pending changes are hashed on
+    /// the caller's rayon pool; other subtries stay dirty.
     pub fn subtrie_roots(&mut self, prefixes: &PartitionSet) -> Vec<SubtrieRoot> {
         self.accounts.hash_parts(|p| prefixes.contains(p), hash_storages);
         prefixes.iter().map(|p| SubtrieRoot::new(p, self.accounts.top(p).clone())).collect()
     }
 
-    /// A copy of one subtrie as it is now, to be put back by [`Self::replace_subtrie`].
+    /// Returns a snapshot of one subtrie, which [`Self::replace_subtrie`] can restore.
     pub fn copy_subtrie(&mut self, prefix: u8) -> BuiltSubtrie {
         let SubtrieRoot { top, .. } = self.subtrie_root(prefix);
         BuiltSubtrie { prefix, part: self.accounts.parts()[usize::from(prefix)].clone(), top }
     }
 
-    /// Puts a subtrie in the place of what was there.
+    /// Replaces the subtrie that has the prefix of `built`.
     pub fn replace_subtrie(&mut self, built: BuiltSubtrie) {
         self.accounts.replace_part(built.prefix, built.part, built.top);
     }
 }
 
-/// `[depth, key, node]`: depth 0 is an empty subtrie, 64 a leaf with its value, what is between a branch
-/// with its hash; the key is cut to whole bytes of its depth, but never to none.
+/// Encodes as `[depth, key, node]`. Depth 0 is an empty subtrie, 64 is a leaf with its value, and any other depth is a
+/// branch with its hash. The key is truncated to the bytes that cover `depth` nibbles, but has at least one byte.
 impl Encodable for SubtrieRoot {
     fn encode(&self, out: &mut dyn BufMut) {
         let prefix = [self.prefix];

@@ -1,9 +1,9 @@
-//! How a large trie and its root are split over threads: 256 subtries at depth two.
+//! Splits a large trie into 256 subtries at depth two, so that threads can update and hash them in parallel.
 //!
-//! Keys are hashes, so the parts are of one size. Updates are dealt to parts by the first byte of the
-//! key; each part is changed and hashed by one thread; what joins them are 16 branches at depth one and
-//! the root. Fewer than two occupied parts in a row (or rows) have no branch: their only node then
-//! starts higher up, which is why a part reports a [`SubtrieTop`] and not a hash.
+//! Keys are hashes, so the parts have similar sizes. Updates are routed by the first byte of the key, and
+//! each part is updated and hashed by one thread. The root and 16 branches at depth one join the parts. A row
+//! with fewer than two occupied parts has no branch, nor does a root with fewer than two occupied rows. The
+//! only node then starts higher up, which is why a part reports a [`SubtrieTop`] instead of a hash.
 
 use crate::{
     TrieError,
@@ -18,12 +18,12 @@ use rayon::prelude::*;
 pub(crate) const PARTS: usize = 256;
 /// Parts that share their first nibble.
 pub(crate) const ROW: usize = 16;
-/// Operations, and parts to hash, from which on other threads are asked to help.
+/// Minimum numbers of operations, and of parts to hash, for which the work runs in parallel.
 const PARALLEL_OPERATIONS: usize = 128;
 const PARALLEL_PARTS: usize = 8;
-/// Changes in a group of parts that are hashed together.
+/// Target number of changes in a group of parts that are hashed together.
 const GROUP_MARKS: usize = 320;
-/// Operations of which the ways down are read together: what they touch must stay in the cache.
+/// Number of operations whose paths are prefetched together. The touched nodes must fit in the CPU cache.
 const WARM_OPERATIONS: usize = 128;
 
 /// A trie of 256 subtries.
@@ -34,7 +34,7 @@ pub(crate) struct Forest<L: Leaf> {
     tops: Vec<SubtrieTop>,
     rows: Vec<SubtrieTop>,
     whole: SubtrieTop,
-    /// Rows of which a part's top changed since they were joined, a bit each.
+    /// Bit mask of the rows in which a part's top has changed since the row was last joined.
     rows_stale: u16,
 }
 
@@ -45,7 +45,7 @@ impl<L: Leaf> Default for Forest<L> {
 }
 
 impl<L: Leaf> Forest<L> {
-    /// Puts 256 subtries together. Nothing is hashed yet.
+    /// Creates a forest from 256 subtries, without hashing them.
     pub(crate) fn from_parts(parts: Vec<Subtrie<L>>) -> Self {
         assert_eq!(parts.len(), PARTS, "one subtrie for each first byte");
         Self {
@@ -83,11 +83,11 @@ impl<L: Leaf> Forest<L> {
         &self.rows[row]
     }
 
-    /// Calls `change` for each key, in the order of the keys, with its part and its index. Parts are
-    /// changed at the same time.
+    /// Calls `change` for each key with its part and its index. Parts are updated in parallel, and
+    /// the keys of one part in their given order.
     ///
     /// # Errors
-    /// One that `change` returns; other keys may or may not have been changed.
+    /// Returns an error of `change`. Other keys may or may not have been changed.
     pub(crate) fn apply(
         &mut self,
         keys: &[B256],
@@ -121,7 +121,7 @@ impl<L: Leaf> Forest<L> {
         })
     }
 
-    /// Hashes what changed; `prepare` sees changed parts first.
+    /// Hashes pending changes and returns the root. `prepare` is called on the dirty parts first.
     pub(crate) fn hash(&mut self, prepare: impl Fn(&mut [&mut Subtrie<L>]) + Sync) -> B256 {
         self.hash_parts(|_| true, prepare);
         for (index, row) in self.rows.iter_mut().enumerate() {
@@ -135,7 +135,7 @@ impl<L: Leaf> Forest<L> {
         self.whole.root_hash()
     }
 
-    /// Hashes what changed in some parts, without joining them.
+    /// Hashes the pending changes of the `wanted` parts, without joining them.
     pub(crate) fn hash_parts(
         &mut self,
         wanted: impl Fn(u8) -> bool,
@@ -172,7 +172,7 @@ impl<L: Leaf> Forest<L> {
         &self.tops[usize::from(prefix)]
     }
 
-    /// Puts another part in the place of one; it must be hashed, and `top` what came of that.
+    /// Replaces a part. `part` must be hashed, and `top` must be the result of that hashing.
     pub(crate) fn replace_part(&mut self, prefix: u8, part: Subtrie<L>, top: SubtrieTop) {
         let index = usize::from(prefix);
         self.parts[index] = part;
@@ -232,7 +232,7 @@ pub(crate) fn assemble(tops: &[SubtrieTop]) -> B256 {
     join(&rows, 0).root_hash()
 }
 
-/// The top of what lies below `depth` nibbles, from the tops for each next nibble.
+/// Joins the 16 tops for the nibble at `depth` into their parent's top.
 pub(crate) fn join(tops: &[SubtrieTop], depth: usize) -> SubtrieTop {
     let mut occupied = tops.iter().filter(|top| **top != SubtrieTop::Empty);
     let (Some(first), second) = (occupied.next(), occupied.next()) else {
@@ -253,7 +253,7 @@ fn encode_join(tops: &[SubtrieTop], depth: usize, message: &mut Vec<u8>) {
     encode::branch(|digit| refs[digit], message);
 }
 
-/// Adds what [`join`] made of `tops`, and says which of them to follow.
+/// Appends the proof nodes that [`join`] produces for `tops`, and returns the index of the top to descend into.
 fn prove_join(
     tops: &[SubtrieTop],
     depth: usize,
@@ -283,7 +283,7 @@ fn prove_join(
     (tops[digit] != SubtrieTop::Empty).then_some(digit)
 }
 
-/// Sorts the indices of keys by the first byte of the key. Returns them and where each byte's end.
+/// Sorts the indices of `keys` by the key's first byte. Returns them with the end offset of each byte's group.
 fn sort_by_first_byte(keys: &[B256]) -> (Vec<u32>, [usize; PARTS]) {
     let mut ends = [0; PARTS];
     for key in keys {

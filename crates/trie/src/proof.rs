@@ -14,10 +14,10 @@ use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_primitives::{Account, AccountProof, SlotProof};
 
 impl StateTrie {
-    /// Proves an account and some of its slots against [`Self::root`]. Hashes what changed.
+    /// Proves an account and some of its slots against [`Self::root`]. Hashes pending changes first.
     ///
     /// # Errors
-    /// A stub cannot be read back.
+    /// Fails if a stub cannot be reloaded.
     pub fn prove(&mut self, address: Address, slots: &[U256]) -> Result<AccountProof, TrieError> {
         self.root();
         let key = keccak256(address);
@@ -35,13 +35,13 @@ impl StateTrie {
     /// The account as of the last update.
     ///
     /// # Errors
-    /// A stub cannot be read back.
+    /// Fails if a stub cannot be reloaded.
     pub fn read_account(&mut self, address: Address) -> Result<Option<Account>, TrieError> {
         self.reveal(&keccak256(address), &[])?;
         Ok(self.account(address))
     }
 
-    /// Reads back what the ways to an account and its hashed slots need.
+    /// Reloads the stubs on the paths to an account and to the given hashed slots.
     pub(crate) fn reveal(&mut self, key: &B256, slots: &[B256]) -> Result<(), TrieError> {
         self.touched_keys += 1 + slots.len() as u64;
         let context =
@@ -68,8 +68,8 @@ fn prove_slot(storage: Option<&StorageTrie>, slot: U256) -> SlotProof {
 
 /// Proofs.
 impl<L: Leaf> Subtrie<L> {
-    /// Adds the nodes from the root towards `key`, as far as they exist; the trie must be hashed. Nodes
-    /// that lie inside their parents are not repeated.
+    /// Adds the nodes from the root towards `key`, as far as they exist; the trie must be hashed.
+    /// Nodes that are inlined in their parents are not repeated.
     pub(crate) fn prove(&self, key: &B256, mut start: usize, nodes: &mut Vec<Bytes>) {
         assert!(!self.root_dirty, "a proof is taken from a hashed trie");
         let (mut message, mut value) = (Vec::new(), Vec::new());

@@ -1,5 +1,5 @@
-//! Tries of plain bytes: one over 32-byte keys that is kept as the state is, and the slow twin that says
-//! what a root must be.
+//! Tries over raw byte values: one with 32-byte keys that uses the state trie's implementation, and
+//! a slow reference implementation of the root.
 
 use crate::{
     cold::CompleteTrie,
@@ -12,7 +12,7 @@ use alloy_primitives::{B256, Bytes, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use std::collections::BTreeMap;
 
-/// Why nothing is ever read for such a trie.
+/// The `expect` message for operations that could fail only when reloading a stub.
 const WHOLE: &str = "its nodes are never evicted";
 
 /// A trie of any values under 32-byte keys.
@@ -41,7 +41,7 @@ impl Leaf for RawLeaf {
 }
 
 impl RawTrie {
-    /// Builds one from all its values at once.
+    /// Builds a trie from all its values at once.
     pub fn build(values: &BTreeMap<B256, Bytes>) -> Self {
         let leaf = |(key, value): (&B256, &Bytes)| RawLeaf { key: *key, value: value.clone() };
         let leaves = values.iter().filter(|(_, value)| !value.is_empty()).map(leaf).collect();
@@ -68,7 +68,7 @@ impl RawTrie {
         Subtrie::hash_group(&mut [&mut self.trie], &mut HashBuffers::new())[0].root_hash()
     }
 
-    /// RLP of the nodes from the root towards `key`. Hashes what changed.
+    /// RLP of the nodes from the root towards `key`. Hashes pending changes first.
     pub fn prove(&mut self, key: &B256) -> Vec<Bytes> {
         self.root();
         let mut nodes = Vec::new();
@@ -77,8 +77,8 @@ impl RawTrie {
     }
 }
 
-/// The root of a trie of any keys and values, from the definition (yellow paper, appendix D): serial,
-/// from scratch, keys of any length. What all other code here is held against.
+/// Computes the root of a trie with keys of any length directly from the definition (yellow paper,
+/// appendix D), serially and from scratch. It is the test oracle for the rest of this crate.
 pub fn plain_root(values: &BTreeMap<Vec<u8>, Vec<u8>>) -> B256 {
     let entries: Vec<(Vec<u8>, &[u8])> = values
         .iter()

@@ -1,4 +1,4 @@
-//! Records: the heavy branches as the table on disk has them.
+//! Records: the on-disk form of heavy branches.
 //!
 //! The *weight* of a node is the number of accounts and slots below it. A node is *heavy* above [`LIGHT_WEIGHT_MAX`]. Each heavy
 //! branch has a record under its path; a light node is computed from the flat state.
@@ -18,7 +18,8 @@ use crate::{
 };
 use alloy_primitives::B256;
 
-/// Flat records that one light node costs to read back. More would shrink the table and slow down cold keys.
+/// Maximum weight of a light node, which bounds the flat state reads needed to reload one. A higher
+/// value would shrink the table but slow down access to cold keys.
 const LIGHT_WEIGHT_MAX: u8 = 64;
 const CHILD_BYTES: usize = 1 + 32;
 
@@ -31,7 +32,7 @@ pub struct RecordUpdate {
     pub records: Vec<(TriePath, Option<Vec<u8>>)>,
 }
 
-/// The number of accounts and slots below a node, counted up to the first heavy value.
+/// The number of accounts and slots below a node, saturating at the smallest heavy value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weight(u8);
 
@@ -69,7 +70,7 @@ impl Record {
         out
     }
 
-    /// Returns `None` for bytes that are no record.
+    /// Decodes a record, or returns `None` if the bytes are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mask, rest) = bytes.split_first_chunk()?;
         let (inline, mut rest) = rest.split_first_chunk()?;

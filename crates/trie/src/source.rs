@@ -1,4 +1,4 @@
-//! The disk as the trie sees it: the flat state, and a table of records of the heavy branches.
+//! The trie's interface to the disk: the flat state, and a table with records of the heavy branches.
 
 use crate::{
     TrieError,
@@ -44,7 +44,7 @@ pub trait TrieSource: Debug + Send + Sync {
     fn is_stale(&self, account: Option<B256>, from: B256, to: B256) -> bool;
 }
 
-/// The position of a node, one nibble a byte. In a storage trie it starts with the 64 nibbles of the hashed address.
+/// The path of a node, with one nibble per byte. In a storage trie it starts with the 64 nibbles of the hashed address.
 pub type TriePath = Vec<u8>;
 
 /// The keys of one trie that share their first nibbles.

@@ -1,4 +1,4 @@
-//! The door: a state trie that takes diffs and yields roots.
+//! The state trie: applies state diffs and computes state roots.
 
 use crate::{
     TrieSource,
@@ -19,45 +19,44 @@ use std::sync::Arc;
 /// Ethereum's state trie in memory: accounts under keccak256 of their address, each with its storage
 /// under keccak256 of the slot.
 ///
-/// Changing it is cheap; hashing waits for [`Self::root`] and is done for changed nodes only, on the
-/// rayon pool of the caller. Every result is independent of the number of threads.
+/// Updates are cheap. Hashing is deferred until [`Self::root`], covers only changed nodes, and runs
+/// on the caller's rayon pool. Results do not depend on the number of threads.
 #[derive(Clone, Debug, Default)]
 pub struct StateTrie {
     pub(crate) accounts: Forest<AccountLeaf>,
-    /// `None` in a trie that is in memory whole.
+    /// The source of evicted nodes; `None` if the whole trie is in memory.
     pub(crate) source: Option<Arc<dyn TrieSource>>,
-    /// The tick of changes from now on.
+    /// The tick that new changes get.
     pub(crate) clock: Tick,
     pub(crate) cursor: EvictionCursor,
     pub(crate) touched_keys: u64,
 }
 
 impl StateTrie {
-    /// The empty state.
+    /// Creates an empty trie.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Writes the final values that `diff` names, of a trie without a source: see [`Self::push`].
+    /// Applies `diff` to a trie without a source. See [`Self::push`].
     ///
     /// # Panics
-    /// When a stub cannot be read back.
+    /// Panics if a stub cannot be reloaded.
     pub fn update(&mut self, diff: &StateDiff) {
         self.push(diff).expect("a trie without a source reads nothing");
     }
 
-    /// Writes the final values that `diff` names, without hashing. May be called many times before
-    /// [`Self::root`], as write sets become final while a block still executes: later ones win. Storage
-    /// that is written to an account that does not exist (and is not created by the same diff) is no
-    /// part of the state and ignored.
+    /// Applies `diff` without hashing. It may be called many times before [`Self::root`], for example as
+    /// write sets become final while a block is still executing; later values win. Storage writes to an
+    /// account that does not exist, and that the same diff does not create, are ignored.
     ///
     /// # Errors
-    /// A stub cannot be read back; the trie is of no use any more.
+    /// Fails if a stub cannot be reloaded, after which the trie must be discarded.
     pub fn push(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
         self.push_to(diff, &PartitionSet::ALL)
     }
 
-    /// Writes what `diff` names in some partitions, and nothing else of it. As [`Self::push`].
+    /// Like [`Self::push`], but applies only the changes in `partitions`.
     ///
     /// # Errors
     /// As [`Self::push`].
@@ -83,19 +82,19 @@ impl StateTrie {
         self.accounts.hash(hash_storages)
     }
 
-    /// The account as of the last update; of a trie without stubs.
+    /// Returns the account as of the last update. The trie must have no stubs.
     pub fn account(&self, address: Address) -> Option<Account> {
         let (key, part) = self.part_of(address);
         part.get(&key).map(|leaf| leaf.account(&part.side))
     }
 
-    /// A storage slot as of the last update; zero where there is none. Of a trie without stubs.
+    /// Returns a storage slot as of the last update, or zero if it is unset. The trie must have no stubs.
     pub fn storage(&self, address: Address, slot: U256) -> U256 {
         let storage = self.storage_trie(&keccak256(address));
         storage.map_or(U256::ZERO, |storage| storage.get(&slot_key(slot)))
     }
 
-    /// The root of an account's storage; `None` where there is no account. Hashes what changed.
+    /// The root of an account's storage; `None` where there is no account. Hashes pending changes first.
     pub fn storage_root(&mut self, address: Address) -> Option<B256> {
         let key = keccak256(address);
         let part = self.accounts.part_at_mut(key.0[0]);
@@ -105,12 +104,12 @@ impl StateTrie {
         Some(leaf.extra(&part.side).map_or(EMPTY_ROOT_HASH, |extra| extra.storage_root))
     }
 
-    /// Accounts in memory.
+    /// Returns the number of accounts in memory.
     pub fn account_count(&self) -> usize {
         self.accounts.leaf_count()
     }
 
-    /// Slots that are not zero, of a trie without stubs. Looks at every account.
+    /// Counts the non-zero slots by visiting every account. The trie must have no stubs.
     pub fn slot_count(&self) -> usize {
         self.accounts
             .parts()
@@ -125,16 +124,16 @@ impl StateTrie {
             .sum()
     }
 
-    /// Bytes of memory that the trie holds, with what its vectors have in reserve.
+    /// Returns the trie's memory usage in bytes, including unused vector capacity.
     pub fn memory_bytes(&self) -> usize {
         self.accounts.memory_bytes()
             + self.accounts.parts().iter().map(|part| part.side.memory_bytes()).sum::<usize>()
     }
 
-    /// Stops over a trie that is not what the header says.
+    /// Checks that the state root equals `expected`.
     ///
     /// # Errors
-    /// The roots differ.
+    /// Fails if the roots differ.
     pub fn check_root(&mut self, expected: B256) -> Result<(), TrieError> {
         let got = self.root();
         if got == expected { Ok(()) } else { Err(TrieError::RootMismatch { got, expected }) }
@@ -188,7 +187,7 @@ fn apply(
     })
 }
 
-/// Applies the storage part of a change. Says whether there was one.
+/// Applies the storage part of an account's change. Returns whether anything was written or cleared.
 fn write_storage(
     leaf: &mut AccountLeaf,
     diff: &AccountDiff,
@@ -196,7 +195,7 @@ fn write_storage(
     context: &StateContext<'_>,
 ) -> Result<bool, TrieError> {
     let wiped = diff.storage_wiped && leaf.wipe_storage(extras);
-    // Zeros over no storage change nothing.
+    // Writing zeros to an account without storage changes nothing.
     if diff.storage.is_empty()
         || !leaf.has_storage(extras) && diff.storage.iter().all(|s| s.value.is_zero())
     {
@@ -207,9 +206,9 @@ fn write_storage(
     Ok(true)
 }
 
-/// Takes the storage roots of these subtries' accounts that changed.
+/// Recomputes the dirty storage roots of the accounts in these subtries.
 pub(crate) fn hash_storages(parts: &mut [&mut Subtrie<AccountLeaf>]) {
-    // Taken out of their places, so that threads can share them out.
+    // Move the storage tries out of the side tables, so that they can be distributed over threads.
     let mut taken = Vec::new();
     for (number, part) in parts.iter_mut().enumerate() {
         let extras = &mut part.side;

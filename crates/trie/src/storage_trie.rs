@@ -16,9 +16,9 @@ use blockraft_keccak::hash_all;
 use blockraft_primitives::SlotChange;
 use rayon::prelude::*;
 
-/// Slots in memory from which on a storage trie is split. It stays split if it shrinks.
+/// Number of in-memory slots at which a storage trie is split. It stays split if it shrinks.
 const SPLIT_SLOTS: usize = 8192;
-/// Small tries that are hashed together.
+/// Number of small tries that are hashed together.
 const GROUP: usize = 64;
 
 /// The trie of one account's storage.
@@ -55,7 +55,7 @@ impl StorageTrie {
         Self::Split(forest)
     }
 
-    /// Writes slots; zero removes one. Stubs are read back.
+    /// Writes slots; zero removes one. Reloads stubs as needed.
     pub(crate) fn update(
         &mut self,
         changes: &[SlotChange],
@@ -82,7 +82,7 @@ impl StorageTrie {
         }
     }
 
-    /// Reads back what the way to a slot needs.
+    /// Reloads the stubs on the path to a slot.
     pub(crate) fn reveal(
         &mut self,
         key: &B256,
@@ -143,7 +143,8 @@ impl StorageTrie {
         }
     }
 
-    /// Evicts nodes of a hashed trie: of one row if it is split, else of the whole in row 0. Returns whether it is split.
+    /// Evicts nodes of a hashed trie. A split trie evicts the given row; an unsplit one is evicted
+    /// entirely when `row` is 0. Returns whether the trie is split.
     pub(crate) fn evict(&mut self, row: usize, eviction: &Eviction) -> bool {
         match self {
             Self::Small(trie) if row == 0 => trie.evict(eviction),
@@ -211,7 +212,7 @@ pub(crate) fn slot_key(slot: U256) -> B256 {
     keccak256(slot.to_be_bytes::<32>())
 }
 
-/// Reads back the stubs that would become roots of parts, or lie above them.
+/// Reloads the stubs that would become roots of parts or lie above them.
 fn reveal_upper_levels(
     trie: &mut Subtrie<SlotLeaf>,
     context: &StateContext<'_>,

@@ -1,4 +1,4 @@
-//! The root of a partition from its accounts and slots in key order, in constant memory: for a reader that cannot seek.
+//! Computes a partition's root from a stream of accounts and slots in key order, in constant memory, for readers that cannot seek.
 
 use crate::{
     SubtrieRoot, TrieError,
@@ -35,17 +35,17 @@ impl RootStream {
     /// Adds a non-zero slot of the next account.
     ///
     /// # Errors
-    /// Its hash is not above the last one's.
+    /// Fails if `key` is not above the previous slot's.
     pub fn add_slot(&mut self, key: B256, value: U256) -> Result<(), TrieError> {
         let mut encoded = Vec::new();
         SlotLeaf { key, value }.encode_value(&(), &mut encoded);
         self.slots.add(key, encoded).ok_or(TrieError::LeafOrder { prefix: self.prefix, key })
     }
 
-    /// Adds an account with the slots since the last one.
+    /// Adds an account, whose storage is the slots added since the previous account.
     ///
     /// # Errors
-    /// Its hashed address is not above the last one's, or of another partition.
+    /// Fails if `key` is not above the previous account's, or belongs to another partition.
     pub fn add_account(&mut self, key: B256, account: &Account) -> Result<(), TrieError> {
         let mut encoded = Vec::with_capacity(112);
         encode_account(account, &self.slots.close(0).root_hash(), &mut encoded);
@@ -60,7 +60,7 @@ impl RootStream {
 }
 
 impl OpenBranches {
-    /// Returns `None` if the key is out of order.
+    /// Adds a leaf. Returns `None` if the key is out of order.
     fn add(&mut self, key: B256, value: Vec<u8>) -> Option<()> {
         if let Some(&(last, _)) = self.last.as_ref() {
             let depth = (last < key).then(|| common_prefix(&last, &key))?;

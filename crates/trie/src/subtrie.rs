@@ -1,9 +1,9 @@
-//! A Merkle-Patricia trie over the keys of one prefix, in one arena, hashed when asked.
+//! A Merkle-Patricia trie over the keys of one prefix, in one arena, hashed on demand.
 //!
-//! It is kept as a radix tree: a branch says at which nibble its children differ, leaves hold whole
-//! keys, and what lies between is an extension only when encoded. Insertion and removal so touch one
-//! branch, and the canonical collapsing of extensions needs no code. A node's reference (hash or RLP)
-//! is kept by its parent; changed places are marked up to the root and taken again by [`Subtrie::hash_group`].
+//! It is stored as a radix tree: a branch records the nibble at which its children differ, leaves hold whole
+//! keys, and extension nodes exist only in the encoding. Insertion and removal therefore touch one branch,
+//! and collapsing extensions needs no code. A node's reference (hash or RLP) is stored in its parent. Changed
+//! paths are marked dirty up to the root and rehashed by [`Subtrie::hash_group`].
 
 use crate::{
     arena::{Arena, Kind, Node},
@@ -17,9 +17,9 @@ use alloy_primitives::{B256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_keccak::HashBatch;
 
-/// Callers that need leaves have read back the evicted ones.
+/// The panic message for reaching a stub where the caller must have reloaded it.
 pub(crate) const LEAVES_THERE: &str = "what is needed was read before";
-/// Nodes that are read ahead together: they must stay in the cache until encoded.
+/// Number of nodes that are prefetched together. They must stay in the CPU cache until they are encoded.
 const WARM_NODES: usize = 64;
 
 /// A Merkle-Patricia trie over the keys of one prefix.
@@ -28,7 +28,7 @@ pub(crate) struct Subtrie<L: Leaf> {
     pub(crate) arena: Arena<L>,
     pub(crate) root: Node,
     pub(crate) root_dirty: bool,
-    /// About how many nodes wait to be hashed.
+    /// Approximate number of nodes that need hashing.
     marks: u32,
     pub(crate) side: L::SideTable,
 }
@@ -51,7 +51,7 @@ pub(crate) enum SubtrieTop {
 }
 
 impl SubtrieTop {
-    /// A key below this node, of which the first nibbles count that the node says.
+    /// Returns a key below this node. For a branch, only its first `depth` nibbles are significant.
     pub(crate) const fn key(&self) -> Option<&B256> {
         match self {
             Self::Empty => None,
@@ -59,7 +59,7 @@ impl SubtrieTop {
         }
     }
 
-    /// The reference that a parent holds if this node starts at `start`; `None` for nothing.
+    /// The reference that a parent holds if this node starts at `start`; `None` if the subtrie is empty.
     pub(crate) fn node_ref(&self, start: usize, message: &mut Vec<u8>) -> Option<NodeRef> {
         match self {
             Self::Empty => None,
@@ -89,7 +89,7 @@ impl SubtrieTop {
     }
 }
 
-/// Buffers of [`Subtrie::hash_group`], to be used again.
+/// Reusable buffers for [`Subtrie::hash_group`].
 #[derive(Debug)]
 pub(crate) struct HashBuffers {
     batch: HashBatch,
@@ -111,13 +111,13 @@ impl HashBuffers {
     }
 }
 
-/// A node of which the reference must be taken again.
+/// A node whose reference must be recomputed.
 #[derive(Clone, Copy, Debug)]
 struct StaleNode {
-    /// Which subtrie of the group that is hashed together.
+    /// Index of the node's subtrie in the group being hashed.
     part: u32,
     node: u32,
-    /// The branch that keeps the reference, the nibble under which, and the place in the arena.
+    /// The branch that stores the reference. The following fields give the child's nibble, its starting depth and its arena index.
     parent: u32,
     nibble: u8,
     start: u8,
@@ -201,12 +201,12 @@ impl<L: Leaf> Subtrie<L> {
         self.root_dirty
     }
 
-    /// About how much there is to hash.
+    /// Returns the approximate number of nodes that need hashing.
     pub(crate) const fn marks(&self) -> usize {
         self.marks as usize
     }
 
-    /// The leaves in memory.
+    /// Returns the number of leaves in memory.
     pub(crate) const fn leaf_count(&self) -> usize {
         self.arena.leaf_count()
     }
@@ -217,8 +217,8 @@ impl<L: Leaf> Subtrie<L> {
         self.find(&walk, key).map(|index| &self.arena.leaves[index as usize])
     }
 
-    /// Reads what operations on these keys will read, so that the processor fetches it for many keys at
-    /// once: one by one, each step down would wait for memory.
+    /// Prefetches the paths to `keys`, level by level, so that the memory accesses for many keys
+    /// overlap. Otherwise each step down would stall on memory.
     pub(crate) fn warm<'a>(&self, keys: impl Iterator<Item = &'a B256> + Clone) {
         let mut nodes: Vec<Node> = keys.clone().map(|_| self.root).collect();
         loop {
@@ -248,9 +248,8 @@ impl<L: Leaf> Subtrie<L> {
         std::hint::black_box(seen);
     }
 
-    /// Sets the leaf of `key` to what `change` makes of it, or of a new one if there is none and
-    /// `insert` makes one. `change` says whether the encoded value may have become another. Stubs are
-    /// read back.
+    /// Updates the leaf of `key` with `change` or, if there is none, inserts the leaf that `insert` returns.
+    /// `change` returns whether the encoded value may have changed. Reloads stubs as needed.
     pub(crate) fn upsert(
         &mut self,
         key: &B256,
@@ -271,7 +270,7 @@ impl<L: Leaf> Subtrie<L> {
         Ok(())
     }
 
-    /// Removes the leaf of `key`, if there is one. Stubs are read back.
+    /// Removes the leaf of `key`, if there is one. Reloads stubs as needed.
     pub(crate) fn remove(
         &mut self,
         key: &B256,
@@ -300,7 +299,7 @@ impl<L: Leaf> Subtrie<L> {
         out
     }
 
-    /// Bytes held, without those of `side`.
+    /// Returns the memory usage in bytes, excluding `side`.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.arena.memory_bytes()
     }
@@ -333,7 +332,7 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// Some key below a node: its first nibbles are those of every key there.
+    /// Returns any key below `node`. All keys there share its leading nibbles.
     pub(crate) fn any_key(&self, mut node: Kind) -> &B256 {
         loop {
             match node {
@@ -345,7 +344,7 @@ impl<L: Leaf> Subtrie<L> {
         }
     }
 
-    /// Marks the way to `key` down from the root, along these branches.
+    /// Marks the branches in `path` as dirty in the direction of `key`.
     fn mark(&mut self, path: &[u32], key: &B256) {
         self.marks = self.marks.saturating_add(1);
         for index in path.iter().rev() {
@@ -368,7 +367,7 @@ impl<L: Leaf> Subtrie<L> {
         }
         let other = *self.any_key(walk.end);
         let depth = common_prefix(key, &other);
-        // The first branch at or below the nibble in which `key` differs from all that is there.
+        // Find the first branch at or below the nibble where `key` diverges from the existing keys.
         let above = walk
             .path()
             .iter()
@@ -435,8 +434,8 @@ impl<L: Leaf> Subtrie<L> {
 
 /// Hashing.
 impl<L: Leaf> Subtrie<L> {
-    /// Takes every stale reference of these subtries again, from the leaves up, and returns their tops.
-    /// They are hashed together because four messages of one length cost little more than two.
+    /// Recomputes all dirty references of these subtries bottom-up, and returns their tops. They
+    /// are hashed together because four messages of the same length cost little more than two.
     pub(crate) fn hash_group(
         parts: &mut [&mut Self],
         scratch: &mut HashBuffers,
@@ -488,7 +487,7 @@ impl<L: Leaf> Subtrie<L> {
         Self::hash_roots(parts, batch, message)
     }
 
-    /// The tops of subtries of which all other references are fresh.
+    /// Hashes the root nodes and returns the tops. All other references must be up to date.
     fn hash_roots(
         parts: &mut [&mut Self],
         batch: &mut HashBatch,
@@ -596,8 +595,8 @@ impl<L: Leaf> Subtrie<L> {
     }
 }
 
-/// Lists stale nodes below the roots of `parts` and clears their marks: all leaves, and branches in
-/// layers, where the children of one layer are in the next. Returns the borders of the layers.
+/// Collects the dirty nodes below the roots of `parts` and clears their marks. Branches are grouped
+/// in layers, with each layer's children in the next. Returns the layer boundaries.
 fn gather<L: Leaf>(
     parts: &mut [&mut Subtrie<L>],
     leaves: &mut Vec<StaleNode>,
@@ -660,10 +659,10 @@ fn warm_refs<L: Leaf>(parts: &[&mut Subtrie<L>], branches: &[StaleNode]) {
     std::hint::black_box(seen);
 }
 
-/// Branches and places in runs that sorted leaves need: what their common prefixes say.
+/// Counts the branches and run entries that a trie of these sorted leaves needs, from their common prefixes.
 fn count_nodes<L: Leaf>(leaves: &[L]) -> (usize, usize) {
-    // Each leaf but the first opens a place in the branch at its common prefix with the one before,
-    // and opens that branch itself unless it is on the way already.
+    // Each leaf after the first adds an entry to the branch at its common prefix with the previous
+    // leaf, and creates that branch unless it is already on the path.
     let mut open: Vec<usize> = Vec::with_capacity(KEY_NIBBLES);
     let mut branches = 0;
     for pair in leaves.windows(2) {

@@ -1,7 +1,7 @@
-//! The trie nodes that a client without state needs to execute a block and to compute its state root.
+//! Execution witnesses: the trie nodes that a stateless client needs to execute a block and compute its state root.
 //!
-//! These are the nodes on the paths to all keys that the block reads or writes, and some siblings: when removals leave a branch
-//! with one child, that child takes the branch's place, and its content decides how.
+//! These are the nodes on the paths to all keys that the block reads or writes, and some siblings: when removals leave
+//! a branch with one child, that child takes the branch's place, and the resulting node depends on its content.
 
 use crate::{StateTrie, TrieError, encode::nibble, storage_trie::slot_key};
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
@@ -51,7 +51,7 @@ impl WitnessKeys {
     /// the order of the accounts' keys.
     ///
     /// # Errors
-    /// The first one of `path_to`.
+    /// Returns the first error of `path_to`.
     pub fn nodes<E>(
         &self,
         mut path_to: impl FnMut(TrieKey) -> Result<Vec<Bytes>, E>,
@@ -83,10 +83,10 @@ impl WitnessKeys {
 }
 
 impl StateTrie {
-    /// The nodes from the root of a key's trie towards the key. Hashes what changed.
+    /// The nodes from the root of a key's trie towards the key. Hashes pending changes first.
     ///
     /// # Errors
-    /// A stub cannot be read back.
+    /// Fails if a stub cannot be reloaded.
     pub fn path_to(&mut self, TrieKey { account, slot }: TrieKey) -> Result<Vec<Bytes>, TrieError> {
         self.root();
         self.reveal(&account, slot.as_slice())?;

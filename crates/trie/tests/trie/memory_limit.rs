@@ -1,4 +1,4 @@
-//! A trie over a disk has the roots and proofs of a whole one, whatever is evicted, flushed, unwound or lost in a crash.
+//! A disk-backed trie has the same roots and proofs as an in-memory one, across evictions, flushes, unwinds and crashes.
 
 use crate::common::{Mix, address, expected_root, inverse, random_account, random_diff, rng};
 use alloy_primitives::{B256, U256, keccak256};
@@ -150,7 +150,7 @@ impl TrieSource for Disk {
     }
 }
 
-/// A trie over a disk beside a whole one, with the bookkeeping of a node.
+/// A disk-backed trie and an in-memory reference, with a node's bookkeeping.
 struct Model {
     state: MemoryState,
     whole: StateTrie,

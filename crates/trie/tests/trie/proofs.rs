@@ -1,4 +1,4 @@
-//! Proofs satisfy alloy's verifier, for what exists and for what does not.
+//! Checks inclusion and exclusion proofs with alloy's verifier.
 
 use crate::common::{Mix, address, expected_storage_root, random_diff, rng};
 use alloy_primitives::{B256, Bytes, U256, keccak256};

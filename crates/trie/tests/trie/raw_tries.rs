@@ -53,7 +53,8 @@ fn key() -> impl Strategy<Value = B256> {
     })
 }
 
-/// Empty removes; short is embedded near the end of a key; long never is.
+/// Generates a value. An empty one removes the key, a short one may be inlined near the end of a
+/// key, and a long one is never inlined.
 fn value() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         2 => Just(Bytes::new()),

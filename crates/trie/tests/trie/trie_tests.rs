@@ -8,7 +8,7 @@ use blockraft_trie::{RawTrie, plain_root};
 use serde_json::Value;
 use std::{collections::BTreeMap, io::Read};
 
-/// Files under `folder/` of a packed suite; `None`, loudly, where the suites are not.
+/// Files under `folder/` of a packed suite; prints a message and returns `None` if the suites are missing.
 fn fixture_files(pack: &str, folder: &str) -> Option<Vec<(String, Vec<u8>)>> {
     let file = std::fs::File::open(packs::find(pack)?).unwrap();
     let mut archive = tar::Archive::new(zstd::Decoder::new(file).unwrap());

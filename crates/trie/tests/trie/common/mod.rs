@@ -51,7 +51,7 @@ pub struct Mix {
     pub slots: u64,
     /// Slots that one account change writes, at most.
     pub slots_at_once: usize,
-    /// Parts of a hundred.
+    /// Probabilities in percent.
     pub deletions: u32,
     pub wipes: u32,
     pub zeros: u32,
