@@ -14,7 +14,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Nonce zero, balance zero, no code (EIP-161 "empty").
+    /// Returns whether the account is empty (EIP-161): zero nonce, zero balance and no code.
     pub fn is_empty(&self) -> bool {
         self.nonce == 0 && self.balance.is_zero() && !self.has_code()
     }

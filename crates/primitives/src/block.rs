@@ -18,8 +18,7 @@ const TRANSFER_GAS: u64 = 21_000;
 /// A decoded transaction whose sender is known. Recovery happens once, at the gateway.
 pub type Transaction = Arc<Recovered<TxEnvelope>>;
 
-/// The transaction as blocks hold it: blobs travel beside it (EIP-4844) and are no part of it. Its hash
-/// is the same.
+/// Returns the transaction without its blob sidecar (EIP-4844), as blocks store it. The hash is unchanged.
 pub fn without_sidecar(tx: &Transaction) -> Transaction {
     match tx.inner() {
         TxEnvelope::Eip4844(signed) if signed.tx().sidecar().is_some() => {
@@ -34,22 +33,22 @@ pub fn without_sidecar(tx: &Transaction) -> Transaction {
 /// A receipt without its bloom, which is derived from the logs.
 pub type Receipt = alloy_consensus::Receipt;
 
-/// A block with its header, its transactions and what they did: all that a client can ask for.
+/// A block with its header, transactions and receipts: everything that a client can query about it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SealedBlock {
     /// The header and its hash.
     pub header: Sealed<Header>,
-    /// In block order.
+    /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
-    /// One a transaction, in block order.
+    /// One receipt per transaction, in block order.
     pub receipts: Vec<Receipt>,
-    /// Headers of blocks that lost; only proof-of-work blocks have any.
+    /// The ommer (uncle) headers. Only proof-of-work blocks have any.
     pub ommers: Vec<Header>,
-    /// EIP-4895; `None` before Shanghai, which is not the same as an empty list.
+    /// The withdrawals (EIP-4895); `None` before Shanghai, which is not the same as an empty list.
     pub withdrawals: Option<Withdrawals>,
 }
 
-/// A sealed block and what it changed in the state: what one `Block` entry of the log comes to.
+/// A sealed block with its state diff: the result of applying one `Block` log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CommittedBlock {
     /// The block.
@@ -84,7 +83,7 @@ impl SealedBlock {
             && self.transactions[index].input().is_empty()
     }
 
-    /// How many logs the block's earlier transactions emitted: the log index of the first log of `index`.
+    /// Returns the block-wide index of the first log of the transaction at `index`: the number of logs before it.
     pub fn first_log_index(&self, index: usize) -> usize {
         self.receipts[..index].iter().map(|r| r.logs.len()).sum()
     }
@@ -108,7 +107,7 @@ impl SealedBlock {
         out
     }
 
-    /// How long [`Self::rlp`] is, bytes.
+    /// Returns the length of [`Self::rlp`] in bytes.
     pub fn rlp_length(&self) -> usize {
         let payload_length = self.payload_length(self.transactions_length());
         payload_length + length_of_length(payload_length)
@@ -126,7 +125,7 @@ impl SealedBlock {
             + self.withdrawals.as_ref().map_or(0, Encodable::length)
     }
 
-    /// Wei a gas that the transaction at `index` paid (EIP-1559).
+    /// Returns the effective gas price of the transaction at `index`, in wei per gas (EIP-1559).
     pub fn effective_gas_price(&self, index: usize) -> u128 {
         self.transactions[index].effective_gas_price(self.header.base_fee_per_gas)
     }

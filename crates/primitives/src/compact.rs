@@ -1,15 +1,14 @@
-//! The small pieces that compact log entries are made of: variable-length integers, words without their
-//! leading zeros, and a table of the words that were written before.
+//! Building blocks of the compact log entry encoding: variable-length integers, words without
+//! leading zeros, and a dictionary of repeated words.
 //!
-//! Same values, same bytes. Reading never makes room for more than what the bytes that are there can stand for:
-//! a word of 32 for each.
+//! The encoding is deterministic. The reader's allocations are bounded by the input: at most one 32-byte word per input byte.
 
 use crate::EntryError;
 use alloy_primitives::{Address, B256, U256, map::B256Map};
 
-/// Code of a word that was written before; its place in the table follows.
+/// Tag of a word that was written before. Its dictionary index follows.
 const REPEATED: u8 = 0xff;
-/// Significant bytes from which on a word is worth a place in the table.
+/// Minimum number of significant bytes for a word to enter the dictionary.
 const TABLED_BYTES_MIN: usize = 5;
 
 /// Writes values one after the other.
@@ -29,7 +28,7 @@ impl Writer {
         self.bytes
     }
 
-    /// For encodings that tell their own length.
+    /// Returns the output buffer, for writing self-delimiting encodings.
     pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
@@ -38,7 +37,7 @@ impl Writer {
         self.bytes.push(byte);
     }
 
-    /// Seven bits a byte, the low ones first; the high bit says that more follow (LEB128).
+    /// Writes an unsigned LEB128 integer: seven bits per byte, low bits first, with the high bit marking continuation.
     pub(crate) fn integer(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.bytes.push(value as u8 | 0x80);
@@ -51,13 +50,13 @@ impl Writer {
         self.integer(count as u64);
     }
 
-    /// Likewise for small differences of either sign.
+    /// Writes the signed difference `to - from` as a zigzag-encoded integer.
     pub(crate) fn difference(&mut self, from: u64, to: u64) {
         let difference = to.wrapping_sub(from) as i64;
         self.integer(((difference << 1) ^ (difference >> 63)) as u64);
     }
 
-    /// Bytes of a length that the reader knows.
+    /// Writes bytes without a length prefix.
     pub(crate) fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
@@ -67,7 +66,7 @@ impl Writer {
         self.raw(bytes);
     }
 
-    /// How many bytes are significant, and those.
+    /// Writes a number as the count of its significant bytes, followed by those bytes.
     pub(crate) fn number(&mut self, number: U256) {
         self.trimmed(&number.to_be_bytes::<32>());
     }
@@ -78,7 +77,7 @@ impl Writer {
         self.bytes.extend_from_slice(&word[32 - significant..]);
     }
 
-    /// A word that is likely to occur more than once.
+    /// Writes a word that is likely to repeat, using the dictionary.
     pub(crate) fn word(&mut self, word: &B256) {
         if significant_bytes(&word.0) < TABLED_BYTES_MIN {
             return self.trimmed(&word.0);
@@ -96,7 +95,7 @@ impl Writer {
         }
     }
 
-    /// An address as the word that the EVM makes of it.
+    /// Writes an address as a left-padded EVM word.
     pub(crate) fn address(&mut self, address: &Address) {
         self.word(&address.into_word());
     }
@@ -118,12 +117,12 @@ impl<'a> Reader<'a> {
         Self { rest: bytes, table: Vec::new() }
     }
 
-    /// For encodings that tell their own length.
+    /// Returns the remaining input, for reading self-delimiting encodings.
     pub(crate) fn buffer(&mut self) -> &mut &'a [u8] {
         &mut self.rest
     }
 
-    /// Asserts that nothing is left.
+    /// Fails if any input remains.
     pub(crate) fn finish(self) -> Result<(), EntryError> {
         if self.rest.is_empty() { Ok(()) } else { Err(EntryError::Malformed("bytes left over")) }
     }
@@ -150,7 +149,7 @@ impl<'a> Reader<'a> {
         Err(EntryError::Malformed("integer"))
     }
 
-    /// How many things follow, each of at least one byte.
+    /// Reads the number of items that follow. Each takes at least one byte, so a count above the remaining length is an error.
     pub(crate) fn count(&mut self) -> Result<usize, EntryError> {
         let count = self.integer()?;
         if count > self.rest.len() as u64 {

@@ -1,4 +1,4 @@
-//! What a block changes in the state: final values, so applying a diff twice changes nothing.
+//! State diffs: the changes that a block makes. They hold final values, so applying a diff is idempotent.
 
 use crate::Account;
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The state changes of one block (or of several, merged). Sorted and free of duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct StateDiff {
-    /// Sorted by address.
+    /// The changed accounts, sorted by address.
     pub accounts: Vec<AccountDiff>,
     /// Code that the block brought into the state, sorted by its keccak256.
     pub codes: Vec<Bytes>,
@@ -41,9 +41,9 @@ pub struct SlotChange {
 pub enum AccountChange {
     /// Only the storage changed.
     Unchanged,
-    /// The account is no more; its storage is gone with it.
+    /// The account was deleted, along with its storage.
     Deleted,
-    /// The account now reads so.
+    /// The account has these new values.
     Set(Account),
 }
 
@@ -53,7 +53,7 @@ impl StateDiff {
         self.accounts.is_empty()
     }
 
-    /// The changes of `self` followed by those of `later`.
+    /// Returns the merged diff of `self` followed by `later`.
     pub fn followed_by(&self, later: &Self) -> Self {
         if later.is_empty() && later.codes.is_empty() {
             return self.clone();
@@ -75,7 +75,7 @@ impl StateDiff {
         Self { accounts, codes: codes.into_iter().map(|(_, code)| code).collect() }
     }
 
-    /// Accounts and slots named.
+    /// Returns the number of accounts and slots in the diff.
     pub fn key_count(&self) -> usize {
         self.accounts.len() + self.accounts.iter().map(|a| a.storage.len()).sum::<usize>()
     }

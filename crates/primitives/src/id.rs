@@ -1,19 +1,19 @@
-//! Numbers that must not be mistaken for one another.
+//! Identifier and position types.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The Raft id of a member. It belongs to one log and is never reused: a machine that lost its log gets a new one
-/// ([`raft_id`]). People know a member by its [`node_number`].
+/// The Raft id of a member. It belongs to one log and is never reused: a machine that lost its log
+/// gets a new one ([`raft_id`]). Users identify a member by its [`node_number`].
 pub type NodeId = u64;
 
-/// Set in every id that [`raft_id`] makes.
+/// The flag bit of every id that [`raft_id`] generates.
 const MADE: u64 = 1 << 63;
-/// Bits of a made id that hold the number.
+/// Number of low bits of a generated id that hold the node number.
 const NUMBER_BITS: u32 = 32;
 
-/// The id of a new log on the machine with this number, `None` if the number has more than 32 bits. `random` tells the
-/// logs of one machine apart.
+/// Returns the Raft id for a new log on the node with this number, or `None` if the number exceeds
+/// 32 bits. `random` distinguishes successive logs of one node.
 pub const fn raft_id(number: u64, random: u64) -> Option<NodeId> {
     if number >> NUMBER_BITS != 0 {
         return None;
@@ -21,13 +21,13 @@ pub const fn raft_id(number: u64, random: u64) -> Option<NodeId> {
     Some(MADE | (random << NUMBER_BITS) | number)
 }
 
-/// What people call the member with this Raft id, its `--node-id`. The first releases gave the log the same number.
+/// Returns the user-facing node number (`--node-id`) of a Raft id. In the first releases, the Raft id was the node number itself.
 pub const fn node_number(id: NodeId) -> u64 {
     if id & MADE == 0 { id } else { id & ((1 << NUMBER_BITS) - 1) }
 }
 
-/// The place of a transaction among all that the cluster admitted, counted from 0. Every node counts
-/// the same, because admission happens when a log entry is applied.
+/// A transaction's cluster-wide admission sequence number, starting at 0. It is the same on every
+/// node, because it is assigned when a log entry is applied.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

@@ -1,23 +1,23 @@
-//! Transactions that no key has signed: those of accounts that clients of a development chain send from.
+//! Impersonated transactions: unsigned transactions that clients of a development chain send from any account.
 //!
-//! Such a transaction names its sender in the place of the signature, so that it has bytes and a hash like any other.
+//! The sender's address is encoded in the signature fields, so that the transaction has an encoding and a hash like any other.
 
 use alloy_primitives::{Address, B256, Signature, U256};
 
 /// The first bytes of `r`; the sender follows.
 const TAG: [u8; 12] = *b"impersonated";
-/// No key signs with this `s`, which is above half of the curve's order (EIP-2). Client libraries take it all the same:
-/// it is below 2^255.
+/// The `s` value of an impersonated signature. No valid signature has it, because it is above half
+/// of the curve's order (EIP-2). Client libraries still accept it, because it is below 2^255.
 const S: U256 = U256::MAX.wrapping_shr(1);
 
-/// The signature of a transaction that `sender` has not signed.
+/// Returns the placeholder signature that marks a transaction as impersonating `sender`.
 pub fn impersonated_signature(sender: Address) -> Signature {
     let mut r = B256::left_padding_from(sender.as_slice());
     r[..TAG.len()].copy_from_slice(&TAG);
     Signature::new(r.into(), S, false)
 }
 
-/// The sender that such a signature names; `None` for any other signature.
+/// Returns the sender encoded in an impersonated signature, or `None` for any other signature.
 pub fn impersonated_sender(signature: &Signature) -> Option<Address> {
     let r = signature.r().to_be_bytes::<32>();
     let sender = r.strip_prefix(&TAG)?;

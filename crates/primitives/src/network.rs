@@ -1,4 +1,4 @@
-//! Networks by the names that Ethereum's public tests give them.
+//! Chain configurations for the network names that Ethereum's public tests use.
 
 use alloy_genesis::ChainConfig;
 use alloy_primitives::U256;
@@ -31,10 +31,10 @@ const FORKS: [&[&str]; 24] = [
     &["Amsterdam"],
 ];
 
-/// Forks that Amsterdam does not build on, although they stand before it.
+/// Forks that precede Amsterdam in the list but are not part of it.
 const BESIDE_AMSTERDAM: [&str; 3] = ["BPO3", "BPO4", "BPO5"];
 
-/// The beginning of the second fork of a transition.
+/// The activation point of the second fork of a transition network.
 #[derive(Clone, Copy, Debug)]
 enum TransitionStart {
     Block(u64),
@@ -47,11 +47,11 @@ enum TransitionStart {
 #[error("unknown network {0}")]
 pub struct UnknownNetwork(String);
 
-/// The rules of a network: a fork that is active from the genesis on (`Cancun`), or two and where the
-/// second begins (`CancunToPragueAtTime15k`, `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
+/// Returns the chain configuration for a network name. The name is either a fork that is active from genesis (`Cancun`), or a
+/// transition between two forks (`CancunToPragueAtTime15k`, `BerlinToLondonAt5`, `ArrowGlacierToParisAtDiffC0000`).
 ///
 /// # Errors
-/// [`UnknownNetwork`] where the name is neither.
+/// Returns [`UnknownNetwork`] if the name has neither form.
 pub fn network(name: &str, chain_id: u64) -> Result<ChainConfig, UnknownNetwork> {
     config_by_name(name, chain_id).ok_or_else(|| UnknownNetwork(name.to_owned()))
 }
@@ -81,7 +81,7 @@ fn config_by_name(name: &str, chain_id: u64) -> Option<ChainConfig> {
     Some(chain)
 }
 
-/// The forks from one up to another that the latter builds on, itself included.
+/// Returns the forks from `first` to `last` inclusive that `last` builds on.
 fn before(first: usize, last: usize) -> impl Iterator<Item = usize> {
     let beside = move |fork: &usize| {
         FORKS[last][0] == "Amsterdam" && BESIDE_AMSTERDAM.contains(&FORKS[*fork][0])
@@ -123,7 +123,7 @@ fn activate(chain: &mut ChainConfig, fork: usize, start: TransitionStart) {
             chain.eip158_block = block;
         }
         "Byzantium" => chain.byzantium_block = block,
-        // Without Petersburg: a config that does not name it has it from Constantinople on.
+        // Disable Petersburg explicitly: a config that omits it activates it together with Constantinople.
         "Constantinople" => {
             chain.constantinople_block = block;
             chain.petersburg_block = Some(u64::MAX);

@@ -1,4 +1,4 @@
-//! Sets of partitions: of the 256 parts into which the first byte of a hashed address divides the state.
+//! Sets of partitions. The first byte of the hashed address divides the state into 256 partitions.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -8,12 +8,12 @@ use std::fmt;
 pub struct PartitionSet([u64; 4]);
 
 impl PartitionSet {
-    /// None of them.
+    /// The empty set.
     pub const NONE: Self = Self([0; 4]);
-    /// All 256.
+    /// The set of all 256 partitions.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
-    /// Whether a partition is among them.
+    /// Returns whether the set contains `partition`.
     pub const fn contains(&self, partition: u8) -> bool {
         self.0[(partition >> 6) as usize] & (1 << (partition & 63)) != 0
     }
@@ -23,7 +23,7 @@ impl PartitionSet {
         self.0[(partition >> 6) as usize] |= 1 << (partition & 63);
     }
 
-    /// Whether all of `others` are among them.
+    /// Returns whether this set is a superset of `others`.
     pub fn contains_all(&self, others: &Self) -> bool {
         others.0.iter().zip(self.0).all(|(theirs, ours)| theirs & !ours == 0)
     }
@@ -43,17 +43,17 @@ impl PartitionSet {
         Self(self.0.map(|word| !word))
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::NONE
     }
 
-    /// How many.
+    /// Returns the number of partitions in the set.
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// In ascending order.
+    /// Iterates over the partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u8> + '_ {
         (0..=u8::MAX).filter(|partition| self.contains(*partition))
     }

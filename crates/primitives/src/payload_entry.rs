@@ -1,4 +1,4 @@
-//! What a consensus client's word becomes in the log: whole blocks, and where the head shall be.
+//! Log entries for a chain that a consensus client drives: execution payloads and forkchoice updates.
 
 use crate::{
     EntryError, Receipt, StateDiff, Transaction,
@@ -10,39 +10,39 @@ use alloy_primitives::{Address, B256, Bytes};
 use alloy_rlp::{RlpDecodable, RlpEncodable};
 use std::sync::Arc;
 
-/// A block that came from outside, complete: its transactions need not be in the pool.
+/// A complete block received from outside the cluster. Its transactions need not be in the pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PayloadEntry {
-    /// Complete, with state root.
+    /// The complete header, including the state root.
     pub header: Header,
-    /// In block order.
+    /// The transactions, in block order.
     pub transactions: Vec<Transaction>,
-    /// EIP-4895; `None` before Shanghai.
+    /// The withdrawals (EIP-4895); `None` before Shanghai.
     pub withdrawals: Option<Vec<Withdrawal>>,
-    /// One a transaction.
+    /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
-    /// What the block changes in the state.
+    /// The block's state diff.
     pub diff: StateDiff,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
 }
 
-/// The new head of the chain. The entry counts only on the head that its proposer saw.
+/// A forkchoice update. It takes effect only if the head is still the one that its proposer saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct ForkchoiceEntry {
     /// Hash of the head that this entry changes or confirms.
     pub from: B256,
-    /// Height of the block that shall be the head: `from` itself, or an ancestor to go back to.
+    /// Height of the new head: `from` itself, or an ancestor to unwind to.
     pub number: u64,
-    /// Its hash.
+    /// Hash of the new head.
     pub hash: B256,
-    /// Hash of the last block that is not expected to be taken back; zero where none is known.
+    /// Hash of the safe block, which is not expected to be reorganised; zero if unknown.
     pub safe: B256,
-    /// Hash of the last block that is never taken back; zero where none is known.
+    /// Hash of the finalized block, which is never reorganised; zero if unknown.
     pub finalized: B256,
 }
 
-/// A payload as a consensus client named it. No member need have executed it.
+/// A payload as received from a consensus client. It may not have been executed by any member.
 #[derive(Clone, Debug, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
 pub struct NamedPayload {
@@ -58,58 +58,58 @@ pub struct NamedPayload {
     pub access_list: Option<Bytes>,
 }
 
-/// A new head of the chain: the blocks above an ancestor give way to others, in one step. The entry counts only on the head
-/// that its proposer saw, and on a head that lies on the way.
+/// An atomic head change, which replaces the blocks above an ancestor with others. It takes effect
+/// only if the head is the one that its proposer saw, or one on the path to the new head.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NewHeadEntry {
     /// Hash of the head that this entry changes or confirms.
     pub from: B256,
-    /// Height of the last block that stays.
+    /// Height of the common ancestor, the last block that is kept.
     pub number: u64,
-    /// Its hash.
+    /// Hash of the common ancestor.
     pub ancestor: B256,
     /// The blocks that follow it, oldest first.
     pub payloads: Vec<Arc<PayloadEntry>>,
-    /// The last blocks that are safe and final from now on.
+    /// The new safe and finalized blocks.
     pub finality: Finality,
-    /// A block that the consensus client will ask for. Any member can build it.
+    /// A payload that the consensus client will request. Any member can build it.
     pub build: Option<PayloadBuild>,
 }
 
-/// Blocks that a consensus client calls safe and final, by hash; zero where it named none.
+/// Hashes of the safe and finalized blocks that a consensus client reported; zero if it reported none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, RlpEncodable, RlpDecodable)]
 pub struct Finality {
-    /// Not expected to be taken back.
+    /// The safe block, which is not expected to be reorganised.
     pub safe: B256,
-    /// Never taken back.
+    /// The finalized block, which is never reorganised.
     pub finalized: B256,
 }
 
-/// A block that a consensus client wants, and its parent.
+/// A consensus client's request to build a payload on a given parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PayloadBuild {
     /// Hash of the parent.
     pub parent: B256,
-    /// What the block has.
+    /// The payload attributes.
     pub request: PayloadRequest,
 }
 
-/// The consensus client's choices for a block that a member builds.
+/// The payload attributes that a consensus client chooses for a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PayloadRequest {
-    /// Seconds; above the parent's.
+    /// Unix time in seconds, above the parent's.
     pub timestamp: u64,
     /// PREVRANDAO.
     pub prev_randao: B256,
     /// Receives the priority fees.
     pub fee_recipient: Address,
-    /// EIP-4895; `None` before Shanghai.
+    /// The withdrawals (EIP-4895); `None` before Shanghai.
     pub withdrawals: Option<Vec<Withdrawal>>,
-    /// EIP-4788; `None` before Cancun.
+    /// The parent beacon block root (EIP-4788); `None` before Cancun.
     pub parent_beacon_block_root: Option<B256>,
-    /// EIP-7843; `None` before Amsterdam.
+    /// The slot number (EIP-7843); `None` before Amsterdam.
     pub slot_number: Option<u64>,
-    /// Gas limit that the block moves towards; the member's own wish before Amsterdam.
+    /// The target gas limit. Before Amsterdam, the member's own target applies.
     pub target_gas_limit: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct WireNewHead {
     build: Vec<WireBuild>,
 }
 
-/// What may be absent is a list of none or one.
+/// The RLP form of a build request. Optional fields are lists of zero or one item.
 #[derive(RlpEncodable, RlpDecodable)]
 struct WireBuild {
     parent: B256,
@@ -136,7 +136,7 @@ struct WireBuild {
     target_gas_limit: Vec<u64>,
 }
 
-/// The withdrawals are a list in a list: an absent list and an empty one are not the same.
+/// The RLP form of a payload. The withdrawals are a nested list, to distinguish an absent list from an empty one.
 #[derive(RlpEncodable, RlpDecodable)]
 #[rlp(trailing)]
 pub(crate) struct WirePayload {

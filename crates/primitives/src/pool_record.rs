@@ -1,4 +1,4 @@
-//! A pool transaction at rest: what storage keeps so that the replicated pool survives a restart.
+//! The stored form of pool transactions, which lets the replicated pool survive a restart.
 
 use crate::{
     AdmissionId, EntryError, Transaction,
@@ -9,7 +9,7 @@ use alloy_rlp::{Decodable, RlpDecodable, RlpEncodable};
 /// A transaction of the replicated pool.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PoolRecord {
-    /// Its place among all admitted transactions.
+    /// The transaction's admission sequence number.
     pub id: AdmissionId,
     /// Index of the `Admit` entry that brought it.
     pub admitted_at: u64,
@@ -18,17 +18,16 @@ pub struct PoolRecord {
     pub replaced_at: Option<u64>,
     /// The transaction.
     pub transaction: Transaction,
-    /// The place in the order of blocks that a replacement has inherited, from cluster version 2 on. Without it the
-    /// place is `id`.
+    /// The ordering position that a replacement inherited, from cluster version 2 on. If `None`, the position is `id`.
     pub place: Option<AdmissionId>,
 }
 
 /// A change of the stored pool by an applied entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PoolChange {
-    /// A record is new, or reads differently now.
+    /// Inserts or updates a record.
     Put(PoolRecord),
-    /// A record is gone (included, dropped, or stale).
+    /// Removes the record of a transaction that was included, dropped or stale.
     Remove(AdmissionId),
 }
 
@@ -45,7 +44,7 @@ struct WireRecord {
 }
 
 impl PoolRecord {
-    /// The record's bytes.
+    /// Encodes the record for storage.
     pub fn encode(&self) -> Vec<u8> {
         alloy_rlp::encode(WireRecord {
             id: self.id,
@@ -56,7 +55,7 @@ impl PoolRecord {
         })
     }
 
-    /// Reads [`Self::encode`] back.
+    /// Decodes the output of [`Self::encode`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, EntryError> {
         let wire = WireRecord::decode(&mut bytes)?;
         Ok(Self {

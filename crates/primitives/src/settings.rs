@@ -1,11 +1,10 @@
-//! Settings that all members share: what the genesis file says, and what was set since, through the log.
+//! Replicated cluster settings: the genesis file's options, plus later changes made through the Raft log.
 //!
-//! A `Settings` entry either keeps the genesis file's options of the leader that wrote the first one, so that members
-//! whose files differ go by the same, or changes some values from a block on. Forks have their own beginning: a time
-//! or a height.
+//! A `Settings` entry either records the genesis options of the leader that wrote the first such entry, so that members with
+//! different files agree, or changes some values from a given block on. Forks have their own activation time or height.
 //!
-//! **Invariant**: whether an entry counts depends on the entry and the chain alone, never on what a release knows. The
-//! leader has checked the rest on the settings that the entry names, and it counts on those only.
+//! **Invariant**: whether an entry takes effect depends only on the entry and the chain, never on the release that applies it. The
+//! leader has validated the rest against the settings that the entry names, and the entry takes effect only on those.
 
 use crate::{
     ChainSpec, ClusterGenesis, ClusterOptions, ClusterVersion, GenesisError, chain_spec, limits,
@@ -19,9 +18,10 @@ use std::{collections::BTreeMap, sync::Arc};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsEntry {
-    /// Index of the settings entry before this one; 0 where there is none. On any other it does not count.
+    /// Log index of the previous settings entry, or 0 if there is none. If the current settings
+    /// have another index, this entry has no effect.
     pub after: u64,
-    /// What is new.
+    /// The change that the entry makes.
     pub content: SettingsContent,
 }
 
@@ -29,50 +29,50 @@ pub struct SettingsEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingsContent {
-    /// The options of a leader's genesis file, gas limit included: what holds where nothing was set.
+    /// The options of a leader's genesis file, including the gas limit. They are the defaults for values that were never set.
     Genesis(ClusterOptions),
     /// Values that an operator set.
     Change(SettingsChange),
-    /// A version that every member's program has.
+    /// A cluster version that every member's binary supports.
     Version(ClusterVersion),
 }
 
-/// Values that hold from a block on. What is absent stays as it is.
+/// A change of settings that applies from a given block on. Absent values stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SettingsChange {
-    /// The first block that the values hold for; the next one when absent. Forks have their own beginning.
+    /// The first block that the values apply to; by default the next one. Forks have their own activation point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from_block: Option<u64>,
-    /// Gas limit that blocks move to, by 1/1024 a block.
+    /// The target gas limit. Each block moves towards it by up to 1/1024.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_limit: Option<u64>,
     /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block_time_ms: Option<u64>,
-    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between the two.
+    /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub empty_block_time_ms: Option<u64>,
-    /// Wei a gas that a transaction must offer beyond the base fee.
+    /// The minimum priority fee of a transaction, in wei per gas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_priority_fee: Option<u64>,
     /// Receives priority fees.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fee_recipient: Option<Address>,
-    /// Bytes of code that a new contract may have.
+    /// The maximum code size of a new contract, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
-    /// The first block begins by installing the system contracts that the state lacks.
+    /// Whether the change's first block starts by installing the system contracts that the state lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub install_contracts: bool,
-    /// The chain id, at once and for all blocks. Only clients of a development chain set it.
+    /// The chain id, which applies immediately and to all blocks. Only clients of a development chain set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chain_id: Option<u64>,
-    /// Where forks begin, by their keys of a genesis file: `amsterdamTime` at a time, `berlinBlock` at a height; `None`
-    /// takes one back that has not begun.
+    /// Fork activations, by genesis file key: a time for `amsterdamTime`, a height for
+    /// `berlinBlock`. `None` cancels a fork that is not active yet.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forks: BTreeMap<String, Option<u64>>,
-    /// Blobs of a block from a fork on, by the fork's name in a genesis file's `blobSchedule`.
+    /// Blob limits by fork, keyed as in a genesis file's `blobSchedule`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blob_schedule: BTreeMap<String, BlobLimits>,
 }
@@ -81,15 +81,15 @@ pub struct SettingsChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BlobLimits {
-    /// With more, blobs become dearer.
+    /// The target number of blobs per block. Above it, the blob base fee rises.
     pub target: u64,
-    /// The most.
+    /// The maximum number of blobs per block.
     pub max: u64,
-    /// How slowly the price follows: the higher, the slower.
+    /// The update fraction of the blob base fee. A higher value makes the fee change more slowly.
     pub base_fee_update_fraction: u64,
 }
 
-/// All settings entries that counted: what storage keeps.
+/// The stored form of the settings: the result of all entries that took effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SettingsRecord {
@@ -100,7 +100,7 @@ pub struct SettingsRecord {
     pub genesis: Option<ClusterOptions>,
     /// Later changes, in the order in which they take effect. Each has its first block.
     pub changes: Vec<SettingsChange>,
-    /// The highest version that an entry named.
+    /// The highest cluster version that any entry has set.
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
 }
@@ -109,30 +109,30 @@ pub struct SettingsRecord {
 #[derive(Clone, Debug)]
 pub struct Settings {
     record: SettingsRecord,
-    /// Options where nothing was set; the gas limit is there.
+    /// The default options, for values that were never set. Its gas limit is always present.
     base: ClusterOptions,
     genesis_spec: Arc<ChainSpec>,
     spec: Arc<ChainSpec>,
 }
 
-/// Why settings cannot be changed so.
+/// The reason why a settings change is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// No value is given.
+    /// The change sets no value.
     #[error("nothing to set")]
     Nothing,
-    /// Another entry came first.
+    /// Another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
     Outdated,
-    /// The chain is past the block.
+    /// The requested first block has already been built.
     #[error("block {from_block} is built already: the next one is {next}")]
     Built {
-        /// Where the values should begin.
+        /// The requested first block.
         from_block: u64,
-        /// The first that may be asked for.
+        /// The earliest block that may be requested.
         next: u64,
     },
-    /// The chain is past the fork's beginning, old or new.
+    /// The chain has passed the fork's old or new activation point.
     #[error(
         "`{key}` cannot be changed: {at} is not after the last block, which has {head}; a fork that has begun stays, and a new one needs a later beginning"
     )]
@@ -141,44 +141,44 @@ pub enum SettingsError {
         key: String,
         /// Its time or height.
         at: u64,
-        /// The last block's.
+        /// The head block's time or height.
         head: u64,
     },
-    /// Not a fork that can be set.
+    /// The key does not name a fork that can be scheduled.
     #[error("no fork begins with `{key}`; there are {}", chain_spec::fork_keys().collect::<Vec<_>>().join(", "))]
     UnknownFork {
-        /// What was asked for.
+        /// The requested key.
         key: String,
     },
-    /// A value that makes no chain.
+    /// A value is out of range.
     #[error("`{key}` is {expected}, got {got}")]
     Range {
         /// The setting.
         key: &'static str,
         /// The value found.
         got: u64,
-        /// What it may be.
+        /// The allowed range.
         expected: &'static str,
     },
-    /// Not a fork that blobs depend on.
+    /// The fork has no blob parameters of its own.
     #[error("`{fork}` has no blobs of its own; there are {}", chain_spec::blob_forks().collect::<Vec<_>>().join(", "))]
     NoBlobFork {
-        /// What was asked for.
+        /// The requested fork.
         fork: String,
     },
-    /// A fork that changes nothing but blobs, and does not say how.
+    /// A blob-parameter-only fork has no entry in the blob schedule.
     #[error("`{fork}` needs its blobs in the blob schedule")]
     NoBlobLimits {
         /// The fork.
         fork: String,
     },
-    /// Too many changes wait for their block.
+    /// Too many changes are pending.
     #[error("{got} changes wait for their blocks already")]
     Full {
-        /// How many.
+        /// The number of pending changes.
         got: usize,
     },
-    /// The forks do not fit together.
+    /// The fork schedule is inconsistent.
     #[error(transparent)]
     Forks(#[from] GenesisError),
 }
@@ -188,7 +188,7 @@ impl SettingsChange {
         Self { from_block: None, ..self.clone() } == Self::default()
     }
 
-    /// These values over earlier ones.
+    /// Merges this change over an earlier one. This change's values win.
     fn over(self, before: Self) -> Self {
         let (mut forks, mut blob_schedule) = (before.forks, before.blob_schedule);
         forks.extend(self.forks);
@@ -208,7 +208,7 @@ impl SettingsChange {
         }
     }
 
-    /// Returns whether executing an old block again needs this change's own first block.
+    /// Returns whether the change affects execution, so that re-executing old blocks needs its exact first block.
     fn changes_execution(&self) -> bool {
         self.code_size_limit.is_some() || self.install_contracts
     }
@@ -270,7 +270,7 @@ impl Settings {
             false => Arc::new(genesis_spec.with_forks(forks.into_iter(), blobs.into_iter())?),
         };
         let base = match &record.genesis {
-            // What concerns one member's directory alone stays its own.
+            // Options that affect only this member's data directory keep their local values.
             Some(agreed) => {
                 ClusterOptions { shards: own.shards, engine: own.engine, ..agreed.clone() }
             }
@@ -282,7 +282,7 @@ impl Settings {
         Ok(Self { record, base, genesis_spec, spec })
     }
 
-    /// The stored form of the settings.
+    /// Returns the stored form of the settings.
     pub fn record(&self) -> &SettingsRecord {
         &self.record
     }
@@ -292,7 +292,7 @@ impl Settings {
         self.record.version
     }
 
-    /// Whether the members have agreed on a chain for development.
+    /// Returns whether the members have agreed that this is a development chain.
     pub fn is_for_development(&self) -> bool {
         self.record.genesis.as_ref().is_some_and(|agreed| agreed.development)
     }
@@ -309,7 +309,7 @@ impl Settings {
         changes.fold(SettingsChange::default(), |before, change| change.over(before))
     }
 
-    /// All values that hold for a block; the gas limit is there.
+    /// Returns all options in effect at `block`. The gas limit is always present.
     pub fn at(&self, block: u64) -> ClusterOptions {
         let set = self.set_at(block);
         let base = &self.base;
@@ -324,12 +324,12 @@ impl Settings {
         }
     }
 
-    /// Where forks begin, by their keys of a genesis file.
+    /// Returns the activation time or height of each fork, by genesis file key.
     pub fn forks(&self) -> BTreeMap<String, u64> {
         let own = chain_spec::fork_keys()
             .filter_map(|key| Some((key.to_owned(), self.spec.fork_start(key)?)));
         let mut forks: BTreeMap<String, u64> = own.collect();
-        // Those that this release cannot run are in no rules.
+        // Forks that this release cannot run are missing from the chain spec, so take them from the changes.
         for (key, at) in self.record.changes.iter().flat_map(|change| &change.forks) {
             match at {
                 Some(at) => drop(forks.insert(key.clone(), *at)),
@@ -339,20 +339,20 @@ impl Settings {
         forks
     }
 
-    /// Forks that wait for their beginning behind a block.
+    /// Returns the keys of the scheduled forks that are not yet active at `head`.
     pub fn forks_after(&self, head: &Header) -> Vec<String> {
         let place = |key: &str| chain_spec::place_of(key, head.number, head.timestamp);
         let waiting = self.forks().into_iter().filter(|(key, at)| *at > place(key));
         waiting.map(|(key, _)| key).collect()
     }
 
-    /// Whether a block cut when the log had been applied up to `pool_index` was made by these settings. One that
-    /// was made by earlier ones does not join the chain; its leader makes it again.
+    /// Returns whether a block cut at log index `pool_index` was built with these settings. A block
+    /// built with earlier settings is rejected, and its leader builds it again.
     pub fn hold_for(&self, pool_index: u64) -> bool {
         pool_index >= self.record.index
     }
 
-    /// A fork that has begun at a block and that this release cannot run.
+    /// Returns a fork that is active at the given block but that this release cannot run, if there is one.
     pub fn missing_fork(&self, number: u64, timestamp: u64) -> Option<&str> {
         let scheduled = self.record.changes.iter().flat_map(|change| &change.forks);
         let scheduled: BTreeMap<_, _> = scheduled.collect();
@@ -363,7 +363,7 @@ impl Settings {
         begun.find(|(key, _)| !chain_spec::runs_fork(key)).map(|(key, _)| key.as_str())
     }
 
-    /// Whether a leader may propose this change: all that [`Self::apply`] leaves to it.
+    /// Validates a change before the leader proposes it, including the checks that [`Self::apply`] omits.
     pub fn check(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
         if change.is_empty() {
             return Err(SettingsError::Nothing);
@@ -426,7 +426,7 @@ impl Settings {
         Ok(Self::build(self.genesis_spec.clone(), self.base.clone(), record)?)
     }
 
-    /// A fork moves neither from nor to where the chain has been.
+    /// Checks that no fork is moved from or to a point that the chain has already passed.
     fn check_forks(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
         for (key, at) in &change.forks {
             let here = chain_spec::place_of(key, head.number, head.timestamp);
@@ -449,7 +449,7 @@ impl SettingsRecord {
     fn add(&mut self, change: SettingsChange) {
         let place = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(place, change);
-        // The first ones have begun long ago: fewer may wait than are kept.
+        // Merge the oldest changes. They are already in effect, because fewer changes may be pending than are kept.
         while self.changes.len() > limits::SETTINGS_CHANGE_COUNT_MAX {
             let begun = limits::SETTINGS_CHANGE_COUNT_MAX - limits::SETTINGS_WAITING_COUNT_MAX;
             let mut oldest = self.changes[..begun].iter();

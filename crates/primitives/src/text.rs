@@ -1,32 +1,31 @@
-//! The text of files that people write: UTF-8, or UTF-16 as Windows tools save it, with or without a byte-order
-//! mark.
+//! Decodes user-written text files: UTF-8, or UTF-16 as Windows tools save it, with or without a byte-order mark.
 
 use std::{
     borrow::Cow,
     io::{self, Cursor, Read},
 };
 
-/// Bytes that are no text.
+/// An error in decoding a text file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Neither UTF-8 nor marked as anything else.
+    /// The file is not valid UTF-8 and is not marked as another encoding.
     #[error("line {line} is not UTF-8: save the file as UTF-8")]
     Utf8 {
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// UTF-16 with half a character in it.
+    /// The file is malformed UTF-16.
     #[error("the file begins as UTF-16 and is damaged: save it as UTF-8")]
     Utf16,
-    /// UTF-32.
+    /// The file is UTF-32, which is not supported.
     #[error("the file is UTF-32: save it as UTF-8")]
     Utf32,
 }
 
-/// The text of a file. The first bytes tell its encoding; a byte-order mark is no part of the text.
+/// Decodes a file's text, detecting the encoding from its first bytes. A byte-order mark is removed.
 ///
 /// # Errors
-/// [`TextError`] where the bytes are not of the encoding that they begin with.
+/// Returns [`TextError`] if the bytes are not valid in the detected encoding.
 pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
@@ -40,8 +39,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-/// The text of a file as [`decode_text`] gives it. UTF-8 is read piece by piece, so the file may be larger than the memory.
-/// Errors of the text are I/O errors that carry a [`TextError`].
+/// Returns a reader of the text that [`decode_text`] would produce. UTF-8 is streamed, so the file
+/// may be larger than memory. Decoding errors are I/O errors that wrap a [`TextError`].
 pub(crate) fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
     bytes.by_ref().take(3).read_to_end(&mut start)?;
@@ -57,7 +56,7 @@ pub(crate) fn text_reader<'a>(mut bytes: impl Read + 'a) -> io::Result<Box<dyn R
     Ok(Box::new(Utf8Reader { bytes, line: 1, unchecked: Vec::new() }))
 }
 
-/// Passes bytes on, and fails at the first piece that is not UTF-8.
+/// A pass-through reader that fails at the first chunk that is not valid UTF-8.
 struct Utf8Reader<R> {
     bytes: R,
     line: usize,

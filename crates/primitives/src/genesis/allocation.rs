@@ -1,4 +1,4 @@
-//! The accounts of a genesis, packed: one with a balance alone takes about 34 bytes, a tenth of what alloy's map needs.
+//! The genesis allocation in packed form. An account with only a balance takes about 34 bytes, a tenth of its size in alloy's map.
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use alloy_genesis::GenesisAccount;
@@ -33,7 +33,7 @@ struct SlotRecord {
 }
 
 impl Allocation {
-    /// Adds an account. Of two with the same address the later one counts, as in geth.
+    /// Adds an account. If an address occurs twice, the later entry wins, as in geth.
     pub(super) fn insert(&mut self, address: Address, account: GenesisAccount) {
         let slot =
             |(slot, value): (B256, B256)| SlotRecord { slot: slot.into(), value: value.into() };
@@ -63,7 +63,7 @@ impl Allocation {
         self.records(partition).map(|record| (record.address, record.into())).collect()
     }
 
-    /// Returns all accounts as diffs on the empty state, each of whole partitions and small beside the allocation.
+    /// Returns all accounts as diffs on the empty state. Each diff covers whole partitions and is small relative to the allocation.
     pub fn parts(&self) -> impl Iterator<Item = StateDiff> {
         let bytes: usize = self.partitions.values().map(Vec::len).sum();
         let step = (256 / (1 + bytes / PART_BYTES)).max(1);

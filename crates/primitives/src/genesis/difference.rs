@@ -1,4 +1,4 @@
-//! What two genesis files say differently, key by key.
+//! Compares two genesis files key by key.
 
 use super::ClusterGenesis;
 use crate::chain_spec::portable_config;
@@ -6,14 +6,14 @@ use alloy_genesis::Genesis;
 use serde_json::Value;
 use std::fmt;
 
-/// A key of which two genesis files say different things.
+/// A key whose value differs between two genesis files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Where, from the top: `config.chainId`.
+    /// The key's full path, such as `config.chainId`.
     pub key: String,
-    /// What the first file says; `None`: nothing.
+    /// The value in the first file, or `None` if it is absent.
     pub first: Option<String>,
-    /// What the second file says.
+    /// The value in the second file, or `None` if it is absent.
     pub second: Option<String>,
 }
 
@@ -25,7 +25,7 @@ impl fmt::Display for Difference {
 }
 
 impl ClusterGenesis {
-    /// The differences to `other` beside those of accounts, in the order of the keys.
+    /// Returns the differences from `other`, excluding accounts, in key order.
     pub fn differences(&self, other: &Self) -> Vec<Difference> {
         let json = |genesis: &Self| {
             let genesis = Genesis {

@@ -1,6 +1,5 @@
-//! Genesis files as people have them, read as geth reads them: letter case of keys does not matter, numbers may be
-//! numbers or text, decimal or hexadecimal. Other clients' keys are passed over in accounts and kept in `config`,
-//! where `foreign.rs` reviews them.
+//! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON numbers or strings, decimal or
+//! hexadecimal. Other clients' keys are ignored in accounts and kept in `config`, where `foreign.rs` reviews them.
 
 use super::{Allocation, GenesisError};
 use crate::{
@@ -60,10 +59,10 @@ const BLOCKRAFT_NUMBERS: &[&str] =
 const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
-/// Numbers of `config`.
+/// The keys of `config` that have numeric values.
 const CONFIG_NUMBER_LISTS: [&[&str]; 2] = [CONFIG_NUMBERS, FORK_KEYS];
 
-/// What a reader does with `alloc`.
+/// Whether a reader parses or skips `alloc`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Accounts {
     Read,
@@ -142,8 +141,8 @@ fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {
     Ok(Value::Object(schedule))
 }
 
-/// Adds a value; a number as what the types behind it read: a JSON number where it fits into one. Where we know a key,
-/// `null` is absent.
+/// Inserts a value into `object`. Numbers are normalised to the form that the target types parse: a
+/// JSON number where it fits. For a known key, `null` is treated as absent.
 fn insert(
     object: &mut serde_json::Map<String, Value>,
     key: Cow<'static, str>,
@@ -156,7 +155,7 @@ fn insert(
     let value = if numbers.iter().any(|list| list.contains(&&*key)) {
         let number = number(raw, || format!("{path}{key}"))?;
         match u64::try_from(number) {
-            // alloy's type of the genesis' own fields reads text alone.
+            // alloy's type for the top-level fields accepts only strings.
             Ok(small) if !path.is_empty() => Value::from(small),
             _ => Value::from(format!("{number:#x}")),
         }
@@ -284,14 +283,14 @@ fn account(address: &str, raw: &RawValue) -> Result<(Address, GenesisAccount), G
                 let slots: Option<_> = slots.collect();
                 account.storage = Some(slots.ok_or_else(|| invalid(&key, raw))?);
             }
-            // `secretKey`, and what other programs write beside: of no use to a chain.
+            // Ignore `secretKey` and other programs' extra keys, which do not affect the chain.
             _ => {}
         }
     }
     Ok((parsed, account))
 }
 
-/// Up to 32 bytes in hexadecimal, with or without `0x`.
+/// Parses up to 32 bytes of hexadecimal, with or without `0x`.
 pub(super) fn word(text: &str) -> Option<B256> {
     let digits = strip_0x(text);
     let word = U256::from_str_radix(digits, 16).ok()?;
@@ -302,7 +301,7 @@ fn strip_0x(text: &str) -> &str {
     text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text)
 }
 
-/// A number: as such or as text, decimal or with `0x`.
+/// Parses a JSON number, or a string in decimal or with a `0x` prefix.
 pub(super) fn number(raw: &RawValue, key: impl Fn() -> String) -> Result<U256, GenesisError> {
     let invalid = || GenesisError::Value { key: key(), got: shorten(raw.get()) };
     let text: String = match raw.get().as_bytes().first() {
@@ -328,8 +327,8 @@ pub(super) fn shorten(text: &str) -> String {
     }
 }
 
-/// The members of an object, in its order. Those that `known` names in any letter case have that name; the others
-/// keep theirs.
+/// Parses the members of a JSON object in order. Keys that match one in `known` case-insensitively
+/// get its spelling; the others keep theirs.
 fn fields<'a>(
     text: &'a str,
     path: &str,
@@ -363,7 +362,7 @@ fn name_fields<'a>(
     Ok(named)
 }
 
-/// An object as it is written.
+/// The members of a JSON object in their original order, including duplicates.
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'de> Deserialize<'de> for Fields<'de> {

@@ -8,7 +8,7 @@ use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// A fork this many seconds ahead stands for "never": ten years.
+/// A fork scheduled this many seconds ahead (ten years) is treated as never activating.
 const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
 
 /// A key of a genesis file that does not do what its author expects.
@@ -16,16 +16,16 @@ const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
 pub struct KeyFinding {
     /// The key, as the file spells it.
     pub key: String,
-    /// How much it matters.
+    /// The severity of the finding.
     pub effect: KeyEffect,
-    /// The reason, and what to do.
+    /// An explanation, and the suggested fix.
     pub advice: &'static str,
 }
 
-/// The weight of a [`KeyFinding`].
+/// The severity of a [`KeyFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyEffect {
-    /// The chain would accept other blocks or transactions than the file describes: no new data directory is made.
+    /// The chain would accept different blocks or transactions than the file describes, so creating a data directory is refused.
     Refused,
     /// The key has no effect.
     Ignored,
@@ -38,7 +38,7 @@ impl fmt::Display for KeyFinding {
 }
 
 impl ClusterGenesis {
-    /// Returns the keys that this release does not obey. `now` is in seconds since 1970.
+    /// Returns the keys that this release does not honour. `now` is Unix time in seconds.
     pub fn review(&self, now: u64) -> Vec<KeyFinding> {
         let config = &self.genesis.config;
         let mut findings = Vec::new();
@@ -114,7 +114,7 @@ fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
     (effect, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
-/// Writes the keys that have an option here into `config.blockraft`, where that does not set the option itself.
+/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those are already set.
 pub(super) fn translate(config: &mut ChainConfig) {
     let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
     let mut options = written.cloned().unwrap_or_else(Map::new);

@@ -1,4 +1,4 @@
-//! Genesis files: what is read, what is refused, and which block 0 they make.
+//! Tests of genesis files: which are accepted or rejected, and the resulting block 0.
 
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{Address, B256, U256, b256};
@@ -128,7 +128,7 @@ fn an_allocation_becomes_a_diff_with_code_and_storage() {
     assert_eq!(slots, vec![(U256::from(1), U256::from(9))], "a zero slot is no slot");
 }
 
-/// The first release knew the time of the fork and not what it brings to headers.
+/// The first release knew Amsterdam's activation time but not its header fields.
 #[test]
 fn amsterdam_from_block_0_reads_back_as_it_was_begun() {
     let text = DEV.replace("\"osakaTime\": 0,", "\"osakaTime\": 0, \"amsterdamTime\": 0,");

@@ -1,4 +1,5 @@
-//! Genesis files as people have them: what geth reads is read alike, what is unclear is refused by name.
+//! Tests of real-world genesis files: input that geth accepts is parsed the same way, and ambiguous
+//! input is rejected with the key's name.
 
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{ClusterGenesis, GenesisError};

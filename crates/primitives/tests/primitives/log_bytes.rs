@@ -1,5 +1,4 @@
-//! What the log holds for a transaction: as much as its raw bytes and little more, and the same when it is
-//! read back.
+//! Tests of the log encoding of transactions: it is barely larger than the raw bytes, and it round-trips.
 
 use alloy_consensus::{Eip658Value, Header, Signed, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_eips::Encodable2718;
@@ -20,7 +19,7 @@ fn address(of: &str, index: u64) -> Address {
     Address::from_word(word(of, index))
 }
 
-/// As wallets sign them: realistic lengths of every field.
+/// Returns a transaction with realistic field lengths, as wallets sign them.
 fn transaction(index: u64, sender: Address, to: Address, input: Vec<u8>) -> Transaction {
     let tx = TxEip1559 {
         chain_id: 1337,
@@ -139,7 +138,7 @@ fn token_transfers(senders: u64) -> Workload {
     }))
 }
 
-/// Two tokens move and a pool of its own answers, as a swap of Uniswap V3 does.
+/// Returns a workload like Uniswap V3 swaps: two token transfers and a pool of its own.
 fn swaps(senders: u64) -> Workload {
     Workload::new((0..COUNT).map(|i| {
         let (from, pool) = (address("sender", i % senders), address("pool", i));
@@ -179,7 +178,7 @@ fn swaps(senders: u64) -> Workload {
 
 #[test]
 fn the_log_holds_little_more_than_the_transactions() {
-    // The dearest case, a sender for every transaction, and one that is common under load.
+    // Measure the worst case, with one sender per transaction, and a case that is common under load.
     for (name, workload, limit) in [
         ("transfer", transfers(COUNT), 1.8),
         ("ERC-20 transfer", token_transfers(COUNT), 2.8),
@@ -199,7 +198,7 @@ fn the_log_holds_little_more_than_the_transactions() {
     }
 }
 
-/// What no block of today has, but a reader must not stumble over.
+/// Values that no current block contains must still round-trip.
 #[test]
 fn unusual_blocks_read_back() {
     let receipt = |status, cumulative_gas_used, logs| Receipt { status, cumulative_gas_used, logs };

@@ -1,4 +1,4 @@
-//! Settings entries: which count, and what holds afterwards.
+//! Tests of settings entries: which take effect, and the resulting settings.
 
 use alloy_consensus::Header;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
