@@ -1,42 +1,42 @@
-//! The errors of blobs, with geth's texts.
+//! Blob validation errors, with geth's messages.
 
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
 
-/// Why the blobs of a transaction are not taken (geth: `core/txpool/validation.go`).
+/// The reason why a transaction's blobs are rejected (geth: `core/txpool/validation.go`).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BlobError {
-    /// The transaction as blocks hold it, without its blobs.
+    /// The transaction has no blob sidecar.
     #[error("missing sidecar in blob transaction")]
     MissingSidecar,
-    /// Proofs of cells (version 1, EIP-7594) before Osaka.
+    /// The sidecar has cell proofs (version 1, EIP-7594) before Osaka.
     #[error("unexpected sidecar version, want: {want}, got: {got}")]
     SidecarVersion {
-        /// What the fork asks for.
+        /// The version that the fork requires.
         want: u8,
-        /// What came.
+        /// The sidecar's version.
         got: u8,
     },
-    /// Less than the least that blob gas can cost.
+    /// The blob fee cap is below the minimum blob gas price.
     #[error("transaction gas price below minimum: blob fee cap {fee_cap}, minimum needed {needed}")]
     FeeTooLow {
-        /// The transaction's, wei.
+        /// The transaction's blob fee cap, in wei.
         fee_cap: u128,
-        /// Wei.
+        /// The minimum, in wei.
         needed: u128,
     },
-    /// No hash of a blob.
+    /// The transaction has no blob hashes.
     #[error("blobless blob transaction")]
     NoBlobs,
-    /// More than one transaction may have (EIP-7594).
+    /// The transaction has more blobs than allowed (EIP-7594).
     #[error("too many blobs in transaction: have {have}, permitted {permitted}")]
     TooManyBlobs {
-        /// The transaction's.
+        /// The number of blobs in the transaction.
         have: u64,
-        /// At most.
+        /// The maximum.
         permitted: u64,
     },
-    /// A blob too many or too few.
+    /// The number of blobs differs from the number of blob hashes.
     #[error("invalid number of {blobs} blobs compared to {hashes} blob hashes")]
     BlobCount {
         /// In the sidecar.
@@ -44,7 +44,7 @@ pub enum BlobError {
         /// In the transaction.
         hashes: u64,
     },
-    /// A commitment too many or too few.
+    /// The number of commitments differs from the number of blob hashes.
     #[error("invalid number of {commitments} blob commitments compared to {hashes} blob hashes")]
     CommitmentCount {
         /// In the sidecar.
@@ -52,25 +52,25 @@ pub enum BlobError {
         /// In the transaction.
         hashes: u64,
     },
-    /// The commitment of another blob.
+    /// A commitment does not match its versioned hash.
     #[error("blob {index}: computed hash {computed:#x} mismatches transaction one {named:#x}")]
     Hash {
-        /// Which blob.
+        /// Index of the blob.
         index: u64,
-        /// Of the commitment.
+        /// The hash computed from the commitment.
         computed: B256,
-        /// In the transaction.
+        /// The hash in the transaction.
         named: B256,
     },
-    /// A proof too many or too few.
+    /// The sidecar has the wrong number of proofs.
     #[error("invalid number of {got} blob proofs expected {expected}")]
     ProofCount {
         /// In the sidecar.
         got: u64,
-        /// One a blob, or 128 a blob from Osaka on.
+        /// One per blob, or 128 per blob from Osaka on.
         expected: u64,
     },
-    /// The proofs do not prove that the blobs are those of the commitments.
+    /// KZG verification of the blobs against their commitments failed.
     #[error("KZG verification error: {0}")]
     Kzg(String),
 }

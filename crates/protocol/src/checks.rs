@@ -1,4 +1,4 @@
-//! The checks of a raw transaction that need no state.
+//! Stateless validation of raw transactions.
 //!
 //! [`decode`] makes all of them. [`parse`] is the cheap half (1 µs) and [`recover`] the expensive one (50 µs), for
 //! shells that recover on worker threads.
@@ -32,9 +32,9 @@ use blockraft_primitives::{
 };
 use std::sync::Arc;
 
-/// Bytes of init code that a creation may have (EIP-3860, from Shanghai).
+/// Maximum size of init code in bytes (EIP-3860, from Shanghai).
 const INIT_CODE_SIZE_MAX: usize = 49_152;
-/// The same from Amsterdam on (EIP-7954).
+/// Maximum size of init code from Amsterdam on (EIP-7954).
 const INIT_CODE_SIZE_MAX_AMSTERDAM: usize = 131_072;
 /// The highest gas limit of a transaction from Amsterdam on.
 const TX_GAS_LIMIT_MAX_AMSTERDAM: u64 = u32::MAX as u64;
@@ -44,13 +44,14 @@ const TX_GAS_LIMIT_MAX_AMSTERDAM: u64 = u32::MAX as u64;
 pub struct AdmissionRules {
     /// EIP-155 chain id.
     pub chain_id: u64,
-    /// Gas of a block.
+    /// The block gas limit.
     pub block_gas_limit: u64,
-    /// Additional rules of the node that takes the transaction.
+    /// Additional rules of the node that receives the transaction.
     pub submission: SubmissionRules,
-    /// Wei a gas that a transaction must offer beyond the base fee.
+    /// The minimum priority fee, in wei per gas.
     pub min_priority_fee: u128,
-    /// The next block's base fee, wei a gas, where a transaction that offers less is refused at once. Elsewhere it waits.
+    /// The next block's base fee in wei per gas, if transactions that offer less are rejected
+    /// immediately. If `None`, they wait in the pool.
     pub base_fee: Option<u64>,
     /// The rules that a development chain waives.
     pub exemptions: Exemptions,
@@ -58,21 +59,20 @@ pub struct AdmissionRules {
     pub version: ClusterVersion,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
-    /// Bytes of code that a new contract may have, where a setting replaces the fork's limit.
+    /// The maximum code size of a new contract in bytes, if a setting overrides the fork's limit.
     code_size_limit: Option<usize>,
     forks: Forks,
 }
 
-/// A node's own rules for transactions that clients send to it. They are no rules of the chain, and may differ
-/// between nodes.
+/// A node's own rules for transactions that clients send to it. They are not consensus rules, and may differ between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubmissionRules {
-    /// Wei that a transaction's gas may cost at most; `None`: no limit.
+    /// The maximum total gas fee of a transaction in wei, or `None` for no limit.
     pub fee_cap: Option<U256>,
-    /// Whether legacy transactions without a chain id are taken (EIP-155).
+    /// Whether legacy transactions without a chain id are accepted (EIP-155).
     pub unprotected: bool,
-    /// Whether a transaction is taken that offers nothing for gas, though gas has a price. It would never run, and
-    /// keep its sender's later ones waiting.
+    /// Whether to accept a transaction with a zero gas price on a chain that has a base fee. It
+    /// would never run, and would block its sender's later transactions.
     pub unpaid: bool,
 }
 
@@ -83,10 +83,10 @@ impl Default for SubmissionRules {
     }
 }
 
-/// Wei of one ether.
+/// The number of wei in one ether.
 const WEI_PER_ETHER: u128 = 1_000_000_000_000_000_000;
 
-/// Forks that change what is admitted. Each stands for the first one that has the change.
+/// Activation flags of the forks that change the admission rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Forks {
     homestead: bool,
@@ -102,7 +102,7 @@ struct Forks {
 }
 
 impl AdmissionRules {
-    /// The rules on top of the block `head`; `options` hold for the next one.
+    /// Returns the rules for the block after `head`, whose settings are `options`.
     pub fn at(spec: &ChainSpec, head: &Header, options: &ClusterOptions) -> Self {
         let (number, time) = (head.number + 1, head.timestamp);
         Self {
@@ -130,8 +130,8 @@ impl AdmissionRules {
         }
     }
 
-    /// The rules of the block at `timestamp` on top of `parent`, if a fork that changes them begins with it. They have no limit of
-    /// a block's gas, which is a setting.
+    /// Returns the rules of the block at `timestamp` on `parent`, if that block activates a fork
+    /// that changes them. The block gas limit is a setting, so these rules leave it unbounded.
     pub fn of_new_fork(spec: &ChainSpec, parent: &Header, timestamp: u64) -> Option<Self> {
         let options = ClusterOptions { gas_limit: Some(u64::MAX), ..ClusterOptions::default() };
         let rules = Self::at(spec, &Header { timestamp, ..parent.clone() }, &options);
@@ -187,12 +187,13 @@ pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, Po
     with_sender(tx, sender, rules)
 }
 
-/// The sender that an unsigned transaction names, where such transactions are taken.
+/// Returns the sender of an impersonated transaction, if the chain accepts such transactions.
 pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
     rules.exemptions.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
 }
 
-/// The rest of [`recover`], for a sender that another member has recovered.
+/// Performs the steps of [`recover`] that follow signature recovery, for a sender that is already
+/// known, such as one that another member recovered.
 pub fn with_sender(
     tx: TxEnvelope,
     sender: Address,
@@ -204,7 +205,7 @@ pub fn with_sender(
     let may_lack_blobs =
         rules.exemptions.dialect.is_anvil() && unsigned_sender(&tx, rules).is_some();
     let tx = match tx {
-        // Tests of rollups act as a batch poster whose blobs they do not have.
+        // Rollup tests impersonate a batch poster without having its blobs.
         TxEnvelope::Eip4844(signed) if may_lack_blobs && signed.tx().sidecar().is_none() => {
             blobs::check_count(signed.tx().tx().blob_versioned_hashes.len() as u64)?;
             TxEnvelope::Eip4844(signed)
@@ -214,7 +215,7 @@ pub fn with_sender(
         }
         tx => tx,
     };
-    // Computed here once, on the caller's thread, and kept in the envelope.
+    // Compute the hash now, on the caller's thread; the envelope caches it.
     tx.tx_hash();
     Ok(Arc::new(Recovered::new_unchecked(tx, sender)))
 }
@@ -385,7 +386,7 @@ fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     Ok(())
 }
 
-/// Checked again when the transaction enters the pool, because the setting may have changed since.
+/// Checks the minimum priority fee. This is repeated when the transaction enters the pool, because the setting may have changed.
 pub(crate) fn check_priority_fee(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let tip = tx.max_priority_fee_per_gas().unwrap_or_else(|| tx.max_fee_per_gas());
     let needed = rules.min_priority_fee;
@@ -410,7 +411,8 @@ fn recipient_of(tx: &TxEnvelope, sender: Address) -> Recipient {
     }
 }
 
-/// EIP-2780, EIP-7976, EIP-7981. Intrinsic gas is bound by the cap of EIP-7825, the gas limit is not.
+/// Checks the gas limit under Amsterdam's rules (EIP-2780, EIP-7976, EIP-7981). The cap of EIP-7825
+/// applies to the intrinsic gas, not to the gas limit.
 fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), PoolError> {
     let gas = tx.gas_limit();
     let (intrinsic, floor) = amsterdam_gas(intrinsic_input(tx), recipient);
@@ -430,7 +432,8 @@ fn check_amsterdam_gas(tx: &TxEnvelope, recipient: Recipient) -> Result<(), Pool
     Ok(())
 }
 
-/// Checked again when the transaction enters the pool, because the limit may have changed since.
+/// Checks the gas limit against the block's. This is repeated when the transaction enters the pool,
+/// because the limit may have changed.
 pub(crate) fn check_block_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     if tx.gas_limit() > rules.block_gas_limit { Err(PoolError::BlockGasLimit) } else { Ok(()) }
 }

@@ -1,23 +1,24 @@
-//! Compares a member's clock with the other voters', because a block's time never goes back.
+//! Compares a member's clock with those of the other voters. Block timestamps never decrease, so a
+//! leader's wrong clock cannot be corrected later.
 
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
 /// A member's verdict on its own clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockVerdict {
-    /// It is close to the cluster's.
+    /// The clock is close to the cluster's.
     Right,
-    /// It is too far from the cluster's for a leader.
+    /// The clock is too far from the cluster's for this member to lead.
     Wrong {
-        /// Milliseconds that it is ahead.
+        /// How far the clock is ahead, in milliseconds.
         ahead_ms: i64,
     },
     /// Too few voters have reported their clocks.
     Unknown,
 }
 
-/// Judges a member's clock by those of other voters, in milliseconds ahead of it. `unable` voters are of an earlier release
-/// and cannot tell theirs: they count as agreeing. `voters` counts all, this member included.
+/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in milliseconds. `unable` counts voters of
+/// an earlier release, which cannot report theirs and count as agreeing. `voters` counts all voters, including this member.
 pub fn judge_clock(others: &[i64], unable: usize, voters: usize) -> ClockVerdict {
     if 2 * (others.len() + unable + 1) <= voters {
         return ClockVerdict::Unknown;
@@ -28,11 +29,11 @@ pub fn judge_clock(others: &[i64], unable: usize, voters: usize) -> ClockVerdict
     }
 }
 
-/// How far this member's clock is ahead of the cluster's, milliseconds, if that is too far for a leader. `others` are the
-/// clocks of other voters, milliseconds ahead of this one.
+/// Returns how far this member's clock is ahead of the cluster's in milliseconds, if the offset is
+/// too large for a leader. `others` are the offsets of other voters' clocks from this one.
 ///
-/// The cluster's clock is the median voter's. Of an even number the slower one of the two in the middle counts: a chain
-/// whose time stands still for a while goes on, one whose time has run ahead never comes back.
+/// The cluster's clock is the median of the voters'. With an even number, the slower of the middle two is used: a chain
+/// recovers from timestamps that stall for a while, but never from timestamps that have run ahead.
 fn excess_offset_ms(others: &[i64]) -> Option<i64> {
     let mut clocks = [others, &[0]].concat();
     clocks.sort_unstable();
@@ -40,8 +41,8 @@ fn excess_offset_ms(others: &[i64]) -> Option<i64> {
     (ahead.unsigned_abs() > CLOCK_OFFSET_MS_MAX).then_some(ahead)
 }
 
-/// Whether these clocks are enough to say that this member's is right, whatever the others show. `voters` counts this
-/// member, too.
+/// Returns whether a majority of `voters`, including this member, is close to this member's clock,
+/// so that the remaining responses cannot change the verdict.
 pub fn is_clock_confirmed(others: &[i64], voters: usize) -> bool {
     let near = others.iter().filter(|ahead| ahead.unsigned_abs() <= CLOCK_OFFSET_MS_MAX).count();
     2 * (near + 1) > voters

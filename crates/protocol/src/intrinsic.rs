@@ -1,27 +1,27 @@
-//! What a transaction costs before anything runs.
+//! Intrinsic gas: the cost of a transaction before any code runs.
 
 use alloy_eips::{
     eip2930::AccessList,
     eip7623::{tokens_in_calldata, transaction_floor_cost},
 };
 
-/// Any transaction (Yellow Paper, G_transaction).
+/// Base cost of a transaction (Yellow Paper, G_transaction).
 const TX: u64 = 21_000;
-/// A creation more (EIP-2).
+/// Additional cost of a contract creation (EIP-2).
 const CREATE: u64 = 32_000;
-/// A zero byte of data.
+/// Cost per zero byte of data.
 const ZERO_BYTE: u64 = 4;
-/// A byte of data that is not zero, before Istanbul.
+/// Cost per non-zero byte of data before Istanbul.
 const NONZERO_BYTE_FRONTIER: u64 = 68;
-/// A byte of data that is not zero (EIP-2028).
+/// Cost per non-zero byte of data (EIP-2028).
 const NONZERO_BYTE: u64 = 16;
-/// 32 bytes of init code (EIP-3860).
+/// Cost per 32-byte word of init code (EIP-3860).
 const INIT_CODE_WORD: u64 = 2;
-/// An address of the access list (EIP-2930).
+/// Cost per access list address (EIP-2930).
 const ACCESS_LIST_ADDRESS: u64 = 2_400;
-/// A slot of the access list (EIP-2930).
+/// Cost per access list slot (EIP-2930).
 const ACCESS_LIST_SLOT: u64 = 1_900;
-/// An authorization (EIP-7702, PER_EMPTY_ACCOUNT_COST).
+/// Cost per authorization (EIP-7702, PER_EMPTY_ACCOUNT_COST).
 const AUTHORIZATION: u64 = 25_000;
 
 /// The parts of a transaction that its intrinsic gas depends on.
@@ -29,11 +29,11 @@ const AUTHORIZATION: u64 = 25_000;
 pub struct IntrinsicInput<'a> {
     /// Call data, or init code.
     pub data: &'a [u8],
-    /// Whether it creates a contract.
+    /// Whether the transaction creates a contract.
     pub create: bool,
-    /// EIP-2930 list.
+    /// The access list (EIP-2930).
     pub access_list: Option<&'a AccessList>,
-    /// EIP-7702 tuples.
+    /// The number of EIP-7702 authorizations.
     pub authorizations: u64,
 }
 
@@ -48,7 +48,7 @@ pub struct IntrinsicRules {
     pub shanghai: bool,
 }
 
-/// Gas that the transaction must bring. Nothing here can overflow: a raw transaction is at most
+/// Returns the transaction's intrinsic gas. Nothing here can overflow: a raw transaction is at most
 /// [`TX_SIZE_MAX`](blockraft_primitives::limits::TX_SIZE_MAX) bytes.
 pub fn intrinsic_gas(input: IntrinsicInput<'_>, rules: IntrinsicRules) -> u64 {
     let zeros = input.data.iter().filter(|byte| **byte == 0).count() as u64;
@@ -75,21 +75,21 @@ pub fn floor_gas(data: &[u8]) -> u64 {
 
 /// Prices from Amsterdam on (EIP-2780, EIP-7976, EIP-7981).
 mod amsterdam {
-    /// Any transaction.
+    /// Base cost of a transaction.
     pub(super) const TX: u64 = 12_000;
-    /// A creation more.
+    /// Additional cost of a contract creation.
     pub(super) const CREATE: u64 = 12_000;
-    /// An account other than the sender's at the other end.
+    /// Additional cost if the recipient is not the sender.
     pub(super) const RECIPIENT: u64 = 3_000;
-    /// Ether for it.
+    /// Additional cost if ether is sent to another account.
     pub(super) const VALUE: u64 = 6_000;
-    /// An address of the access list, with its 20 bytes.
+    /// Cost per access list address, including its 20 bytes.
     pub(super) const ACCESS_LIST_ADDRESS: u64 = 2_900 + 20 * FLOOR_BYTE;
-    /// A slot of the access list, with its 32 bytes.
+    /// Cost per access list slot, including its 32 bytes.
     pub(super) const ACCESS_LIST_SLOT: u64 = 2_000 + 32 * FLOOR_BYTE;
-    /// An authorization.
+    /// Cost per authorization.
     pub(super) const AUTHORIZATION: u64 = 7_816;
-    /// A byte of data or of the access list, at least.
+    /// Floor cost per byte of data or access list.
     pub(super) const FLOOR_BYTE: u64 = 64;
 }
 
@@ -107,8 +107,8 @@ pub enum Recipient {
     NewContract,
 }
 
-/// Gas that a transaction must bring from Amsterdam on, and what it costs at least, whatever it runs. What the state decides
-/// (new accounts and slots, delegations) comes on top when it runs.
+/// Returns the intrinsic gas and the floor gas of a transaction from Amsterdam on. State-dependent
+/// costs (new accounts and slots, delegations) are charged in addition during execution.
 pub fn amsterdam_gas(input: IntrinsicInput<'_>, recipient: Recipient) -> (u64, u64) {
     use amsterdam as price;
     let base = price::TX

@@ -6,23 +6,22 @@
 //! One task owns the `Leader`, takes events from one queue, and carries out commands in their order. A command must
 //! not block that task: results come back as events.
 //!
-//! | Command | What the shell does | Event that follows |
+//! | Command | Action of the shell | Resulting event |
 //! |---|---|---|
-//! | `Barrier` | waits until all that was committed when the term began is applied (a read index, or a blank entry) | `CaughtUp` or `BarrierFailed` |
+//! | `Barrier` | waits until earlier commits are applied (a read index, or a blank entry) | `CaughtUp` or `BarrierFailed` |
 //! | `ProposeAdmit` | proposes `LogEntry::Admit` | `AdmitApplied` once applied here, else `AdmitFailed` |
 //! | `BuildBlock` | takes candidates from the pool, without those in proposed blocks, and runs them on the parent | `BlockBuilt` or `BuildFailed` |
-//! | `ProposeBlock` | proposes what was built, behind what was proposed before | `BlockApplied` once applied here, else `ProposalFailed` |
-//! | `DiscardBlock` | forgets what was built, proposed or not | |
-//! | `Reply`, `Refuse` | answers the submissions with these tickets | |
+//! | `ProposeBlock` | proposes the built block, after earlier proposals | `BlockApplied` once applied here, else `ProposalFailed` |
+//! | `DiscardBlock` | drops the built block, whether or not it was proposed | |
+//! | `Reply`, `Refuse` | responds to the submissions with these tickets | |
 //! | `Wake` | sets its one timer | `Timer` |
 //! | `StepDown` | hands leadership over | `Deposed` |
 //! | `MakeRoom` | proposes `LogEntry::MakeRoom` | |
 //!
-//! The shell sends `BlockApplied` for every block applied on this node, and `PoolReady` after each applied entry for
-//! which `Pool::has_executable` holds, `PoolCrowded` after each for which `Pool::needs_eviction` does, and `Fitness` before each
-//! `CaughtUp` and after each change. It passes a submitted batch through `Pool::precheck` first, which refuses
-//! invalid transactions and replacements of transactions in proposed blocks. For that it keeps an `PendingNonces` of all
-//! blocks from `ProposeBlock` to `BlockApplied`.
+//! The shell sends `BlockApplied` for every block applied on this node. After each applied entry it sends `PoolReady` if
+//! `Pool::has_executable` holds, and `PoolCrowded` if `Pool::needs_eviction` does. It sends `Fitness` before each `CaughtUp` and
+//! after each change. It first passes a submitted batch through `Pool::precheck`, which rejects invalid transactions. It also keeps
+//! a `PendingNonces` of all blocks between `ProposeBlock` and `BlockApplied`, so that their transactions are not selected again.
 //!
 //! # The pipeline
 //!
@@ -30,10 +29,10 @@
 //! order of the log makes that safe: if the parent is not applied, the blocks on it are not applied either. The
 //! number of proposed blocks is limited.
 //!
-//! **Invariants**: a submission is answered after its entry is applied. A proposal's result counts only in the term
-//! of the proposal; the verdict of an applied entry always counts. One block is built at a time, and proposed after
-//! its parent. In one term there are no two blocks on one parent, unless the log has refused the first or the chain has
-//! turned. No block is built and no verdict given before the barrier.
+//! **Invariants**: a submission gets its reply after its entry is applied. A proposal's result is used only in the term of the
+//! proposal; the verdict of an applied entry is always used. One block is built at a time, and is proposed after its parent. In one
+//! term there are no two blocks on one parent, unless the log has rejected the first or a development command has invalidated it
+//! (`ChainTurned`). No block is built and no verdict is given before the barrier.
 
 use crate::{PoolError, Refusal};
 use alloy_eips::eip2718::Encodable2718;
@@ -64,12 +63,12 @@ const ROOM_PAUSE_MS: u64 = 250;
 /// Identifies a submitted batch; unique among those that wait at this node.
 pub type Ticket = u64;
 
-/// The time, as the shell reads it just before a step.
+/// The current time, which the shell reads just before a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
-    /// For intervals.
+    /// Monotonic time, for intervals.
     pub tick: Tick,
-    /// For block timestamps: milliseconds since 1970.
+    /// Unix time in milliseconds, for block timestamps.
     pub unix_ms: u64,
 }
 
@@ -80,7 +79,7 @@ pub struct Head {
     pub number: u64,
     /// Hash.
     pub hash: B256,
-    /// The header's, seconds since 1970.
+    /// The header's timestamp, in Unix seconds.
     pub timestamp: u64,
 }
 
@@ -89,7 +88,7 @@ pub struct Head {
 pub struct AdmitId {
     /// The term that it was proposed in.
     pub term: u64,
-    /// Counted from 0 at every start of the process.
+    /// A sequence number that restarts at 0 with the process.
     pub seq: u64,
 }
 
@@ -98,11 +97,11 @@ pub struct AdmitId {
 pub struct BuildId {
     /// The term that it is built in.
     pub term: u64,
-    /// Counted from 0 at every start of the process.
+    /// A sequence number that restarts at 0 with the process.
     pub seq: u64,
 }
 
-/// What happened to a proposal that was not applied.
+/// The outcome of a proposal that was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalFailure {
     /// It never entered the log.
@@ -117,9 +116,9 @@ pub enum ProposalFailure {
 /// Input of the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// This node leads.
+    /// This node became the leader.
     Elected {
-        /// Since this term.
+        /// The term in which it leads.
         term: u64,
     },
     /// The barrier of the term is passed.
@@ -143,7 +142,7 @@ pub enum Event {
     Submitted {
         /// Identifies the submission in the reply.
         ticket: Ticket,
-        /// In the order to be kept.
+        /// The transactions, whose order is preserved.
         transactions: Vec<Transaction>,
     },
     /// A proposed batch is committed and applied.
@@ -160,12 +159,12 @@ pub enum Event {
         /// Whether it may still be committed.
         failure: ProposalFailure,
     },
-    /// The pool has something executable.
+    /// The pool has an executable transaction.
     PoolReady,
     /// The pool needs eviction.
     PoolCrowded,
-    /// Whether this node is fit to lead: its clock is right, and its disks have room. It counts as fit until it is told
-    /// otherwise.
+    /// Reports whether this node is fit to lead: its clock is right, and its disks have room. A
+    /// node is assumed fit until this event says otherwise.
     Fitness {
         /// True if it may lead.
         is_fit: bool,
@@ -176,7 +175,7 @@ pub enum Event {
         build: BuildId,
         /// The block, as the parent of the next one.
         head: Head,
-        /// It has no transactions and drops none.
+        /// Whether the block neither includes nor drops any transaction.
         empty: bool,
     },
     /// A block could not be built.
@@ -196,44 +195,44 @@ pub enum Event {
         /// Whether it may still be committed.
         failure: ProposalFailure,
     },
-    /// An entry is applied after which the log refuses every block that was cut before it: a command for a development chain.
-    /// The head alone does not show that, because a block may be applied and unwound between two events. It is sent in place of
-    /// `Owed` and `BlockApplied`, and before the result of any later build.
+    /// A development chain command was applied, which invalidates every block cut before it. The
+    /// head alone does not show this, because a block may be applied and unwound between two
+    /// events. Sent instead of `Owed` and `BlockApplied`, and before the result of any later build.
     ChainTurned {
-        /// The head now.
+        /// The current head.
         head: Head,
-        /// Blocks that are wanted at once on top of it.
+        /// The number of blocks requested immediately on top of the head.
         owed: u64,
     },
     /// The intervals between blocks have changed.
     Pace(Pace),
-    /// Blocks are wanted at once, by a client of a development chain or for a fork. Sent with every change of the head, before it.
+    /// Blocks are requested immediately, by a client of a development chain or for a fork. Sent before every change of the head.
     Owed {
-        /// How many, on top of the head.
+        /// The number of requested blocks on top of the head.
         blocks: u64,
     },
-    /// Clients can reach this node from now on: what [`Leader::with_start_delay`] waits for.
+    /// The node has started serving clients. [`Leader::with_start_delay`] waits for this event.
     Serving,
-    /// The tick of the last `Wake` has come.
+    /// The timer set by the last `Wake` has fired.
     Timer,
 }
 
 /// Output of the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// Apply all that was committed before.
+    /// Wait until all previously committed entries are applied.
     Barrier {
         /// The term that begins.
         term: u64,
     },
-    /// Put a batch into the log.
+    /// Propose a batch to the log.
     ProposeAdmit {
         /// Its id in later events.
         admit: AdmitId,
         /// The entry.
         batch: AdmitBatch,
     },
-    /// Make a block.
+    /// Build a block.
     BuildBlock {
         /// Its id in later events.
         build: BuildId,
@@ -242,17 +241,17 @@ pub enum Command {
         /// Its timestamp, seconds since 1970.
         timestamp: u64,
     },
-    /// Put a built block into the log.
+    /// Propose a built block to the log.
     ProposeBlock {
         /// Its id.
         build: BuildId,
     },
-    /// Forget a built block: it will not be part of the chain.
+    /// Discard a built block, which will not be part of the chain.
     DiscardBlock {
         /// Its id.
         build: BuildId,
     },
-    /// Answer a ticket: its batch is committed and applied.
+    /// Reply to a submission whose batch is committed and applied.
     Reply {
         /// Its id.
         ticket: Ticket,
@@ -263,20 +262,20 @@ pub enum Command {
     Refuse {
         /// Their ids.
         tickets: Vec<Ticket>,
-        /// Why.
+        /// The reason.
         refusal: Refusal,
     },
-    /// Send `Timer` at a tick, and not at the tick asked for before.
+    /// Send `Timer` at the given tick, replacing any earlier timer.
     Wake {
-        /// When.
+        /// The tick at which the timer fires.
         at: Tick,
     },
     /// Propose an entry that evicts transactions from the pool.
     MakeRoom {
-        /// No block is being built or proposed, so none can contain a replaced or evicted transaction.
+        /// Whether no block is being built or proposed, in which case none can contain a replaced or evicted transaction.
         is_idle: bool,
     },
-    /// This node cannot make progress: let another one lead.
+    /// Transfer leadership, because this node cannot make progress.
     StepDown {
         /// The term to give up.
         term: u64,
@@ -288,7 +287,7 @@ enum Role {
     Follower {
         leader: Option<NodeId>,
     },
-    /// Elected; what was committed before is not all applied yet.
+    /// Elected, but still applying the entries committed in earlier terms.
     CatchingUp {
         term: u64,
     },
@@ -297,7 +296,7 @@ enum Role {
     },
 }
 
-/// The state machine.
+/// The state machine that admits transactions and schedules blocks while this node leads.
 #[derive(Clone, Debug)]
 pub struct Leader {
     role: Role,
@@ -305,7 +304,7 @@ pub struct Leader {
     submissions: Submissions,
     pipeline: Pipeline,
     schedule: Schedule,
-    /// The pool has had something executable since the last block was begun.
+    /// Whether the pool has had an executable transaction since the last build started.
     ready: bool,
     build_seq: u64,
     build_failures: u32,
@@ -315,12 +314,12 @@ pub struct Leader {
     room_at: Tick,
     /// When `StepDown` is repeated if the outcome of a block is still unknown.
     step_down_at: Tick,
-    /// Blocks that are wanted at once on top of the head.
+    /// The number of blocks requested immediately on top of the head.
     owed: u64,
 }
 
 impl Leader {
-    /// A node that does not lead yet. An [`Event::Pace`] changes `block_time_ms`.
+    /// Creates the state machine in the follower role. An [`Event::Pace`] changes `block_time_ms`.
     pub fn new(block_time_ms: u64, head: Head) -> Self {
         Self {
             role: Role::Follower { leader: None },
@@ -339,7 +338,7 @@ impl Leader {
         }
     }
 
-    /// Turns block making off, for a chain whose blocks come from a consensus client.
+    /// Disables block production, for a chain whose blocks come from a consensus client.
     pub fn without_blocks(mut self) -> Self {
         self.schedule.turn_off();
         self
@@ -470,7 +469,7 @@ impl Leader {
             Role::Leading { .. } if self.is_fit => {
                 return self.submissions.add(ticket, transactions, out);
             }
-            // The batch was checked against a state that may lack what was committed before: the gateway sends it again.
+            // The batch was checked against a state that may lack earlier committed entries. The gateway will resend it.
             Role::CatchingUp { .. } | Role::Leading { .. } => None,
             Role::Follower { leader } => leader,
         };
@@ -526,7 +525,7 @@ impl Leader {
         }
         self.build_failures += 1;
         if self.build_failures == BUILD_FAILURE_COUNT_MAX {
-            // This node goes on trying: there may be no other node to take over.
+            // Keep retrying, because there may be no other node to take over.
             self.build_failures = 0;
             out.push(Command::StepDown { term: build.term });
         }
@@ -556,7 +555,7 @@ impl Leader {
         }
     }
 
-    /// Asks to be replaced, and schedules a repetition: a hand-over can fail, and the block may never be applied.
+    /// Requests a leadership transfer and schedules a retry, because the transfer can fail and the block may never be applied.
     fn step_down(&mut self, term: u64, now: ClockReading, out: &mut Vec<Command>) {
         self.step_down_at = now.tick.after(STEP_DOWN_RETRY_MS);
         out.push(Command::StepDown { term });
@@ -577,7 +576,7 @@ impl Leader {
         out.push(Command::BuildBlock { build, parent, timestamp });
     }
 
-    /// Whether more blocks are wanted at once than are proposed.
+    /// Returns whether more immediate blocks are requested than are already proposed.
     fn has_requested_blocks(&self) -> bool {
         self.owed > self.pipeline.proposed_count()
     }

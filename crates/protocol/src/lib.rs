@@ -1,11 +1,11 @@
 //! The cluster's decisions as state machines, without a clock, a socket, a file or an EVM. They return commands and take
 //! results as events, so tests run in microseconds.
 //!
-//! **Door**: a gateway calls [`decode`] on raw transactions; every node applies log entries to its [`Pool`]; nodes exchange
-//! [`Request`]s and [`Response`]s; each node's shell feeds events to a [`Leader`] and carries out its commands. Where a
-//! consensus client drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to
-//! the head that it wants. A [`JobTracker`] shares a block's execution or hashing out to other members; a [`UnitGuard`]
-//! decides there which units may run. A [`RecoveryBalancer`] chooses the members that recover a gateway's senders.
+//! **Door**: a gateway calls [`decode`] on raw transactions. Every node applies log entries to its [`Pool`], and nodes exchange
+//! [`Request`]s and [`Response`]s. Each node's shell feeds events to a [`Leader`] and executes its commands. If a consensus client
+//! drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to the requested head. A
+//! [`JobTracker`] distributes a block's execution or hashing to other members, where a [`UnitGuard`] decides which units may run. A
+//! [`RecoveryBalancer`] chooses the members that recover a gateway's senders.
 //!
 //! **Invariants**: the same entries give the same pool on every node; the same events give the same
 //! commands; nothing iterates a hash map into output; every queue has a limit from

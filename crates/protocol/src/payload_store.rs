@@ -1,6 +1,6 @@
 //! The payloads and build requests that consensus clients sent to any member. The log replicates them to all members.
 //!
-//! A payload here is on the disks of a majority. Members execute it when they need it.
+//! A payload in this store is durable on a majority of members. Each member executes it on demand.
 
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{
@@ -19,11 +19,11 @@ use std::{
 #[derive(Debug, Default)]
 pub struct PayloadStore {
     payloads: B256Map<Arc<NamedPayload>>,
-    /// The same by height, to forget the lowest first.
+    /// The payloads by height, so that the lowest is evicted first.
     by_number: BTreeSet<(u64, B256)>,
     /// Total size of the payloads.
     bytes: usize,
-    /// Oldest first.
+    /// The build requests, oldest first.
     builds: VecDeque<PayloadBuild>,
 }
 
@@ -62,8 +62,8 @@ impl PayloadStore {
         self.payloads.get(hash)
     }
 
-    /// The payloads that lead to `tip` from a block for which `is_known` holds, oldest first; the hash that is missing where
-    /// there is a gap.
+    /// Returns the payloads that lead to `tip` from a block for which `is_known` holds, oldest
+    /// first. If there is a gap, the inner error is the missing hash.
     pub fn path<E>(
         &self,
         tip: B256,

@@ -1,11 +1,11 @@
 //! The payloads that a consensus client has sent and that may still become the chain: a bounded tree over the committed
 //! blocks, and the steps from the present head to the one that the client asks for.
 //!
-//! A payload enters when it has been executed and found valid, on a committed block or on another payload.
-//! It stays when it becomes the head, so that a branch that was left can be taken again.
+//! A payload is added once it has been executed and found valid, on a committed block or on another payload.
+//! It is kept when it becomes the head, so that the chain can switch back to an abandoned branch.
 //!
-//! **Invariants**: what is found by [`Payloads::branch`] is connected, from a committed block to the tip;
-//! counts and keys never pass the limits.
+//! **Invariants**: a branch returned by [`Payloads::branch`] is connected from a committed block to
+//! the tip; the numbers of payloads and keys never exceed their limits.
 
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{B256, map::B256Map};
@@ -28,7 +28,7 @@ pub struct Candidate {
     pub header: Sealed<Header>,
     /// The log entry that makes it the head.
     pub entry: Arc<PayloadEntry>,
-    /// The entry's diff, to read through.
+    /// An index of the entry's diff, for state reads.
     pub index: Arc<DiffIndex>,
 }
 
@@ -37,7 +37,7 @@ pub struct Candidate {
 pub struct InvalidPayload {
     /// The last valid block below it.
     pub latest_valid: B256,
-    /// What is wrong.
+    /// The validation error.
     pub reason: String,
 }
 
@@ -54,9 +54,9 @@ pub struct Branch {
 #[derive(Debug, Default)]
 pub struct Payloads {
     valid: B256Map<Candidate>,
-    /// The same by height, to forget the oldest first.
+    /// The key count of each valid payload, by height, so that the lowest is evicted first.
     by_number: BTreeMap<(u64, B256), usize>,
-    /// Changed keys of all of them.
+    /// Total number of changed keys in all valid payloads.
     keys: usize,
     invalid: B256Map<InvalidPayload>,
     /// Hashes in `invalid`, oldest first.
@@ -89,15 +89,15 @@ pub enum HeadPlan {
 /// The head that a consensus client asks for, and the present one.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadGoal {
-    /// The block that shall be the head.
+    /// Hash of the requested head.
     pub head: B256,
-    /// Hash of that block; zero if the client gave none.
+    /// Hash of the safe block; zero if the client gave none.
     pub safe: B256,
-    /// Hash of that block; zero if the client gave none.
+    /// Hash of the finalized block; zero if the client gave none.
     pub finalized: B256,
     /// Height of the head now.
     pub head_now: u64,
-    /// Height of the last block known to be final; 0 where none is.
+    /// Height of the current finalized block; 0 if there is none.
     pub finalized_now: u64,
 }
 

@@ -1,19 +1,19 @@
 //! The replicated pool: which transactions the cluster has accepted, and in which order they are offered to blocks.
 //!
-//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called when
-//! a log entry is applied, on every node, and are functions of the pool, the entry and the state that
-//! the log has led to; everything else only reads. [`Pool::restore`] makes the same pool from what storage kept.
+//! It is part of the replicated state machine. [`Pool::admit`] and [`Pool::include`] are called when a log
+//! entry is applied, on every node, and are functions of the pool, the entry and the replicated state;
+//! everything else only reads. [`Pool::restore`] makes the same pool from what storage kept.
 //!
 //! **Terms**: a transaction is *executable* when the sender's state nonce and all nonces up to its own are in the pool,
 //! else *queued*; *live* when it may still be offered, *retired* when it was replaced, it was evicted, or its sender can no
 //! longer pay for it. A retired transaction keeps its id as long as a block that was cut earlier can still be applied
 //! (`BlockEntry::pool_index`), because such a block may contain it.
 //!
-//! Members of two releases must reach the same pool from the same log, so a changed rule of admission holds only from the
-//! cluster version that brought it ([`AdmissionRules::version`](crate::AdmissionRules::version)).
+//! Members of different releases must derive the same pool from the same log, so a changed admission rule applies only
+//! from the cluster version that introduced it ([`AdmissionRules::version`](crate::AdmissionRules::version)).
 //!
-//! **Invariants**: one live transaction a sender and nonce; live nonces are never below the state's;
-//! what is offered has no nonce gap; counts and bytes never pass the limits.
+//! **Invariants**: there is one live transaction per sender and nonce; live nonces are never below
+//! the state nonce; candidates have no nonce gap; counts and bytes never exceed the limits.
 
 mod admit;
 mod departures;
@@ -59,12 +59,12 @@ pub struct Pool {
     retired: BTreeSet<(u64, AdmissionId)>,
     /// Each sender's next executable transaction, derived from `senders`.
     offers: Offers,
-    /// Authority, nonce and carrier of each authorization in a live transaction, derived from `senders`.
+    /// Authority, nonce and transaction id of each authorization in a live transaction, derived from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
     departures: Departures,
     executable: usize,
     bytes: usize,
-    /// Size of the retired transactions.
+    /// Total size of the retired transactions, in bytes.
     retired_bytes: usize,
 }
 
@@ -78,9 +78,9 @@ struct PoolItem {
 /// A sender's live transactions, in nonce order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SenderContent {
-    /// From the state nonce on, without a gap.
+    /// Transactions with consecutive nonces from the state nonce on.
     pub executable: Vec<Transaction>,
-    /// Behind a gap.
+    /// Transactions behind a nonce gap.
     pub queued: Vec<Transaction>,
 }
 
@@ -121,8 +121,8 @@ impl Pool {
         self.records.get(&id).map(|held| &held.record.transaction)
     }
 
-    /// Returns why the transaction last left the pool without being included, if this process saw that not long ago. A block
-    /// that was cut earlier may include it all the same, so callers look in the chain first.
+    /// Returns why the transaction last left the pool without being included, if this process saw that
+    /// recently. A block that was cut earlier may still include it, so callers check the chain first.
     pub fn departure(&self, hash: &B256) -> Option<Departure> {
         self.departures.get(hash)
     }
@@ -148,7 +148,7 @@ impl Pool {
         self.senders.get(&sender).map(Sender::content).unwrap_or_default()
     }
 
-    /// Every record, retired ones included, by id: what storage keeps.
+    /// Returns all records by id, including retired ones, as storage keeps them.
     pub fn records(&self) -> impl Iterator<Item = &PoolRecord> {
         self.records.values().map(|held| &held.record)
     }
@@ -194,8 +194,7 @@ impl Pool {
         Some(held.record)
     }
 
-    /// Marks a record whose slot was taken out of its sender's queue. `at` is the index of the entry
-    /// that is being applied.
+    /// Marks a record as retired, after it was removed from its sender's queue. `at` is the index of the entry being applied.
     fn retire_record(&mut self, id: AdmissionId, at: u64, departure: Departure) -> PoolChange {
         let held = self.records.get_mut(&id).expect("a live transaction has a record");
         self.departures.record(*held.record.transaction.tx_hash(), departure);

@@ -1,4 +1,4 @@
-//! What the unit tests of this crate share.
+//! Shared helpers for this crate's unit tests.
 
 use crate::AdmissionRules;
 use alloy_consensus::{Header, SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
@@ -33,7 +33,7 @@ pub(crate) fn account(nonce: u64, balance: u64) -> Account {
     Account { nonce, balance: U256::from(balance), ..Account::default() }
 }
 
-/// An unsigned transfer of nothing that costs at most `21_000 * fee` wei.
+/// Returns an unsigned zero-value transfer that costs at most `21_000 * fee` wei.
 pub(crate) fn transfer(from: u64, nonce: u64, fee: u128) -> Transaction {
     let tx = TxEip1559 {
         chain_id: CHAIN_ID,
@@ -47,7 +47,7 @@ pub(crate) fn transfer(from: u64, nonce: u64, fee: u128) -> Transaction {
     unsigned_transaction(from, tx)
 }
 
-/// The signature only makes the hashes of different senders differ.
+/// Wraps `tx` with a dummy signature, which only makes the hashes of different senders differ.
 pub(crate) fn unsigned_transaction(from: u64, tx: TxEip1559) -> Transaction {
     let signature = Signature::new(U256::from(from + 1), U256::from(1), false);
     let envelope = TxEnvelope::Eip1559(tx.into_signed(signature));

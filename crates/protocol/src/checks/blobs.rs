@@ -1,7 +1,7 @@
-//! Blobs that travel beside a transaction (EIP-4844): versioned hashes, commitments and proofs.
+//! Validation of blob sidecars (EIP-4844): versioned hashes, commitments and proofs.
 //!
-//! From Osaka on the proofs are of cells (EIP-7594), before they are of blobs; the fork at the head decides which the pool
-//! holds. Proofs of blobs that come after Osaka are converted, as geth does.
+//! Sidecars have one proof per blob before Osaka, and cell proofs (EIP-7594) from Osaka on. The fork at the
+//! head decides which kind the pool holds. Blob proofs that arrive after Osaka are converted, as in geth.
 
 use crate::BlobError;
 use alloy_consensus::{Signed, Transaction as _, TxEip4844Variant, TxEip4844WithSidecar};
@@ -12,12 +12,12 @@ use alloy_eips::{
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::limits::BLOBS_PER_TX_MAX;
 
-/// No blob gas is cheaper (EIP-4844), wei.
+/// The minimum blob gas price in wei (EIP-4844).
 const BLOB_FEE_MIN: u128 = 1;
 
-/// Loads the trusted setup of KZG, which takes seconds the first time. The first check of a blob does that otherwise.
+/// Loads the KZG trusted setup, which takes seconds the first time. Otherwise the first blob check loads it.
 pub fn load_trusted_setup() -> &'static KzgSettings {
-    // Without the tables that speed up the making of proofs: they take 96 MiB, and half as long again to load.
+    // Skip the precomputed tables for proof generation: they take 96 MiB and add 50% to the load time.
     c_kzg::ethereum_kzg_settings(0)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn verified(
     Ok(Signed::new_unchecked(tx, signature, hash))
 }
 
-/// Checks the blobs of a transaction, in geth's order: what is cheap first, the proofs last.
+/// Checks a transaction's blobs in geth's order: the cheap checks first and the proofs last.
 fn check(tx: &TxEip4844Variant, osaka: bool) -> Result<(), BlobError> {
     let sidecar = tx.sidecar().ok_or(BlobError::MissingSidecar)?;
     if sidecar.is_eip7594() && !osaka {

@@ -177,7 +177,7 @@ fn gas_may_not_cost_more_than_the_node_lets_anybody_pay() {
     assert_eq!(verdict(tx(ether), &lenient), Ok(()));
 }
 
-/// Of chain 1, with a gas price of 242 bits.
+/// A transaction for chain 1 with a 242-bit gas price.
 const WIDE: [u8; 128] = hex!(
     "f87e809f031eea408f8e1799cb883da2927b1336521d73c2c14accfebb70d5c5ae46698252089409"
     "5e7baea6a6c7c4c2dfeb977efac326af552d87808026a098ff921201554726367d2be8c804a7ff89"
@@ -203,12 +203,12 @@ fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
     assert_eq!(hash, keccak256(WIDE));
     assert_eq!(sender, address!("9da8eb227a1fe47eaf51fee029673adeae485006"));
 
-    // Two bytes more make it wider than any number is.
+    // Two more bytes make the gas price wider than 256 bits.
     let mut wider = WIDE.to_vec();
     wider.splice(3..4, [0xa0 + 1, 1, 1]);
     wider[1] += 2;
     assert_eq!(text(&wider, &rules), "max fee per gas higher than 2^256-1");
-    // What would not decode with a lesser fee either is what it was.
+    // Bytes that would not decode with a lower fee either keep their decoding error.
     let cut = &WIDE[..WIDE.len() - 1];
     assert_eq!(check_unpayable(cut, &rules), None);
     assert_eq!(text(cut, &rules), "rlp: value size exceeds available input length");

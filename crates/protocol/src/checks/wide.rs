@@ -28,8 +28,8 @@ pub struct UnpayableTransaction {
     pub narrowed: TxEnvelope,
 }
 
-/// Checks a raw transaction that has a fee of more than 128 bits and would decode with a lower one; `None` for any
-/// other.
+/// Validates a raw transaction that has a fee wider than 128 bits and would decode with a lower
+/// one. Returns `None` for any other input.
 pub fn check_unpayable(
     raw: &[u8],
     rules: &AdmissionRules,
@@ -43,7 +43,7 @@ pub fn check_unpayable(
     }))
 }
 
-/// The gateway's refusal of such a transaction.
+/// Returns the gateway's error for a transaction with a fee wider than 128 bits, or `None` for any other input.
 pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
     let judged = check_unpayable(raw, rules)?;
     Some(match judged {
@@ -54,7 +54,7 @@ pub(super) fn refusal(raw: &[u8], rules: &AdmissionRules) -> Option<PoolError> {
 
 struct WideTransaction {
     narrowed: TxEnvelope,
-    /// `None`: more than 256 bits.
+    /// The fee cap, or `None` if it exceeds 256 bits.
     fee_cap: Option<U256>,
     tip: Option<U256>,
     /// The hash that the signature covers.
@@ -71,7 +71,7 @@ impl WideTransaction {
             TxType::Legacy => (1, 1),
             TxType::Eip2930 => (2, 2),
             TxType::Eip1559 | TxType::Eip7702 => (2, 3),
-            // Its fees have a width of their own in every client's decoder.
+            // Every client's decoder gives a blob transaction's fees a fixed width.
             TxType::Eip4844 => return None,
         };
         let prefix = &raw[..raw.len() - list.len()];
@@ -102,7 +102,7 @@ impl WideTransaction {
         Some(Self { narrowed, fee_cap, tip, signed })
     }
 
-    /// Makes the checks of other transactions, in the same order. Returns the sender and the cost.
+    /// Applies the same checks as for other transactions, in the same order. Returns the sender and the cost.
     fn check(&self, rules: &AdmissionRules) -> Result<(Address, U256), PoolError> {
         let Self { narrowed: tx, fee_cap, tip, .. } = self;
         let gas = U256::from(tx.gas_limit());
@@ -139,7 +139,7 @@ fn fee(mut field: &[u8]) -> Option<Option<U256>> {
     Some(U256::try_from_be_slice(field))
 }
 
-/// The encoded fields of a list that fills its bytes.
+/// Splits an RLP list into its encoded fields. Returns `None` unless the list spans exactly `list`.
 fn fields(mut list: &[u8]) -> Option<Vec<&[u8]>> {
     let header = Header::decode(&mut list).ok().filter(|header| header.list)?;
     if header.payload_length != list.len() {

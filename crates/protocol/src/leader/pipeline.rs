@@ -1,4 +1,4 @@
-//! Blocks between being begun and being applied: one that is being built, behind those that are proposed.
+//! Tracks blocks in flight: the proposed ones that are not applied yet, and the one being built on top of them.
 
 use super::{BuildId, Command, Head};
 use blockraft_primitives::limits::{
@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pipeline {
     building: Option<BuildId>,
-    /// In the order of the log, each on the one before it, the first on the head.
+    /// The proposed blocks in log order. Each builds on the previous one, and the first on the head.
     proposed: VecDeque<ProposedBlock>,
 }
 
@@ -17,9 +17,9 @@ pub(super) struct Pipeline {
 struct ProposedBlock {
     build: BuildId,
     head: Head,
-    /// It is empty, and a client of a development chain has asked for it.
+    /// Whether the block is empty and was requested by a client of a development chain.
     is_filler: bool,
-    /// It may be in the log or not. Nothing is begun before it is applied, or another leads.
+    /// Whether the proposal's outcome is unknown. No build starts until the block is applied or the leader changes.
     unknown: bool,
 }
 
@@ -78,7 +78,8 @@ impl Pipeline {
         }
     }
 
-    /// Empties the pipeline: its blocks are in the chain up to `head`, or never will be. Returns whether a block is lost.
+    /// Empties the pipeline after a development command: its blocks are either in the chain up to
+    /// `head`, or never will be. Returns whether any block was discarded.
     pub(super) fn on_turned(&mut self, head: Head, out: &mut Vec<Command>) -> bool {
         let applied = self.proposed.iter().position(|block| block.head == head);
         self.proposed.drain(..applied.map_or(0, |at| at + 1));
@@ -87,7 +88,7 @@ impl Pipeline {
         is_lost
     }
 
-    /// Discards a block that the log has refused, and the blocks on it. Returns whether it was one of these.
+    /// Discards a block that the log rejected, along with its descendants. Returns whether the block was in the pipeline.
     pub(super) fn on_refused(&mut self, build: BuildId, out: &mut Vec<Command>) -> bool {
         let at = self.proposed.iter().position(|block| block.build == build);
         at.is_some_and(|at| {
@@ -96,7 +97,7 @@ impl Pipeline {
         })
     }
 
-    /// Notes that the outcome of a block in the log is unknown. Returns whether it was one of these.
+    /// Marks the outcome of a proposed block as unknown. Returns whether the block was in the pipeline.
     pub(super) fn mark_unknown(&mut self, build: BuildId) -> bool {
         let block = self.proposed.iter_mut().find(|block| block.build == build);
         block.is_some_and(|block| {

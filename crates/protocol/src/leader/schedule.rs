@@ -1,26 +1,26 @@
-//! When a block is due, and which time it carries.
+//! The block schedule: when the next block is due, and its timestamp.
 
 use super::{ClockReading, Head};
 use blockraft_primitives::Tick;
 
-/// Delay of a block that fell due while the node was down, from when clients can reach it, milliseconds. The block time
-/// caps it.
+/// Delay in milliseconds, from when the node starts serving clients, of a block that became due
+/// while it was down. It is capped at the block time.
 const START_PAUSE_MS: u64 = 30_000;
 
-/// How far blocks are apart.
+/// The intervals between blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
     /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
     pub block_time_ms: u64,
-    /// Milliseconds between blocks while there are no transactions; 0 makes no difference between the two.
+    /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
     pub empty_block_time_ms: u64,
-    /// No block is made that a client does not ask for.
+    /// Whether blocks are built only when a client requests them.
     pub on_demand: bool,
 }
 
-/// Instant blocks (block time 0) are due when there is something to run; others on a grid of ticks
-/// that neither drifts with the time a block takes nor catches up after a pause. While there is nothing to run, the
-/// next block waits for the time between empty ones.
+/// Decides when the next block is due. With block time 0, a block is due whenever there is a
+/// transaction to run. Otherwise blocks follow a fixed grid that neither drifts with build time nor
+/// catches up after a pause. While the pool has nothing to run, the empty block interval applies.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
     pace: Pace,
@@ -32,13 +32,13 @@ pub(super) struct Schedule {
     empty_due_before: Option<Tick>,
     /// Whether that block was due even without transactions.
     was_empty_due: bool,
-    /// Whether it is proposed even if it is empty: it was due, or a client wants it.
+    /// Whether that block is proposed even if it is empty, because it was due or a client requested it.
     keeps_empty: bool,
     /// When a failed or discarded block is built again.
     retry_at: Option<Tick>,
     /// Earliest time of an overdue block; `None` until clients can reach the node.
     first_at: Option<Tick>,
-    /// Blocks come from elsewhere: none is ever due.
+    /// Whether block production is disabled because blocks come from elsewhere.
     off: bool,
 }
 
@@ -61,17 +61,18 @@ impl Schedule {
         self.off = true;
     }
 
-    /// No block is due until [`Self::serve`] is called.
+    /// Holds back all blocks until [`Self::serve`] is called.
     pub(super) fn wait_for_clients(&mut self) {
         self.first_at = None;
     }
 
-    /// Clients can reach the node from now on.
+    /// Records that the node has started serving clients.
     pub(super) fn serve(&mut self, now: Tick) {
         self.first_at = Some(now.after(START_PAUSE_MS.min(self.pace.block_time_ms)));
     }
 
-    /// The next block is due as if the last one had been made at this pace. After instant blocks, the first interval begins now.
+    /// Changes the intervals, and reschedules the next block relative to the last one. When
+    /// switching from block time 0, the first interval starts now.
     pub(super) fn set_pace(&mut self, pace: Pace, now: Tick) {
         let begins_grid = self.pace.block_time_ms == 0 && pace.block_time_ms > 0;
         let last = self.due.map(|due| match begins_grid {
@@ -111,13 +112,13 @@ impl Schedule {
         self.retry_at = None;
     }
 
-    /// Schedules another attempt at a block that failed, apart from the grid.
+    /// Schedules a retry of a failed block, independently of the grid.
     pub(super) fn retry_at(&mut self, at: Tick) {
         self.retry_at = Some(at);
     }
 
-    /// Whether a block is to be begun at `now`; if so, moves on to the next one. One that is `owed` is due at once, with
-    /// or without transactions.
+    /// Returns whether to start a block at `now`, and if so advances the schedule. If `owed` is
+    /// set, a client has requested a block, which is due immediately, with or without transactions.
     pub(super) fn begin_block(&mut self, now: Tick, ready: bool, owed: bool) -> bool {
         let Some(due) = self.due.filter(|_| owed || !self.pace.on_demand) else { return false };
         let begin = match self.retry_at {
@@ -148,7 +149,7 @@ impl Schedule {
         self.empty_due = self.pace.empty_interval_ms().map(|interval_ms| last.after(interval_ms));
     }
 
-    /// The tick to be woken at; `None` when nothing but an event can make a block due.
+    /// Returns when the timer should fire, or `None` if only an event can make a block due.
     pub(super) fn next_wake(&self, ready: bool, owed: bool) -> Option<Tick> {
         if self.pace.on_demand && !owed {
             return None;

@@ -1,4 +1,4 @@
-//! Transactions that wait at a leader: first to be proposed, then for the verdict.
+//! Submitted transactions on the leader, which wait first to be proposed and then for their verdicts.
 
 use super::{
     AdmitId, Command, ProposalFailure, ProposedSubmissions, Ticket, WaitingSubmissions,
@@ -12,11 +12,11 @@ const ADMIT_IN_FLIGHT_MAX: usize = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Submissions {
-    /// Not proposed yet: ticket, transactions, bytes.
+    /// Submissions that are not proposed yet, as ticket, transactions and size in bytes.
     queue: WaitingSubmissions,
-    /// Proposed: which tickets a batch answers, and with how many verdicts each.
+    /// Proposed batches, each with its tickets and their transaction counts.
     in_log: ProposedSubmissions,
-    /// Transactions in both.
+    /// Total number of transactions in `queue` and `in_log`.
     waiting: usize,
     seq: u64,
 }
@@ -56,7 +56,7 @@ impl Submissions {
         }
     }
 
-    /// Whole tickets from the front, as many as fit; the first one always does.
+    /// Takes as many whole submissions from the queue as fit into one entry. The first one always fits.
     fn cut(&mut self) -> (Vec<(Ticket, usize)>, Vec<Transaction>) {
         let (mut tickets, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
         while let Some((_, transactions, bytes)) = self.queue.front()

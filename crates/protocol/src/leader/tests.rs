@@ -18,7 +18,8 @@ enum Step {
     Submit {
         count: u64,
     },
-    /// What is asked of the shell comes out so, the one at `at` first; kept, it comes out again.
+    /// Completes the shell's pending job at index `at` with `outcome`. If `keep` is set, the job
+    /// stays pending and may complete again.
     Finish {
         at: prop::sample::Index,
         outcome: u8,
@@ -53,7 +54,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a shell would be busy with.
+/// A job that the shell has in progress.
 #[derive(Clone, Debug, PartialEq)]
 enum Job {
     Admit(AdmitId, usize),
@@ -67,7 +68,7 @@ enum Job {
 struct BuiltBlock {
     parent: B256,
     head: Head,
-    /// The log has refused it, or what it stands on.
+    /// Whether the log has rejected this block or an ancestor.
     void: bool,
 }
 
@@ -81,7 +82,7 @@ struct Shell {
     is_fit: bool,
     jobs: Vec<Job>,
     begun: BTreeMap<BuildId, BuiltBlock>,
-    /// What was proposed on each parent in a term, unless it was refused.
+    /// The block proposed on each parent in each term, unless it was rejected.
     on_parent: BTreeMap<(u64, B256), BuildId>,
     head: Head,
     next_ticket: Ticket,
@@ -193,7 +194,7 @@ impl Shell {
         }
     }
 
-    /// What a block begun now stands on.
+    /// Returns the parent of a block that starts now.
     fn tip(&self) -> Head {
         let alive = |build: &BuildId| build.term == self.term && !self.begun[build].void;
         let last = self.jobs.iter().rev().find_map(|job| match job {
@@ -286,7 +287,7 @@ impl Shell {
         self.send(Event::BlockApplied { head: self.head });
     }
 
-    /// Entries are applied in order: the outcome of one comes when those before it are.
+    /// Returns whether this is the oldest pending block. Entries are applied in order, so only that one can have an outcome.
     fn is_first(&self, build: BuildId) -> bool {
         let first = self.jobs.iter().find(|job| matches!(job, Job::Block(..)));
         first == Some(&Job::Block(build))
@@ -320,7 +321,7 @@ impl Shell {
                     _ => self.send(Event::BuildFailed { build }),
                 }
                 if keep {
-                    // Told twice.
+                    // Report the failure a second time.
                     let before = self.jobs.len();
                     self.send(Event::BuildFailed { build });
                     assert_eq!(self.jobs.len(), before);
@@ -348,7 +349,7 @@ impl Shell {
                 self.refuse(build);
                 self.send(Event::ProposalFailed { build, failure });
             }
-            // It may still come.
+            // The block may still be committed.
             Job::Block(build) => self.send(Event::ProposalFailed { build, failure }),
         }
     }
@@ -363,7 +364,7 @@ impl Shell {
         self.now = until;
     }
 
-    /// Everything comes to an end: then every ticket is answered, and a leader makes blocks.
+    /// Completes all pending work, after which every ticket must have a reply and a leader must build blocks.
     fn settle(&mut self) {
         self.run(Step::Fitness(true));
         self.run(Step::Elect);

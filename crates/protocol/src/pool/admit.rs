@@ -1,4 +1,4 @@
-//! How a transaction enters the pool.
+//! Admission of transactions to the pool.
 
 use super::{
     Departure, Pool,
@@ -45,9 +45,9 @@ impl PrecheckedBatch {
         self.checked.len() - self.passed.len()
     }
 
-    /// The verdicts on the whole batch, given those on the transactions that passed. A transaction whose nonce is too low
-    /// because the transaction itself is in the chain is already known: sending it again is no error. Only the leader can tell, because
-    /// other nodes may not have applied that block yet.
+    /// Merges the verdicts on the proposed transactions with the early refusals. A "nonce too low" error
+    /// becomes "already known" if the transaction itself is in the chain, because resending it is not an
+    /// error. Only the leader can tell, because other nodes may not have applied that block yet.
     pub fn verdicts(
         self,
         passed: Vec<Result<(), PoolError>>,
@@ -91,10 +91,10 @@ impl Pool {
         self.check_capacity(tx)
     }
 
-    /// The leader's check before it proposes a transaction. It refuses only what is certain to be refused when the
-    /// entry is applied. Proposed entries may still close a nonce gap, so gaps, replacements and sums are left to
-    /// [`Pool::admit`]. So is a nonce in a proposed block, which may never join the chain. In a nearly full pool,
-    /// it also refuses a transaction that pays less than all others.
+    /// The leader's check before it proposes a transaction. It rejects only transactions that would certainly be
+    /// rejected when the entry is applied. Entries in flight may still close a nonce gap, so gaps, replacements and
+    /// cumulative costs are left to [`Pool::admit`]. So is a nonce used in a proposed block, which may never join the
+    /// chain. In a nearly full pool, it also rejects a transaction that pays less than all others.
     pub fn check_early(
         &self,
         tx: &Transaction,
@@ -106,9 +106,8 @@ impl Pool {
         self.check_capacity(tx)
     }
 
-    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](crate::Leader).
-    /// `is_contract` tells accounts whose code is a contract from delegations (EIP-7702): contracts send nothing
-    /// (EIP-3607).
+    /// [`Self::check_early`] for a batch, before the leader's shell passes it to the [`Leader`](crate::Leader). `is_contract`
+    /// distinguishes contract code from delegations (EIP-7702), because contracts cannot send transactions (EIP-3607).
     pub fn precheck(
         &self,
         transactions: Vec<Transaction>,
@@ -189,7 +188,8 @@ impl Pool {
         (id, replaced.is_some())
     }
 
-    /// Checks a transaction apart from its sender's others. The order is geth's, so that both report the same error.
+    /// Checks a transaction independently of its sender's other transactions. The checks are in
+    /// geth's order, so that both report the same error.
     fn check_basics(
         &self,
         tx: &Transaction,
@@ -218,7 +218,7 @@ impl Pool {
     }
 }
 
-/// The rule of cluster version 1: a transaction is near the sender's next nonce, `gapped`.
+/// Enforces cluster version 1's limit on the distance of a nonce from the sender's next nonce, `gapped`.
 fn check_gap(tx: &Transaction, gapped: u64) -> Result<(), PoolError> {
     let gap_max = if tx.is_eip4844() { 0 } else { NONCE_GAP_MAX_V1 };
     if tx.nonce() > gapped.saturating_add(gap_max) {

@@ -1,6 +1,6 @@
 //! Why transactions left the pool without a receipt.
 //!
-//! The record is for clients alone. It is in memory, is not stored, and decides nothing.
+//! This information is only reported to clients. It is kept in memory and affects no decision.
 
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::{DropReason, limits::POOL_DEPARTURE_COUNT_MAX};
@@ -24,7 +24,7 @@ pub enum Departure {
     Expired,
     /// A block dropped it.
     Dropped(DropReason),
-    /// A client of a development chain removed it, or its block was unwound and the pool did not take it back.
+    /// A client of a development chain removed it, or its block was unwound and it was not readmitted.
     Removed,
 }
 
@@ -33,7 +33,7 @@ pub enum Departure {
 pub(super) struct Departures {
     /// Each departure with its sequence number. A transaction that is sent again can leave again.
     by_hash: B256Map<(u64, Departure)>,
-    /// Oldest first.
+    /// The departures in order, oldest first.
     order: VecDeque<(u64, B256)>,
 }
 

@@ -1,8 +1,8 @@
 //! Eviction from a nearly full pool, so that no sender can lock others out.
 //!
-//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those behind nonce gaps go first,
-//! oldest first: they had the most time to have their gap closed. Then go the highest nonces of the sender whose next
-//! transaction pays least, because they would wait longest.
+//! The leader proposes a `MakeRoom` entry, and every node evicts the same transactions. Those behind nonce
+//! gaps are evicted first, oldest first, because they had the most time to have their gap closed. Next are
+//! the highest nonces of the sender whose next transaction pays least, because they would wait longest.
 
 use super::{Departure, Pool};
 use crate::PoolError;
@@ -18,13 +18,13 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// Eviction starts above this, before admission has to refuse everything.
+    /// The level above which eviction starts, before admission has to reject everything.
     const HIGH_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 32 * 31,
         bytes: limits::POOL_BYTES_MAX / 32 * 31,
         gapped: limits::POOL_GAPPED_TX_COUNT_MAX,
     };
-    /// Eviction stops here.
+    /// The level at which eviction stops.
     const LOW_WATERMARK: Self = Self {
         count: limits::POOL_TX_COUNT_MAX / 16 * 15,
         bytes: limits::POOL_BYTES_MAX / 16 * 15,

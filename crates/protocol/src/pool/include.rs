@@ -1,4 +1,4 @@
-//! How transactions leave the pool.
+//! Removal of transactions from the pool when a block is applied.
 
 use super::{Departure, Pool};
 use alloy_consensus::Transaction as _;
@@ -21,7 +21,7 @@ pub struct IncludeResult {
 /// the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IncludeError {
-    /// Names a transaction that the pool does not hold.
+    /// The block includes a transaction that the pool does not hold.
     #[error("block {number} includes transaction {id}, which the pool does not hold")]
     Unknown {
         /// Height.
@@ -122,9 +122,9 @@ impl Pool {
         }
     }
 
-    /// Updates a sender's queue for its new `account`. Transactions with used nonces go at once: no block can contain them
-    /// any more. Those that it cannot pay for are retired, because a block that was cut before this one was applied may
-    /// fund the sender first.
+    /// Updates a sender's queue for its new `account`. Transactions with used nonces are removed
+    /// immediately, because no block can contain them any more. Those that it cannot pay for are
+    /// retired, because a block that was cut before this one was applied may fund the sender first.
     fn update_sender(
         &mut self,
         index: u64,

@@ -1,6 +1,6 @@
 //! The lifetime of transactions behind nonce gaps.
 //!
-//! The pool has no clock. The leader finds by its own clock which ids are old enough, and names them in an `Expire` entry.
+//! The pool has no clock. The leader uses its own to determine which ids have expired, and proposes an `Expire` entry.
 
 use super::{Departure, Pool};
 use blockraft_primitives::{AdmissionId, PoolChange, Tick, limits::POOL_GAPPED_LIFETIME_MS};
@@ -13,7 +13,7 @@ const SAMPLE_INTERVAL_MS: u64 = 60_000;
 /// restart does.
 #[derive(Clone, Debug, Default)]
 pub struct AdmissionTimes {
-    /// Oldest first.
+    /// The samples, oldest first.
     samples: VecDeque<(Tick, AdmissionId)>,
 }
 

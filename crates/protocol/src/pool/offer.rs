@@ -17,13 +17,13 @@ use std::{
     collections::{BTreeMap, btree_map},
 };
 
-/// Gas that a candidate counts with, unless it asks for less: that of a transfer. What it uses is known only once it has run.
+/// Gas assumed for a candidate, unless its limit is lower: that of a transfer. The actual usage is known only after execution.
 const CANDIDATE_GAS: u64 = 21_000;
 
 /// Each sender's first executable transaction, by age and by fee.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Offers {
-    /// Sender and fee cap, by place.
+    /// Sender and fee cap, by position in the selection order.
     by_age: BTreeMap<AdmissionId, (Address, u128)>,
     /// Sender, by fee cap and id.
     pub(super) by_fee: BTreeMap<(u128, AdmissionId), Address>,
@@ -45,17 +45,17 @@ impl Offers {
     }
 }
 
-/// Which of the executable transactions go first into a block.
+/// The order in which executable transactions are selected for a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// Those that were admitted first. A replacement has the place of the transaction that it replaced.
+    /// Oldest admission first. A replacement keeps the position of the transaction that it replaced.
     Age,
-    /// Those with the highest tip, and of these the oldest. For development chains: the cost grows with the number of senders.
+    /// Highest tip first, then oldest. For development chains: the cost grows with the number of senders.
     Tip,
-    /// Those that became executable first: anvil's `--order fifo`. A replacement counts from its own admission, and a
-    /// transaction behind a gap from the one that closed it.
+    /// Earliest executable first: anvil's `--order fifo`. A replacement counts from its own
+    /// admission, and a transaction behind a gap from the one that closed it.
     Readiness,
-    /// Those with the highest fee cap, and of these by `Readiness`: anvil's default. It costs as much as `Tip`.
+    /// Highest fee cap first, then by `Readiness`: anvil's default. It costs as much as `Tip`.
     FeeCap,
 }
 
@@ -149,9 +149,8 @@ impl Pool {
     }
 
     /// Returns executable transactions in the order of their `priority`, each sender's in nonce order without a gap: up to
-    /// `count_max`, and as many as a block of `gas_max` holds if each uses as little as a transfer. Gas limits say little about
-    /// gas used, so execution decides where the block is full. A sender whose next transaction does not pay `base_fee` is
-    /// passed over.
+    /// `count_max`, and as many as a block of `gas_max` holds if each uses as little as a transfer. Gas limits say little about gas
+    /// used, so execution decides where the block is full. A sender whose next transaction does not pay `base_fee` is skipped.
     ///
     /// By age, the cost grows with the transactions returned and the senders skipped, not with the size of the pool.
     pub fn candidates_after(
@@ -179,7 +178,7 @@ impl Pool {
         let mut chosen = Vec::new();
         let mut gas_left = gas_max;
         while chosen.len() < count_max {
-            // By age, a sender joins the runs only once its first transaction is older than the best of them.
+            // In age order, add a sender to `runs` only once its first transaction is older than the best run's.
             while let Some(&(place, (sender, fee_cap))) = heads.peek()
                 && (priority != Priority::Age
                     || runs.last_key_value().is_none_or(|(_, run)| *place < run.slot.place))
@@ -208,13 +207,14 @@ impl Pool {
     }
 }
 
-/// A transaction's fee and its turn among equal fees. The greatest goes first. No two senders share a turn.
+/// A transaction's sort key: its fee, then its position among equal fees. The greatest is selected
+/// first. No two senders have the same position.
 type Rank = (u128, Reverse<AdmissionId>);
 
 /// A sender's executable transactions from one nonce on.
 struct Run<'a> {
     slot: &'a Slot,
-    /// The latest place among the run's transactions before `slot`: until then it was behind a gap.
+    /// The latest position among the run's transactions before `slot`. Until that admission, `slot` was behind a gap.
     opened: AdmissionId,
     later: btree_map::Range<'a, u64, Slot>,
 }

@@ -11,7 +11,7 @@ impl Pool {
     pub fn apply_diff(&mut self, index: u64, diff: &StateDiff) -> Vec<PoolChange> {
         let mut changes = Vec::new();
         self.update_senders(index, diff, &mut changes);
-        // No block names transactions by their ids any more.
+        // Payloads do not refer to transactions by admission id, so retired records are no longer needed.
         self.forget_retired(index, &mut changes);
         changes
     }
@@ -31,7 +31,7 @@ impl Pool {
         self.forget_retired(index, &mut changes);
         let kept = self.records().cloned().collect();
         let mut departures = std::mem::take(&mut self.departures);
-        // It shows only for those that the pool does not take back.
+        // This departure is visible only for transactions that are not readmitted.
         transactions.iter().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
         *self = Self { departures, ..Self::restore(kept, self.next_id(), &mut account_of) };
         let transactions = transactions.into_iter().filter(|tx| !tx.is_eip4844()).collect();

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Slot {
     pub(super) id: AdmissionId,
-    /// Its place in the order of blocks: its id, or the place of the transaction that it replaced.
+    /// Its position in the selection order: its id, or the position of the transaction that it replaced.
     pub(super) place: AdmissionId,
     pub(super) transaction: Transaction,
     pub(super) cost: U256,
@@ -29,7 +29,7 @@ pub(super) struct Slot {
 pub(super) struct Sender {
     /// The account's nonce in the state.
     pub(super) nonce: u64,
-    /// The first nonce, from `nonce` on, that is not here.
+    /// The first nonce from `nonce` on that has no pooled transaction.
     pub(super) next: u64,
     pub(super) by_nonce: BTreeMap<u64, Slot>,
     /// Total cost of the executable slots, wei, modulo 2^256. Those behind a gap may never run.
@@ -45,7 +45,7 @@ pub(super) struct SenderSummary {
     pub(super) executable: usize,
 }
 
-/// A sender's transaction with the state nonce.
+/// A sender's next transaction: the one whose nonce equals the state nonce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SenderHead {
     pub(super) id: AdmissionId,
@@ -53,7 +53,8 @@ pub(super) struct SenderHead {
     pub(super) fee_cap: u128,
 }
 
-/// Gas limit times fee cap, the same for blob gas, and the value, wei; saturates on overflow.
+/// Returns the maximum cost of a transaction in wei: gas limit times fee cap, plus the maximum blob
+/// fee and the value. Saturates on overflow.
 pub(super) fn cost_of(tx: &Transaction) -> U256 {
     let gas = U256::from(tx.gas_limit()) * U256::from(tx.max_fee_per_gas());
     let blobs = tx.blob_versioned_hashes().map_or(0, <[_]>::len);
@@ -193,7 +194,7 @@ impl Sender {
     }
 }
 
-/// The bound is left out: it changes no result.
+/// Ignores `cost_bound`, which affects no result.
 impl PartialEq for Sender {
     fn eq(&self, other: &Self) -> bool {
         self.nonce == other.nonce && self.by_nonce == other.by_nonce

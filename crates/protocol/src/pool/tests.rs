@@ -183,7 +183,7 @@ fn refusals_name_what_is_wrong() {
 #[test]
 fn what_waits_behind_a_gap_does_not_keep_the_gap_from_being_filled() {
     let mut fixture = Fixture::new(&[(0, 210_000 * 3)]);
-    // Each alone can be paid for, not both.
+    // The sender can pay for either transaction, but not for both.
     let verdicts = fixture.admit(&[transfer(0, 1, 20), transfer(0, 0, 20), transfer(0, 2, 1)]);
     let (balance, queued) = (U256::from(630_000), U256::from(840_000));
     let refused = PoolError::QueuedFunds { balance, queued, cost: U256::from(21_000) };
@@ -492,7 +492,7 @@ fn what_a_sender_cannot_pay_for_any_more_is_retired() {
     assert_eq!(fixture.pool.status(), (1, 1));
     assert_eq!(fixture.pool.by_hash(transfer(0, 2, 10).tx_hash()), None);
 
-    // The block on its way funds the sender and runs it all the same.
+    // The block in flight funds the sender and still includes the transaction.
     let included = fixture.include(&cut_before).unwrap();
     assert_eq!(included.transactions, [transfer(0, 1, 5), transfer(0, 2, 10)]);
     assert_eq!(fixture.candidate_ids(1, 9), [3]);
@@ -564,7 +564,7 @@ fn the_byte_limit_holds() {
     assert_eq!(fixture.admit_one(&big(fits)), Err(PoolError::PoolFull));
 }
 
-/// Fills the pool with what `next` gives, as long as a leader would propose it, which makes room where that is due.
+/// Fills the pool with transactions from `next` as long as a leader would propose them, evicting when eviction is due.
 fn fill(fixture: &mut Fixture, mut next: impl FnMut(u64) -> Transaction) {
     for n in 0..limits::POOL_TX_COUNT_MAX as u64 + 10_000 {
         let tx = next(n);
@@ -591,7 +591,7 @@ fn transactions_behind_gaps_do_not_close_the_pool() {
     fill(&mut fixture, |n| transfer(n / per_sender, 1 + n % per_sender, 1_000));
     let (executable, queued) = fixture.pool.status();
     assert!(executable == 0 && queued <= limits::POOL_GAPPED_TX_COUNT_MAX, "{queued}");
-    // The oldest have given way.
+    // The oldest transactions were evicted.
     assert_eq!(fixture.pool.content_from(sender(0)), SenderContent::default());
     assert_eq!(fixture.pool.content_from(sender(senders - 2)).queued.len() as u64, per_sender);
     assert!(fixture.admit_one(&transfer(senders, 0, 1)).is_ok());

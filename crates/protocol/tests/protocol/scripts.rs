@@ -108,7 +108,7 @@ impl Line {
 
 struct Fixture {
     leader: Leader,
-    /// What stands on blocks that were begun, by block.
+    /// The head that each started build would produce.
     begun: BTreeMap<BuildId, Head>,
     /// Wall clock at tick 0.
     unix_ms: u64,

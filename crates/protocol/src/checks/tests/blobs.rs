@@ -22,7 +22,7 @@ fn cells() -> BlobTransactionSidecarVariant {
     )
 }
 
-/// The same blob with one proof (EIP-4844).
+/// Returns a sidecar for the test blob with a single blob proof (EIP-4844).
 fn blob_proofs() -> BlobTransactionSidecarVariant {
     let blobs = vec![Blob::repeat_byte(1)];
     let settings = load_trusted_setup();

@@ -1,4 +1,4 @@
-//! Random histories of a pool, with blocks on their way.
+//! Random histories of a pool with blocks in flight.
 
 use super::*;
 use proptest::prelude::*;
@@ -130,7 +130,7 @@ impl Model {
             .chosen
             .into_iter()
             .filter(|(_, tx)| {
-                // The engine skips what an earlier block made stale, and all that follows.
+                // Execution skips a transaction that an earlier block made stale, and its sender's later ones.
                 let state = self.leader.accounts[&tx.signer()];
                 let account = accounts.entry(tx.signer()).or_insert(state);
                 let runs = account.nonce == tx.nonce();

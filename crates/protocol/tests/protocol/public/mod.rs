@@ -13,8 +13,8 @@ use crate::packs;
 use serde_json::{Map, Value};
 use std::{fs::File, io::Read};
 
-/// The tests by name in those files of `ethereum-tests` whose path contains `folder`; `None`, loudly, where
-/// the fixtures are not on this machine.
+/// The tests by name in those files of `ethereum-tests` whose path contains `folder`; prints a
+/// message and returns `None` if the fixtures are missing.
 fn tests_in(folder: &str) -> Option<Map<String, Value>> {
     let files = files_in("ethereum-tests.tar.zst", folder, ".json")?;
     let named = files.into_iter().flat_map(|(path, text)| {

@@ -1,4 +1,4 @@
-//! RLPTests: what the encoding is of, and what is no encoding.
+//! Runs the public RLPTests suite: valid encodings and their values, and invalid encodings.
 
 use crate::public::tests_in;
 use alloy_primitives::{U256, hex};
@@ -32,7 +32,7 @@ fn encode_decimal(digits: &str, out: &mut dyn alloy_rlp::BufMut) {
     number.to_be_bytes_trimmed_vec().as_slice().encode(out);
 }
 
-/// Whether `bytes` are exactly one item, to the bottom.
+/// Returns whether `bytes` are exactly one RLP item, checking nested items recursively.
 fn is_item(mut bytes: &[u8]) -> bool {
     parts_are_items(&mut bytes) && bytes.is_empty()
 }

@@ -32,12 +32,12 @@ fn level_of(fork: &str) -> usize {
     FORKS.iter().position(|known| *known == fork).unwrap_or_else(|| panic!("unknown fork {fork}"))
 }
 
-/// What a pool asks where nothing but the chain's rules counts.
+/// Returns admission rules for `fork` that enforce only consensus rules.
 fn rules(fork: &str) -> AdmissionRules {
     rules_on(1, fork)
 }
 
-/// The same on a chain with this id.
+/// Returns admission rules for `fork` and `chain_id` that enforce only consensus rules.
 pub(crate) fn rules_on(chain_id: u64, fork: &str) -> AdmissionRules {
     let spec = ChainSpec::new(&network(fork, chain_id).unwrap()).unwrap();
     let head = Header { gas_limit: u64::MAX, ..Header::default() };
@@ -95,7 +95,7 @@ fn is_of_class(error: &PoolError, exception: &str) -> bool {
 fn verdict(raw: &[u8], fork: &str) -> Result<(B256, Address, u64), PoolError> {
     let rules = rules(fork);
     if let Some(judged) = check_unpayable(raw, &rules) {
-        // No block takes it, and a gateway says why.
+        // No block can include it, and the gateway reports why.
         let refusal = decode(raw, &rules).unwrap_err();
         let UnpayableTransaction { hash, sender, cost, narrowed } = judged?;
         assert_eq!(refusal, PoolError::Unpayable { cost });
