@@ -1,5 +1,5 @@
-//! The replicated state machine of a simulated node: what `node/src/chain/mod.rs` does over MDBX, over
-//! memory. Steps are applied at once and stored later, so a crash takes the newest ones away again.
+//! The replicated state machine of a simulated node: an in-memory counterpart of `node/src/chain/mod.rs`.
+//! Steps are applied immediately and persisted later, so a crash loses the newest ones.
 
 use crate::{Mutant, invariants::Fingerprint};
 use alloy_consensus::{Header, Sealable, Sealed, Transaction as _};
@@ -27,7 +27,7 @@ use unwind::{History, Unwind};
 
 mod unwind;
 
-/// Input of a transaction that stands for one which makes the executor panic.
+/// Calldata that marks a transaction as one that makes the executor panic.
 pub(crate) const POISON: [u8; 4] = [0xde, 0xad, 0xbe, 0xef];
 
 /// The state machine on disk, as of one log entry.
@@ -38,7 +38,7 @@ pub(crate) struct DiskState {
     pub(crate) state: MemoryState,
     pub(crate) blocks: Vec<Arc<SealedBlock>>,
     history: History,
-    /// Encoded, as storage keeps them.
+    /// The pool records, encoded as in storage.
     records: BTreeMap<AdmissionId, Vec<u8>>,
     next_admission: AdmissionId,
     settings: SettingsRecord,
@@ -60,7 +60,7 @@ pub(crate) struct Chain {
     genesis: Rc<ClusterGenesis>,
     mutant: Option<Mutant>,
     pub(crate) stored: DiskState,
-    /// Applied and not stored.
+    /// Steps that are applied but not persisted yet.
     steps: VecDeque<Step>,
     pub(crate) position: (u64, u64),
     pub(crate) state: MemoryState,
@@ -75,7 +75,7 @@ pub(crate) struct Chain {
     ahead: VecDeque<Arc<PendingBlock>>,
 }
 
-/// A block from being built to being applied.
+/// A block that is built but not applied yet.
 #[derive(Debug)]
 pub(crate) struct PendingBlock {
     pub(crate) header: Sealed<Header>,
@@ -84,7 +84,7 @@ pub(crate) struct PendingBlock {
     diff: Arc<StateDiff>,
 }
 
-/// The block that a leader shall make.
+/// The parameters of a block that the leader is to build.
 #[derive(Clone, Debug)]
 pub(crate) struct BuildOrder {
     pub(crate) parent: B256,
@@ -118,7 +118,7 @@ pub(crate) enum ApplyResult {
     Blank,
     Admitted {
         verdicts: Vec<Result<(), PoolError>>,
-        /// Transactions that a newer one took the place of.
+        /// Transactions that were retired from the pool.
         replaced: Vec<B256>,
     },
     Block {
@@ -132,12 +132,12 @@ pub(crate) enum ApplyResult {
         height: u64,
         replaced: Vec<B256>,
     },
-    /// A block that was made by earlier settings, or cut before a revert.
+    /// The block was rejected because it was built with earlier settings, or cut before a revert.
     Outdated {
         number: u64,
         hash: B256,
     },
-    /// A block that does not build on the head.
+    /// The block was rejected because it does not build on the head.
     LeftOut {
         number: u64,
         hash: B256,
@@ -191,7 +191,7 @@ impl DiskState {
 }
 
 impl Chain {
-    /// Opens the state machine over what the disk holds.
+    /// Opens the state machine from the persisted state.
     pub(crate) fn open(
         genesis: Rc<ClusterGenesis>,
         stored: DiskState,
@@ -390,7 +390,7 @@ impl Chain {
         let before: Vec<Transaction> = self.pool.records().map(|r| r.transaction.clone()).collect();
         let included =
             self.pool.include(self.position.0, &entry).map_err(|error| error.to_string())?;
-        // A cluster's own blocks have none; the list is there where the fork has one.
+        // A cluster's own blocks have no withdrawals, but have an empty list if the fork requires one.
         let withdrawals = entry.header.withdrawals_root.map(|_| Withdrawals::default());
         let block = Arc::new(SealedBlock {
             header: Sealed::new_unchecked(entry.header, hash),

@@ -1,5 +1,5 @@
-//! The wall clocks of simulated machines, and how members compare them, as `node/src/cluster/fitness.rs` does. Times are
-//! milliseconds ahead of the true time.
+//! The wall clocks of simulated machines, and how members compare them, as `node/src/cluster/fitness.rs`
+//! does. Clock values are offsets from the true time, in milliseconds.
 
 use crate::{
     Mutant,
@@ -19,7 +19,7 @@ const RETRY_MS: u64 = 50;
 pub(crate) struct Clock {
     /// The wall clock.
     pub(crate) wall_ms: i64,
-    /// The time that blocks carry: the wall clock when it was last found right.
+    /// The clock used for block timestamps: the wall clock when it was last judged right.
     pub(crate) block_ms: i64,
     is_fit: bool,
     /// Other voters that are fit to lead.
@@ -113,7 +113,7 @@ impl Node {
         self.judge_if_answered(ctx);
     }
 
-    /// A new leader waits for no more answers than it needs.
+    /// Judges the clock once enough voters have responded. A new leader stops waiting as soon as a majority confirms its clock.
     fn judge_if_answered(&mut self, ctx: &mut Context<'_>) {
         let Some(Comparison { round, others, answers, term, .. }) = &self.clock.comparison else {
             return;

@@ -13,7 +13,7 @@ pub(crate) const CLOCK_ERROR_MS_MAX: i64 = 20_000;
 pub(crate) enum Fault {
     /// The processes of these nodes die, and start again later.
     Crash { nodes: Vec<NodeId>, down_ms: u64 },
-    /// The process dies, and starts again later without anything that it had on disk.
+    /// The process dies, and restarts later with an empty disk.
     Wipe { node: NodeId, down_ms: u64 },
     /// These nodes are cut off from the others.
     Partition { nodes: Vec<NodeId> },
@@ -21,9 +21,9 @@ pub(crate) enum Fault {
     OneWay { node: NodeId, outbound: bool },
     /// Some packets are lost.
     Loss { permille: u64 },
-    /// The network is whole again.
+    /// All network faults end.
     Heal,
-    /// The process stops and goes on later, as at a SIGSTOP or a long page fault.
+    /// The process is suspended and resumes later, as with SIGSTOP or a long page fault.
     Pause { node: NodeId, ms: u64 },
     /// The wall clock is set `ms` ahead of the true time.
     ClockJump { node: NodeId, ms: i64 },

@@ -1,4 +1,4 @@
-//! Takes raw transactions from clients and gets them to the leader, as `node/src/blocks/gateway.rs` does.
+//! Receives raw transactions from clients and forwards them to the leader, as `node/src/blocks/gateway.rs` does.
 
 use crate::{
     node::{ClientAnswer, Context, Effect, Node, NodeEvent, Packet},
@@ -9,7 +9,7 @@ use blockraft_primitives::{AdmitBatch, Transaction, limits::LEADER_WAIT_MS};
 use blockraft_protocol::{PoolError, Refusal, Request, Response, decode};
 use std::collections::BTreeMap;
 
-/// How long a forwarded batch waits for an answer.
+/// How long a forwarded batch waits for a response.
 const ATTEMPT_MS: u64 = 800;
 
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(crate) struct Gateway {
     /// The batch of each attempt.
     attempts: BTreeMap<u64, u64>,
     next_batch: u64,
-    /// Never reused, so that an answer to an earlier process is told apart.
+    /// The next attempt id. Ids are never reused, so that a response meant for an earlier process is recognised.
     next_attempt: u64,
 }
 
@@ -36,7 +36,7 @@ struct Batch {
 }
 
 impl Node {
-    /// Raw transactions from a client.
+    /// Handles raw transactions from a client.
     pub(crate) fn on_raw_transactions(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
         let mut rules = self.chain.rules();
         // The workload's signatures name their senders.

@@ -1,5 +1,5 @@
-//! What must hold in every run, one file a property. Each sees the facts of a run in their order and
-//! complains about the first that contradicts it.
+//! The invariants of every run, with one file per property. Each observes the facts of a run in
+//! order and reports the first violation.
 
 use crate::chain::Chain;
 use alloy_primitives::B256;
@@ -20,7 +20,7 @@ mod time_holds;
 
 pub(crate) use pools_equal::Fingerprint;
 
-/// Something that happened and that a property may depend on.
+/// An observation from a run, which invariants check.
 #[derive(Debug)]
 pub(crate) enum Fact<'a> {
     Elected {
@@ -36,7 +36,7 @@ pub(crate) enum Fact<'a> {
         hash: B256,
         error: String,
     },
-    /// A node's state machine stands at this log index, by an entry, a restart or a transfer.
+    /// A node's state machine reached this log index, by applying an entry, restarting or installing a transfer.
     At {
         node: NodeId,
         index: u64,
@@ -49,7 +49,7 @@ pub(crate) enum Fact<'a> {
     Replaced {
         hash: B256,
     },
-    /// A block has taken the transaction out of the pool on the record.
+    /// A block explicitly dropped the transaction from the pool.
     Dropped {
         hash: B256,
     },
@@ -59,8 +59,8 @@ pub(crate) enum Fact<'a> {
         /// The true time.
         unix_ms: u64,
     },
-    /// A committed block was left out because it was made by earlier settings, or cut before a revert. Its leader may
-    /// make the same again.
+    /// A committed block was left out because it was built with earlier settings, or cut before a
+    /// revert. Its leader may build the same block again.
     BlockOutdated {
         hash: B256,
     },
@@ -73,7 +73,7 @@ pub(crate) enum Fact<'a> {
         built_in_term: u64,
         logged_in_term: u64,
     },
-    /// A leader could not build a block, with the chain at this turn and height.
+    /// A leader failed to build a block. `turn` is the log index of the last revert.
     BuildFailed {
         term: u64,
         turn: u64,
@@ -85,14 +85,14 @@ pub(crate) enum Fact<'a> {
         settings: &'a Settings,
         block: Option<&'a Arc<SealedBlock>>,
     },
-    /// A process, by node and incarnation, was asked to keep its log behind `index`.
+    /// A process, by node and incarnation, was asked to retain its log after `index`.
     Held {
         process: (NodeId, u64),
         member: NodeId,
         index: u64,
         until: u64,
     },
-    /// A process has cut its log up to `index`.
+    /// A process has compacted its log up to `index`.
     Cut {
         process: (NodeId, u64),
         index: u64,
@@ -102,14 +102,14 @@ pub(crate) enum Fact<'a> {
     End(&'a FinalState<'a>),
 }
 
-/// A cluster at rest.
+/// The cluster's state at the end of a run.
 #[derive(Debug)]
 pub(crate) struct FinalState<'a> {
     pub(crate) genesis: &'a ClusterGenesis,
     pub(crate) nodes: Vec<&'a Chain>,
     /// Blocks that had been applied when the faults stopped.
     pub(crate) blocks_after_faults: u64,
-    /// Clients that still try.
+    /// Number of transactions whose clients are still retrying.
     pub(crate) unanswered: usize,
     /// Nonces that each sender has used up.
     pub(crate) planned_nonces: Vec<(alloy_primitives::Address, u64)>,

@@ -1,18 +1,16 @@
-//! Whole clusters in one thread, from one seed.
+//! A deterministic simulator that runs a whole cluster in one thread, from one seed.
 //!
-//! **Door**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader` and `Pool`,
-//! block building and serial execution, the state trie, and the encodings of log entries, pool records and messages. Raft,
-//! disks, network, clocks and clients are simulated; the shell between (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`)
-//! mirrors the `node` crate, as small as can be.
+//! **Door**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader`
+//! and `Pool`, block building and serial execution, the state trie, and the encodings of log entries, pool
+//! records and messages. Raft, disks, network, clocks and clients are simulated; the shell between
+//! (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`) mirrors the `node` crate, in minimal form.
 //!
-//! A run has two phases, as TigerBeetle's simulator has: first anything goes wrong (crashes with an unsynced tail
-//! lost, restarts, disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that
-//! jump by seconds or a month, proposals without a known outcome, and in every fourth seed reverts), then the faults stop,
-//! and the cluster must settle.
+//! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
+//! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
+//! month, proposals without a known outcome, and in every fourth seed reverts), then the faults stop, and the cluster must settle.
 //!
-//! **Invariants**: `src/invariants/`, one file a property. The same seed gives the same trace, bit for
-//! bit. [`Mutant`]s are bugs planted into the simulated shell: a simulator that does not find them would
-//! not find real ones.
+//! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the same trace, bit for bit.
+//! [`Mutant`]s are bugs planted into the simulated shell: a simulator that does not find them would not find real ones.
 
 mod chain;
 mod clocks;
@@ -37,30 +35,31 @@ use world::World;
 pub enum Mutant {
     /// A client gets its hash when the batch is proposed, not when it is applied.
     AckBeforeCommit,
-    /// A new leader builds blocks before it has applied what was committed.
+    /// A new leader builds blocks before it has applied all committed entries.
     NoBarrier,
-    /// A block whose fate is unknown counts as not proposed, so another is built in its place.
+    /// A block whose outcome is unknown is treated as not proposed, so another is built in its place.
     SecondBlock,
-    /// A block is executed on the head's state, although it stands on one that is not applied yet.
+    /// A block is executed on the head's state, although its parent is a block that is not applied yet.
     StateOfTheHead,
-    /// A block is proposed before the one that it stands on.
+    /// A block is proposed before its parent.
     ChildBeforeParent,
     /// A node starts with an empty pool.
     PoolNotRestored,
-    /// A leader makes blocks by its own genesis file, whatever the log says.
+    /// A leader builds blocks with its own genesis file's settings, ignoring the log.
     OwnSettings,
     /// The producer compares heads, and misses a revert that leaves the head where it saw it last.
     TurnsIgnored,
-    /// A leader goes by its own wall clock, whatever the others' say.
+    /// A leader uses its own wall clock, ignoring the other members' clocks.
     OwnClock,
     /// Log entries count as durable before they are synced.
     TailLostAfterAck,
-    /// A machine that lost its log comes back under its old id and votes: the first append said that it needs nothing.
+    /// A machine that lost its log rejoins under its old id and votes immediately, because the
+    /// first append suggested that it lacks nothing.
     OldIdWithoutLog,
-    /// A machine that lost its log comes back under its old id. It waits for the log before it votes, but leads at once
-    /// when it comes to entries of a cluster in which it was alone.
+    /// A machine that lost its log rejoins under its old id. It waits for the log before it votes,
+    /// but elects itself when it replays a membership in which it was the only voter.
     OldIdLeadsInReplay,
-    /// Members cut their logs whatever a transfer holds.
+    /// Members compact their logs regardless of a transfer's holds.
     HoldsIgnored,
 }
 
@@ -78,13 +77,13 @@ pub struct Options {
 pub struct Summary {
     /// Height of the chain at the end.
     pub blocks: u64,
-    /// Transactions in it.
+    /// Number of transactions in the chain.
     pub transactions: usize,
-    /// Blocks that were begun on one which was not applied yet.
+    /// Number of blocks built on a parent that was not applied yet.
     pub pipelined: u64,
     /// Blocks that a revert took out of the chain.
     pub unwound: u64,
-    /// Blocks that came again after a revert, with the same hash.
+    /// Number of blocks that were applied again after a revert, with the same hash.
     pub repeated: usize,
     /// The last Raft term.
     pub terms: u64,
@@ -109,7 +108,7 @@ pub struct Outcome {
     pub summary: Summary,
 }
 
-/// Plays one seed.
+/// Runs the simulation for one seed.
 pub fn run(seed: u64, options: &Options) -> Outcome {
     let mut world = World::new(seed, options);
     world.run();

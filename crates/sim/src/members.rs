@@ -9,9 +9,9 @@ const LAG_MAX: u64 = 20;
 /// The members as of one log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Members {
-    /// One set; two while voters change, and then both must agree.
+    /// The voter sets: one normally, and two during joint consensus, when both need a quorum.
     pub(crate) voters: Vec<BTreeSet<NodeId>>,
-    /// They receive the log and do not vote.
+    /// Members that receive the log but do not vote.
     pub(crate) learners: BTreeSet<NodeId>,
 }
 
@@ -51,7 +51,7 @@ impl Members {
         !self.voters.is_empty() && self.voters.iter().all(holds)
     }
 
-    /// The next step towards a cluster in which every machine votes, once.
+    /// Returns the next membership change towards a cluster in which every machine has exactly one vote.
     pub(crate) fn next(&self, view: &LeaderView<'_>) -> Option<Self> {
         let (target, learners) = (self.voters.last()?, &self.learners);
         if self.voters.len() > 1 {

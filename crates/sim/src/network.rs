@@ -1,4 +1,4 @@
-//! How packets travel: late, out of order, twice, or not at all.
+//! The simulated network, which delays, reorders, duplicates and drops packets.
 
 use crate::rng::Rng;
 use blockraft_primitives::NodeId;
@@ -9,7 +9,7 @@ pub(crate) struct Network {
     delay_ms: RangeInclusive<u64>,
     pub(crate) loss_permille: u64,
     duplicate_permille: u64,
-    /// From and to: nothing passes in this direction.
+    /// The blocked directions, as sender and receiver.
     cut: BTreeSet<(NodeId, NodeId)>,
 }
 

@@ -22,7 +22,7 @@ use std::{
     rc::Rc,
 };
 
-/// Entries that may pile up in the log before it is cut.
+/// Number of entries that may accumulate in the log before it is compacted.
 const LOG_SLACK: u64 = 25;
 
 /// An event within a node.
@@ -32,7 +32,7 @@ pub(crate) enum NodeEvent {
     Synced,
     Apply,
     Store,
-    /// The producer looks at role and head; like the product's watch channels, it sees the newest.
+    /// The producer checks the role and the head. As with the real node's watch channels, it sees only the latest values.
     RoleChanged,
     Progress,
     Leader(Event),
@@ -44,7 +44,7 @@ pub(crate) enum NodeEvent {
         build: BuildId,
         proposal: Option<Proposal>,
     },
-    /// A new leader waits once more until it has applied what was committed before.
+    /// A new leader retries its barrier, which waits until earlier committed entries are applied.
     Barrier {
         term: u64,
     },
@@ -71,7 +71,7 @@ pub(crate) enum NodeEvent {
     },
 }
 
-/// A message between nodes.
+/// A message between simulated nodes.
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
     Raft {
@@ -99,7 +99,7 @@ pub(crate) enum Packet {
     },
 }
 
-/// The answer to a client about a transaction.
+/// The response to a client about a transaction.
 #[derive(Clone, Debug)]
 pub(crate) enum ClientAnswer {
     Taken,
@@ -119,7 +119,7 @@ pub(crate) enum Effect {
 pub(crate) struct Observer {
     pub(crate) invariants: Invariants,
     pub(crate) trace: Trace,
-    /// Blocks that were begun on one which was not applied yet.
+    /// Number of blocks built on a parent that was not applied yet.
     pub(crate) pipelined: u64,
     /// The log indexes at which each block was applied.
     pub(crate) applied_at: BTreeSet<(B256, u64)>,
@@ -145,11 +145,11 @@ pub(crate) struct Context<'a> {
     pub(crate) now: u64,
     pub(crate) rng: &'a mut Rng,
     pub(crate) observer: &'a mut Observer,
-    /// Faults have not stopped.
+    /// Whether faults are still being injected.
     pub(crate) faulty: bool,
-    /// Clients revert blocks now and then.
+    /// Whether clients occasionally revert blocks.
     pub(crate) reverts: bool,
-    /// Everything is settled: no more blocks, so that all nodes come to one log index.
+    /// Whether the cluster has settled. No more blocks are built, so that all nodes reach the same log index.
     pub(crate) quiet: bool,
     pub(crate) out: Vec<Effect>,
 }
@@ -171,7 +171,7 @@ pub(crate) enum ProposalId {
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
-    /// Entries that stay in the log behind what is stored.
+    /// Number of entries retained in the log before the persisted position.
     log_kept: u64,
     genesis: Rc<ClusterGenesis>,
     pub(crate) mutant: Option<Mutant>,
@@ -189,7 +189,7 @@ pub(crate) struct Node {
     sync_ms: std::ops::RangeInclusive<u64>,
     sync_due: bool,
     apply_due: bool,
-    /// By log index, with the term that it was proposed in.
+    /// Pending proposals by log index, each with the term in which it was proposed.
     proposals: BTreeMap<u64, (u64, ProposalId)>,
     /// A new leader's term, and the index that it must apply before it builds blocks.
     barrier: Option<(u64, u64)>,
@@ -233,7 +233,7 @@ impl Node {
         self.mutant.filter(|mutant| *mutant != Mutant::PoolNotRestored)
     }
 
-    /// The process dies: all that is not on disk is gone.
+    /// Simulates a process crash, which loses everything that is not on disk.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         self.running = false;
         self.incarnation += 1;
@@ -403,7 +403,7 @@ impl Node {
         }
     }
 
-    /// Applies some of what is committed.
+    /// Applies a random number of committed entries.
     fn apply(&mut self, ctx: &mut Context<'_>) -> Result<(), String> {
         let last = self.raft.apply_limit();
         let count = ctx.rng.within(1..=8);
@@ -507,7 +507,7 @@ impl Node {
         }
         let index = self.raft.append(entry);
         self.proposals.insert(index, (self.raft.term(), proposed));
-        // Some callers give up on an answer that does not come soon.
+        // Some callers give up if the response is slow.
         if ctx.faulty && ctx.rng.chance(300) {
             ctx.schedule(20..=250, NodeEvent::LoseOutcome { index });
         }
@@ -523,7 +523,7 @@ impl Node {
             (ProposalId::Admit(admit), ApplyResult::Admitted { verdicts, .. }) => {
                 Event::AdmitApplied { admit, verdicts }
             }
-            // The head's change tells the producer.
+            // The producer learns of this through the change of the head.
             (ProposalId::Block(_), ApplyResult::Block { .. }) => return,
             (proposed, _) => failure_event(proposed, ProposalFailure::NotProposed { leader: None }),
         };
@@ -554,7 +554,7 @@ impl Node {
         }
     }
 
-    /// Waits until all that is in a new leader's log is applied.
+    /// Starts a new leader's barrier, which waits until its whole log is applied.
     pub(crate) fn begin_barrier(&mut self, term: u64, ctx: &mut Context<'_>) {
         if self.mutant == Some(Mutant::NoBarrier) {
             return ctx.schedule(0..=2, NodeEvent::Leader(Event::CaughtUp { term }));

@@ -20,10 +20,10 @@ use std::{
     sync::Arc,
 };
 
-/// Milliseconds since 1970 when a run begins.
+/// The Unix time at which a run begins, in milliseconds.
 pub(crate) const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// The verdicts on a batch, or why it was not looked at.
+/// The verdicts on a batch, or the reason why the whole batch was refused.
 pub(crate) type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
 
 /// The gateway that waits for a batch's verdicts.
@@ -42,13 +42,13 @@ struct PendingSubmission {
 #[derive(Debug)]
 pub(crate) struct Producer {
     leader: Leader,
-    /// Blocks that are proposed and not applied, oldest first, and what is in them.
+    /// Blocks that are proposed but not applied, oldest first.
     proposed: VecDeque<(BuildId, Arc<PendingBlock>)>,
     in_flight: PendingNonces,
-    /// The term that the proposed blocks are of.
+    /// The term of the proposed blocks.
     term: Option<u64>,
     head: Head,
-    /// The chain's last turn that the leader knows of.
+    /// Log index of the last revert that the leader has been told about.
     turn: u64,
     built: Option<(BuildId, Proposal)>,
     /// Mutant: a block that waits to be proposed after the next one.
@@ -101,7 +101,8 @@ impl Node {
     }
 
     pub(crate) fn step(&mut self, event: Event, ctx: &mut Context<'_>) {
-        // A build or a proposal that a revert has voided is no failure, and its block is not proposed.
+        // Report a revert first, so that a build or proposal that it invalidated is not treated as
+        // a failure, and its block is not proposed.
         if let Event::BlockBuilt { .. } | Event::BuildFailed { .. } | Event::ProposalFailed { .. } =
             event
         {
@@ -313,7 +314,8 @@ impl Node {
         self.revert_sometimes(ctx);
     }
 
-    /// Proposes a revert right behind a block, as a test suite would: the block may come and go before the producer looks.
+    /// Occasionally proposes a revert right after a block, as a test suite would. The block may be
+    /// applied and unwound before the producer sees it.
     fn revert_sometimes(&mut self, ctx: &mut Context<'_>) {
         if ctx.reverts && ctx.faulty && self.raft.is_leader() && ctx.rng.chance(200) {
             let command = DevelopmentCommand::Rollback { depth: ctx.rng.within(1..=2) };
@@ -322,7 +324,7 @@ impl Node {
         }
     }
 
-    /// Mutant: proposes what was held back.
+    /// Mutant: proposes the delayed block.
     pub(crate) fn propose_delayed_block(&mut self, ctx: &mut Context<'_>) {
         if let Some((build, entry)) = self.producer.delayed_block.take() {
             self.propose(entry, ProposalId::Block(build), ctx);

@@ -1,9 +1,8 @@
-//! A small Raft, enough to be wrong in the ways that a real one is: terms and elections, commit on a
-//! quorum, entries of a deposed leader that are lost or survive, a tail that is not synced yet,
-//! followers that are caught up by a transfer, and members that change. Like openraft, it elects the only voter at once.
+//! A minimal Raft that reproduces the failure modes of a real one: terms and elections, quorum commit,
+//! entries of a deposed leader that are lost or survive, an unsynced log tail, followers that catch up by
+//! state transfer, and membership changes. Like openraft, it elects a sole voter immediately.
 //!
-//! It stands in for openraft and is no part of what is tested; its own safety is watched by the invariants
-//! `one_leader_per_term` and `pools_equal`.
+//! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and `pools_equal` check its safety.
 
 use crate::{
     Mutant,
@@ -22,10 +21,10 @@ use std::{
 const APPEND_ENTRY_COUNT_MAX: usize = 8;
 const HEARTBEAT_MS: u64 = 40;
 const ELECTION_MS: std::ops::RangeInclusive<u64> = 150..=300;
-/// A member that has been silent for so long may have lost its log.
+/// A member that has been silent for this long may have lost its log.
 const SILENCE_MS: u64 = 400;
 
-/// An entry; empty bytes are a leader's first one, or a change of the members.
+/// A log entry. An empty payload marks a leader's first entry or a membership change.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) term: u64,
@@ -48,16 +47,16 @@ pub(crate) enum Message {
         entries: Vec<Entry>,
         commit: u64,
     },
-    /// `index`: what is durable here, or where to go on from after a mismatch.
+    /// The response to an append. `index` is the follower's durable index on a match, and the index to retry from otherwise.
     Appended {
         matches: bool,
         index: u64,
     },
-    /// The log begins behind `index`: pull the state.
+    /// The leader's log is compacted up to `index`, so the follower must pull the state.
     Offer {
         index: u64,
     },
-    /// Leadership is handed over.
+    /// Transfers leadership to the receiver.
     TakeOver,
     /// The sender has no log.
     Introduction,
@@ -107,7 +106,7 @@ pub(crate) struct Raft {
     role: Role,
     leader: Option<NodeId>,
     commit: u64,
-    /// Up to here the log is known to be the leader's.
+    /// The last index up to which the log is known to match the leader's.
     verified: u64,
     votes: BTreeSet<NodeId>,
     next: BTreeMap<NodeId, u64>,
@@ -131,7 +130,7 @@ impl fmt::Display for Raft {
 }
 
 impl Raft {
-    /// A member without a log, unless it founds the cluster.
+    /// Creates a member, whose log is empty unless it founds the cluster.
     pub(crate) fn new(id: NodeId, founded: Option<Members>, mutant: Option<Mutant>) -> Self {
         let found =
             |members| Entry { term: 0, payload: Bytes::new(), members: Some(Rc::new(members)) };
@@ -165,7 +164,7 @@ impl Raft {
         raft
     }
 
-    /// The machine lost its disk. A Raft id belongs to one log, so there is a new one.
+    /// Simulates the loss of the disk. A Raft id belongs to one log, so the member gets a new id.
     pub(crate) fn wipe(&mut self) {
         let logs_lost = self.logs_lost + 1;
         let forgetful =
@@ -246,7 +245,7 @@ impl Raft {
         self.out.push(Output::Send { to, message });
     }
 
-    /// The process died: an unsynced tail is lost from a random place on.
+    /// Simulates a crash, which truncates the unsynced tail of the log at a random index.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         let kept = rng.within(self.synced..=self.last_index());
         self.entries.truncate((kept - self.base.0) as usize);
@@ -254,7 +253,7 @@ impl Raft {
         self.read_members();
     }
 
-    /// The process starts over a state machine that was stored at `stored`.
+    /// Restarts the process on a state machine that was persisted at `stored`.
     pub(crate) fn restart(&mut self, stored: (u64, u64), now: u64, rng: &mut Rng) {
         if stored.0 > self.last_index() {
             self.base = stored;
@@ -316,18 +315,18 @@ impl Raft {
         }
     }
 
-    /// Whether no leader counts this node among its members, although it does: the entry that took it in was lost. A leader
-    /// finds it all the same, at the address of the member that it was before.
+    /// Returns whether this node believes that it is a member but no leader contacts it, because the entry
+    /// that added it was lost. A real leader still finds it, at the address of its previous id.
     fn is_left_out(&self, now: u64) -> bool {
         !self.members().is_voter(self.id) && now >= self.election_at
     }
 
-    /// Mutant: whether the log is still on its way to a member under an old id.
+    /// Mutant: returns whether a member under an old id is still catching up on the log.
     fn lacks_entries(&self) -> bool {
         self.needs.is_some_and(|needed| self.last_index() < needed)
     }
 
-    /// Changes the members, one step after the other.
+    /// Proposes the next membership change, once the previous one is committed.
     fn update_members(&mut self, now: u64) {
         let is_settled =
             self.members.0 <= self.commit && self.term_at(self.commit) == Some(self.term);
@@ -406,7 +405,7 @@ impl Raft {
         self.send(peer, Message::Append { prev_index, prev_term, entries, commit });
     }
 
-    /// The log is on disk.
+    /// Handles the completion of a log sync.
     pub(crate) fn on_sync(&mut self) {
         self.synced = self.last_index();
         match (self.role, self.leader) {
@@ -447,7 +446,7 @@ impl Raft {
         }
     }
 
-    /// A message that was sent in `term`.
+    /// Handles a message that was sent in `term`.
     pub(crate) fn receive(
         &mut self,
         from: NodeId,
@@ -487,7 +486,7 @@ impl Raft {
             }
             Message::Append { prev_index, prev_term, entries, commit } => {
                 if !current {
-                    // Tells the sender of the newer term.
+                    // The response informs the sender of the newer term.
                     return self.send(from, Message::Appended { matches: false, index: 0 });
                 }
                 self.follow(term, Some(from));
@@ -524,7 +523,7 @@ impl Raft {
         entries: Vec<Entry>,
         commit: u64,
     ) {
-        // What lies before the base is committed, so it is the leader's too.
+        // Entries up to the base are committed, so they match the leader's.
         if prev_index > self.base.0 && self.term_at(prev_index) != Some(prev_term) {
             let index = self.last_index().min(prev_index - 1);
             return self.send(leader, Message::Appended { matches: false, index });
@@ -574,7 +573,7 @@ impl Raft {
         }
     }
 
-    /// The state machine was replaced by a snapshot of `(index, term)`, with the members as of it.
+    /// Updates the log after the state machine was replaced by a snapshot at `(index, term)` with these members.
     pub(crate) fn on_snapshot(&mut self, (index, term): (u64, u64), members: Rc<Members>) {
         if self.term_at(index) == Some(term) {
             self.compact(index);
@@ -587,7 +586,7 @@ impl Raft {
         self.synced = self.synced.min(self.last_index()).max(index);
     }
 
-    /// All up to `index` is committed, and applied here.
+    /// Records that all entries up to `index` are committed and applied here.
     pub(crate) fn mark_applied(&mut self, index: u64) {
         self.commit = self.commit.max(index);
         self.verified = self.verified.max(index);

@@ -19,7 +19,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `count`, which is not zero.
+    /// Returns a random number below `count`, which must not be zero.
     pub(crate) fn below(&mut self, count: u64) -> u64 {
         self.next() % count
     }
@@ -28,7 +28,7 @@ impl Rng {
         range.start() + self.below(range.end() - range.start() + 1)
     }
 
-    /// True `permille` times of a thousand.
+    /// Returns `true` with a probability of `permille` in 1,000.
     pub(crate) fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }

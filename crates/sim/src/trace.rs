@@ -1,4 +1,4 @@
-//! What happened in a run, line by line: a hash of all of it, and the lines if they are wanted.
+//! The trace of a run: a hash of all its lines, and optionally the lines themselves.
 
 use blockraft_primitives::node_number;
 use std::fmt::Write;

@@ -1,4 +1,5 @@
-//! A member that the log does not reach pulls the state of any other one. That takes a while, and all members hold their logs for it.
+//! State transfer: a member that is behind the compacted log pulls the state from any other member.
+//! All members retain their logs while that is in progress.
 
 use crate::{
     Mutant,
@@ -24,17 +25,17 @@ pub(crate) enum TransferMessage {
         stored: Rc<DiskState>,
         members: Rc<Members>,
     },
-    /// Keep the log behind this index.
+    /// Asks the receiver to retain the log after this index.
     Hold(u64),
 }
 
 /// A node's part in transfers.
 #[derive(Debug, Default)]
 pub(crate) struct Transfer {
-    /// On disk.
+    /// The download in progress, which survives a crash.
     download: Option<Download>,
     pull_at: u64,
-    /// Index and expiry by member. In memory.
+    /// Log holds by member, as index and expiry time. They are lost in a crash.
     holds: BTreeMap<NodeId, (u64, u64)>,
 }
 
@@ -42,19 +43,19 @@ pub(crate) struct Transfer {
 struct Download {
     stored: Rc<DiskState>,
     members: Rc<Members>,
-    /// The time at which it is whole and checked.
+    /// The time at which the download is complete and verified.
     ready_at: u64,
 }
 
 impl Transfer {
-    /// Drops what a crash loses.
+    /// Drops the volatile state.
     pub(crate) fn crash(&mut self) {
         self.holds.clear();
     }
 }
 
 impl Node {
-    /// The leader's log begins behind `index`.
+    /// Handles the leader's notice that its log is compacted up to `index`.
     pub(crate) fn on_offer(&mut self, index: u64, ctx: &mut Context<'_>) -> Result<(), String> {
         if self.chain.position.0 >= index {
             self.transfer.download = None;
@@ -104,7 +105,7 @@ impl Node {
         }
     }
 
-    /// Cuts the log up to `wanted`, but not beyond a hold.
+    /// Compacts the log up to `wanted`, but not past an active hold.
     pub(crate) fn cut_log(&mut self, wanted: u64, ctx: &mut Context<'_>) {
         let obeys = self.mutant != Some(Mutant::HoldsIgnored);
         let holds = self.transfer.holds.values().filter(|(_, until)| obeys && *until > ctx.now);

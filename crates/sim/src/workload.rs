@@ -1,7 +1,8 @@
-//! What clients send: transfers among few accounts, contract calls, creations, replacements,
-//! nonces out of order, and transactions that stand for ones which make the executor panic.
+//! The client workload: transfers among a few accounts, contract calls, creations, replacements,
+//! out-of-order nonces, and transactions that simulate an executor panic.
 //!
-//! A signature names its sender, as on a development chain: signing and recovering would take half of a run's time.
+//! Transactions use impersonated signatures, as on a development chain, because signing and
+//! recovery would take half of a run's time.
 
 use crate::{chain::POISON, rng::Rng};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
@@ -38,7 +39,7 @@ pub(crate) fn genesis(accounts: &[Address], block_time_ms: u64, gasless: bool) -
     ClusterGenesis::from_json(&json.to_string()).expect("the genesis is valid")
 }
 
-/// The same chain in the genesis file of a member that has other settings.
+/// Returns a member's own genesis: the same chain with different settings.
 pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesis {
     let mut own = genesis.clone();
     own.options.fee_recipient = Address::with_last_byte(0xf0 + member as u8);
@@ -122,7 +123,7 @@ impl Workload {
         (now, later)
     }
 
-    /// Another transaction of every sender.
+    /// Returns one more transaction from every sender.
     pub(crate) fn last_round(&mut self, rng: &mut Rng) -> Vec<RawTransaction> {
         let round = (0..self.senders.len()).map(|sender_index| {
             let nonce = self.senders[sender_index].next_nonce;

@@ -42,7 +42,7 @@ enum Event {
     },
     /// A client sends new transactions.
     Burst,
-    /// A client sends a transaction, again if there was no answer.
+    /// A client sends a transaction, or resends it if there was no response.
     Try {
         hash: B256,
     },
@@ -71,7 +71,7 @@ struct Submission {
 enum SubmissionState {
     Open,
     Acked,
-    /// Refused for good.
+    /// Permanently refused.
     Refused,
 }
 
@@ -103,7 +103,7 @@ impl World {
         let genesis = Rc::new(genesis(&workload.addresses(), block_time_ms, rng.chance(300)));
         let machines = [3, 3, 5][rng.index(3)];
         let id = |machine| raft_id(machine, 0).expect("machines are few");
-        // Some clusters begin with one member and take the others in.
+        // Some clusters start with one member and add the others later.
         let founders = if rng.chance(400) { 1 } else { machines };
         let log_kept = [15, 2000][rng.index(2)];
         let node = |machine| {
@@ -142,7 +142,7 @@ impl World {
 
     pub(crate) fn run(&mut self) {
         for node in 0..self.nodes.len() as u64 {
-            // The log of the first member is long when others join.
+            // Delay the other members, so that the founder's log is long when they join.
             let delay = if node < self.founders { 0 } else { self.rng.within(600..=2500) };
             self.schedule(delay, Event::Start { node, incarnation: 0 });
         }
@@ -302,7 +302,7 @@ impl World {
         self.submissions.insert(tx.hash, Submission { raw: tx.raw, state: SubmissionState::Open });
     }
 
-    /// A client that has no answer tries another node; some try again although they have one.
+    /// Resends a transaction to a random node if it has no response yet, and occasionally even if it has.
     fn try_again(&mut self, hash: B256) {
         let submission = &self.submissions[&hash];
         let open = submission.state == SubmissionState::Open;
@@ -372,7 +372,8 @@ impl World {
         }
     }
 
-    /// Whether most voters' clocks are right when this one is set, in the membership of every node.
+    /// Returns whether a majority of voters' clocks stay right, in every node's view of the
+    /// membership, if this machine's is set to `ms`.
     fn may_jump(&self, machine: NodeId, ms: i64) -> bool {
         let are_many = |node: &Node| {
             let voters = &node.raft.members().voters;
@@ -383,8 +384,8 @@ impl World {
         ms.abs() <= CLOCK_ERROR_MS_MAX || self.nodes.iter().all(are_many) && others().all(is_right)
     }
 
-    /// Whether a majority lives without the disk of a machine, in the membership of every node. A learner may be promoted
-    /// before the loss of its disk is noticed.
+    /// Returns whether a majority survives the loss of this machine's disk, in every node's view of
+    /// the membership. A learner may be promoted before the loss of its disk is noticed.
     fn may_wipe(&self, machine: NodeId) -> bool {
         let lives = |id| {
             let at = node_number(id);
@@ -404,7 +405,7 @@ impl World {
         known.clone().next().is_some() && known.all(is_spared)
     }
 
-    /// Faults stop: the network is whole, all nodes run, and every sender has one more transaction.
+    /// Ends the fault phase: heals the network, starts all nodes, and submits one more transaction per sender.
     fn stop_faults(&mut self) {
         self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
         self.network.heal();

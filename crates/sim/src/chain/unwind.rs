@@ -1,22 +1,22 @@
-//! Reverts, as a client of a development chain asks for them. They are the one way by which a block comes, goes and
-//! comes again with the same hash.
+//! Reverts, as requested by a client of a development chain. They are the only way for a block to
+//! be applied, unwound, and applied again with the same hash.
 
 use super::{ApplyResult, Chain, DiskState, account, retired_hashes, trie_of};
 use blockraft_primitives::{MemoryState, StateDiff};
 use std::sync::Arc;
 
-/// What a chain keeps so that it can unwind, and so that an unwind shows.
+/// The history that a chain needs to unwind, and to make an unwind observable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// The diff of each block.
     diffs: Vec<Arc<StateDiff>>,
     /// Log index of the last revert. A block that was cut before it does not join the chain.
     pub(crate) turn: u64,
-    /// Blocks that were ever applied, those that were unwound too.
+    /// Number of blocks ever applied, including those that were unwound.
     pub(crate) applied_count: u64,
 }
 
-/// The chain after a revert, for the disk.
+/// The chain's height and state after a revert, to be persisted.
 #[derive(Debug)]
 pub(super) struct Unwind {
     height: usize,

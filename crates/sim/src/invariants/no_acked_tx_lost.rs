@@ -1,8 +1,7 @@
-//! A transaction whose hash a client was given ends in exactly one block, or stays in every pool. The
-//! exceptions are on record: replaced by its sender, its nonce used by another, or dropped by a block.
+//! An acknowledged transaction ends up in exactly one block, or stays in every pool. The only exceptions are recorded
+//! ones: it was replaced by its sender, its nonce was used by another transaction, or a block dropped it.
 //!
-//! And the same raw transaction, sent twice, anywhere, gives the same hash: no node refuses later what was
-//! acknowledged and included.
+//! Resubmission is idempotent on any node: a transaction that was acknowledged and included is never rejected later.
 
 use super::{Fact, Invariant, in_every_pool};
 use alloy_primitives::B256;
@@ -40,8 +39,8 @@ impl Invariant for NoAckedTxLost {
                 for hash in &self.acked {
                     match included.get(hash) {
                         Some(1) => {
-                            // One that was replaced, and then included by a block that was cut
-                            // before, was rightly refused in between.
+                            // A transaction that was replaced, and then included by a block cut
+                            // earlier, was correctly rejected in between.
                             if let Some(error) = self.refused_later.get(hash)
                                 && !self.excused.contains(hash)
                             {

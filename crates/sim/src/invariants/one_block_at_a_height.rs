@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
-    /// By turn and height.
+    /// Block hashes by log index of the last revert, and height.
     blocks: BTreeMap<(u64, u64), B256>,
-    /// Parents of blocks that were left out in a turn because the parent was not applied yet.
+    /// Parents of blocks that were left out because the parent was not applied yet, with the index of the last revert.
     missing: BTreeSet<(u64, B256)>,
-    /// Blocks that were outdated, and what was proposed behind them.
+    /// Outdated blocks and their proposed descendants.
     outdated: BTreeSet<B256>,
 }
 

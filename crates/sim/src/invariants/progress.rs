@@ -1,16 +1,16 @@
-//! Once faults stop, the chain grows, all nodes come to the same head, every client is answered, and
-//! every nonce that was submitted is used. A leader that misses a revert builds in vain on a block that is gone; the next
-//! election would hide that, so it is checked at once.
+//! Once faults stop, the chain grows, all nodes come to the same head, every client is answered,
+//! and every nonce that was submitted is used. A leader that misses a revert keeps building on an
+//! unwound block; the next election would hide that, so it is checked at once.
 
 use super::{Fact, Invariant};
 use std::collections::BTreeMap;
 
-/// Builds that may fail while the chain stands still: those that were ordered before it moved.
+/// Number of builds that may fail at one head: those that were started before the head changed.
 const FAILED_BUILDS_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// By term, turn and height.
+    /// Failure counts by term, log index of the last revert, and height.
     failed_builds: BTreeMap<(u64, u64, u64), u32>,
 }
 

@@ -1,5 +1,5 @@
-//! Members whose genesis files differ go by the same settings: those are a function of the log, and every leader
-//! makes a block by the settings that hold for it.
+//! Members with different genesis files use the same settings. Settings are a function of the log,
+//! and every leader builds a block with the settings in effect for it.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::SettingsRecord;

@@ -1,9 +1,10 @@
-//! The chain's time does not run ahead of the true time, as long as most clocks are right: it never goes back.
+//! Block timestamps do not run ahead of the true time while most clocks are right. This matters because they never decrease.
 
 use super::{Fact, Invariant};
 use blockraft_primitives::limits::CLOCK_OFFSET_MS_MAX;
 
-/// How far a block may be ahead: a leader's clock is as near to the others' as it has to be, and theirs to the true time.
+/// How far a block's timestamp may be ahead: the tolerated offset of a leader's clock from the
+/// others', plus that of theirs from the true time.
 const AHEAD_MS_MAX: u64 = 2 * CLOCK_OFFSET_MS_MAX;
 
 #[derive(Debug)]

@@ -55,7 +55,7 @@ fn every_invariant_holds_for_every_seed() {
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
     }
-    // A simulator in which nothing happens proves nothing.
+    // Check that the runs actually exercised the faults.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
