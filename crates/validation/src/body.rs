@@ -1,4 +1,4 @@
-//! A body against its header.
+//! Validates a block's body against its header.
 
 use crate::{
     ConsensusError,
@@ -13,10 +13,10 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_rlp::Encodable;
 use blockraft_primitives::ChainSpec;
 
-/// RLP of a block from Osaka on: 10 MiB less a margin of 2 MiB (EIP-7934).
+/// Maximum RLP size of a block from Osaka on: 10 MiB minus a margin of 2 MiB (EIP-7934).
 const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Whether the body is the one that the header speaks of, and one that the fork allows. Needs no state.
+/// Checks that the body matches the header's commitments and the fork's rules. Needs no state.
 pub fn check_body(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Result<(), ConsensusError> {
     let Block { header, body } = block;
     let osaka = spec.is_osaka_active_at_timestamp(header.timestamp);
@@ -30,7 +30,7 @@ pub fn check_body(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Result<(), Con
             return Err(ConsensusError::BlobSidecar { index });
         }
     }
-    // A transaction that is so short is invalid, but has a root all the same.
+    // Such a short transaction is invalid, but the root must still be computed correctly.
     let has_short = body.transactions.iter().any(|tx| tx.encode_2718_len() < LEAF_LEN_MIN);
     let expected = match has_short {
         true => calculate_transaction_root(&body.transactions),

@@ -5,13 +5,13 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks};
 use alloy_primitives::U256;
 use blockraft_primitives::ChainSpec;
 
-/// No difficulty falls below it.
+/// The minimum difficulty.
 const DIFFICULTY_MIN: u64 = 131_072;
-/// A step is the parent's difficulty divided by this, times a factor.
+/// The adjustment step is the parent's difficulty divided by this, times a factor.
 const STEP_DIVISOR: u64 = 2048;
-/// Blocks in which the bomb's exponent grows by one.
+/// Number of blocks after which the difficulty bomb doubles.
 const BOMB_PERIOD: u64 = 100_000;
-/// The factor is never below this (EIP-2).
+/// The minimum adjustment factor (EIP-2).
 const FACTOR_MIN: i64 = -99;
 
 /// Difficulty of the proof-of-work block at `timestamp` that follows `parent` (yellow paper, EIP-2,
@@ -46,7 +46,7 @@ fn factor(spec: &ChainSpec, parent: &Header, number: u64, elapsed: u64) -> i64 {
     }
 }
 
-/// What the bomb adds: it doubles every 100,000 blocks, counted from a height that forks push back.
+/// Returns the difficulty bomb's term, which doubles every 100,000 blocks after a delay that depends on the fork.
 fn bomb(spec: &ChainSpec, number: u64) -> U256 {
     let delays = [
         (EthereumHardfork::GrayGlacier, 11_400_000),

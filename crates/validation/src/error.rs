@@ -1,12 +1,12 @@
-//! The rules by name.
+//! Consensus errors.
 
 use alloy_eips::eip7928::BlockAccessListValidationError;
 use alloy_primitives::{Address, B256, U256};
 
-/// A rule about a block that holds without executing it: `got` stands in the block.
+/// A violation of a consensus rule that can be checked without executing the block. `got` is the block's value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsensusError {
-    /// The block follows another one.
+    /// The parent hash does not match the parent block.
     #[error("parent hash {got}, expected {expected}")]
     ParentHash {
         /// In the header.
@@ -14,7 +14,7 @@ pub enum ConsensusError {
         /// The parent's hash.
         expected: B256,
     },
-    /// Heights have no gaps.
+    /// The block number is not the parent's plus one.
     #[error("block number {got}, expected {expected}")]
     Number {
         /// In the header.
@@ -22,7 +22,7 @@ pub enum ConsensusError {
         /// The parent's plus one.
         expected: u64,
     },
-    /// Time moves on.
+    /// The timestamp does not advance from the parent's.
     #[error("timestamp {got} is not above the parent's {parent}")]
     Timestamp {
         /// In the header.
@@ -30,22 +30,22 @@ pub enum ConsensusError {
         /// The parent's.
         parent: u64,
     },
-    /// At most 32 bytes.
+    /// The extra data is longer than 32 bytes.
     #[error("extra data of {got} bytes, at most 32 are allowed")]
     ExtraData {
         /// Its length.
         got: usize,
     },
-    /// The first ten blocks of the DAO fork say so in their extra data (EIP-779).
+    /// One of the first ten blocks of the DAO fork lacks the required extra data (EIP-779).
     #[error("extra data of a block at the DAO fork must be `dao-hard-fork`")]
     DaoExtraData,
-    /// Gas limits fit 63 bits and are 5000 or more.
+    /// The gas limit is below 5000 or does not fit in 63 bits.
     #[error("gas limit {got} is out of range")]
     GasLimitRange {
         /// In the header.
         got: u64,
     },
-    /// A gas limit moves by less than 1/1024 of the parent's.
+    /// The gas limit differs from the parent's by 1/1024 or more.
     #[error("gas limit {got} is too far from the parent's {parent}")]
     GasLimitStep {
         /// In the header.
@@ -53,7 +53,7 @@ pub enum ConsensusError {
         /// The parent's, doubled at the London fork.
         parent: u64,
     },
-    /// More gas than the block may use.
+    /// The gas used exceeds the gas limit.
     #[error("gas used {got} is above the gas limit {limit}")]
     GasUsed {
         /// In the header.
@@ -61,7 +61,7 @@ pub enum ConsensusError {
         /// In the header.
         limit: u64,
     },
-    /// EIP-1559.
+    /// The base fee does not follow from the parent (EIP-1559).
     #[error("base fee {got:?}, expected {expected:?}")]
     BaseFee {
         /// In the header.
@@ -69,7 +69,7 @@ pub enum ConsensusError {
         /// From the parent; `None` before London.
         expected: Option<u64>,
     },
-    /// The difficulty formula, and zero from the merge on (EIP-3675).
+    /// The difficulty does not match the formula, or is not zero after the merge (EIP-3675).
     #[error("difficulty {got}, expected {expected}")]
     Difficulty {
         /// In the header.
@@ -77,10 +77,10 @@ pub enum ConsensusError {
         /// From the parent.
         expected: U256,
     },
-    /// Zero from the merge on (EIP-3675).
+    /// The nonce is not zero after the merge (EIP-3675).
     #[error("nonce is not zero")]
     Nonce,
-    /// A field that its fork does not have, or lacks one that it has.
+    /// The header has a field that its fork does not define, or lacks one that it requires.
     #[error("header field {field} is {}", if *.present { "not known in this fork" } else { "missing" })]
     Field {
         /// Its name.
@@ -88,7 +88,7 @@ pub enum ConsensusError {
         /// Whether it is there.
         present: bool,
     },
-    /// EIP-4844, EIP-7918.
+    /// The excess blob gas does not follow from the parent (EIP-4844, EIP-7918).
     #[error("excess blob gas {got}, expected {expected}")]
     ExcessBlobGas {
         /// In the header.
@@ -96,15 +96,15 @@ pub enum ConsensusError {
         /// From the parent.
         expected: u64,
     },
-    /// Above the fork's maximum, or not of whole blobs (EIP-4844).
+    /// The blob gas used exceeds the fork's maximum or is not a whole number of blobs (EIP-4844).
     #[error("blob gas used {got} is not possible, the maximum is {limit}")]
     BlobGasRange {
         /// In the header.
         got: u64,
-        /// Of this fork.
+        /// The fork's maximum.
         limit: u64,
     },
-    /// Sum over the transactions (EIP-4844).
+    /// The blob gas used differs from the sum over the transactions (EIP-4844).
     #[error("blob gas used {got}, expected {expected}")]
     BlobGasUsed {
         /// In the header.
@@ -117,55 +117,55 @@ pub enum ConsensusError {
     TooManyBlobs {
         /// From the transactions.
         got: u64,
-        /// Of this fork.
+        /// The fork's maximum.
         limit: u64,
     },
-    /// Root of the transaction trie.
+    /// The transactions root does not match the body.
     #[error("transactions root {got}, expected {expected}")]
     TransactionsRoot {
         /// In the header.
         got: B256,
-        /// Of the body.
+        /// Computed from the body.
         expected: B256,
     },
-    /// Root of the withdrawal trie (EIP-4895).
+    /// The withdrawals root does not match the body (EIP-4895).
     #[error("withdrawals root {got:?}, expected {expected:?}")]
     WithdrawalsRoot {
         /// In the header.
         got: Option<B256>,
-        /// Of the body.
+        /// Computed from the body.
         expected: Option<B256>,
     },
-    /// Hash of the ommers.
+    /// The ommers hash does not match the body.
     #[error("ommers hash {got}, expected {expected}")]
     OmmersHash {
         /// In the header.
         got: B256,
-        /// Of the body.
+        /// Computed from the body.
         expected: B256,
     },
-    /// Blocks have no ommers from the merge on (EIP-3675).
+    /// The block has ommers after the merge (EIP-3675).
     #[error("a block has no ommers after the merge")]
     OmmersAfterMerge,
-    /// At most two.
+    /// The block has more than two ommers.
     #[error("{got} ommers, at most 2 are allowed")]
     OmmerCount {
         /// In the body.
         got: usize,
     },
-    /// Included before, twice, or an ancestor itself.
+    /// An ommer was already included, appears twice, or is an ancestor.
     #[error("ommer {hash} was included before")]
     OmmerKnown {
         /// Its hash.
         hash: B256,
     },
-    /// Not a child of one of the last ancestors.
+    /// An ommer is not a child of a recent ancestor.
     #[error("ommer {hash} is no sibling of a recent ancestor")]
     OmmerUnrelated {
         /// Its hash.
         hash: B256,
     },
-    /// An ommer is a valid header.
+    /// An ommer's header is invalid.
     #[error("ommer {hash}: {error}")]
     Ommer {
         /// Its hash.
@@ -173,42 +173,42 @@ pub enum ConsensusError {
         /// The rule that it breaks.
         error: Box<Self>,
     },
-    /// EIP-7934.
+    /// The block exceeds the RLP size limit (EIP-7934).
     #[error("block of {got} bytes, at most {limit} are allowed")]
     BlockSize {
         /// RLP length.
         got: usize,
-        /// Of this fork.
+        /// The fork's maximum.
         limit: usize,
     },
-    /// Blob transactions travel without their blobs in blocks (EIP-4844).
+    /// A transaction in the block includes its blob sidecar (EIP-4844).
     #[error("transaction {index} carries blobs")]
     BlobSidecar {
-        /// Place in the block.
+        /// Index of the transaction in the block.
         index: usize,
     },
     /// A signature that recovers to no address, or one with a high `s` (EIP-2).
     #[error("transaction {index} has an invalid signature")]
     Signature {
-        /// Place in the block.
+        /// Index of the transaction in the block.
         index: usize,
     },
     /// A replay-protected signature before EIP-155.
     #[error("transaction {index} is replay-protected before EIP-155")]
     ReplayProtection {
-        /// Place in the block.
+        /// Index of the transaction in the block.
         index: usize,
     },
-    /// A block access list that no block can have (EIP-7928).
+    /// The block access list is malformed (EIP-7928).
     #[error("{rule}")]
     AccessList {
         /// The rule that it breaks.
         rule: BlockAccessListValidationError,
     },
-    /// A contract that blocks of this fork call is not there (EIP-7002, EIP-7251).
+    /// A system contract that this fork requires has no code (EIP-7002, EIP-7251).
     #[error("no code at system contract {address}")]
     SystemContract {
-        /// Where it should be.
+        /// The contract's address.
         address: Address,
     },
 }

@@ -1,4 +1,4 @@
-//! A header against its parent's.
+//! Validates a header against its parent.
 
 use crate::{ConsensusError, next_difficulty};
 use alloy_consensus::{EMPTY_OMMER_ROOT_HASH, Header, Sealed};
@@ -10,12 +10,12 @@ use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{B64, U256};
 use blockraft_primitives::ChainSpec;
 
-/// Where a cluster's own chain departs from Ethereum's rules about headers.
+/// The ways in which a cluster's own chain deviates from Ethereum's header rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeaderRules {
-    /// Blocks less than a second apart have the same timestamp.
+    /// Whether a block may have the same timestamp as its parent, as when blocks are less than a second apart.
     pub equal_timestamps: bool,
-    /// The base fee is zero for ever.
+    /// Whether the base fee is fixed at zero.
     pub gasless: bool,
 }
 
@@ -138,7 +138,7 @@ fn check_difficulty(
     Ok(())
 }
 
-/// A field is there exactly in the forks that have it.
+/// Checks that each fork-specific field is present exactly if its fork is active.
 fn check_fields(spec: &ChainSpec, header: &Header) -> Result<(), ConsensusError> {
     let time = header.timestamp;
     let shanghai = spec.is_shanghai_active_at_timestamp(time);

@@ -1,8 +1,8 @@
 //! Ethereum's rules for blocks that need neither state nor EVM, from Frontier to Amsterdam.
 //!
-//! **Door**: [`check_header`] compares a header with its parent, [`check_body`] a body with its header, [`check_ommers`] ommers with
-//! the ancestors. [`recover`] finds senders. [`transactions_root`] and [`receipts_root_and_bloom`] compute what a header says of
-//! its body.
+//! **Door**: [`check_header`] compares a header with its parent, [`check_body`] a body with its
+//! header, [`check_ommers`] ommers with the ancestors. [`recover`] recovers senders.
+//! [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's commitments.
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the broken rule. Proof-of-work
 //! seals are not checked: test chains are made without them, and mainnet has been merged for years.

@@ -1,16 +1,16 @@
-//! Ommers: headers of blocks that lost, for which a proof-of-work block takes a reward.
+//! Validation of ommers (uncles): stale block headers that a proof-of-work block includes for a reward.
 
 use crate::{ConsensusError, HeaderRules, check_header};
 use alloy_consensus::{Header, Sealable, Sealed};
 use alloy_primitives::B256;
 use blockraft_primitives::ChainSpec;
 
-/// Generations back in which an ommer's parent may lie.
+/// Maximum number of generations between a block and its ommer's parent.
 pub const OMMER_DEPTH_MAX: usize = 7;
 
 const OMMER_COUNT_MAX: usize = 2;
 
-/// What a block must know of one before it.
+/// The data of an ancestor block that ommer validation needs.
 #[derive(Clone, Debug)]
 pub struct Ancestor {
     /// Its header.
@@ -19,8 +19,8 @@ pub struct Ancestor {
     pub ommers: Vec<B256>,
 }
 
-/// Whether a block may include these ommers. `ancestors` are the last [`OMMER_DEPTH_MAX`] blocks before
-/// it, youngest first, the parent among them; fewer only where the chain is younger.
+/// Checks that a block may include these ommers. `ancestors` are the [`OMMER_DEPTH_MAX`] blocks
+/// before it, starting with the parent; there are fewer only near genesis.
 pub fn check_ommers(
     spec: &ChainSpec,
     header: &Header,
@@ -40,7 +40,7 @@ pub fn check_ommers(
             return Err(ConsensusError::OmmerKnown { hash });
         }
         known.push(hash);
-        // A sibling of this block is no ommer of it.
+        // A sibling of this block cannot be its ommer.
         let parent = ancestors
             .iter()
             .find(|ancestor| ancestor.header.hash() == ommer.parent_hash)
@@ -53,7 +53,7 @@ pub fn check_ommers(
 }
 
 impl Ancestor {
-    /// Of a block with these ommers.
+    /// Creates the ancestor record of a block with these ommers.
     pub fn new(header: Sealed<Header>, ommers: &[Header]) -> Self {
         Self { header, ommers: ommers.iter().map(Sealable::hash_slow).collect() }
     }

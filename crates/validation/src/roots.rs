@@ -20,10 +20,10 @@ use std::{
 /// 2^64 divided by the golden ratio. The upper bits of a product with it depend on all bits of the other factor.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Logs for which one thread makes a bloom. A single receipt can have ten thousand.
+/// Number of logs whose bloom one thread computes. A single receipt can have ten thousand.
 const PIECE_LEN: usize = 128;
 
-/// Different addresses and topics of one receipt, on average.
+/// Average number of distinct addresses and topics per receipt.
 const INPUTS_OF_EACH: usize = 4;
 
 /// Receipts root and block bloom.
@@ -98,12 +98,12 @@ pub fn transactions_root<T: Encodable2718 + Sync>(transactions: &[T]) -> B256 {
     ordered_root(&hashes, |index, out| transactions[index].encode_2718(out))
 }
 
-/// Bytes of the shortest value that [`Leaf`] may have: shorter leaves would lie in their branch.
+/// Minimum length of a [`Leaf`] value in bytes. Shorter leaves would be inlined in their branch.
 pub(crate) const LEAF_LEN_MIN: usize = 32;
 
-/// A value in a trie, with its length before it is encoded.
+/// A trie value whose encoded length is known before it is written.
 trait Leaf {
-    /// Bytes, [`LEAF_LEN_MIN`] or more.
+    /// Returns the encoded length, which must be at least [`LEAF_LEN_MIN`].
     fn len(&self) -> usize;
     /// Appends the encoded value.
     fn write(&self, out: &mut Vec<u8>);
@@ -140,11 +140,11 @@ struct LoggedInput<'a> {
     piece: usize,
 }
 
-/// Addresses and topics that are remembered, each at its own position. Logs repeat themselves, and hashing a few twice takes less
-/// time than remembering all.
+/// Size of the direct-mapped cache of addresses and topics. Logs are repetitive, and hashing a few
+/// values twice is cheaper than remembering all of them.
 const REMEMBERED: usize = 256;
 
-/// The position of an address or topic. Contracts also log their own address as a topic, which must not take the same one.
+/// Returns the cache index of an address or topic. Contracts also log their own address as a topic, which must get another index.
 fn place_of(input: &[u8]) -> usize {
     let last = input.last_chunk().expect("it is an address or a topic");
     let spread = u64::from_ne_bytes(*last).wrapping_mul(SPREAD) >> 40;
@@ -231,10 +231,10 @@ fn key_of(index: usize) -> Nibbles {
 /// Parts of the work for each thread. More than one, because some take longer than others.
 const PARTS_PER_THREAD: usize = 4;
 
-/// Numbers of items that are hashed together.
+/// The minimum and maximum number of items that are hashed together.
 const HASHED_TOGETHER: RangeInclusive<usize> = 16..=256;
 
-/// Bytes before the payload of the longest list.
+/// Maximum length of an RLP list header.
 const LIST_HEADER_LEN_MAX: usize = 9;
 
 fn chunk_len(count: usize) -> usize {
@@ -275,7 +275,7 @@ fn put_branch(group: &Group, leaves: &[B256], out: &mut Vec<u8>) {
     out.put_bytes(alloy_rlp::EMPTY_STRING_CODE, after + 1);
 }
 
-/// A hash with its header.
+/// Length of an RLP-encoded hash.
 const HASH_LEN: usize = 1 + 32;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Senders by the rules of a block's fork.
+//! Sender recovery under the signature rules of a block's fork.
 
 use crate::ConsensusError;
 use alloy_consensus::{Transaction as _, TxEnvelope, transaction::Recovered};
@@ -7,8 +7,8 @@ use blockraft_primitives::{ChainSpec, Transaction};
 use blockraft_recovery::{Recoverer, SignedHash};
 use std::sync::Arc;
 
-/// The senders of transactions of block `number`, each with its index there, recovered together. From Homestead on a signature's
-/// `s` is low (EIP-2); before Spurious Dragon there is no replay protection (EIP-155).
+/// Recovers the senders of transactions of block `number` in one batch. Each transaction comes with its index in the block. From
+/// Homestead on, `s` must be low (EIP-2); before Spurious Dragon, replay protection is not allowed (EIP-155).
 pub fn recover(
     recoverer: &Recoverer,
     spec: &ChainSpec,

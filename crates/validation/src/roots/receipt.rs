@@ -9,14 +9,14 @@ use blockraft_primitives::Receipt;
 /// A receipt with the lengths of its parts.
 pub(super) struct EncodedReceipt<'a> {
     receipt: &'a Receipt,
-    /// Zero of a legacy transaction, which is not written.
+    /// The transaction type. Zero means a legacy transaction, whose type is not written.
     tx_type: u8,
     bloom: &'a Bloom,
     logs_len: usize,
     fields_len: usize,
 }
 
-/// An address and a word with their headers.
+/// RLP lengths of an address and of a word.
 const ADDRESS_LEN: usize = 1 + 20;
 const WORD_LEN: usize = 1 + 32;
 

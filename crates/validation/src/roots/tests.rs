@@ -69,7 +69,7 @@ fn receipts_hashed_before_the_others_give_the_same_root() {
 #[test]
 fn blooms_are_of_all_logs_of_their_receipts() {
     let log = |n: usize| {
-        // The same things in a row, and again later.
+        // Repeat values both consecutively and at a distance.
         let topics = (0..n % 5).map(|topic| B256::with_last_byte((n / 7 * topic) as u8));
         Log::new_unchecked(Address::with_last_byte((n / 3) as u8), topics.collect(), Bytes::new())
     };
