@@ -1,11 +1,11 @@
-//! The point that every sum in lanes begins with.
+//! The anchor: the starting point of every SIMD point accumulation.
 
 use crate::scalar::{DIGITS, ORDER};
 use alloy_primitives::{B256, U256};
 use secp256k1::{PublicKey, SECP256K1, SecretKey};
 
-/// A point to begin sums with, and what it has become at their end, negated. Signatures that meet one of its multiples on the way
-/// cost one more call of libsecp256k1 each: knowing the anchor, they can be made on purpose.
+/// The point that an accumulation starts from, and the negation of its final multiple. A signature that hits one of its
+/// multiples along the way falls back to libsecp256k1. Such signatures can be crafted by anyone who knows the anchor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Anchor {
     pub(crate) start: [U256; 2],
@@ -15,7 +15,7 @@ pub(crate) struct Anchor {
 impl Anchor {
     /// The anchor of a seed.
     pub(crate) fn new(seed: B256) -> Self {
-        // Neither zero nor its multiple by a power of two is one modulo a prime.
+        // `start` is non-zero modulo the prime order, and so is its product with a power of two.
         let start = U256::from_be_bytes(seed.0).reduce_mod(ORDER - U256::ONE) + U256::ONE;
         let doublings = U256::ONE << (3 * (DIGITS - 1));
         let end = ORDER - start.mul_mod(doublings, ORDER);

@@ -1,4 +1,4 @@
-//! Four recoveries at once, one in each 64-bit lane of AVX2's registers.
+//! SIMD key recovery: four signatures at once, one in each 64-bit lane of the AVX2 registers.
 
 #![expect(
     unsafe_code,
@@ -26,15 +26,15 @@ use std::arch::x86_64::{__m256i, _mm256_loadu_si256, _mm256_storeu_si256};
 pub(crate) struct Lanes(batch::Constants);
 
 impl Lanes {
-    /// `None` on a processor without AVX2.
+    /// Builds the tables. Returns `None` on a processor without AVX2.
     pub(crate) fn new(anchor: Anchor) -> Option<Self> {
         let has_lanes = std::arch::is_x86_feature_detected!("avx2");
         has_lanes.then(|| Self(batch::Constants { base: base::entries(), anchor }))
     }
 
-    /// The outcome of each task. `None` if an inverse did not exist, which is proven for no task.
+    /// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot happen.
     pub(crate) fn recover(&self, tasks: &[Task]) -> Option<Vec<Outcome>> {
-        // SAFETY: the processor has AVX2, or there would be no `Self`; nothing else is asked of the caller.
+        // SAFETY: `Self` is constructed only if the processor has AVX2, which is the function's only requirement.
         unsafe { batch::recover(&self.0, tasks) }
     }
 }
@@ -42,14 +42,14 @@ impl Lanes {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn load(words: &[i32; 8]) -> __m256i {
-    // SAFETY: the 32 bytes behind the reference can be read, and the load asks for no alignment.
+    // SAFETY: the reference points to 32 readable bytes, and the load needs no alignment.
     unsafe { _mm256_loadu_si256(words.as_ptr().cast()) }
 }
 
 #[inline]
 #[target_feature(enable = "avx2")]
 fn store(words: &mut [i32; 8], register: __m256i) {
-    // SAFETY: the 32 bytes behind the reference are its own to write, and the store asks for no alignment.
+    // SAFETY: the exclusive reference points to 32 writable bytes, and the store needs no alignment.
     unsafe { _mm256_storeu_si256(words.as_mut_ptr().cast(), register) };
 }
 

@@ -1,8 +1,9 @@
-//! Products and inverses modulo an odd number, one by one. Products are Montgomery's, which take a third of the time of others.
+//! Products and inverses modulo an odd number, without SIMD. Montgomery multiplication is used,
+//! which takes a third of the time of the ordinary kind.
 
 use alloy_primitives::U256;
 
-/// An odd number above 2^255, with what products modulo it need.
+/// An odd modulus above 2^255, with its Montgomery constant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Modulus {
     pub(crate) number: U256,
@@ -13,7 +14,7 @@ pub(crate) struct Modulus {
 impl Modulus {
     pub(crate) const fn new(number: U256) -> Self {
         let low = number.as_limbs()[0];
-        // Each step doubles the number of right bits, of which an odd number has three.
+        // Newton's iteration doubles the number of correct bits. An odd number is its own inverse to three bits.
         let mut inverse = low;
         let mut bits = 3;
         while bits < 64 {
@@ -28,8 +29,8 @@ impl Modulus {
         a.mul_redc(b, self.number, self.inverse)
     }
 
-    /// `2^256 / number` for each number, for little more than the price of one: [`Self::times`] divides by them. `None` if a
-    /// number has no inverse.
+    /// Batch inversion: returns `2^256 / number` for each number, at little more than the cost of one inversion.
+    /// Passing a result to [`Self::times`] divides by the number. Returns `None` if a number has no inverse.
     pub(crate) fn invert_all(&self, numbers: &[U256]) -> Option<Vec<U256>> {
         let mut product = U256::ONE;
         let mut before = Vec::with_capacity(numbers.len());

@@ -1,11 +1,11 @@
-//! Processors without lanes.
+//! The fallback for processors without SIMD support.
 
 use crate::{
     anchor::Anchor,
     outcome::{Outcome, Task},
 };
 
-/// There are none.
+/// An uninhabited stand-in for the SIMD implementation.
 #[derive(Debug)]
 pub(crate) enum Lanes {}
 

@@ -1,17 +1,17 @@
-//! What goes into the lanes, and what comes out.
+//! Inputs and results of the SIMD recovery.
 
 use crate::scalar::{DIGITS, WINDOWS};
 use alloy_primitives::U256;
 
-/// The key `u1 G + u2 R`, where R is the point with this x.
+/// A request to compute the key `u1 G + u2 R`, where R is the point with coordinate `x`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Task {
     pub(crate) x: U256,
     /// Whether the y of R is odd.
     pub(crate) is_odd: bool,
-    /// Of u1.
+    /// The signed windows of both halves of u1.
     pub(crate) windows: [[i16; WINDOWS]; 2],
-    /// Of u2.
+    /// The digits of u2.
     pub(crate) digits: [u8; DIGITS],
 }
 
@@ -24,8 +24,8 @@ pub(crate) struct Task {
 pub(crate) enum Outcome {
     /// x and y of the key.
     Key(U256, U256),
-    /// No point has the x.
+    /// No point on the curve has this x coordinate.
     NoKey,
-    /// An addition met two points with the same x: libsecp256k1 has to say.
+    /// An addition hit two points with the same x, so libsecp256k1 must recover this signature.
     Exceptional,
 }

@@ -18,11 +18,11 @@ pub(crate) const GENERATOR: [U256; 2] = [
     uint!(0x483ada7726a3c4655da4fbfc0e1108a8fd17b448a68554199c47d08ffb10d4b8_U256),
 ];
 
-/// Bits of a limb, but for the last one.
+/// Bits per limb, except for the last one.
 const LIMB_BITS: usize = 29;
 const TOP_BITS: usize = 24;
 
-/// The limbs of a number, the least first.
+/// Splits a number into limbs, least significant first.
 pub(crate) const fn limbs(number: U256) -> [i32; 9] {
     let words = number.as_limbs();
     let mut limbs = [0; 9];
@@ -36,7 +36,7 @@ pub(crate) const fn limbs(number: U256) -> [i32; 9] {
     limbs
 }
 
-/// The number below p that any limbs stand for.
+/// Returns the canonical value, below p, of arbitrary limbs.
 pub(crate) fn canonical(limbs: [i32; 9]) -> U256 {
     let mut limbs = limbs.map(i64::from);
     for _ in 0..2 {
@@ -58,7 +58,7 @@ pub(crate) fn canonical(limbs: [i32; 9]) -> U256 {
     if number >= PRIME { number - PRIME } else { number }
 }
 
-/// Carries through all limbs; returns how often 2^256 is left over.
+/// Propagates carries through all limbs, and returns the overflow in multiples of 2^256.
 fn carry(limbs: &mut [i64; 9]) -> i64 {
     let mut rest = 0;
     for (k, limb) in limbs.iter_mut().enumerate() {

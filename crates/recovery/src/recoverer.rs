@@ -1,4 +1,4 @@
-//! The door: batches of signatures to keys or addresses.
+//! The public API: recovers keys or addresses from batches of signatures.
 
 use crate::{
     SignedHash,
@@ -11,16 +11,17 @@ use crate::{
 use alloy_primitives::{Address, B256, B512, U256};
 use blockraft_keccak::hash_short;
 
-/// Fewer are recovered one by one: a group of four lanes takes about as long whether it is full or not.
+/// Minimum batch size for SIMD. Fewer signatures are recovered individually, because four lanes
+/// take about as long whether they are full or not.
 const BATCH_LEN_MIN: usize = 3;
 
-/// Signatures that share inversions. More gain nothing, and what they need at once leaves the second-level cache.
+/// Maximum number of signatures that share inversions. Larger batches gain nothing, and their working set exceeds the L2 cache.
 const BATCH_LEN_MAX: usize = 64;
 
 /// Recovers public keys from signatures, several at a time where the processor has AVX2. Every result is the one that libsecp256k1
 /// gives, on any processor.
 ///
-/// Not for secrets: the time it takes depends on signatures and hashes.
+/// It is not constant-time, so it must not be used with secrets.
 #[derive(Debug)]
 pub struct Recoverer {
     lanes: Option<Lanes>,
@@ -28,9 +29,9 @@ pub struct Recoverer {
 }
 
 impl Recoverer {
-    /// Makes the tables, which takes about a millisecond, and tests itself: lanes that recover a wrong key are not used.
+    /// Builds the tables, which takes about a millisecond, and runs a self-test. If the test fails, SIMD is disabled.
     ///
-    /// Results do not depend on the seed. With a random one none can make signatures that take longer than others.
+    /// Results do not depend on the seed. A random seed prevents attackers from crafting signatures that take the slow path.
     pub fn new(seed: B256) -> Self {
         let lanes = Lanes::new(Anchor::new(seed));
         let has_failed = lanes.as_ref().is_some_and(|lanes| !self_test::passes(lanes));
@@ -42,7 +43,7 @@ impl Recoverer {
         self.lanes.is_some()
     }
 
-    /// Whether the processor has lanes that recovered a wrong key.
+    /// Returns whether the SIMD implementation failed its self-test.
     pub fn has_failed(&self) -> bool {
         self.has_failed
     }
@@ -51,7 +52,7 @@ impl Recoverer {
     pub fn keys(&self, signed: &[SignedHash]) -> Vec<Option<B512>> {
         match &self.lanes {
             Some(lanes) if signed.len() >= BATCH_LEN_MIN => {
-                // Batches of about one size, of whole groups.
+                // Split into batches of similar size, each a multiple of four.
                 let count = signed.len().div_ceil(BATCH_LEN_MAX);
                 let len = signed.len().div_ceil(count).next_multiple_of(4);
                 signed.chunks(len).flat_map(|signed| recover(lanes, signed)).collect()

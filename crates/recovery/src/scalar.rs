@@ -1,4 +1,4 @@
-//! Numbers modulo the order of the curve's group: split into halves of half the length, and those into digits.
+//! Scalars modulo the group order: the GLV decomposition into two half-length scalars, and their recoding into digits.
 
 use crate::modular::Modulus;
 use alloy_primitives::{U256, U512, uint};
@@ -7,7 +7,7 @@ use alloy_primitives::{U256, U512, uint};
 pub(crate) const ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
 
-/// The same for products.
+/// The group order as a Montgomery modulus.
 pub(crate) const GROUP: Modulus = Modulus::new(ORDER);
 
 /// `(A1, -M1)` and `(A2, A1)` are short vectors `(a, b)` with `a + b lambda = 0` modulo n, where lambda is a cube root of one
@@ -23,7 +23,7 @@ const G2: U256 = uint!(0xe4437ed6010e88286f547fa90abfe4c4221208ac9df506c61571b4a
 /// second-level cache of a busy node.
 pub(crate) const WINDOW_BITS: usize = 11;
 
-/// Windows of a half. The last one takes the little that the others leave.
+/// Number of windows per half. The last one holds the few remaining bits.
 pub(crate) const WINDOWS: usize = 12;
 
 /// Digits of a scalar to the base 8.
@@ -45,7 +45,7 @@ impl Halves {
         Self { a, b }
     }
 
-    /// Signed windows of both halves, least first, from `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
+    /// Signed windows of both halves, least significant first, from `-2^(WINDOW_BITS - 1)` to `2^(WINDOW_BITS - 1)`.
     pub(crate) fn windows(self) -> [[i16; WINDOWS]; 2] {
         [self.a, self.b].map(|half| {
             let first = window(half.as_limbs()[0]);
@@ -60,10 +60,10 @@ impl Halves {
         })
     }
 
-    /// The digits of `a + b ω` to the base 8, least first, each as its place in [`DIGIT_TABLE`].
+    /// The digits of `a + b ω` to the base 8, least significant first, each as its index in [`DIGIT_TABLE`].
     ///
     /// # Panics
-    /// If something is left over, which is proven for no scalar below n.
+    /// Panics if a remainder is left, which provably cannot happen for a scalar below n.
     pub(crate) fn digits(self) -> [u8; DIGITS] {
         let first = place(self.a.as_limbs()[0], self.b.as_limbs()[0]);
         let mut places = [first; DIGITS];
@@ -103,16 +103,16 @@ fn divide(half: U256, digit: i64, bits: usize) -> i128 {
     ((u128::from(high) << 64) | u128::from(low)) as i128
 }
 
-/// A digit `a + b ω`, ω a cube root of one. Multiplied by 1, ω, ω² and their negatives a point costs next to nothing, so the 63 digits
-/// need 11 stored points ("Symmetric Digit Sets for Elliptic Curve Scalar Multiplication without Precomputation", IACR ePrint
-/// 2013/705).
+/// A digit `a + b ω`, ω a cube root of one. Multiplying a point by 1, ω, ω² or their negatives is
+/// nearly free, so the 63 digits need 11 stored points ("Symmetric Digit Sets for Elliptic Curve
+/// Scalar Multiplication without Precomputation", IACR ePrint 2013/705).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Digit {
     a: i8,
     b: i8,
-    /// Which of [`STORED`] it is made of.
+    /// Index of the digit's base multiple in [`STORED`].
     pub(crate) stored: u8,
-    /// How often that is multiplied by ω.
+    /// The power of ω by which that multiple is multiplied.
     pub(crate) turns: u8,
     pub(crate) is_negative: bool,
 }
@@ -121,7 +121,7 @@ pub(crate) struct Digit {
 pub(crate) const STORED: [(i8, i8); 11] =
     [(1, 0), (2, 0), (2, 1), (3, 0), (4, 0), (3, 1), (3, 2), (4, 2), (4, 1), (4, 3), (5, 2)];
 
-/// The digits by what `a` and `b` leave when divided by 8: `8 a + b`. The first stands for zero.
+/// The digits, indexed by `8 (a mod 8) + (b mod 8)`. The first represents zero.
 pub(crate) static DIGIT_TABLE: [Digit; 64] = digit_table();
 
 fn place(a: u64, b: u64) -> u8 {

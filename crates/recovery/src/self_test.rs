@@ -1,4 +1,4 @@
-//! What lanes have to get right before they are used.
+//! The self-test that the SIMD implementation must pass before it is used.
 
 use crate::{SignedHash, lanes::Lanes, recoverer::recover};
 use alloy_primitives::{B512, b256, b512, uint};
@@ -17,7 +17,7 @@ const VECTORS: [(SignedHash, Option<B512>); 6] = [
             "a02b9d5fdd1307c2ee4652ba54d492d1fd11a7d1bb3f3a44c4a05e79f19de933924aa2580069952b0140d88de21c367ee4af7c4a906e1498f20ab8f62e4c2921"
         )),
     ),
-    // The same signature with high s, recovery id 0.
+    // A signature by the same key with high s, recovery id 0.
     (
         SignedHash {
             r: uint!(0x3a1aec073d4f105d611872c4262481643c19d113438583eb53a8a767a72e7627_U256),

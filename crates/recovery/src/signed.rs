@@ -1,4 +1,4 @@
-//! A signature with what it signs, and the key by libsecp256k1.
+//! A signature with its signed hash, and single-key recovery with libsecp256k1.
 
 use crate::scalar::ORDER;
 use alloy_primitives::{B256, B512, Signature, U256, uint};
@@ -16,12 +16,12 @@ pub(crate) const PRIME: U256 =
 pub struct SignedHash {
     /// The x coordinate of the signature's point, modulo the order of the group.
     pub r: U256,
-    /// The signature's other half. High values are as good as low ones here; Ethereum refuses them for transactions (EIP-2).
+    /// The signature's other half. High values are accepted here; Ethereum refuses them for transactions (EIP-2).
     pub s: U256,
-    /// Which of up to four points `r` stands for: bit 0 says that its y is odd, bit 1 that the order was taken off x. Ethereum has only
-    /// 0 and 1.
+    /// Selects one of up to four points for `r`: bit 0 means that y is odd, and bit 1 that x is `r`
+    /// plus the group order. Ethereum uses only 0 and 1.
     pub recovery_id: u8,
-    /// What was signed.
+    /// The signed hash.
     pub hash: B256,
 }
 

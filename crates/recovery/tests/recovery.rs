@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 fn by_k256(signed: &SignedHash) -> Option<B512> {
     let [r, s] = [signed.r, signed.s].map(|number| number.to_be_bytes::<32>());
     let signature = Signature::from_scalars(r, s).ok()?;
-    // It refuses a high s: the low one has the same key, with the opposite point.
+    // k256 rejects a high s. The low s with the opposite point gives the same key.
     let (signature, recovery_id) = match signature.normalize_s() {
         Some(low) => (low, signed.recovery_id ^ 1),
         None => (signature, signed.recovery_id),

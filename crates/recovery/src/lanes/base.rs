@@ -1,4 +1,4 @@
-//! The multiples of the generator, made once.
+//! The precomputed table of the generator's multiples.
 
 use super::table::Entry;
 use crate::{
@@ -7,12 +7,12 @@ use crate::{
 };
 use alloy_primitives::U256;
 
-/// G, 2 G, 3 G and so on, up to what a window may ask for.
+/// Returns G, 2 G, 3 G and so on, up to the largest window value.
 pub(super) fn entries() -> Vec<Entry<3>> {
     let count = 1 << (WINDOW_BITS - 1);
     let mut points = vec![GENERATOR];
     while points.len() < count {
-        // All points so far plus the last one: as many again.
+        // Adding the last point to every point so far doubles the table.
         let last = points[points.len() - 1];
         let slope = |point: &[U256; 2]| {
             if *point == last {

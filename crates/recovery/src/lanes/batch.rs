@@ -32,13 +32,13 @@ struct Affine {
     y: Element,
 }
 
-/// Place of `R + ω R` beside the multiples of R that are stored: it only helps to make them.
+/// Index of `R + ω R` after the stored multiples of R. It is used only to compute them.
 const HELPER: usize = STORED.len();
 
 /// The multiples of [`STORED`] and the helper.
 type Multiples = [Affine; STORED.len() + 1];
 
-/// How the multiples come from each other: the place of a sum and those of its summands. A round needs one inversion.
+/// The addition chain for the multiples, as the indices of each sum and its two summands. Each round needs one inversion.
 const ROUNDS: [&[[usize; 3]]; 3] = [
     &[[1, 0, 0], [2, 0, HELPER]],
     &[[3, 0, 1], [4, 1, 1], [5, 0, 2], [6, HELPER, 2], [7, 2, 2]],
@@ -48,7 +48,7 @@ const ROUNDS: [&[[usize; 3]]; 3] = [
 /// The multiples as additions read them, those of each lane together.
 type Table = [[Entry<4>; STORED.len()]; 4];
 
-/// The outcome of each task. `None` if an inverse does not exist, which is proven for no task.
+/// Returns the outcome of each task, or `None` if an inverse does not exist, which provably cannot happen.
 #[target_feature(enable = "avx2")]
 pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outcome>> {
     let Some(last) = tasks.last() else { return Some(Vec::new()) };
@@ -69,7 +69,8 @@ pub(super) fn recover(constants: &Constants, tasks: &[Task]) -> Option<Vec<Outco
     Some(keys.map(|(is_on_curve, key)| if is_on_curve { key } else { Outcome::NoKey }).collect())
 }
 
-/// The points whose x the tasks give, and whether they exist. Where one does not, the generator is in its place.
+/// Decompresses each task's point from its x coordinate, and returns whether it is on the curve.
+/// The generator replaces a point that is not.
 #[target_feature(enable = "avx2")]
 fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
     let minus_seven = Element::all(U256::from(7)).negate();
@@ -95,7 +96,7 @@ fn points(groups: &[Group<'_>]) -> (Vec<Affine>, Vec<bool>) {
     (points, are_on_curve)
 }
 
-/// A word with all bits of the chosen lanes.
+/// Returns a mask with all bits set in the chosen lanes.
 #[target_feature(enable = "avx2")]
 fn mask(chosen: [bool; 4]) -> __m256i {
     let [a, b, c, d] = chosen.map(|chosen| -i64::from(chosen));
@@ -162,7 +163,7 @@ fn fill(table: &mut Table, multiples: &Multiples) {
 /// `u1 G + u2 R` for each task, by one chain of doublings for both.
 #[target_feature(enable = "avx2")]
 fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
-    // An empty sum is infinity, for which the formulas are wrong: this one begins with the anchor, which comes off at the end.
+    // The formulas cannot handle the point at infinity, so the sum starts at the anchor, which is subtracted at the end.
     let [[x, y], end] =
         [constants.anchor.start, constants.anchor.end].map(|[x, y]| [x, y.add_mod(y, PRIME)]);
     let mut sum = Sum::new(Element::all(x), Element::all(y), Element::all(U256::ONE));
@@ -181,7 +182,7 @@ fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
     *sum.point()
 }
 
-/// Adds what a digit of each u2 stands for.
+/// Adds the multiple of R for digit `index` of each u2.
 #[target_feature(enable = "avx2")]
 fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     let mut entries = [&table[0][0]; 4];
@@ -200,7 +201,7 @@ fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     }
 }
 
-/// Adds what a window of both halves of each u1 stands for.
+/// Adds the multiples of G for window `index` of both halves of each u1.
 #[target_feature(enable = "avx2")]
 fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize) {
     for half in 0..2 {
@@ -219,7 +220,7 @@ fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize
     }
 }
 
-/// The keys that the sums are.
+/// Converts the sums to affine public keys.
 #[target_feature(enable = "avx2")]
 fn keys(sums: &[Point]) -> Option<Vec<Outcome>> {
     let one = Element::all(U256::ONE);

@@ -1,11 +1,11 @@
-//! Proof that no number in the lanes leaves the range of its word: the formulas of `field.rs`, `points.rs` and `batch.rs` over ranges
-//! instead of numbers. It starts from limbs as they are read, joins whatever a formula yields to one class, and repeats until that
-//! no longer grows: then every formula takes the class and yields it, however often and in whichever order.
+//! Proves by interval arithmetic that no value in the lanes overflows its word, by evaluating the formulas of `field.rs`,
+//! `points.rs` and `batch.rs` over ranges. It starts from the ranges of freshly read limbs, and widens them with each formula's
+//! output until they reach a fixed point. The formulas can then be applied any number of times, in any order.
 
 use super::field::{HUGE_ZERO, LARGE_ZERO, LIMB_BITS, TOP_BITS};
 use std::ops::{Add, Mul, Sub};
 
-/// All numbers from one to another.
+/// An inclusive range of integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Range {
     low: i128,
@@ -34,7 +34,7 @@ impl Sub for Range {
     }
 }
 
-/// As the processor multiplies: the lower halves of two words, with their signs.
+/// Models the processor's signed multiplication of the lower halves of two words.
 impl Mul for Range {
     type Output = Self;
 
@@ -53,7 +53,7 @@ impl Range {
         Self { low: self.low.min(other.low), high: self.high.max(other.high) }
     }
 
-    /// Without signs.
+    /// Models unsigned multiplication.
     fn times_positive(self, other: Self) -> Self {
         for factor in [self, other] {
             assert!(factor.low >= 0 && factor.high < 1 << 32, "{factor:?}");
@@ -221,7 +221,7 @@ fn no_number_leaves_its_word() {
         }
         class = joined;
     }
-    // What `field.rs` says of reduced numbers.
+    // The bounds that `field.rs` documents for reduced numbers.
     assert!(class.iter().all(|limb| limb.low == 0 && limb.high < (1 << 29) + (1 << 25)));
     assert_eq!(class[8], limb(TOP_BITS));
 }

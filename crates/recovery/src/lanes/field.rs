@@ -1,8 +1,8 @@
-//! Numbers modulo `p = 2^256 - 2^32 - 977`, one in each 64-bit lane.
+//! SIMD field arithmetic modulo `p = 2^256 - 2^32 - 977`, with one number in each 64-bit lane.
 //!
-//! A number is `sum of limb_k * 2^(29 k)` over nine limbs, and has many such forms: they are never compared. Products are
-//! *reduced*: limb 8 is below `2^24`, the others are hardly above `2^29`, and none is negative. Sums and differences are taken limb by
-//! limb, so theirs may be larger, or negative.
+//! A number is `sum of limb_k * 2^(29 k)` over nine limbs, and this representation is not unique, so limbs are never
+//! compared. Products are *reduced*: limb 8 is below `2^24`, the others are at most slightly above `2^29`, and none is
+//! negative. Sums and differences are taken limb by limb, so theirs may be larger, or negative.
 //!
 //! A product is 17 columns of 64 bits at first. `bounds.rs` proves for every formula of this crate that no factor and no column leaves
 //! its range, however often the formulas are repeated. A new formula belongs there, too.
@@ -20,16 +20,16 @@ use std::{
     mem::MaybeUninit,
 };
 
-/// Bits of a limb, but for the last one.
+/// Bits per limb, except for the last one.
 pub(super) const LIMB_BITS: i32 = 29;
 pub(super) const TOP_BITS: i32 = 24;
 
-/// Four numbers.
+/// Four field elements, one per lane.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Element(pub(super) [__m256i; 9]);
 
 impl Element {
-    /// The same number in all lanes.
+    /// Broadcasts `number` to all lanes.
     #[target_feature(enable = "avx2")]
     pub(super) fn all(number: U256) -> Self {
         Self::new([number; 4])
@@ -58,30 +58,30 @@ impl Element {
         lanes.map(prime::canonical)
     }
 
-    /// Becomes `a b`. No limb may be negative.
+    /// Sets `self` to `a b`. No limb may be negative.
     ///
-    /// Products are written where they belong: returned by value they would be copied, which takes a tenth of their time.
+    /// Products are written in place, because returning them by value costs a copy worth a tenth of their time.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_times(&mut self, a: &Self, b: &Self) {
         *self = reduce(fold(columns::<false>(a, b)));
     }
 
-    /// Becomes `a b - c`. Limbs may be negative.
+    /// Sets `self` to `a b - c`. Limbs may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_times_minus(&mut self, a: &Self, b: &Self, c: &Self) {
         *self = reduce(difference(fold(columns::<true>(a, b)), &c.0));
     }
 
-    /// Becomes `a^2`. No limb may be negative.
+    /// Sets `self` to `a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square(&mut self, a: &Self) {
         *self = reduce(fold(square_columns(a)));
     }
 
-    /// Becomes `3 a^2`. No limb may be negative.
+    /// Sets `self` to `3 a^2`. No limb may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_thrice_square(&mut self, a: &Self) {
@@ -89,7 +89,7 @@ impl Element {
         *self = reduce(sum(sum(once, &once), &once));
     }
 
-    /// Becomes `a^2 - c`. No limb of `a` may be negative.
+    /// Sets `self` to `a^2 - c`. No limb of `a` may be negative.
     #[inline(never)]
     #[target_feature(enable = "avx2")]
     pub(super) fn set_square_minus(&mut self, a: &Self, c: &Self) {
@@ -113,7 +113,7 @@ impl Element {
         product
     }
 
-    /// `a + b`, limb by limb as all below.
+    /// `a + b`, computed limb by limb like the following operations.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn plus(&self, b: &Self) -> Self {
@@ -141,7 +141,7 @@ impl Element {
         Self([_mm256_setzero_si256(); 9]).minus(self)
     }
 
-    /// `b` in the lanes of which the mask has all bits, `a` in the others.
+    /// Selects `b` in the lanes where `mask` is set, and `self` in the others.
     #[inline]
     #[target_feature(enable = "avx2")]
     pub(super) fn or(&self, b: &Self, mask: __m256i) -> Self {
@@ -153,8 +153,8 @@ impl Element {
     }
 }
 
-/// A square root of each number that has one: `a^((p + 1) / 4)`. All take a step before the next one, so that the processor does not
-/// wait for results.
+/// A square root of each number that has one: `a^((p + 1) / 4)`. Each step runs for all numbers
+/// before the next, to hide instruction latency.
 #[target_feature(enable = "avx2")]
 pub(super) fn square_roots(numbers: &[Element]) -> Vec<Element> {
     // `ones_k` are `a^(2^k - 1)`, whose exponent has k ones.
@@ -194,7 +194,7 @@ fn square_all(numbers: &mut [Element], count: usize) {
     }
 }
 
-/// Puts the inverse in the place of each number, whose limbs may be negative. `None` if one of them is zero.
+/// Inverts all elements in place (batch inversion). Limbs may be negative. Returns `None` if an element is zero.
 #[target_feature(enable = "avx2")]
 pub(super) fn invert_all(elements: &mut [Element]) -> Option<()> {
     let zero = Element::all(U256::ZERO);
@@ -224,7 +224,7 @@ macro_rules! column {
     }};
 }
 
-/// The 17 columns of a product; with negative limbs, of that and a multiple of p that makes them positive.
+/// Returns the 17 columns of a product. If `SIGNED`, a multiple of p is added to make them positive.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn columns<const SIGNED: bool>(Element(a): &Element, Element(b): &Element) -> [__m256i; 17] {
@@ -294,12 +294,12 @@ fn square_columns(Element(a): &Element) -> [__m256i; 17] {
     ]
 }
 
-/// 17 columns to nine, by `2^261 = 2^37 + 31264` modulo p.
+/// Folds 17 columns into nine, using `2^261 = 2^37 + 31264` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn fold(t: [__m256i; 17]) -> [__m256i; 9] {
-    // Without a variable that has to be aligned, the compiler spills registers to places that straddle cache lines: the product
-    // then takes half as long again.
+    // Without a variable that has to be aligned, the compiler spills registers to places that
+    // straddle cache lines: the product then takes 50% longer.
     black_box(&MaybeUninit::<__m256i>::uninit());
     let [.., a, b, c, d, e, f, g, h, i] = t;
     let (h, rest) = digits::<LIMB_BITS>([a, b, c, d, e, f, g, h, i]);
@@ -317,7 +317,7 @@ fn fold(t: [__m256i; 17]) -> [__m256i; 9] {
     u
 }
 
-/// Nine columns to a reduced number, by `2^256 = 2^32 + 977` modulo p.
+/// Reduces nine columns to a field element, using `2^256 = 2^32 + 977` modulo p.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn reduce(columns: [__m256i; 9]) -> Element {
@@ -328,7 +328,7 @@ fn reduce(columns: [__m256i; 9]) -> Element {
     Element(limbs)
 }
 
-/// Carries through nine columns: their digits, the last one of the given number of bits, and what is left over.
+/// Propagates carries through nine columns. Returns their digits, the last of which has `LAST_BITS` bits, and the final carry.
 ///
 /// Each step waits for the one before, so columns 0 to 4 and 5 to 8 are done side by side. Digit 6 may get one bit too many.
 #[inline]
@@ -376,7 +376,7 @@ fn constants<const N: usize>(numbers: &[i64; N]) -> [__m256i; N] {
     words
 }
 
-/// Eight times p. Any limbs that formulas subtract can be taken off.
+/// Eight times p, with limbs large enough that the formulas' subtractions cannot make them negative.
 pub(super) static LARGE_ZERO: [i64; 9] = {
     let mut limbs = prime_limbs();
     let mut k = 0;

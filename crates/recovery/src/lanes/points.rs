@@ -13,11 +13,11 @@ pub(super) struct Point {
     pub(super) z: Element,
 }
 
-/// A sum that grows. Each step writes the next point beside the last one, because copying them takes time.
+/// A point accumulator. It alternates between two buffers, to avoid copying points.
 #[derive(Clone, Debug)]
 pub(super) struct Sum {
     points: [Point; 2],
-    /// Which of them is the sum.
+    /// Index of the buffer that holds the current sum.
     current: bool,
     temporaries: [Element; 7],
 }
@@ -63,7 +63,7 @@ impl Sum {
         to.y.set_times_minus(&r.double(), &v.minus(&to.x), yj);
     }
 
-    /// Takes the last step back in the lanes of which the mask has all bits.
+    /// Undoes the last step in the lanes where `mask` is set.
     #[target_feature(enable = "avx2")]
     pub(super) fn take_back(&mut self, mask: __m256i) {
         let [a, b] = &mut self.points;
@@ -73,7 +73,7 @@ impl Sum {
         now.z = now.z.or(&before.z, mask);
     }
 
-    /// The sum, where the next one belongs, and room for what is between.
+    /// Swaps the buffers. Returns the current sum, the destination for the next one, and the temporaries.
     fn step(&mut self) -> (&Point, &mut Point, &mut [Element; 7]) {
         let [a, b] = &mut self.points;
         self.current = !self.current;

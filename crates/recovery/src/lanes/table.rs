@@ -1,4 +1,4 @@
-//! Points that wait to be added: coordinates of each lane together, because each lane wants another point.
+//! Lookup tables of precomputed points. They are stored per lane, because each lane selects a different point.
 
 use super::{field::Element, load, store};
 use crate::prime::{self, BETA, PRIME};
@@ -8,13 +8,13 @@ use std::arch::x86_64::{
     _mm256_slli_epi64, _mm256_srli_epi64, _mm256_unpackhi_epi64, _mm256_unpacklo_epi64,
 };
 
-/// `2 y` of a point, its x, and that times each power of BETA that is wanted.
+/// A table entry: a point's `2 y`, its x, and x times each required power of BETA.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(16))]
 pub(super) struct Entry<const COORDINATES: usize> {
     /// Limbs 0 to 7 of each coordinate.
     limbs: [[i32; 8]; COORDINATES],
-    /// Their limbs 8.
+    /// Limb 8 of each coordinate.
     tops: [i32; 4],
 }
 
@@ -59,7 +59,8 @@ fn pair(low: __m256i, high: __m256i) -> __m256i {
     _mm256_blend_epi32::<0b1010_1010>(low, _mm256_slli_epi64::<32>(high))
 }
 
-/// A coordinate of one entry in each lane. Only products may take it: the upper halves of its words mean nothing.
+/// Loads one coordinate of one entry into each lane. The result may only be multiplied, because the
+/// upper halves of its words are garbage.
 #[inline]
 #[target_feature(enable = "avx2")]
 pub(super) fn read<const COORDINATES: usize>(

@@ -1,4 +1,4 @@
-//! Batches out of any bytes, among them those that random numbers never make.
+//! Derives signature batches from arbitrary bytes, including edge cases that random values never hit.
 
 use alloy_primitives::{B256, U256, uint};
 use blockraft_recovery::SignedHash;
@@ -7,7 +7,7 @@ use k256::{ProjectivePoint, Scalar, elliptic_curve::point::AffineCoordinates};
 pub(crate) const ORDER: U256 =
     uint!(0xfffffffffffffffffffffffffffffffebaaedce6af48a03bbfd25e8cd0364141_U256);
 
-/// The most that a batch has: some groups of lanes and a part of one.
+/// Maximum batch size: several full groups of lanes and a partial one.
 const BATCH_LEN_MAX: u8 = 17;
 
 /// A batch that the bytes describe; missing ones are zeros.
