@@ -1,4 +1,4 @@
-//! Gathers messages until there are enough of about one length to be hashed together.
+//! Batches messages of similar length so that they can be hashed together with SIMD.
 
 use crate::{
     lanes::{self, LANES_MAX, hash_one},
@@ -7,23 +7,23 @@ use crate::{
 use alloy_primitives::B256;
 use rayon::prelude::*;
 
-/// Longest messages that wait for others of just their length in blocks: a full branch has 532 bytes.
+/// Maximum length, in blocks, of messages that are grouped by exact block count. It covers a full trie branch of 532 bytes.
 const SHORT_MAX: usize = 4;
 
-/// Longest messages that wait for others, in blocks: 64 KiB. What waits takes memory.
+/// Maximum length, in blocks, of a message that is queued at all: 64 KiB. Queued messages take memory.
 const BLOCKS_MAX: usize = 482;
 
-/// Most long messages that wait for others of similar length.
+/// Maximum number of long messages that are queued.
 const WAITING_MAX: usize = 16;
 
-/// Messages that wait to be hashed. Each has a tag, with which its hash is delivered.
+/// A queue of messages to hash in batches. Each message has a tag, which is delivered with its hash.
 #[derive(Debug)]
 pub struct HashBatch {
-    /// By length in blocks, always fewer of each than there are lanes.
+    /// Short messages by length in blocks. Each list is always shorter than the number of lanes.
     short: [Vec<Message>; SHORT_MAX],
-    /// The shortest first.
+    /// Long messages, shortest first.
     long: Vec<Message>,
-    /// For further messages.
+    /// Spare buffers for reuse.
     buffers: Vec<Vec<u8>>,
     lanes: usize,
 }
@@ -43,7 +43,7 @@ impl Default for HashBatch {
 }
 
 impl HashBatch {
-    /// Takes a message and leaves another buffer for it; may deliver its hash and those of earlier ones.
+    /// Queues `message`, which may be swapped for a spare buffer. May call `deliver` with its hash and those of earlier messages.
     pub fn push(&mut self, tag: u32, message: &mut Vec<u8>, mut deliver: impl FnMut(u32, B256)) {
         let (len, blocks) = (message.len(), blocks(message.len()));
         if self.lanes == 1 || blocks > BLOCKS_MAX {
@@ -70,7 +70,7 @@ impl HashBatch {
         }
     }
 
-    /// Delivers everything that still waits.
+    /// Hashes and delivers all queued messages.
     pub fn flush(&mut self, mut deliver: impl FnMut(u32, B256)) {
         let Self { short, long, buffers, lanes } = self;
         let longer = long.len();
@@ -110,9 +110,8 @@ fn deliver_longest(
 /// Items that one thread hashes.
 const CHUNK: usize = 1024;
 
-/// keccak256 of what `bytes` writes of each item, in order: more than twice as fast as one by one where
-/// the processor has AVX2, and on the rayon pool of the caller if there are many. `bytes` adds to an
-/// empty buffer.
+/// Returns the keccak256 of each item, in order. `bytes` writes an item's message into an empty buffer. With AVX2 this
+/// is more than twice as fast as hashing one by one. Large inputs are hashed on the caller's rayon pool.
 pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -> Vec<B256> {
     let mut hashes = vec![B256::ZERO; items.len()];
     if items.len() <= CHUNK {
@@ -124,14 +123,13 @@ pub fn hash_all<T: Sync>(items: &[T], bytes: impl Fn(&T, &mut Vec<u8>) + Sync) -
     hashes
 }
 
-/// keccak256 of short messages: as [`hash_all`], without memory of its own. `parts` says where an item has its message and
-/// where the hash goes.
+/// Like [`hash_all`], for short messages and without allocating. `parts` returns an item's message and the destination of its hash.
 ///
 /// # Panics
-/// With a message of 136 bytes or more: it and its padding must be one block.
+/// Panics if a message has 136 bytes or more, because it must fit in one block with its padding.
 pub fn hash_short<T>(items: &mut [T], parts: impl Fn(&mut T) -> (&[u8], &mut B256)) {
     for items in items.chunks_mut(lanes::lanes()) {
-        // As in a batch.
+        // As in `HashBatch`, hash individually if there are too few messages for SIMD to pay off.
         if items.len() <= lanes::cost() {
             for (message, hash) in items.iter_mut().map(&parts) {
                 *hash = hash_one(message);

@@ -1,16 +1,15 @@
-//! Several keccak256 at once, one in each 64-bit lane of wide registers.
+//! SIMD keccak256: hashes several messages at once, one in each 64-bit lane.
 //!
-//! A trie hashes thousands of nodes of the same few lengths, so messages of one length in blocks are
-//! easy to find. Four of them in the registers of AVX2 cost little more than half of what alloy's (assembly) keccak256
-//! costs one by one. AVX-512 rotates in one instruction where AVX2 takes three, and has registers for the whole state: with
-//! it they take half as long again. Without AVX2 callers are told so and hash one by one.
+//! A trie hashes thousands of nodes with only a few distinct lengths, so messages with the same block count
+//! are common. Hashing four of them with AVX2 costs little more than half as much as with alloy's assembly
+//! keccak256. AVX-512 halves that again: it rotates in one instruction instead of three, and has enough
+//! registers for the whole state. Without AVX2 there is one lane, and callers hash one by one.
 //!
-//! Registers of 512 bits hold eight, which take 0.7 times as long once more; but at the first use of one, older processors slow
-//! the whole core down by a third, for most of a millisecond: all that it runs then pays for one hash. Those have four at
-//! once. Compilers take wide registers of their own accord to clear and copy memory, so nothing is compiled for AVX-512 there
-//! but the permutation.
+//! 512-bit registers hold eight messages, which cuts the time by a further factor of 0.7. On older processors, however, using one
+//! slows the whole core by a third for most of a millisecond, so those hash four at once. Compilers use wide registers on their own
+//! to clear and copy memory, so on those processors only the permutation is compiled for AVX-512.
 //!
-//! A message that is alone has a row of the state in each wide register, and takes 0.7 times as long as with alloy's.
+//! A single message is hashed with one row of the state in each 512-bit register, which takes 0.7 times as long as alloy's.
 
 #![expect(
     unsafe_code,
@@ -20,19 +19,19 @@
 use crate::padding::RATE;
 use alloy_primitives::{B256, keccak256};
 
-/// The most that any processor hashes at once.
+/// The maximum number of messages that any processor hashes at once.
 pub(crate) const LANES_MAX: usize = 8;
 
-/// keccak256 of one message, by the best that the processor has.
+/// Returns the keccak256 of one message, using the fastest implementation that the processor supports.
 pub fn hash_one(message: impl AsRef<[u8]>) -> B256 {
     if has_eight() {
-        // SAFETY: the processor has AVX-512F, as just asked; nothing else is asked of the caller.
+        // SAFETY: `has_eight` has just detected AVX-512F, which is the function's only requirement.
         return unsafe { one::digest(message.as_ref()) };
     }
     keccak256(message)
 }
 
-/// How many messages [`digest`] takes here; one where there is no use in it.
+/// Returns how many messages [`digest`] accepts on this processor; 1 if SIMD is unavailable.
 pub(crate) fn lanes() -> usize {
     if !std::arch::is_x86_feature_detected!("avx2") {
         1
@@ -43,8 +42,8 @@ pub(crate) fn lanes() -> usize {
     }
 }
 
-/// Whether registers of 512 bits are there and cost nothing else. VBMI2 came with the first server processors of which that is
-/// true.
+/// Returns whether 512-bit registers are available without slowing down the core. VBMI2 arrived
+/// with the first server processors for which that holds.
 fn has_eight() -> bool {
     std::arch::is_x86_feature_detected!("avx512f")
         && std::arch::is_x86_feature_detected!("avx512vbmi2")
@@ -55,20 +54,20 @@ pub(crate) fn cost() -> usize {
     if std::arch::is_x86_feature_detected!("avx512vl") { 1 } else { 2 }
 }
 
-/// keccak256 of padded messages, as [`pad`](crate::padding::pad) leaves them. It takes as long as the longest.
+/// Hashes messages that were padded by [`pad`](crate::padding::pad). The longest message determines the cost.
 ///
 /// # Panics
-/// With more messages than there are [`lanes`].
+/// Panics if there are more messages than [`lanes`].
 pub(crate) fn digest(messages: &[&[u8]]) -> [B256; LANES_MAX] {
     assert!(messages.len() <= lanes() && lanes() > 1, "more messages than lanes");
     let message = |lane: usize| messages.get(lane).copied().unwrap_or_default();
     let mut hashes = [B256::ZERO; LANES_MAX];
     if messages.len() <= 4 {
-        // SAFETY: the processor has AVX2, as just asserted; nothing else is asked of the caller.
+        // SAFETY: the assertion above implies AVX2, which is the function's only requirement.
         let four = unsafe { four::digest(std::array::from_fn(message)) };
         hashes[..4].copy_from_slice(&four);
     } else {
-        // SAFETY: the processor has AVX-512F, as just asserted; nothing else is asked of the caller.
+        // SAFETY: with more than four messages the assertion above implies AVX-512F, the function's only requirement.
         hashes = unsafe { eight::digest(std::array::from_fn(message)) };
     }
     hashes
@@ -101,7 +100,7 @@ static ROUND_CONSTANTS: [u64; 24] = [
     0x8000_0000_8000_8008,
 ];
 
-/// The sponge over registers of one kind, by the functions of the module that it is in.
+/// Defines the sponge construction for one register type, using the helper functions of the enclosing module.
 macro_rules! sponge {
     ($register:ident, $lanes:literal, $feature:literal) => {
         /// The digests of padded messages; an empty lane gives zeros.
@@ -150,8 +149,8 @@ macro_rules! sponge {
     };
 }
 
-/// Keccak-f[1600]; lane (x, y) of the standard is at `5 * y + x`. Compiled for each kind of processor: a function that several
-/// versions called would be compiled for the least of them.
+/// Keccak-f[1600]; lane (x, y) of the standard is at `5 * y + x`. It is instantiated for each
+/// instruction set, because a shared function would be compiled for the weakest one.
 ///
 /// Column parities (theta) are summed up row by row as a round yields them: the state does not fit
 /// into the registers of AVX2, and so is read once a round instead of twice.
@@ -222,7 +221,7 @@ macro_rules! permutation {
     };
 }
 
-/// A block of a message that is not over, or zeros.
+/// Returns the block of `message` at `start`, or zeros if the message has ended.
 #[inline(always)]
 fn block(message: &[u8], start: usize) -> &[u8; RATE] {
     message.get(start..).and_then(|rest| rest.first_chunk()).unwrap_or(&[0; RATE])
@@ -251,7 +250,7 @@ mod four {
     #[target_feature(enable = "avx2")]
     fn permute(state: &mut [__m256i; 25]) {
         if std::arch::is_x86_feature_detected!("avx512vl") {
-            // SAFETY: the processor has AVX-512VL, as just asked; nothing else is asked of the caller.
+            // SAFETY: AVX-512VL has just been detected, and is the function's only requirement.
             return unsafe { permute_with_avx512(state) };
         }
         permute_with_avx2(state);
@@ -413,10 +412,10 @@ mod one {
             gather([41, 45, 15, 21, 8, 0, 0, 0]),
             gather([18, 2, 61, 56, 14, 0, 0, 0]),
         ];
-        // Pi puts what row y has at x = y + 3 * to into row `to`, at y.
+        // Pi moves the element of row y at x = y + 3 * to into row `to`, at position y.
         let source = |y: i64| gather([y, y + 3, y + 6, y + 9, y + 12, 0, 0, 0].map(|x| x % 5));
         let sources = [source(0), source(1), source(2), source(3), source(4)];
-        // Where pairs of columns and the last column have the first two rows, the next two, and the last.
+        // Permutation indices that rebuild the first two rows, the next two and the last from the column pairs and the last column.
         let (first, next, last) = (
             gather([0, 1, 8, 9, 14, 0, 0, 0]),
             gather([2, 3, 10, 11, 15, 0, 0, 0]),
@@ -432,7 +431,7 @@ mod one {
                 let rotated = _mm512_rolv_epi64(xor(row, left, right), rotations[y]);
                 _mm512_permutexvar_epi64(sources[y], rotated)
             };
-            // Columns now, in which chi needs nothing from other lanes.
+            // Each register now holds a column, so chi needs no data from other lanes.
             let (p, q, r, s, t) =
                 (column(a, 0), column(b, 1), column(c, 2), column(d, 3), column(e, 4));
             let iota = _mm512_maskz_set1_epi64(1, *constant as i64);

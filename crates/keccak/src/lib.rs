@@ -1,9 +1,9 @@
-//! keccak256 of many messages at once, in the lanes of wide registers.
+//! keccak256 of many messages at once, using SIMD lanes.
 //!
-//! **Door**: [`hash_all`] takes items of any length, [`hash_short`] short ones without memory of its own, [`hash_one`] a message
-//! that is alone; [`HashBatch`] gathers messages that come one by one.
+//! **Door**: [`hash_all`] hashes items of any length, [`hash_short`] hashes short ones without allocating,
+//! and [`hash_one`] hashes a single message. [`HashBatch`] batches messages that arrive one at a time.
 //!
-//! **Invariants**: every hash is what alloy's keccak256 says, on any processor. The only unsafe code are calls in `lanes.rs`.
+//! **Invariants**: every hash equals alloy's keccak256, on any processor. The only unsafe code is the calls in `lanes.rs`.
 
 mod batch;
 #[cfg(all(target_arch = "x86_64", not(portable)))]

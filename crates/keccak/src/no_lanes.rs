@@ -1,8 +1,8 @@
-//! Processors without lanes: every message is hashed alone.
+//! The fallback for processors without SIMD support, which hashes every message individually.
 
 use alloy_primitives::{B256, keccak256};
 
-/// The most that is hashed at once.
+/// The maximum number of messages hashed at once.
 pub(crate) const LANES_MAX: usize = 1;
 
 /// keccak256 of one message.

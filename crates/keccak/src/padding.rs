@@ -1,4 +1,4 @@
-//! Messages in whole blocks, as the permutation takes them.
+//! Keccak padding of messages to whole blocks.
 
 /// Bytes that one permutation absorbs.
 pub(crate) const RATE: usize = 136;
