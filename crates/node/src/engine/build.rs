@@ -21,7 +21,7 @@ use blockraft_primitives::{
 use blockraft_protocol::{Branch, Candidate};
 use std::{collections::VecDeque, sync::Arc};
 
-/// A block that was asked for.
+/// A payload that a consensus client has requested.
 #[derive(Debug)]
 pub(super) struct Build {
     id: PayloadId,
@@ -30,12 +30,12 @@ pub(super) struct Build {
     pub(super) built: Option<Arc<BuiltPayload>>,
 }
 
-/// The last of them.
+/// The most recent build requests.
 #[derive(Debug, Default)]
 pub(super) struct Builds(VecDeque<Build>);
 
 impl Builds {
-    /// Begins a block, unless the same one is begun already.
+    /// Registers a build request unless it is already known, and returns its id.
     pub(super) fn begin(&mut self, build: PayloadBuild) -> PayloadId {
         let id = id_of(&build);
         let PayloadBuild { parent, request } = build;
@@ -59,7 +59,7 @@ impl Builds {
     }
 }
 
-/// Tells builds apart, on every member alike: by the parent and every attribute.
+/// Derives the payload id from the parent and all attributes, so that it is the same on every member.
 pub(super) fn id_of(build: &PayloadBuild) -> PayloadId {
     let PayloadBuild { parent, request } = build;
     let mut bytes = parent.to_vec();
@@ -162,15 +162,15 @@ pub(super) fn build(
     Ok((Candidate { header, entry: Arc::new(entry), index }, payload))
 }
 
-/// About the bytes that a block's transactions and logs take in its log entry, before compression.
+/// Estimates the size of a block's transactions and logs in its log entry, before compression.
 fn entry_bytes(block: &BuiltBlock) -> usize {
     let transactions = block.transactions.iter().map(|tx| tx.encode_2718_len());
     let logs = block.receipts.iter().flat_map(|receipt| &receipt.logs);
     transactions.chain(logs.map(Encodable::length)).sum()
 }
 
-/// A pooled transaction as it stands in a block, and its blobs. `None` for blobs whose proofs are of
-/// another fork than the block's, and for a blob transaction that has lost its blobs.
+/// Splits a pooled transaction into its block form and its blob sidecar. Returns `None` if the
+/// sidecar is missing or has the proofs of another fork.
 fn without_blobs(
     tx: Transaction,
     osaka: bool,

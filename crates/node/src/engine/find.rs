@@ -1,5 +1,5 @@
-//! The way to a block that a consensus client names: what this member was asked for itself, what the log says of other members,
-//! and what other members have.
+//! Finds the branch to a block that a consensus client refers to, using this member's own payloads,
+//! those in the log, and those that other members hold.
 
 use super::Engine;
 use alloy_consensus::{Block, TxEnvelope};
@@ -13,7 +13,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 impl Engine {
-    /// The way to a block that any member knows; `None` where none does, or where a block on the way is invalid.
+    /// Returns the branch to `tip`, searching all members. Returns `None` if no member knows it, or
+    /// if a block on the branch is invalid.
     pub(super) async fn find(
         &mut self,
         tip: B256,
@@ -25,7 +26,7 @@ impl Engine {
         if self.payloads.get_invalid(&tip).is_some() {
             return Ok(None);
         }
-        // This member may not have applied yet what was said to another one.
+        // This member may not have applied a payload that was sent to another member yet.
         self.proposer.catch_up(deadline).await?;
         if let Some(branch) = self.find_here(tip)? {
             return Ok(Some(branch));
@@ -34,7 +35,7 @@ impl Engine {
         self.find_here(tip)
     }
 
-    /// The same of what this member has. It executes payloads that others were told of.
+    /// Returns the branch to `tip` using only local data. Executes any payloads on it that were sent to other members.
     fn find_here(&mut self, tip: B256) -> Result<Option<Branch>, EngineError> {
         if let Some(branch) = self.branch(tip)? {
             return Ok(Some(branch));
@@ -53,7 +54,8 @@ impl Engine {
         self.branch(tip)
     }
 
-    /// Payloads that no client has named to this member, up to `tip`; the hash that is missing where there is a gap.
+    /// Returns the replicated payloads up to `tip` that this member has not executed. If there is a
+    /// gap, the inner error is the missing hash.
     fn path(&self, tip: B256) -> Result<Result<Vec<Arc<NamedPayload>>, B256>, EngineError> {
         let named = self.chain.named.lock();
         named.path(tip, |hash| {
@@ -61,7 +63,7 @@ impl Engine {
         })
     }
 
-    /// Asks the other members for what is missing. One that came by a snapshot lacks what the log held before it.
+    /// Fetches missing payloads from other members. A member that joined by snapshot lacks the payloads from the log before it.
     async fn fetch(&mut self, tip: B256) -> Result<(), EngineError> {
         for _ in 0..ENGINE_REORG_BLOCK_COUNT_MAX {
             let Err(missing) = self.path(tip)? else { return Ok(()) };

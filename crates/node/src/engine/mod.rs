@@ -1,9 +1,8 @@
 //! The task behind the Engine API: it validates payloads, moves the head through the log, and builds blocks, one call
 //! after the other.
 //!
-//! Payloads are executed on the node that the client talks to, and go to all members through the log, as they are. Valid ones
-//! wait in memory, as diffs over the committed head, until forkchoice picks one. A member that did not execute a payload does so
-//! when it is asked for it.
+//! Payloads are executed on the node that the client talks to, and are replicated unchanged through the log. Valid ones are kept in
+//! memory, as diffs over the committed head, until a forkchoice update selects one. Other members execute a payload on demand.
 
 mod branch;
 mod build;
@@ -40,7 +39,7 @@ use blockraft_protocol::{Branch, InvalidPayload, Payloads};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 
-/// How often a change of the head is planned anew when another one came in between.
+/// Maximum number of attempts when a concurrent head change invalidates a plan.
 const PLAN_ATTEMPTS_MAX: usize = 5;
 
 /// The task's state.
@@ -51,9 +50,9 @@ pub(crate) struct Engine {
     terminal: TerminalBlock,
     payloads: Payloads,
     builds: Builds,
-    /// Blocks that were built here, on their way to the other members.
+    /// Pending proposals that replicate locally built payloads to the other members.
     announced: BTreeMap<B256, Proposal>,
-    /// The head that the client of this member named last.
+    /// The head that this member's consensus client requested last.
     client_head: B256,
     /// The last head that no member knew.
     unknown_head: B256,
@@ -79,8 +78,7 @@ impl Engine {
         }
     }
 
-    /// Runs until every sender of calls is gone. The receiver of an answer may be gone; a call whose client has given up is
-    /// left out.
+    /// Serves calls until all senders are dropped. A call whose client has given up is skipped, and a reply may have no receiver.
     pub(crate) async fn run(mut self, mut calls: mpsc::Receiver<EngineCall>) {
         while let Some(call) = calls.recv().await {
             match call {
@@ -104,8 +102,8 @@ impl Engine {
         }
     }
 
-    /// A payload is on its way to the other members while it is executed here. It is called valid when a majority has it: any
-    /// member can make it the head from then on.
+    /// Handles `engine_newPayload`. The payload is replicated while it is executed here. It is
+    /// reported as valid only once a majority has it, so that any member can make it the head.
     async fn new_payload(
         &mut self,
         (hash, block, access_list): GivenPayload<'_>,
@@ -153,7 +151,7 @@ impl Engine {
         Some(self.reject(hash, InvalidPayload { latest_valid, reason }))
     }
 
-    /// Sends a payload to the other members, unless they have it. The proposal ends by itself.
+    /// Starts replicating a payload to the other members, unless they have it. The proposal runs to completion in the background.
     fn announce(
         &mut self,
         hash: B256,
@@ -176,7 +174,7 @@ impl Engine {
     ) -> Result<(), EngineError> {
         let Some(proposal) = proposal else { return Ok(()) };
         let committed = proposal.await.unwrap_or_else(|error| Err(task_ended(&error)));
-        // One that began when the payload was built may have been given up by now.
+        // A proposal that started when the payload was built may have timed out by now.
         if committed.is_err() && Instant::now() < deadline {
             let again = self.proposer.announce(named(), deadline).await;
             again.unwrap_or_else(|error| Err(task_ended(&error)))?;
@@ -219,7 +217,7 @@ impl Engine {
                     let reason = error.to_string();
                     tracing::warn!(number, %hash, %reason, "invalid payload");
                     self.chain.bad_blocks.insert(block.clone());
-                    // What a proof-of-work block carries is not the consensus client's to name.
+                    // If the parent is a proof-of-work block, the latest valid hash is reported as zero.
                     let latest_valid =
                         if header.difficulty.is_zero() { parent } else { B256::ZERO };
                     return Ok(self.reject(hash, InvalidPayload { latest_valid, reason }));
@@ -246,8 +244,8 @@ impl Engine {
         status
     }
 
-    /// The block is made when it is asked for, and then stays the same: nothing that was admitted before is missing in it. The
-    /// build may have begun at another member.
+    /// Handles `engine_getPayload`. The block is built on the first request and then cached, so it can
+    /// include every transaction admitted until then. The build may have been requested at another member.
     async fn get_payload(
         &mut self,
         id: PayloadId,
@@ -270,7 +268,7 @@ impl Engine {
         let built = Arc::new(built);
         self.payloads.insert(candidate);
         self.builds.finish(id, built.clone());
-        // Its client names it next: by then the others have it.
+        // The client will submit this payload next, so start replicating it now.
         let named = || named_payload(built.hash, &built.block, built.access_list.clone());
         if let Some(proposal) = self.announce(built.hash, named, deadline) {
             if self.announced.len() >= ENGINE_BUILD_COUNT_MAX {
@@ -281,7 +279,7 @@ impl Engine {
         Ok(built)
     }
 
-    /// Takes over a build that another member was asked for; whether this one knows it now.
+    /// Adopts a build request that was made at another member. Returns whether this member now knows the build.
     fn adopt_build(&mut self, id: PayloadId) -> bool {
         if self.builds.get(id).is_some() {
             return true;
@@ -292,7 +290,7 @@ impl Engine {
 
     fn admits(&mut self, header: &Sealed<Header>) -> Result<bool, EngineError> {
         let (terminal, store) = (&mut self.terminal, &self.chain.store);
-        // A long chain is read once, to where proof of work ended.
+        // This may block: the first call reads the chain up to the terminal proof-of-work block.
         tokio::task::block_in_place(|| terminal.admits(store, header)).map_err(internal)
     }
 
@@ -314,7 +312,7 @@ fn invalid(known: &InvalidPayload) -> PayloadStatus {
     PayloadStatus::new(status, Some(known.latest_valid))
 }
 
-/// The Paris specification's answer to a block of proof of work that is not the last one.
+/// Returns the status that the Paris specification prescribes for a proof-of-work block that is not the terminal one.
 fn not_terminal(header: &Header) -> PayloadStatus {
     let number = header.number;
     let reason =

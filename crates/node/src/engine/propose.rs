@@ -1,4 +1,4 @@
-//! Entries of a consensus client on their way into the log, from any member.
+//! Proposes a consensus client's entries to the Raft log, from any member.
 
 use crate::{
     chain::Chain,
@@ -22,7 +22,7 @@ use tokio::{
 /// How long to wait for the expected head; a later entry may have replaced it.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(100);
 
-/// Puts entries into the log, over whichever member leads.
+/// Proposes entries through the current leader.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     pub(crate) chain: Arc<Chain>,
@@ -33,11 +33,11 @@ pub(crate) struct Proposer {
     pub(crate) spawner: Spawner,
 }
 
-/// An entry on its way into the log.
+/// A proposal in progress.
 pub(super) type Proposal = JoinHandle<Result<bool, EngineError>>;
 
 impl Proposer {
-    /// Whether a member would stop at entries that came after the first release.
+    /// Returns whether a member may run an earlier release, which would stop at an entry of the newest version.
     pub(super) fn has_older_members(&self) -> bool {
         self.fitness.has_older_members()
     }
@@ -67,14 +67,14 @@ impl Proposer {
         }
     }
 
-    /// Proposes an entry until it was applied on the leader, and so is on the disks of a majority. Returns whether it fitted the
-    /// chain. Proposing twice does no harm: an entry counts only on the head that it names.
+    /// Proposes an entry, retrying until the leader has applied it and it is therefore durable on a majority. Returns whether it
+    /// took effect. Proposing twice is harmless, because an entry takes effect only on the head that it names.
     pub(super) async fn commit(
         &self,
         entry: Bytes,
         deadline: Instant,
     ) -> Result<bool, EngineError> {
-        // An entry that no frame holds would never be replicated, and all later ones would wait behind it.
+        // An entry that exceeds the frame limit could never be replicated, and would block all later ones.
         if entry.len() > PAYLOAD_ENTRY_BYTES_MAX && !self.is_alone() {
             return Err(EngineError::TooLarge(format!(
                 "the payload takes {} bytes in the log, at most {PAYLOAD_ENTRY_BYTES_MAX} fit",
@@ -88,7 +88,7 @@ impl Proposer {
         }
     }
 
-    /// Proposes a payload's entry while the caller does other things.
+    /// Proposes a payload's entry in the background.
     pub(super) fn announce(&self, payload: NamedPayload, deadline: Instant) -> Proposal {
         let (proposer, stop) = (self.clone(), self.spawner.stop.clone());
         self.spawner.tasks.spawn(async move {
@@ -98,12 +98,12 @@ impl Proposer {
         })
     }
 
-    /// Waits until this member has applied all that is committed now.
+    /// Waits until this member has applied every entry that is committed now.
     pub(super) async fn catch_up(&self, deadline: Instant) -> Result<(), EngineError> {
         self.peers.read_barrier(deadline).await.map_err(|_| self.unavailable())
     }
 
-    /// A payload that another member has; `None` where none has it.
+    /// Fetches a payload from the other members. Returns `None` if none has it.
     pub(super) async fn fetch(&self, hash: B256) -> Option<NamedPayload> {
         let others: Vec<NodeId> = {
             let status = self.raft.status();

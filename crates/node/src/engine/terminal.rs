@@ -1,4 +1,4 @@
-//! Which block may be the last one with proof of work.
+//! Finds the terminal proof-of-work block.
 
 use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
@@ -6,13 +6,12 @@ use alloy_primitives::U256;
 use blockraft_primitives::StateError;
 use blockraft_storage::Store;
 
-/// The block of the chain that reached the terminal total difficulty: looked for once, since no block up to it
-/// is ever taken back.
+/// The block that reached the terminal total difficulty. It is searched for only once, because no block up to it is ever unwound.
 #[derive(Debug)]
 pub(super) struct TerminalBlock {
-    /// `None` where the genesis file names none: then any block will do.
+    /// The terminal total difficulty. If the genesis file has none, any block is accepted.
     difficulty: Option<U256>,
-    /// Blocks that were looked at, and the sum of their difficulties.
+    /// The next block number to examine. `sum` is the total difficulty before it.
     seen: u64,
     sum: U256,
     block: Option<u64>,
@@ -23,8 +22,8 @@ impl TerminalBlock {
         Self { difficulty, seen: 0, sum: U256::ZERO, block: None }
     }
 
-    /// Whether a block of the chain may be the head of a consensus client, and the parent of its payloads: a
-    /// block from the merge on may, and the first one whose total difficulty is the terminal one or more.
+    /// Returns whether a block may be a consensus client's head and the parent of its payloads. That holds
+    /// for post-merge blocks, and for the first block that reaches the terminal total difficulty.
     pub(super) fn admits(
         &mut self,
         store: &Store,

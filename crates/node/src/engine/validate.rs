@@ -27,16 +27,16 @@ use std::sync::Arc;
 pub(super) struct PayloadRules {
     pub(super) spec: Arc<ChainSpec>,
     headers: HeaderRules,
-    /// Whether blocks without the contracts that they call are invalid; a cluster's own chain may do without.
+    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
     system_contracts: bool,
 }
 
 /// The result of validating a payload.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// It may become the head.
+    /// The payload is valid and may become the head.
     Valid(Box<Candidate>),
-    /// It never may.
+    /// The payload is invalid.
     Invalid(Box<ImportError>),
 }
 
@@ -54,8 +54,8 @@ impl PayloadRules {
     }
 }
 
-/// Checks and executes `block`, whose hash is known, on the end of `branch`, whose header is `parent`. An
-/// error says that this node could not find out.
+/// Checks and executes `block`, whose hash is known, on the end of `branch`, whose header is
+/// `parent`. An error means that this node could not determine the payload's validity.
 pub(super) fn validate(
     builder: &BlockBuilder,
     rules: &PayloadRules,
@@ -123,7 +123,7 @@ pub(super) fn validate(
     Ok(Verdict::Valid(Box::new(Candidate { header, entry: Arc::new(entry), index })))
 }
 
-/// All that needs no execution. Returns the transactions with their senders.
+/// Runs the checks that need no execution, and returns the transactions with their senders.
 fn check(
     chain: &Chain,
     rules: &PayloadRules,
@@ -133,13 +133,13 @@ fn check(
     check_header(&rules.spec, rules.headers, parent, &block.header)?;
     check_body(&rules.spec, block)?;
     let number = block.header.number;
-    // What came through the pool needs no second recovery.
+    // Transactions that are in the pool need no second sender recovery.
     let pooled: Vec<Option<Transaction>> = {
         let pool = chain.pool.read();
         let by_hash = |tx: &TxEnvelope| pool.by_hash(tx.tx_hash()).map(|(_, tx)| tx.clone());
         block.body.transactions.iter().map(by_hash).collect()
     };
-    // A pooled blob transaction carries its blobs, one of a block does not.
+    // A pooled blob transaction includes its sidecar, unlike the one in the block, so it cannot be reused.
     let is_whole = |(tx, pooled): (&TxEnvelope, Option<Transaction>)| {
         pooled.filter(|pooled| pooled.inner() == tx)
     };
@@ -164,7 +164,7 @@ fn input_of<'a>(
     BlockInput { spec, header: &block.header, transactions, ommers: &[], withdrawals }
 }
 
-/// Says of an access list that is not the block's which rule about such lists it breaks, if it breaks one.
+/// Refines an access list hash mismatch into the structural rule that the list violates, if there is one.
 fn name_rule(
     error: ImportError,
     access_list: Option<&BlockAccessList>,
@@ -201,7 +201,7 @@ pub(super) fn access_of(branch: &Branch) -> ParentAccess {
     if branch.payloads.is_empty() { ParentAccess::Everywhere } else { ParentAccess::OnlyHere }
 }
 
-/// The first of the contracts that is not there when the block ends, although the block calls it.
+/// Returns the first of the required system contracts that has no code after the block.
 fn missing_contract(
     contracts: &[Address],
     diff: &StateDiff,
