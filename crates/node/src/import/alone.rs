@@ -9,9 +9,9 @@ use blockraft_execution::{execute_transaction, execute_transaction_shared};
 use blockraft_primitives::{ChainSpec, Receipt, StateReader};
 use blockraft_trie::StateTrie;
 
-/// Decodes, checks and runs one transaction in the block that `header` describes, without what blocks do
-/// beside their transactions; with several executors by the engine, which takes the outcome of one of them.
-/// Returns its receipt and the root after it; `trie` is of `state`, and holds the changes afterwards.
+/// Decodes, validates and runs one transaction in the block that `header` describes, without the block's pre-
+/// and post-execution steps. With several executors it goes through a worker and the committer. Returns the
+/// receipt and the resulting state root. `trie` must match `state`, and is updated with the changes.
 pub fn execute_alone<S: StateReader>(
     spec: &ChainSpec,
     header: &Header,

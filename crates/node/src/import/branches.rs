@@ -1,4 +1,4 @@
-//! Valid blocks beside the chain: what they change, so that more can be built on them.
+//! Side chains during an import: valid non-canonical blocks with their state diffs, so that they can be extended.
 
 use super::{ImportError, rules::Tip};
 use alloy_primitives::{Address, B256, Bytes, U256, map::B256Map};
@@ -9,7 +9,7 @@ use blockraft_primitives::{
 use blockraft_storage::{StateView, Store};
 use std::{collections::VecDeque, sync::Arc};
 
-/// A valid block that is not in the chain.
+/// A valid block that is not in the canonical chain.
 #[derive(Debug)]
 pub(super) struct SideBlock {
     pub(super) tip: Tip,
@@ -28,7 +28,7 @@ impl SideBlock {
     }
 }
 
-/// The blocks beside the chain; the oldest are forgotten beyond a limit.
+/// The side blocks. Beyond a limit, the oldest are evicted.
 #[derive(Debug, Default)]
 pub(super) struct SideBlocks {
     blocks: B256Map<Arc<SideBlock>>,
@@ -54,7 +54,7 @@ impl SideBlocks {
         }
     }
 
-    /// For a block that joins the chain.
+    /// Removes a block, because it became canonical or was evicted.
     pub(super) fn remove(&mut self, hash: &B256) {
         if let Some(gone) = self.blocks.remove(hash) {
             self.order.retain(|known| known != hash);
@@ -62,7 +62,7 @@ impl SideBlocks {
         }
     }
 
-    /// The way from the chain to the block with this hash.
+    /// Returns the branch from the canonical chain to the block with this hash.
     pub(super) fn branch(&self, store: &Store, hash: B256) -> Result<Branch, ImportError> {
         let mut blocks = Vec::new();
         let mut at = hash;
@@ -78,16 +78,16 @@ impl SideBlocks {
     }
 }
 
-/// Blocks beside the chain, each on the one before.
+/// A sequence of side blocks, each the child of the previous one.
 #[derive(Debug)]
 pub(super) struct Branch {
     /// The block of the chain that the first builds on.
     pub(super) ancestor: u64,
-    /// Oldest first.
+    /// The blocks, oldest first.
     pub(super) blocks: Vec<Arc<SideBlock>>,
 }
 
-/// The state at the end of a branch: the ancestor's, read through what the branch changed.
+/// The state at the end of a branch: the ancestor's state overlaid with the branch's diffs.
 #[derive(Debug)]
 pub(super) struct BranchState<'a> {
     pub(super) base: StateView,

@@ -1,8 +1,8 @@
-//! The chain of a data directory, growing by blocks that come from elsewhere.
+//! Imports external blocks into the chain of a data directory.
 //!
-//! It holds the best branch; valid blocks beside it are kept in memory, with what they change. When one of
-//! them makes a better branch, the chain goes back to where the branch begins, by the stored history, and
-//! on along it. Blocks that it left are side blocks from then on.
+//! The directory holds the best branch. Valid side blocks are kept in memory with their diffs. When
+//! they form a better branch, the chain is reorganised: it unwinds to the fork point using the
+//! stored history and applies the branch. The unwound blocks become side blocks.
 
 use super::{
     ImportError, ImportStages,
@@ -32,29 +32,30 @@ pub struct StoredChain {
     rules: ChainRules,
     workers: Workers,
     head: Tip,
-    /// Of the head; `None` after a block that was refused, which may have left something in it.
+    /// The head's trie. `None` after a rejected block, which may have left changes in it.
     trie: Option<StateTrie>,
     upkeep: TrieUpkeep,
     trie_memory_bytes: usize,
     side: SideBlocks,
-    /// The trie at the end of the branch that was worked on last, until the head moves: its stubs stand for the head's state.
+    /// The trie at the tip of the most recently extended side branch. It is dropped when the head
+    /// moves, because its stubs refer to the head's state.
     branch: Option<(B256, StateTrie)>,
     /// The time that was spent on blocks so far.
     stages: ImportStages,
 }
 
-/// What became of a block.
+/// The result of importing one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ImportResult {
-    /// It was there already.
+    /// The block was already known.
     Known,
-    /// It is valid.
+    /// The block is valid and was imported.
     Imported { gas_used: u64, transactions: usize },
 }
 
 impl StoredChain {
-    /// The chain of an open data directory. `genesis` is what the caller takes it for. Without `trie_memory_bytes` the
-    /// trie has the default limit.
+    /// Opens the chain of a data directory. `genesis` is the one that the caller expects it to
+    /// have. Without `trie_memory_bytes` the trie has the default limit.
     ///
     /// # Errors
     /// [`ImportError::OtherRules`] when the directory was made with other rules, [`ImportError::ClusterChain`]
@@ -65,7 +66,7 @@ impl StoredChain {
         workers: Workers,
         trie_memory_bytes: Option<usize>,
     ) -> Result<Self, ImportError> {
-        // Block 0 may be the same while a fork begins elsewhere.
+        // Block 0 may be identical although the fork schedules differ.
         let rules = |genesis: &ClusterGenesis| {
             let mut config = genesis.genesis.config.clone();
             // Two files may write the same options in different ways.
@@ -118,8 +119,8 @@ impl StoredChain {
         &self.head.header
     }
 
-    /// Checks, executes and keeps a block; a refused one changes nothing. Returns its hash. It is for the caller
-    /// to have the store write.
+    /// Validates, executes and applies a block, and returns its hash. A rejected block changes
+    /// nothing. The caller must persist the store.
     pub fn import(&mut self, bytes: &[u8]) -> Result<B256, ImportError> {
         let block = PreparedBlock::read(self.rules.spec(), bytes)?;
         let hash = block.header.hash();
@@ -136,7 +137,7 @@ impl StoredChain {
         let hash = block.header.hash();
         let genesis = self.store.genesis();
         if block.header.number <= genesis.header.number {
-            // A chain that begins at a later block has no use for those before it.
+            // A chain that starts at a later block ignores the blocks before it.
             let expected = genesis.hash();
             return match hash == expected || block.header.number < genesis.header.number {
                 true => Ok(ImportResult::Known),
@@ -155,7 +156,7 @@ impl StoredChain {
         Ok(ImportResult::Imported { gas_used, transactions })
     }
 
-    /// A block on the head. If `next` is its child, that is executed while this one is hashed.
+    /// Imports a child of the head. If `next` is its child, that is executed while this block is hashed.
     fn extend(
         &mut self,
         mut block: PreparedBlock,
@@ -187,7 +188,7 @@ impl StoredChain {
         self.put_trie(trie)
     }
 
-    /// A block on another one.
+    /// Imports a block whose parent is not the head, and reorganises if its branch is better.
     fn branch_off(&mut self, mut block: PreparedBlock) -> Result<(), ImportError> {
         let parent = block.header.parent_hash;
         let branch = self.side.branch(&self.store, parent)?;
@@ -216,7 +217,7 @@ impl StoredChain {
         Ok(())
     }
 
-    /// Goes over to a branch and the block at its end, whose trie this is.
+    /// Reorganises the chain to `branch` followed by `last`. `trie` holds the state after `last`.
     fn switch(
         &mut self,
         branch: Branch,
@@ -281,7 +282,7 @@ impl StoredChain {
         Ok(())
     }
 
-    /// The head's trie, until the block that it was taken for turns out to be valid.
+    /// Takes the head's trie, reopening it if necessary. The caller puts it back once the block has proved valid.
     fn take_trie(&mut self) -> Result<StateTrie, ImportError> {
         match self.trie.take() {
             Some(trie) => Ok(trie),
@@ -369,7 +370,7 @@ fn total_difficulty(store: &Store, rules: &ChainRules, number: u64) -> Result<U2
     let merged_from_genesis = rules.spec().is_paris_active_at_block(0);
     let genesis = store.genesis();
     let first = genesis.header.number;
-    // The blocks before a later first one are not known, but it shows whether they have reached the merge.
+    // If the chain starts at a later block, earlier difficulties are unknown, but that block shows whether the merge has happened.
     let has_merged = first > 0 && genesis.header.difficulty.is_zero();
     let terminal = genesis.spec.terminal_total_difficulty();
     let mut sum = terminal.filter(|_| has_merged).unwrap_or_default();
@@ -404,7 +405,8 @@ fn tip_at(
     Ok(Tip { header, total_difficulty, merge_block, ancestors })
 }
 
-/// The last block up to `number` that has a difficulty; where none has, block 0 or the one before the first.
+/// Returns the last block up to `number` with a non-zero difficulty. If there is none, returns
+/// block 0 or the block before the chain's first.
 fn last_proof_of_work(store: &Store, number: u64) -> Result<u64, ImportError> {
     let (mut first, mut end) = (store.genesis().header.number.max(1), number + 1);
     while first < end {

@@ -17,7 +17,7 @@ const TOTAL_DIFFICULTY: u16 = 0x06;
 const ACCUMULATOR: u16 = 0x07;
 const INDEX: u16 = 0x3266;
 
-/// Blocks of one era1 at most; the accumulator is a tree of this many leaves.
+/// Maximum number of blocks in one era1, which is the number of leaves in its accumulator tree.
 const BLOCK_COUNT_MAX: usize = 8192;
 
 /// The state of reading an era1 file.
@@ -26,7 +26,7 @@ pub(super) struct Era1 {
     begun: bool,
     /// Leaves of the accumulator.
     records: Vec<B256>,
-    /// Where the blocks begin.
+    /// The file offset of each block.
     offsets: Vec<u64>,
     accumulated: bool,
     indexed: bool,
@@ -54,7 +54,7 @@ impl Era1 {
             };
             let problem = |problem: &str| format_error(record.offset, problem);
             match record.kind {
-                // Several of them may follow one another in one file.
+                // One file may contain several concatenated era1s.
                 VERSION if self.indexed || !self.begun => {
                     *self = Self { begun: true, ..Self::default() };
                 }
@@ -82,7 +82,7 @@ impl Era1 {
         let receipts = expect(bytes, RECEIPTS)?;
         let difficulty = expect(bytes, TOTAL_DIFFICULTY)?;
         let header_rlp = decompress(header)?;
-        // They follow from execution; that they are whole is checked here.
+        // Receipts are recomputed by execution, so only their integrity is checked here.
         decompress(&receipts)?;
         let total: [u8; 32] = difficulty
             .data
@@ -110,7 +110,7 @@ impl Era1 {
         Ok(())
     }
 
-    /// `first block (8), a place for each block relative to this record (8 each), count (8)`.
+    /// Verifies the block index: `first block (8), offset of each block relative to this record (8 each), count (8)`.
     fn check_index(&mut self, record: &Record) -> Result<(), SourceError> {
         let words = record.data.chunks_exact(8);
         let whole = words.remainder().is_empty();
@@ -160,7 +160,7 @@ fn expect(bytes: &mut CountingReader<impl BufRead>, kind: u16) -> Result<Record,
     Ok(record)
 }
 
-/// The content of a snappy-framed record, whose checksums are right.
+/// Decompresses a snappy-framed record and verifies its checksums.
 fn decompress(record: &Record) -> Result<Vec<u8>, SourceError> {
     let mut content = Vec::new();
     snap::read::FrameDecoder::new(record.data.as_slice())

@@ -9,22 +9,22 @@ use blockraft_storage::StorageError;
 use blockraft_validation::ConsensusError;
 use std::fmt;
 
-/// A block that does not join the chain, or a chain that cannot take one.
+/// An error in importing a block, or in opening a chain for import.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// Not the RLP of a block.
     #[error("block does not decode: {0}")]
     Decode(#[from] alloy_rlp::Error),
-    /// It decodes, but another encoding of the same content is the right one.
+    /// The block decodes, but its encoding is not canonical.
     #[error("block is not encoded canonically")]
     NotCanonical,
     /// Not the bytes of a transaction.
     #[error("transaction does not decode: {0}")]
     Transaction(#[from] alloy_eips::eip2718::Eip2718Error),
-    /// The block before it is not there.
+    /// The parent block is unknown.
     #[error("parent {parent} is unknown")]
     UnknownParent {
-        /// What the header names.
+        /// The header's parent hash.
         parent: B256,
     },
     /// Block 0 of another chain.
@@ -33,13 +33,13 @@ pub enum ImportError {
         /// Hash of our block 0.
         expected: B256,
     },
-    /// A rule that holds without executing the block.
+    /// The block violates a consensus rule that is checked without execution.
     #[error(transparent)]
     Rule(#[from] ConsensusError),
-    /// A rule that execution found broken.
+    /// The block failed in execution.
     #[error(transparent)]
     Execution(#[from] ExecutionError),
-    /// The state after the block is not what its header says.
+    /// The state root after the block differs from the header's.
     #[error("state root {got}, expected {expected}")]
     StateRoot {
         /// In the header.
@@ -47,7 +47,7 @@ pub enum ImportError {
         /// From execution.
         expected: B256,
     },
-    /// The file's word on the branch up to a block.
+    /// The total difficulty in the file differs from the computed one.
     #[error("total difficulty {got}, expected {expected}")]
     TotalDifficulty {
         /// In the file.
@@ -55,7 +55,7 @@ pub enum ImportError {
         /// The sum.
         expected: U256,
     },
-    /// A branch that begins further back than can be gone.
+    /// The branch forks off further back than the chain can be unwound.
     #[error(
         "the branch begins at block {ancestor}, the chain is at {head}: it can go back to {oldest}"
     )]
@@ -67,17 +67,17 @@ pub enum ImportError {
         /// The lowest block that it can go back to.
         oldest: u64,
     },
-    /// A data directory whose blocks come from its log.
+    /// The data directory belongs to a cluster, whose blocks come only from its log.
     #[error(
         "a node of a cluster has run over this data directory: its blocks come from the cluster alone"
     )]
     ClusterChain,
-    /// A data directory of the same block 0 and other rules.
+    /// The data directory has the same block 0 but another chain configuration.
     #[error(
         "the data directory was made from a genesis file with other rules (its `config` differs)"
     )]
     OtherRules,
-    /// The genesis fits no rules.
+    /// The genesis is invalid.
     #[error(transparent)]
     Genesis(#[from] GenesisError),
     /// The chain file cannot be read.
@@ -86,13 +86,13 @@ pub enum ImportError {
     /// The state cannot be read.
     #[error(transparent)]
     State(#[from] StateError),
-    /// The database.
+    /// A database operation failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The state trie.
+    /// A state trie operation failed.
     #[error(transparent)]
     Trie(#[from] Box<NodeError>),
-    /// The system gives no thread.
+    /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }
@@ -102,26 +102,26 @@ pub enum ImportError {
 pub struct ImportFailure {
     /// The block, as far as it is known.
     pub block: FailedBlock,
-    /// Why.
+    /// The cause.
     pub error: ImportError,
 }
 
 /// A block that an import ended at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailedBlock {
-    /// It has a header.
+    /// The block's header could be decoded.
     Known {
         /// Its number.
         number: u64,
         /// Its hash; `None` where it does not decode as a whole.
         hash: Option<B256>,
     },
-    /// What follows a block of the file is none.
+    /// The bytes at this point of the file are not a valid block.
     After {
         /// The number of the last block that was read from it; `None` at its beginning.
         number: Option<u64>,
     },
-    /// No block's fault.
+    /// The failure was not caused by a block.
     None,
 }
 

@@ -31,10 +31,10 @@ struct Entry {
 }
 
 impl MemoryChain {
-    /// A chain of nothing but its block 0.
+    /// Creates a chain that contains only its genesis block.
     ///
     /// # Errors
-    /// The trie of the allocation does not have the genesis header's root.
+    /// Fails if the allocation's state root differs from the genesis header's.
     pub fn new(genesis: &ClusterGenesis, workers: Workers) -> Result<Self, ImportError> {
         let rules = ChainRules::new(genesis)?;
         let allocation = genesis.state();
@@ -52,12 +52,12 @@ impl MemoryChain {
         Ok(Self { rules, blocks: B256Map::from_iter([(head, entry)]), head, workers })
     }
 
-    /// Checks, executes and keeps a block; a refused one leaves no trace. Returns its hash.
+    /// Validates, executes and stores a block, and returns its hash. A rejected block changes nothing.
     pub fn import(&mut self, bytes: &[u8]) -> Result<B256, ImportError> {
         self.import_with(bytes, None)
     }
 
-    /// [`Self::import`] with the block's access list, which several executors go by.
+    /// Like [`Self::import`], with the block's access list, which is used if there are several executors.
     pub fn import_with(
         &mut self,
         bytes: &[u8],
@@ -89,7 +89,7 @@ impl MemoryChain {
         &self.blocks[&self.head].tip.header
     }
 
-    /// The state after it.
+    /// Returns the state after the head.
     pub fn state(&self) -> &MemoryState {
         &self.blocks[&self.head].state
     }

@@ -1,9 +1,8 @@
-//! Blocks that come from elsewhere: files of exported chains, and the public suites.
+//! Imports external blocks, from exported chain files and from the public test suites.
 //!
-//! Each block is checked against every rule of its fork and executed, and its state root taken from the
-//! state trie, before it counts. [`import_chain`] brings a chain file into a data directory, over a [`StoredChain`], and
-//! [`export_chain`] writes one; [`MemoryChain`] keeps a tree of blocks in memory and follows the best branch;
-//! [`execute_alone`] runs single transactions.
+//! A block is accepted only after it has been validated against every rule of its fork, executed, and its state root verified.
+//! [`import_chain`] brings a chain file into a data directory, over a [`StoredChain`], and [`export_chain`] writes one;
+//! [`MemoryChain`] keeps a tree of blocks in memory and follows the best branch; [`execute_alone`] runs single transactions.
 
 mod alone;
 mod branches;

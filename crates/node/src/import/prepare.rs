@@ -10,7 +10,7 @@ use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{ChainSpec, Transaction};
 use blockraft_validation::{ConsensusError, check_body};
 
-/// A decoded block. Errors in its body are reported when its turn comes, because rules about headers come first.
+/// A decoded block. Errors in its body are deferred until it is imported, because header errors take precedence.
 #[derive(Debug)]
 pub(super) struct PreparedBlock {
     pub(super) header: Sealed<Header>,

@@ -1,4 +1,4 @@
-//! The rules in force at a block, where they depend on the blocks before it.
+//! Chain rules that depend on earlier blocks: the merge transition and the fork choice.
 
 use super::ImportError;
 use alloy_consensus::{Header, Sealed};
@@ -14,22 +14,21 @@ pub(super) struct ChainRules {
     /// The total difficulty that ends proof of work, where the height at which that happens is not known
     /// beforehand.
     terminal: Option<U256>,
-    /// The rules from the merge on, and its height; nearly always the only one.
+    /// The merge height and the rules from it on, cached for the first merge point seen, which is nearly always the only one.
     merged: Arc<OnceLock<(u64, Arc<ChainSpec>)>>,
     pub(super) headers: HeaderRules,
-    /// Whether blocks without the contracts that they call are invalid; a cluster's own chain may do
-    /// without.
+    /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
     pub(super) system_contracts: bool,
 }
 
-/// The end of a branch: what the next block must know of it.
+/// The tip of a branch, with the data needed to validate its child.
 #[derive(Clone, Debug)]
 pub(super) struct Tip {
     pub(super) header: Sealed<Header>,
     pub(super) total_difficulty: U256,
     /// First block after the terminal total difficulty was reached.
     pub(super) merge_block: Option<u64>,
-    /// The last blocks, youngest first, this one among them.
+    /// The most recent blocks, newest first, including this one.
     pub(super) ancestors: Vec<Ancestor>,
 }
 
@@ -63,7 +62,7 @@ impl ChainRules {
             known => {
                 let spec = Arc::new(self.spec.merged_at(Some(merge_block))?);
                 if known.is_none() {
-                    // Another thread may have been quicker, which is as good.
+                    // Another thread may have set it first, which is equally fine.
                     let _ = self.merged.set((merge_block, spec.clone()));
                 }
                 Ok(spec)
@@ -71,7 +70,7 @@ impl ChainRules {
         }
     }
 
-    /// A chain of nothing but its block 0.
+    /// Returns the tip of a chain that contains only its genesis block.
     pub(super) fn genesis(&self, header: Sealed<Header>) -> Tip {
         let mut tip = Tip {
             total_difficulty: header.difficulty,
@@ -96,15 +95,15 @@ impl ChainRules {
         next
     }
 
-    /// Whether a branch that ends in `tip` is better than one that ends in `head`: the greater total
-    /// difficulty before the merge, the first of equals; from the merge on, where another layer makes that
-    /// choice, the last valid block.
+    /// Returns whether the branch that ends in `tip` is better than the one that ends in `head`.
+    /// Before the merge, the greater total difficulty wins, and the first seen wins a tie. After
+    /// the merge the consensus layer chooses, so the last valid block wins.
     pub(super) fn prefers(&self, tip: &Tip, head: &Tip) -> bool {
         let merged = tip.header.difficulty.is_zero();
         merged || tip.total_difficulty > head.total_difficulty
     }
 
-    /// Whether a branch of this total difficulty goes on without proof of work, where that is what decides.
+    /// Returns whether this total difficulty has reached the terminal one, on a chain that merges by total difficulty.
     pub(super) fn is_terminal(&self, total_difficulty: U256) -> bool {
         self.terminal.is_some_and(|terminal| total_difficulty >= terminal)
     }

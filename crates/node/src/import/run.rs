@@ -36,7 +36,7 @@ pub struct ImportProgress {
 }
 
 impl ImportProgress {
-    /// Blocks of the file that are done with.
+    /// Returns the number of the file's blocks that have been processed.
     pub fn blocks(&self) -> u64 {
         self.imported + self.known
     }
@@ -70,18 +70,18 @@ pub struct ImportSummary {
     pub head: B256,
     /// Its state root.
     pub root: B256,
-    /// Why it ended before the end of the file, if it did. What was valid is kept.
+    /// The failure that ended the import early, if any. The valid blocks before it are kept.
     pub failure: Option<ImportFailure>,
 }
 
 /// Blocks in the order of the file. One that does not decode is the last.
 type Batch = Vec<Result<PreparedBlock, ImportFailure>>;
 
-/// Imports the blocks of a chain file into an open data directory, and writes them to disk. `genesis` is the
-/// file that the caller names; `report` is told after every block. Runs on the current rayon pool.
+/// Imports the blocks of a chain file into an open data directory, and writes them to disk. `genesis` is the one that
+/// the caller expects the directory to have. `report` is called after every block. Runs on the current rayon pool.
 ///
 /// # Errors
-/// The directory cannot take blocks; nothing was imported then.
+/// Fails if the directory cannot accept blocks, in which case nothing was imported.
 pub fn import_chain<R: Read + Send>(
     store: &Store,
     genesis: &ClusterGenesis,
@@ -131,7 +131,7 @@ pub fn import_chain<R: Read + Send>(
     })
 }
 
-/// Takes blocks until there are no more or one is refused.
+/// Imports blocks until the input ends or one is rejected.
 fn take(
     chain: &mut StoredChain,
     batches: Receiver<Batch>,

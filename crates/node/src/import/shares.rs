@@ -1,7 +1,7 @@
-//! Executing a block by several executors, as a cluster does, in one process.
+//! Executes a block on several executors in one process, as a cluster does.
 //!
-//! Each executor sees the parent state and its own share, nothing else; what it found goes through its
-//! encoding for the wire and is committed as that of another member. The result is the same for any number of them.
+//! Each executor sees only the parent state and its own share. Its outcomes go through the wire encoding and
+//! are committed like those of another member. The result is the same for any number of executors.
 
 use alloy_eips::eip7928::BlockAccessList;
 use blockraft_execution::{
@@ -15,14 +15,14 @@ use rayon::prelude::*;
 /// The executors of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workers {
-    /// Executors that share a block; one has it all.
+    /// Number of executors that share a block. A single one runs the whole block.
     pub executors: usize,
     /// Threads of the current rayon pool that the engine may use.
     pub threads: usize,
 }
 
-/// Executes a block and checks its header as [`execute_block`] does, which one executor with one thread is. Several go by
-/// the block's access list, if there is one.
+/// Executes a block and checks its header. One executor with one thread uses [`execute_block`];
+/// otherwise the block's access list is used if there is one.
 pub(super) fn execute(
     input: &BlockInput<'_>,
     state: &dyn StateReader,

@@ -12,14 +12,14 @@ pub struct RawBlock {
     pub offset: u64,
     /// Its RLP.
     pub bytes: Vec<u8>,
-    /// The total difficulty up to it, where the file tells (era1).
+    /// The total difficulty up to this block, if the file has it (era1).
     pub total_difficulty: Option<U256>,
 }
 
 /// A chain file that cannot be read further.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The system.
+    /// An I/O error.
     #[error("cannot read: {0}")]
     Io(io::Error),
     /// The file ends within a block.
@@ -31,13 +31,13 @@ pub enum SourceError {
     /// Not a chain file, or garbage between blocks.
     #[error("byte {offset}: this is not the RLP of a block")]
     NotABlock {
-        /// Where.
+        /// The offset in the file.
         offset: u64,
     },
-    /// Longer than any block may be.
+    /// A record exceeds the maximum block size.
     #[error("byte {offset}: a record of {got} bytes, at most {limit} are possible")]
     TooLong {
-        /// Where.
+        /// The offset in the file.
         offset: u64,
         /// Its length.
         got: u64,
@@ -47,15 +47,15 @@ pub enum SourceError {
     /// A compressed file.
     #[error("the file is compressed with {format}: unpack it first")]
     Compressed {
-        /// By what.
+        /// The compression format.
         format: &'static str,
     },
-    /// Something of an era1 file is wrong.
+    /// The era1 file is malformed.
     #[error("byte {offset}: era1: {problem}")]
     Era {
-        /// Where.
+        /// The offset in the file.
         offset: u64,
-        /// What.
+        /// A description of the problem.
         problem: String,
     },
 }
@@ -66,7 +66,7 @@ impl From<io::Error> for SourceError {
     }
 }
 
-/// Reads a chain file block by block; nothing of it is kept.
+/// Streams the blocks of a chain file without retaining them.
 #[derive(Debug)]
 pub struct ChainSource<R> {
     bytes: CountingReader<BufReader<R>>,
@@ -78,12 +78,12 @@ enum Format {
     Unknown,
     Rlp,
     Era1(Box<Era1>),
-    /// Nothing follows.
+    /// The file has ended or failed, and yields no more blocks.
     Ended,
 }
 
 impl<R: Read> ChainSource<R> {
-    /// A source that tells the format by the first bytes.
+    /// Creates a source that detects the format from the first bytes.
     pub fn new(reader: R) -> Self {
         let bytes = CountingReader { inner: BufReader::with_capacity(1 << 20, reader), offset: 0 };
         Self { bytes, format: Format::Unknown }
@@ -110,7 +110,8 @@ impl<R: Read> ChainSource<R> {
     }
 }
 
-/// Counts the blocks of a file of concatenated RLP without reading them; as far as it is one.
+/// Counts the blocks in a file of concatenated RLP by skipping their payloads, up to the first
+/// malformed header. Returns `None` for other formats.
 pub fn count_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u64>> {
     let mut bytes = BufReader::new(reader);
     if !matches!(format_of(bytes.fill_buf()?), Ok(Format::Rlp)) {
@@ -172,7 +173,7 @@ fn list_header(
     Ok(Some((header, length)))
 }
 
-/// Before anything is allocated for it.
+/// Checks a record's length against the limit, before any memory is allocated for it.
 pub(super) fn check_length(offset: u64, got: u64) -> Result<(), SourceError> {
     let limit = IMPORT_BLOCK_BYTES_MAX as u64;
     if got > limit {
@@ -181,7 +182,7 @@ pub(super) fn check_length(offset: u64, got: u64) -> Result<(), SourceError> {
     Ok(())
 }
 
-/// A reader that knows where it is.
+/// A reader that tracks its offset.
 #[derive(Debug)]
 pub(super) struct CountingReader<R> {
     pub(super) inner: R,

@@ -1,4 +1,4 @@
-//! One block against everything that it must be.
+//! Full validation of one block: consensus rules, execution and state root.
 
 use super::{
     ImportError,
@@ -26,8 +26,8 @@ pub(super) struct VerifiedBlock {
     pub(super) took: Duration,
 }
 
-/// Checks and executes a block on `tip`, whose state is `state`: all but its state root. `trie` is of that state, and only a block
-/// that [`needs_trie`] uses it; it holds some of the block's changes afterwards.
+/// Validates and executes a block on `tip`, whose state is `state`, except for its state root. `trie` must match that
+/// state. It is used only for a block that [`needs_trie`], and then holds some of the block's changes afterwards.
 pub(super) fn execute(
     rules: &ChainRules,
     tip: &Tip,
@@ -53,7 +53,7 @@ pub(super) fn execute(
     };
     let executing = Stopwatch::start();
     let executed = match trie {
-        // Each diff covers those before it, so the trie of the block may go through them.
+        // Each diff includes the earlier ones, so they can be applied to the trie in sequence.
         Some(trie) => {
             let mut pushed = Ok(());
             let executed = execute_block_with_roots(&input, state, &mut |diff| {
@@ -76,8 +76,8 @@ pub(super) fn needs_trie(spec: &ChainSpec, block: &PreparedBlock) -> bool {
     has_transactions && !spec.is_byzantium_active_at_block(block.header.number)
 }
 
-/// Brings a block's changes into the trie of its parent and checks the state that results. Returns the time that this took.
-/// After an error the trie may hold some of them.
+/// Applies a block's diff to its parent's trie and verifies the resulting state. Returns the time
+/// taken. After an error the trie may hold some of the changes.
 pub(super) fn check_state(
     rules: &ChainRules,
     header: &Header,
@@ -100,7 +100,7 @@ pub(super) fn trie_error(error: TrieError) -> ImportError {
     ImportError::Trie(Box::new(error.into()))
 }
 
-/// The contracts that a block calls must be there when it ends. `trie` is of the parent.
+/// Checks that the required system contracts have code after the block. `trie` holds the parent's state.
 fn check_contracts(
     contracts: &[Address],
     diff: &StateDiff,

@@ -1,4 +1,4 @@
-//! Writing imported blocks to disk in large batches, beside the import.
+//! Persists imported blocks in large batches, concurrently with the import.
 
 use crate::clock::Stopwatch;
 use blockraft_primitives::limits::{
@@ -8,7 +8,7 @@ use blockraft_storage::{Backlog, Sealing, StorageError, Store};
 use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 
-/// How long less than a batch may wait.
+/// Maximum time that a partial batch waits before it is written.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The queue between the import and the thread that writes.
@@ -25,12 +25,13 @@ struct State {
     stop: bool,
     /// Time spent writing.
     busy: Duration,
-    /// Why nothing is written any more.
+    /// The error that stopped the writer.
     failure: Option<StorageError>,
 }
 
 impl WriteBehind {
-    /// Writes when there is a batch, or something for a while, until stopped; then the rest.
+    /// Runs the writer loop, which persists blocks when a batch is full or the interval has
+    /// elapsed. Once stopped, it writes the rest and returns.
     pub(super) fn run(&self, store: &Store) {
         loop {
             let stopping = {
@@ -59,7 +60,7 @@ impl WriteBehind {
         }
     }
 
-    /// After a block was applied: asks for a write when there is a batch, and waits while there are too many.
+    /// Call after each applied block. Requests a write if a batch is full, and blocks while too many batches are pending.
     pub(super) fn applied(&self, store: &Store) -> Result<(), StorageError> {
         if batches(store.backlog()) < 1 {
             return Ok(());
@@ -75,7 +76,7 @@ impl WriteBehind {
         state.failure.take().map_or(Ok(()), Err)
     }
 
-    /// Writes what is left, then ends.
+    /// Tells the writer to persist the remaining blocks and exit.
     pub(super) fn stop(&self) {
         self.state.lock().stop = true;
         self.wanted.notify_one();
@@ -86,7 +87,7 @@ impl WriteBehind {
         self.state.lock().busy
     }
 
-    /// After [`Self::run`] has ended.
+    /// Returns the writer's error, if any. Call it after [`Self::run`] has returned.
     pub(super) fn result(self) -> Result<(), StorageError> {
         self.state.into_inner().failure.map_or(Ok(()), Err)
     }
