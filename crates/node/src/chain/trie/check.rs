@@ -1,5 +1,5 @@
-//! The scrub's view of one partition on disk: its root from the flat state alone, and the repair of its table. Both stream on one
-//! thread, in little memory.
+//! Scrubbing of one partition on disk: computing its root from the flat state alone, and repairing
+//! its trie table. Both stream on one thread, in little memory.
 
 use super::{
     head::HeadTrie,
@@ -26,7 +26,7 @@ impl HeadTrie {
         if disk.is_intact(prefix)? {
             return Ok(false);
         }
-        // No flush that was written is of a later block, so the head's stubs find their records again.
+        // No written flush is newer than this block, so the head trie's stubs will find their records again.
         let number = self.store.persisted_head();
         let hash = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?.hash();
         let (source, writer) = (StoredSource::flat(&disk, number), RecordWriter::new(&table));

@@ -1,9 +1,9 @@
-//! The state trie at the head, with the changes of this node's unapplied blocks on top: a block's root must be known before the
-//! block is proposed.
+//! The state trie at the head, with the changes of this node's unapplied blocks on top, because a
+//! block's root must be known before the block is proposed.
 //!
-//! While a root is computed, the trie is on loan as a [`TrieLease`], so that earlier blocks can be applied meanwhile; every
-//! other user waits until it is back. Changes that are not committed are taken out of the trie before anything else is done
-//! with it. If hashing is shared out, subtries of other owners may lag (see `lag.rs`).
+//! While a root is computed, the trie is checked out as a [`TrieLease`], so that earlier blocks can be applied
+//! meanwhile. All other users wait until it is returned. Uncommitted changes are reverted before the trie is used for
+//! anything else. If hashing is distributed across members, the subtries that others own may lag (see `lag.rs`).
 
 use super::{
     lag::{BlockChanges, CatchUp, SubtrieLag, SubtrieRoots, roots_of},
@@ -32,11 +32,11 @@ use std::{collections::VecDeque, sync::Arc};
 #[derive(Debug)]
 pub(crate) struct HeadTrie {
     pub(crate) store: Store,
-    /// The threads that make blocks.
+    /// The thread pool for block production.
     workers: Arc<ThreadPool>,
-    /// `None` keeps the whole trie in memory.
+    /// The trie's memory limit. `None` keeps the whole trie in memory.
     memory_bytes_max: Option<usize>,
-    /// Its lock is taken before the pool's.
+    /// The trie and its state. This lock is acquired before the pool's.
     slot: Mutex<TrieSlot>,
     /// Signals that a lease has ended.
     returned: Condvar,
@@ -45,41 +45,42 @@ pub(crate) struct HeadTrie {
     pub(super) scrub_pool: LazyPool,
 }
 
-/// The place of the trie, and what its content is relative to the head.
+/// Holds the trie, and records how its content relates to the head.
 #[derive(Debug)]
 pub(crate) struct TrieSlot {
     content: SlotContent,
     /// Changes in the trie on top of the head, in order.
     ahead: VecDeque<PendingChanges>,
     lag: SubtrieLag,
-    /// Of the block that is being applied: the subtries that have its changes, if not all do, and the roots of all.
+    /// For the block being applied, if only some subtries have its changes: those subtries, and the roots of all subtries.
     partial: Option<(PartitionSet, SubtrieRoots)>,
     upkeep: TrieUpkeep,
-    /// Blocks in a row after which upkeep was due and the trie on loan.
+    /// Number of consecutive blocks after which flushing or eviction was postponed because the trie was leased.
     postponed_count: usize,
 }
 
 #[derive(Debug)]
 enum SlotContent {
     Trie(StateTrie),
-    /// The trie is on loan; with its touched keys when it left.
+    /// The trie is leased. Holds its touched key count at the start of the lease.
     OnLoan(u64),
     /// The trie's content is unknown after a failure.
     Unknown,
 }
 
-/// Changed keys up to which hashing takes less time than waking a worker.
+/// Maximum number of changed keys that are hashed on the calling thread, because that is faster than waking a worker.
 const INLINE_KEY_COUNT_MAX: usize = 16;
 
-/// Blocks in a row that may go without upkeep, so that applying does not wait for the hashing of the next block.
+/// Maximum number of consecutive blocks for which flushing and eviction are postponed, so that
+/// applying a block does not wait for the hashing of the next.
 const POSTPONED_COUNT_MAX: usize = 2;
 
 /// Memory that an unwound key may take in the trie. An unwind that would exceed the limit opens the trie from its table instead.
 const UNWOUND_KEY_BYTES: usize = 2048;
-/// Keys that are unwound in the trie under any limit.
+/// Number of keys that may always be unwound in the trie, regardless of the memory limit.
 const UNWOUND_KEY_COUNT_MIN: usize = 10_000;
 
-/// Stands for the hash of another member's block, which has none yet.
+/// Placeholder for the hash of another member's block, which is not known yet.
 const FOREIGN_BLOCK: B256 = B256::ZERO;
 
 /// One block's changes on top of the head.
@@ -103,7 +104,7 @@ impl TrieSlot {
         }
     }
 
-    /// The trie. The caller has waited for the end of a lease.
+    /// Returns the trie. The caller must have waited for any lease to end.
     pub(crate) fn trie(&mut self) -> Result<&mut StateTrie, NodeError> {
         match &mut self.content {
             SlotContent::Trie(trie) => Ok(trie),
@@ -112,7 +113,7 @@ impl TrieSlot {
         }
     }
 
-    /// The trie with its upkeep. The caller has waited for the end of a lease.
+    /// Returns the trie and its flush and eviction state. The caller must have waited for any lease to end.
     fn trie_and_upkeep(&mut self) -> Result<(&mut StateTrie, &mut TrieUpkeep), NodeError> {
         self.trie()?;
         let SlotContent::Trie(trie) = &mut self.content else { unreachable!("it was just there") };
@@ -132,7 +133,7 @@ impl TrieSlot {
         self.content = SlotContent::Unknown;
     }
 
-    /// Notes changes that were written into the trie: those of a block on top.
+    /// Records that an unapplied block's changes were written to the trie.
     pub(crate) fn note_ahead(&mut self, hash: B256, diff: Arc<StateDiff>) {
         self.ahead.push_back(PendingChanges { hash, changes: BlockChanges::in_all_subtries(diff) });
     }
@@ -156,13 +157,13 @@ impl TrieSlot {
         ahead.fold(self.lag.up_to_date, |current, partitions| current.and(partitions))
     }
 
-    /// The latest known roots of all subtries; `None` if every subtrie is current.
+    /// The latest known roots of all subtries; `None` if every subtrie is up to date.
     fn known_roots(&self) -> Option<SubtrieRoots> {
         let ahead = self.ahead.iter().rev().find_map(|ahead| ahead.changes.roots.as_ref());
         ahead.or(self.lag.roots.as_ref()).cloned()
     }
 
-    /// Takes the changes that subtries miss; they count as written from now on. `head` is the last applied block.
+    /// Takes the changes that lagging subtries lack, and marks them as written. `head` is the last applied block.
     fn take_missing(&mut self, head: u64) -> Option<CatchUp> {
         let ahead = self.ahead.iter_mut().map(|ahead| &mut ahead.changes);
         self.lag.catch_up(ahead, head)
@@ -177,16 +178,16 @@ impl TrieSlot {
     }
 }
 
-/// The trie on loan, with the state after some unapplied blocks. It returns to its slot when this is dropped.
+/// Exclusive use of the trie, which holds the state after some unapplied blocks. Dropping the lease returns the trie to its slot.
 pub(crate) struct TrieLease<'a> {
     head: &'a HeadTrie,
     trie: StateTrie,
-    /// The subtries that have everything, and the known roots of the others.
+    /// The subtries that are up to date. `known` has the roots of the others.
     current: PartitionSet,
     known: Option<SubtrieRoots>,
     /// Changes written since the lease began.
     written: Option<PendingChanges>,
-    /// The trie's content is what the slot will say.
+    /// Whether the trie's content matches the slot's bookkeeping. If not, the trie is discarded when the lease ends.
     is_consistent: bool,
 }
 
@@ -237,7 +238,7 @@ impl TrieLease<'_> {
         head.workers.install(|| trie.subtrie_roots(partitions))
     }
 
-    /// Returns the trie with the changes of a block.
+    /// Ends the lease and records the written changes as those of the block `hash`.
     pub(crate) fn keep(mut self, hash: B256, changes: BlockChanges) {
         self.written = Some(PendingChanges { hash, changes });
         self.is_consistent = true;
@@ -293,7 +294,7 @@ impl HeadTrie {
         Ok(Self { store, workers, memory_bytes_max, slot, returned, past, scrub_pool })
     }
 
-    /// Locks the slot, once the trie is in it. The store's head does not change while this is held.
+    /// Locks the slot, waiting for any lease to end. The store's head does not change while the lock is held.
     pub(crate) fn lock(&self) -> MutexGuard<'_, TrieSlot> {
         let mut slot = self.slot.lock();
         self.wait(&mut slot);
@@ -306,8 +307,8 @@ impl HeadTrie {
         }
     }
 
-    /// Moves the trie to the state after a block and compares its root with the header's. The caller holds the lock until the
-    /// store has the block too, so that trie and store always stand at one head.
+    /// Moves the trie to the state after a block and compares its root with the header's. The caller holds
+    /// the lock until the store has the block too, so that trie and store are always at the same head.
     pub(crate) fn apply(
         &self,
         block: TrieUpdate<'_>,
@@ -328,8 +329,8 @@ impl HeadTrie {
         Ok(slot)
     }
 
-    /// Finds out whether a wrong root is this node's fault or the block's. Opening checks the trie against the parent's root, so
-    /// an error that names the block is the block's fault; the trie stays at the parent then.
+    /// Reopens the trie and applies the block again, to determine whether a wrong root is this node's fault or the block's. Opening
+    /// verifies the parent's root, so an error that names the block is the block's fault. The trie then stays at the parent.
     fn apply_again(&self, slot: &mut TrieSlot, block: &TrieUpdate<'_>) -> Result<(), NodeError> {
         self.reopen(slot)?;
         let applied = self.apply_whole(slot, block);
@@ -380,7 +381,8 @@ impl HeadTrie {
         Ok(())
     }
 
-    /// Does the work between blocks: brings subtries up to date that lag too far (a leader does so before it hashes), flushes and evicts.
+    /// Performs maintenance between blocks: catches up subtries that lag too far (a leader does
+    /// that before it hashes instead), flushes records and evicts nodes.
     pub(crate) fn after_block(&self) -> Result<(), NodeError> {
         let mut slot = self.slot.lock();
         let leads = slot.ahead.iter().any(|ahead| ahead.hash != FOREIGN_BLOCK);
@@ -400,7 +402,7 @@ impl HeadTrie {
         self.run_upkeep(&mut slot)
     }
 
-    /// Flushes and evicts what is due, unless the trie holds changes that are of no block.
+    /// Runs the flushes and evictions that are due, unless the trie holds changes from another member's unfinished block.
     pub(super) fn run_upkeep(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
         let is_foreign = slot.ahead.iter().any(|ahead| ahead.hash == FOREIGN_BLOCK);
         if is_foreign || !slot.is_upkeep_due(self.store.head_number()) {
@@ -419,8 +421,8 @@ impl HeadTrie {
         (head.number + slot.ahead.len() as u64, hash)
     }
 
-    /// Keeps the changes that were written for a unit of hashing, if they give the applied block's roots; else takes them back.
-    /// Returns the subtries that have the changes.
+    /// Keeps the changes that were written for a unit of hashing, if they give the applied block's
+    /// roots; otherwise reverts them. Returns the subtries that have the changes.
     fn adopt_unit(
         &self,
         slot: &mut TrieSlot,
@@ -483,7 +485,7 @@ impl HeadTrie {
         written
     }
 
-    /// Takes the trie on loan, with the state after `parent`, to which `blocks` lead.
+    /// Leases the trie with the state after `parent`. `blocks` are the unapplied blocks that lead to it.
     pub(crate) fn lease(
         &self,
         blocks: &[Arc<UnappliedBlock>],
@@ -515,8 +517,8 @@ impl HeadTrie {
         Ok(lease)
     }
 
-    /// The roots of all subtries as the trie stands, with number and hash of its last block: the head, or a block of this node
-    /// that may still come to nothing.
+    /// Returns the number and hash of the trie's last block, and the roots of all subtries. That
+    /// block is the head, or one of this node's blocks that may never be committed.
     pub(crate) fn subtrie_roots(&self) -> Result<(u64, B256, Vec<SubtrieRoot>), NodeError> {
         let mut slot = self.lock();
         if let Some(at) = slot.ahead.iter().position(|ahead| ahead.hash == FOREIGN_BLOCK) {
@@ -528,9 +530,9 @@ impl HeadTrie {
         Ok((number, hash, roots))
     }
 
-    /// Writes what is applied to disk, and opens the trie anew from there.
+    /// Persists all applied blocks and reloads the trie from disk.
     pub(crate) fn reopen(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
-        // The old trie's memory is free before the new one takes any.
+        // Free the old trie before loading the new one.
         slot.invalidate();
         self.past.clear();
         while self.store.backlog().blocks > 0 {
@@ -542,8 +544,8 @@ impl HeadTrie {
         Ok(())
     }
 
-    /// Moves the trie back to an earlier block, before the store is: stubs still match the flat state then. Returns `false` if too much
-    /// has changed; the trie must then be reopened after the store's unwind.
+    /// Unwinds the trie to an earlier block. This must precede the store's unwind, while stubs still match the flat
+    /// state. Returns `false` if too much has changed; the trie must then be reopened after the store's unwind.
     pub(crate) fn unwind(&self, slot: &mut TrieSlot, target: &Header) -> Result<bool, NodeError> {
         self.take_back(slot)?;
         if target.number == self.store.head_number() {
@@ -582,13 +584,14 @@ impl HeadTrie {
         upkeep.finish(trie, &self.store)
     }
 
-    /// Takes uncommitted changes out of the trie and brings all subtries to the head.
+    /// Reverts all uncommitted changes in the trie and brings all subtries to the head.
     pub(crate) fn take_back(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
         self.take_back_to(slot, 0)?;
         self.catch_up(slot, self.store.head().number)
     }
 
-    /// Takes uncommitted changes out of the trie except for the first `kept` blocks; all of them if the trie must be reopened.
+    /// Reverts the uncommitted changes in the trie except those of the first `kept` blocks. If the
+    /// trie must be reopened, all are reverted.
     fn take_back_to(&self, slot: &mut TrieSlot, kept: usize) -> Result<(), NodeError> {
         if slot.ahead.len() <= kept {
             return Ok(());
@@ -619,7 +622,7 @@ impl HeadTrie {
         Ok(())
     }
 
-    /// Takes out a block that will not be part of the chain, and the blocks on top of it.
+    /// Reverts a block that will not be part of the chain, along with its descendants.
     pub(crate) fn abandon(&self, hash: B256) -> Result<(), NodeError> {
         let mut slot = self.lock();
         match slot.ahead.iter().position(|ahead| ahead.hash == hash) {

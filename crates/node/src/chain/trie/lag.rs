@@ -1,8 +1,8 @@
 //! Subtries that lag: changes of applied blocks go into the subtries of this node's own partitions at once, and into the others
 //! later, many blocks at a time (decision 0014).
 //!
-//! The roots that lagging subtries must come to are known: the last block whose hashing was shared out carried all 256 roots,
-//! and they gave its header's state root.
+//! The expected roots of lagging subtries are known: the last block with distributed hashing
+//! carried all 256 roots, and they matched its header's state root.
 
 use crate::error::NodeError;
 use blockraft_primitives::{PartitionSet, StateDiff};
@@ -18,7 +18,7 @@ pub(crate) struct BlockChanges {
     pub(crate) diff: Arc<StateDiff>,
     /// The subtries that have the changes.
     pub(crate) partitions: PartitionSet,
-    /// The roots of all subtries after the block, if hashing was shared out.
+    /// The roots of all subtries after the block, if hashing was distributed across members.
     pub(crate) roots: Option<SubtrieRoots>,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct SubtrieLag {
     /// Number of keys in `missing`.
     pub(super) keys: usize,
     pub(super) up_to_date: PartitionSet,
-    /// After the last block of `missing`.
+    /// The roots of all subtries after the last block of `missing`.
     pub(super) roots: Option<SubtrieRoots>,
 }
 
@@ -102,7 +102,7 @@ impl CatchUp {
     /// Brings the subtries up to date, on the rayon pool of the caller.
     ///
     /// # Errors
-    /// Their roots are not the known ones: this node's state is wrong.
+    /// Fails if the resulting roots differ from the known ones, which means that this node's state is wrong.
     pub(super) fn write(&self, trie: &mut StateTrie) -> Result<(), NodeError> {
         for (diff, partitions) in &self.steps {
             trie.push_to(diff, partitions)?;

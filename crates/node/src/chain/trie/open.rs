@@ -23,7 +23,7 @@ use std::{
 const MEMORY_DIVISOR: u64 = 4;
 /// Stale keys beyond which the partitions with the most are built from the flat state: several rounds of flushes.
 const STALE_KEY_COUNT_MAX: usize = 1_000_000;
-/// A load that has taken longer than this reports its progress.
+/// Duration after which a load starts to report its progress.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// The default limit of a trie: it follows the memory of the machine, or of the container.
@@ -62,8 +62,8 @@ pub(crate) fn open(
     }
 }
 
-/// Checks the state root of a store that has just been filled, and leaves the trie's table in it. Keeps next to nothing in memory: the
-/// node's own trie may be at its limit.
+/// Verifies the state root of a newly filled store and writes its trie table. Uses almost no
+/// memory, because the node's own trie may be at its limit.
 pub(crate) fn build_table(store: &Store) -> Result<(), NodeError> {
     open(store, Some(0)).map(drop)
 }

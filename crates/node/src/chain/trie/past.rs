@@ -1,5 +1,5 @@
-//! Private tries of earlier blocks, for proofs, witnesses and simulated roots. Such a trie is opened from the table and the keys that
-//! differ between it and the block, on threads of its own; making blocks does not wait for it.
+//! Temporary tries of historical blocks, for proofs, witnesses and simulated roots. Each is opened from the table and the keys that
+//! differ between the table and the block. They use their own threads, so block production does not wait for them.
 
 use super::{
     head::HeadTrie,
@@ -25,7 +25,7 @@ use std::{
 
 /// Stale keys beyond which the partitions with the most are built from the flat state.
 const STALE_KEY_COUNT_MAX: usize = 500_000;
-/// Keys that the table may lack of the head before a request has it flushed.
+/// Maximum number of the head's keys that may be unflushed before a request triggers a flush.
 const UNFLUSHED_KEY_COUNT_MAX: u64 = 4_096;
 /// The memory of a private trie beyond the roots of its partitions and the paths that are asked for.
 const BUDGET_BYTES: usize = 4 << 20;
@@ -35,7 +35,7 @@ const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Tells whether a request was cancelled. It is called on the request's thread only.
 pub(crate) type IsCancelled<'a> = &'a dyn Fn() -> bool;
 
-/// The threads of private tries, and the last one for further requests.
+/// The thread pool for historical tries, and the most recent trie, cached for further requests.
 #[derive(Debug, Default)]
 pub(super) struct PastTries {
     pool: LazyPool,
@@ -46,7 +46,7 @@ pub(super) struct PastTries {
 #[derive(Debug, Default)]
 pub(super) struct LazyPool(Mutex<Option<Arc<ThreadPool>>>);
 
-/// The partitions of one block's trie. Those that a cancelled request has loaded serve the next one.
+/// The partitions of one historical block's trie. Partitions that a cancelled request loaded are reused by the next.
 #[derive(Debug)]
 struct PastTrie {
     block: B256,
@@ -55,7 +55,7 @@ struct PastTrie {
     partitions: Vec<Option<BuiltSubtrie>>,
     /// The stale keys, with the version of the table for which they hold.
     stale: Option<(u64, Arc<StaleKeys>)>,
-    /// The table gave a wrong root.
+    /// Whether the table produced a wrong root.
     is_table_distrusted: bool,
 }
 
@@ -79,14 +79,14 @@ impl LazyPool {
 }
 
 impl PastTries {
-    /// Drops the last trie: the versions of another generation's table say nothing about it.
+    /// Drops the cached trie, because table versions are not comparable across generations.
     pub(super) fn clear(&self) {
         *self.last.lock() = None;
     }
 }
 
 impl HeadTrie {
-    /// Runs `read` on a private trie of a block. One runs at a time.
+    /// Runs `read` on a temporary trie of a historical block. Only one such read runs at a time.
     pub(crate) fn with_past_trie<T: Send>(
         &self,
         number: u64,
@@ -100,7 +100,7 @@ impl HeadTrie {
         self.persist_up_to(number)?;
         let block = self.store.header(number)?.ok_or(StateError::UnknownBlock(number))?;
         let result = self.read_past(&block, unwind_count, is_cancelled, read);
-        // Every failure is explained if the block left the chain meanwhile.
+        // If the block was unwound meanwhile, report that instead of the failure that it caused.
         match result.is_err()
             && self.store.unwound_since(unwind_count).is_some_and(|to| to < number)
         {

@@ -106,7 +106,8 @@ impl HeadTrie {
     }
 }
 
-/// Writes some diffs, runs `read`, and undoes them with others. After an outer error the trie's content is unknown.
+/// Applies the `written` diffs, runs `read`, and reverts them with the `undone` diffs. After an
+/// outer error the trie's content is unknown.
 fn read_with<T>(
     trie: &mut StateTrie,
     written: [&StateDiff; 2],

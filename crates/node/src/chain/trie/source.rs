@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-/// Records that gather before they are written in one transaction a shard.
+/// Number of records that are buffered before they are written, in one transaction per shard.
 const WRITE_RECORD_COUNT: usize = 16_384;
 
 /// The flat state after one block, with the trie's table.
@@ -23,7 +23,7 @@ pub(super) struct StoredSource {
     store: TrieStore,
     number: u64,
     stale: Arc<StaleKeys>,
-    /// Makes every further read fail.
+    /// When set, makes every further read fail.
     pub(super) is_stopped: Arc<AtomicBool>,
     /// The first error of the store; the trie passes on only its text.
     error: Mutex<Option<StateError>>,
@@ -41,7 +41,8 @@ impl StoredSource {
         Self::at(store, number, Arc::new(vec![None; 256]))
     }
 
-    /// The newest state on disk: the source of the head's trie, which evicts only what flat state and table have.
+    /// The newest state on disk: the source of the head's trie, which evicts only nodes that the
+    /// flat state and the table can restore.
     pub(super) fn newest(store: &TrieStore) -> Self {
         Self::at(store, u64::MAX, Arc::new(vec![Some(BTreeSet::new()); 256]))
     }
@@ -128,7 +129,7 @@ impl TrieSource for StoredSource {
 /// Writes the records of loading threads to the table, in the order in which they come.
 pub(super) struct RecordWriter<'a> {
     table: &'a TrieTableLock<'a>,
-    /// The writes that have gathered, and the number of their records.
+    /// The buffered writes and their total number of records.
     batch: Mutex<(Vec<TrieWrite>, usize)>,
 }
 
@@ -137,7 +138,7 @@ impl<'a> RecordWriter<'a> {
         Self { table, batch: Mutex::default() }
     }
 
-    /// Writes the records that have gathered.
+    /// Writes the buffered records.
     pub(super) fn finish(self) -> Result<(), NodeError> {
         Ok(self.table.write(&self.batch.into_inner().0)?)
     }

@@ -49,7 +49,7 @@ impl Fixture {
         &self.head().store
     }
 
-    /// Opens the directory again, without what was not written. Returns the records that the start read.
+    /// Simulates a crash by reopening the directory, which loses unwritten data. Returns the number of records read at startup.
     fn crash(&mut self) -> u64 {
         self.head = None;
         let store = Store::open_with(self.dir.path(), self.options).unwrap();

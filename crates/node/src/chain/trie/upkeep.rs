@@ -1,7 +1,9 @@
-//! Keeps a trie within its memory limit and its table recent: the work between blocks, in the node and in an import.
+//! Trie maintenance between blocks, in the node and during an import: evicts nodes to stay within
+//! the memory limit, and flushes records to keep the table recent.
 //!
-//! Partitions are flushed in turn, at a pace that follows the changed keys; so a start after a crash has half a round to catch up
-//! on. Above seven eighths of the limit, partitions are evicted in turn. Only if that is not enough does the caller wait for the disk.
+//! Partitions are flushed round-robin, at a rate proportional to the changed keys, so a start after
+//! a crash has half a round to catch up on. Above seven eighths of the limit, partitions are
+//! evicted round-robin. The caller waits for the disk only if that is not enough.
 
 use super::source::table_write;
 use crate::error::NodeError;
@@ -10,32 +12,32 @@ use blockraft_storage::{StorageError, Store, TrieStore, TrieWriteKind};
 use blockraft_trie::{StateTrie, Tick};
 use std::{collections::VecDeque, time::Duration};
 
-/// Changed keys for which one partition is flushed. A round of all takes 256 times as many.
+/// Number of changed keys per partition flush. A full round takes 256 times as many.
 const FLUSH_KEY_COUNT: u64 = 1024;
-/// Partitions that are flushed together, at least.
+/// Minimum number of partitions that are flushed together.
 const FLUSH_PARTITION_COUNT_MIN: u64 = 8;
-/// Keys that a block counts for: markers stay within the history on a quiet chain too.
+/// Number of keys that each block counts as, so that flush markers stay within the retained history on an idle chain too.
 const BLOCK_KEY_COUNT: u64 = 8;
 /// Approximate memory that one key adds, with the nodes that are read back around it.
 const KEY_BYTES: u64 = 2048;
-/// The memory is measured when keys may have added the limit divided by this.
+/// Memory is measured whenever new keys may have added this fraction of the limit (1/n).
 const MEASURE_DIVISOR: u64 = 32;
-/// Keys after which the memory is measured under any limit, for its metric.
+/// Maximum number of keys between memory measurements, which keeps the metric current.
 const MEASURE_KEY_COUNT_MAX: u64 = 65_536;
 
 /// The bookkeeping of one trie's flushes and evictions.
 #[derive(Debug)]
 pub(crate) struct TrieUpkeep {
     disk: TrieStore,
-    /// `None` for a trie that is in memory whole.
+    /// The memory limit; `None` if the whole trie stays in memory.
     memory_bytes_max: Option<usize>,
-    /// Moments whose blocks were not on disk yet, oldest first.
+    /// The recorded moments whose blocks were not on disk yet, oldest first.
     moments: VecDeque<Moment>,
     /// The flat state has all changes up to this tick.
     persisted: Tick,
     /// The trie's touched keys when its memory was last measured.
     measured_keys: Option<u64>,
-    /// The trie's touched keys and block number at the last flush in turn.
+    /// The trie's touched key count and block number at the last round-robin flush.
     flushed_at: (u64, u64),
     /// The trie's touched keys when all partitions were last flushed together.
     all_flushed_keys: u64,
@@ -72,8 +74,8 @@ impl TrieUpkeep {
         self.is_measuring_due(keys) || self.flushes_due(keys, number) > 0
     }
 
-    /// Flushes and evicts what is due. The trie holds the state after `block`: the store's head, or a block on top of it. The head
-    /// must not change meanwhile.
+    /// Runs the flushes and evictions that are due. The trie holds the state after `block`: the
+    /// store's head, or a block on top of it. The head must not change meanwhile.
     pub(crate) fn run(
         &mut self,
         trie: &mut StateTrie,
@@ -133,7 +135,7 @@ impl TrieUpkeep {
     fn flushes_due(&self, keys: u64, number: u64) -> u64 {
         let (keys_then, number_then) = self.flushed_at;
         let work = keys.abs_diff(keys_then) + number.saturating_sub(number_then) * BLOCK_KEY_COUNT;
-        // The subtries of a whole trie may lag, and a flush makes them catch up: it flushes all at once, and seldom.
+        // Without a memory limit, subtries may lag and a flush forces them to catch up, so flush rarely and all partitions at once.
         let least = if self.memory_bytes_max.is_some() { FLUSH_PARTITION_COUNT_MIN } else { 256 };
         Some(work / FLUSH_KEY_COUNT).filter(|due| *due >= least).map_or(0, |due| due.min(256))
     }
@@ -168,7 +170,8 @@ impl TrieUpkeep {
         self.disk.queue(table_write(trie.records(prefix, since), kind), now.tick.0);
     }
 
-    /// Leaves a queued flush alone: one that is replaced after every block would never be written.
+    /// Queues a flush of a partition unless one is already queued. A flush that was replaced after
+    /// every block would never be written.
     fn flush_unless_queued(&self, trie: &mut StateTrie, prefix: u8, now: Moment) {
         if self.disk.queued_block(prefix).is_none_or(|queued| queued > now.number) {
             self.flush(trie, prefix, self.flushed()[usize::from(prefix)], now);
@@ -201,8 +204,8 @@ impl TrieUpkeep {
         Ok(())
     }
 
-    /// Evicts partitions in turn until the trie has `goal` bytes, or all had their turn. Each is flushed, so that its heavy branches can
-    /// go at its next turn. Returns the bytes that are left.
+    /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition was visited. Each is
+    /// also flushed, so that its heavy branches can be evicted in the next round. Returns the remaining bytes.
     fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
         let (flushed, mut turns) = (self.flushed(), 0);
         // The first partition may be half done.
