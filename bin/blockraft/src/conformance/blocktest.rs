@@ -47,18 +47,18 @@ struct TestHeader {
     slot_number: Option<Number>,
 }
 
-/// A block, and what is wrong with it if something is.
+/// A test block and, if it is invalid, the expected exception.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TestBlock {
     rlp: Bytes,
     expect_exception: Option<String>,
-    /// The same in older suites.
+    /// The expected exception, under the key that older suites use.
     #[serde(rename = "expectExceptionALL")]
     expect_exception_in_all_forks: Option<String>,
-    /// Only valid blocks have one; some older suites say nothing else of what is wrong with a block.
+    /// The decoded header, which only valid blocks have. In some older suites its absence is the only sign of an invalid block.
     block_header: Option<IgnoredAny>,
-    /// From Amsterdam on.
+    /// The block access list, from Amsterdam on.
     block_access_list: Option<Vec<TestAccesses>>,
 }
 
@@ -81,7 +81,7 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
     let genesis = ClusterGenesis::new(genesis_of(test)?)?;
     let expected = test.genesis_block_header.hash;
     ensure!(genesis.hash() == expected, "genesis is {}, expected {expected}", genesis.hash());
-    // What their outcomes leave to do is shared by as many threads.
+    // The work that remains after the executors' outcomes uses the same number of threads.
     let workers = Workers { executors, threads: executors };
     let mut chain = MemoryChain::new(&genesis, workers).context("genesis")?;
     for (index, block) in test.blocks.iter().enumerate() {
@@ -105,7 +105,7 @@ impl TestBlock {
         Some(list.iter().map(TestAccesses::to_changes).collect())
     }
 
-    /// Whether the block was taken or refused as the test says.
+    /// Checks that the block was accepted or rejected as the test expects.
     fn check(&self, index: usize, result: Result<B256, ImportError>) -> anyhow::Result<()> {
         let rule = self.expect_exception.as_ref().or(self.expect_exception_in_all_forks.as_ref());
         match (result, rule) {
@@ -146,7 +146,7 @@ fn genesis_of(test: &BlockTest) -> anyhow::Result<Genesis> {
     })
 }
 
-/// Compares whole states.
+/// Checks that the whole state equals the expected one.
 fn check_state(state: &MemoryState, expected: &Alloc) -> anyhow::Result<()> {
     for (address, account) in expected {
         let code_hash =

@@ -1,5 +1,5 @@
-//! The public suites' files: where they are, how they write numbers and states, what their networks and
-//! exceptions are called; and the way in which `blocktest` and `statetest` run them.
+//! Shared code of `blocktest` and `statetest`: finding and parsing the public suites' fixtures,
+//! mapping their network and exception names, and running them.
 
 mod accesses;
 mod exceptions;

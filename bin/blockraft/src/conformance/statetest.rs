@@ -51,7 +51,7 @@ struct TestEnv {
 struct Case {
     hash: B256,
     logs: B256,
-    /// Older suites leave the signing to the runner.
+    /// The signed transaction. Older suites omit it and leave signing to the runner.
     txbytes: Option<Bytes>,
     indexes: Indexes,
     expect_exception: Option<String>,
@@ -63,7 +63,7 @@ struct PreState(MemoryState);
 
 pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
     let executors = args.executors;
-    // A transaction is run by one of them: there is nothing to run beside it.
+    // Each test has a single transaction, so it needs only one thread.
     fixtures::run(&args.paths, args.threads, 1, |file| jobs(file, executors))
 }
 
@@ -180,7 +180,7 @@ fn allocation(pre: &Alloc) -> Result<StateDiff, GenesisError> {
     ClusterGenesis::new(genesis).map(|genesis| genesis.state())
 }
 
-/// Older suites credit a mining reward of nothing, which before EIP-158 makes an account.
+/// Creates the account if it is missing. Older suites credit a zero mining reward, which creates the account before EIP-158.
 fn touch(address: Address, trie: &mut StateTrie) {
     if trie.account(address).is_none() {
         let change = AccountChange::Set(Account::default());

@@ -18,7 +18,7 @@ const SEED: usize = 4;
 fn a_data_directory_follows_the_same_branch_as_a_chain_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let Some(tests) = block_tests(dir.path()) else { return };
-    // Where branches compete there is most to get wrong: all of those.
+    // Select every test with competing branches, because those are the most error-prone.
     let chosen = tests.iter().enumerate().filter(|(index, (_, test))| {
         index % STEP == SEED || (test.blocks.len() < 60 && has_branches(test))
     });
@@ -92,7 +92,7 @@ fn check(test: &BlockTest, datadir: &Path) {
         assert_eq!(got, expected, "block {index}");
         assert_eq!(stored.head().hash(), memory.head().hash(), "after block {index}");
     }
-    // All of it on disk, and read again.
+    // Persist everything and read it back.
     while store.backlog().blocks > 0 {
         store.persist().unwrap();
     }
