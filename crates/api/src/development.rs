@@ -20,7 +20,7 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns the clock that blocks are stamped by, in milliseconds since 1970.
     fn now_ms(&self) -> u64;
 
-    /// Returns a number that all members share, and that a chain started anew from the same genesis does not have.
+    /// Returns the id of this chain instance. All members share it; a new chain from the same genesis has a different one.
     fn chain_instance(&self) -> u64;
 
     /// Returns the time between blocks.
@@ -35,7 +35,7 @@ pub trait DevelopmentBackend: Send + Sync {
     /// Returns the source of other forks; `None` where the chain cannot be replaced.
     fn fork_opener(&self) -> Option<Arc<dyn ForkOpener>>;
 
-    /// Hands over the base for the next `Restart` command, which holds no URL.
+    /// Sets the fork base for the next `Restart` command, which does not carry a URL.
     fn stage_base(&self, base: Option<Base>);
 
     /// Takes a piece of a [`ReplayBlock`](crate::ReplayBlock)'s RLP. Offset 0 begins a new block. Errors are texts for the client.
@@ -54,7 +54,7 @@ pub struct ForkTarget {
     pub number: Option<u64>,
 }
 
-/// Makes the chain that the program's flags give on another fork. Errors are texts for the client.
+/// Opens another fork with the program's configured flags. Errors are messages for the client.
 #[async_trait]
 pub trait ForkOpener: fmt::Debug + Send + Sync {
     /// Returns the genesis file and the base of a fork; without a target, those of a chain that is no fork.
@@ -79,7 +79,7 @@ pub enum DevelopmentError {
         "outcome unknown: the leader did not answer in time; look at the chain before you ask again"
     )]
     OutcomeUnknown,
-    /// It is done, but this node does not have the result yet.
+    /// The command succeeded, but this node has not applied it yet.
     #[error("this node has not applied the command in time")]
     Behind,
 }

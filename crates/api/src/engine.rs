@@ -13,7 +13,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// Takes the result of a call. The receiver may be gone.
 pub type EngineAnswer<T> = oneshot::Sender<Result<T, EngineError>>;
 
-/// The way back to the client of a call that waits for its turn.
+/// The reply channel of a queued call.
 #[derive(Debug)]
 pub struct EngineReply<T> {
     deadline: Instant,
@@ -30,14 +30,14 @@ impl<T> EngineReply<T> {
         (Self { deadline, turn, answer }, has_turn, answered)
     }
 
-    /// Gives the call its turn. Returns the sender for the result, and until when it may wait for other members; `None` where the
-    /// client has given up.
+    /// Marks the call as started. Returns the result sender and the deadline for waiting on other members, or `None` if the client
+    /// has given up.
     pub fn begin(self) -> Option<(EngineAnswer<T>, Instant)> {
         self.turn.send(()).ok().map(|()| (self.answer, self.deadline))
     }
 }
 
-/// One call. The node takes them one after the other.
+/// An Engine API call. The node processes calls sequentially.
 #[derive(Debug)]
 pub enum EngineCall {
     /// Validate a block, whose header has the hash that the consensus client named.
@@ -46,23 +46,23 @@ pub enum EngineCall {
         hash: B256,
         /// The whole block.
         block: Box<Block<TxEnvelope>>,
-        /// Whose hash the header has (EIP-7928); `None` before Amsterdam.
+        /// The block access list that the header commits to (EIP-7928); `None` before Amsterdam.
         access_list: Option<BlockAccessList>,
         /// The verdict.
         reply: EngineReply<PayloadStatus>,
     },
     /// Move the head.
     Forkchoice {
-        /// To where, and what is safe and final.
+        /// The requested head, safe and finalized blocks.
         state: ForkchoiceState,
         /// Begin to build a block on the new head.
         build: Option<Box<PayloadRequest>>,
-        /// The head's status, and the name of what is built.
+        /// Receives the head's status and the id of the payload being built.
         reply: EngineReply<ForkchoiceUpdated>,
     },
-    /// Give the block that was begun.
+    /// Return a payload whose build was started earlier.
     GetPayload {
-        /// Its name.
+        /// The payload id.
         id: PayloadId,
         /// The block.
         reply: EngineReply<Arc<BuiltPayload>>,

@@ -7,14 +7,14 @@ use alloy_rlp::{RlpDecodable, RlpEncodable};
 use blockraft_primitives::StateDiff;
 use serde::{Deserialize, Serialize};
 
-/// A block with all that it reads. `blockraft_replayUpload` takes its RLP.
+/// A block together with the state that it reads. `blockraft_replayUpload` takes its RLP.
 #[derive(Clone, Debug, RlpEncodable, RlpDecodable)]
 pub struct ReplayBlock {
     /// A genesis file with the rules of its chain.
     pub genesis: Bytes,
     /// Its header.
     pub header: Header,
-    /// By `encode_transactions`.
+    /// The transactions, encoded by `encode_transactions`.
     pub transactions: Bytes,
     /// Its withdrawals.
     pub withdrawals: Vec<Withdrawal>,
@@ -28,11 +28,11 @@ pub struct ReplayBlock {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplayTurn {
-    /// As execution gives it.
+    /// Gas used by this execution.
     pub gas_used: u64,
-    /// As execution gives it.
+    /// Receipts root computed by this execution.
     pub receipts_root: B256,
-    /// As execution gives it.
+    /// Logs bloom computed by this execution.
     pub logs_bloom: Bloom,
     /// keccak256 of the RLP of the block's changes.
     pub diff_hash: B256,
@@ -42,7 +42,7 @@ pub struct ReplayTurn {
     pub dispatch_seconds: f64,
     /// Committing the outcomes in block order, and running stale ones again.
     pub commit_seconds: f64,
-    /// Outcomes that had read what an earlier transaction then changed.
+    /// Number of outcomes whose reads were invalidated by an earlier transaction.
     pub conflicts: usize,
     /// Transactions that ran a second time.
     pub executed_again: usize,

@@ -18,7 +18,7 @@ pub enum TxStatus {
     Pending,
     /// It is in the pool, and cannot run yet.
     Queued {
-        /// What it waits for.
+        /// The condition that blocks it.
         reason: QueueReason,
     },
     /// A transaction with the same nonce and higher fees took its place.
@@ -28,7 +28,7 @@ pub enum TxStatus {
     },
     /// It has left the pool.
     Dropped {
-        /// Why.
+        /// The reason for the drop.
         reason: TxDropReason,
     },
     /// This member has not seen it, or has forgotten why it left the pool.
@@ -63,7 +63,7 @@ pub enum TxDropReason {
     Invalid,
     /// The executor failed on it, or its result does not fit into a log entry.
     Quarantined,
-    /// A test method removed it, or its block was unwound and the pool did not take it back.
+    /// A test method removed it, or its block was unwound and the pool did not readmit it.
     Removed,
 }
 
