@@ -1,9 +1,10 @@
-//! Runs a block's transactions in parallel: workers execute, one thread at a time commits in block order.
+//! Optimistic parallel execution in the style of Block-STM: workers execute transactions speculatively, and one thread at a time
+//! validates and commits them in block order.
 //!
-//! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that workers share no locks and
-//! no memory. Transactions that will probably conflict are [assigned](assign) to the same worker. Whichever worker has
-//! finished a batch [commits](commit) the outcomes that are there, unless another one is committing; a stale transaction runs
-//! again on the committed state. Outcomes of other members are committed in the same way.
+//! Each worker has a [state of its own](crate::state::block_state) over the parent state, so that workers share no locks and no
+//! memory. Transactions that will probably conflict are [assigned](assign) to the same worker. A worker that has finished a batch
+//! [commits](commit) the available outcomes, unless another one is committing; a stale transaction runs again on the committed
+//! state. Outcomes of other members are committed in the same way.
 //!
 //! **Invariant**: receipts, gas, logs and state diff are those of [`execute_block`](crate::execute_block), whatever the number
 //! of workers and their speed.
@@ -41,28 +42,28 @@ use sync::{
 };
 use worker::Worker;
 
-/// A worker has a state to set up, which pays from this number of transactions on.
+/// Minimum number of transactions per worker that justifies setting up the worker's state.
 const TXS_PER_WORKER_MIN: usize = 16;
 
-/// One transaction in this many is looked at to estimate how many accounts all of them touch.
+/// Sampling interval, in transactions, for estimating how many accounts they touch.
 const SAMPLED_EVERY: usize = 8;
 
 /// Gas of the transactions whose receipts are hashed together.
 const CHUNK_GAS: u64 = 4_000_000;
 
-/// How many workers pay for this number of transactions.
+/// Returns the number of workers worth starting for `tx_count` transactions.
 pub(crate) fn worker_count(tx_count: usize, threads: usize) -> usize {
     threads.min(tx_count / TXS_PER_WORKER_MIN).max(1)
 }
 
-/// Transactions that one thread runs after workers have found a chain, at first and the next time in relation to the last.
+/// Number of transactions run serially after workers first detect a dependency chain, and its growth factor on each repeat.
 const CHAIN_LEN_MIN: usize = 64;
 const CHAIN_LEN_GROWTH: usize = 4;
 
-/// The part of a block in which it may start again serially.
+/// Execution may restart serially only within the first `1 / CHAIN_EARLY_PART` of a block.
 const CHAIN_EARLY_PART: usize = 8;
 
-/// What the transactions of a block run on.
+/// The parent block and state on which a block's transactions execute.
 pub(crate) struct ParentState<'a> {
     pub(crate) state: &'a dyn StateReader,
     pub(crate) block: ParentBlock,
@@ -128,24 +129,24 @@ fn call_one_account(transactions: &[Transaction]) -> bool {
     called.into_values().max().is_some_and(|most| most >= all - all / 4)
 }
 
-/// Transactions that run in parallel.
+/// One round of optimistic parallel execution, shared by its workers.
 struct ParallelRun<'a, 'b, 's> {
     parent: &'a ParentState<'s>,
     env: &'b EvmEnv,
     watchdog: Option<Watchdog>,
-    /// What the block had written when the workers started.
+    /// The block's committed writes at the time the workers started.
     written: &'a Writes,
     /// An estimate of how many accounts a worker reads.
     account_count: usize,
     assigner: Mutex<Assigner<'b>>,
-    /// Outcomes that are not validated.
+    /// Finished outcomes that await validation.
     finished: Mutex<Vec<(usize, Option<Outcome>)>>,
     commit: Mutex<Commit<'a, 'b, 's>>,
     hashed: Mutex<Vec<ReceiptChunk>>,
     is_over: AtomicBool,
 }
 
-/// What the committing thread needs.
+/// The committer and its state, locked together by the committing thread.
 struct Commit<'a, 'b, 's> {
     committer: &'a mut Committer<'b>,
     state: &'a mut CommitState<'s>,
@@ -162,7 +163,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
     ) -> Self {
         let Committer { transactions, env, .. } = *committer;
         let sampled = indices.iter().step_by(SAMPLED_EVERY).map(|index| &transactions[*index]);
-        // A little more than its share: a list that is one too short is copied as a whole.
+        // Overestimate slightly: exceeding the capacity by one entry would reallocate the whole list.
         let account_count = account_count(sampled) * SAMPLED_EVERY * 9 / 8 / workers;
         Self {
             parent,
@@ -178,7 +179,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         }
     }
 
-    /// Runs what is assigned to a worker, and commits what is ready.
+    /// Executes a worker's assigned transactions in batches and commits the outcomes that are ready.
     fn work(&self, worker: usize) {
         // If the worker's state cannot be set up, its transactions run when they are committed, and the error is reported
         // there.
@@ -209,8 +210,8 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         Ok(RefCell::new(state))
     }
 
-    /// Commits what is finished. If another worker is committing, that one will see it: it looks again after it has released
-    /// the lock.
+    /// Commits the finished outcomes. Returns at once if another worker is committing, because that worker checks for new outcomes
+    /// after it releases the lock.
     fn commit(&self) {
         while !lock(&self.finished).is_empty() {
             let Ok(mut commit) = self.commit.try_lock() else { return };
@@ -239,7 +240,7 @@ impl<'a, 'b, 's> ParallelRun<'a, 'b, 's> {
         }
     }
 
-    /// Passes on what the last worker left.
+    /// Commits the outcomes that remain after the workers have stopped.
     fn finish(self) {
         let mut commit = lock(&self.commit);
         let committer = &mut *commit.committer;

@@ -1,4 +1,4 @@
-//! Executes a given block or builds one, in parallel where that pays.
+//! Executes or builds a block, using optimistic parallel execution when it is expected to be faster.
 
 use super::{
     build::{self, BuiltBlock, assemble, check_attributes},
@@ -102,7 +102,7 @@ pub fn build(
 /// A block that was run by a committer.
 struct Run {
     output: BlockOutput,
-    /// Only of a given block.
+    /// Set only when executing a given block, not when building one.
     roots: Option<ReceiptRoots>,
     selection: Option<Selection>,
     kept_indices: Vec<usize>,
@@ -158,8 +158,8 @@ fn run(
 /// Accounts that system calls write.
 const SYSTEM_ACCOUNTS: usize = 8;
 
-/// One transaction in this many has to run code for workers to pay: plain transfers take one thread less time than it takes
-/// to share them out.
+/// Workers are used only if at least one transaction in this many runs code: plain transfers execute on one thread faster than they
+/// can be distributed.
 const CALLS_EVERY: usize = 8;
 
 /// Whether one thread without a committer is at least as fast.

@@ -1,4 +1,4 @@
-//! Commits transactions in block order.
+//! The validation and commit phase of optimistic execution: commits transactions in block order.
 //!
 //! An outcome is valid if each of its reads would return the same value on the committed state. Then its writes are applied.
 //! If it is stale, or if there is none, the committer runs the transaction again on the committed state and continues.
@@ -23,13 +23,13 @@ use blockraft_primitives::Transaction;
 use prefetch_index::prefetch_index;
 use std::{iter::repeat_with, mem::take, slice};
 
-/// Outcomes that are prefetched: memory takes about as long to answer as it takes to commit that many.
+/// Prefetch distance, in outcomes: a memory access takes about as long as committing this many.
 const PREFETCHED: usize = 8;
 
-/// Stale transactions after which those so far [may be a chain](Committer::is_chain).
+/// Minimum number of stale transactions for [detecting a dependency chain](Committer::is_chain).
 const CHAIN_STALE_MIN: usize = 4;
 
-/// Stale calls after which a contract [may be hot](Committer::take_hot_contracts).
+/// Minimum number of stale calls for [marking a contract as hot](Committer::take_hot_contracts).
 const HOT_STALE_MIN: usize = 4;
 
 /// The committer of one block.
@@ -40,7 +40,7 @@ pub(crate) struct Committer<'a> {
     pub(crate) progress: Progress,
     /// `None` before Amsterdam.
     pub(crate) access_list: Option<AccessListBuilder>,
-    /// By transaction.
+    /// Outcomes by transaction index.
     outcomes: Vec<Option<Outcome>>,
     attempts: Vec<Attempt>,
     /// Ascending indices of the transactions whose remote outcomes were valid.
@@ -62,18 +62,18 @@ enum Attempt {
     Remote,
 }
 
-/// What the committer does with a transaction that has not run.
+/// The committer's policy for a transaction that has not been executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingOutcome {
-    /// It stops there: a worker will run the transaction.
+    /// Stop committing: a worker will execute the transaction.
     Wait,
-    /// It runs the transaction itself, if its index is below this one.
+    /// Execute the transaction on the committing thread if its index is below this bound.
     RunBelow(usize),
 }
 
 impl<'a> Committer<'a> {
-    /// `remote_outcomes` come with the index of their transaction. An index beyond the block and a second outcome for the
-    /// same transaction are ignored.
+    /// Creates a committer. `remote_outcomes` come with the index of their transaction. An index beyond the block and a second
+    /// outcome for the same transaction are ignored.
     pub(crate) fn new(
         transactions: &'a [Transaction],
         env: &'a EvmEnv,
@@ -126,7 +126,7 @@ impl<'a> Committer<'a> {
         self.progress.failure.is_some() || self.progress.index == self.transactions.len()
     }
 
-    /// Workers start from the present state.
+    /// Records that a new round of workers starts from the current committed state.
     pub(super) fn start_workers(&mut self) {
         self.start = (self.progress.index, self.executed_again);
         self.stale_calls.clear();
@@ -144,7 +144,7 @@ impl<'a> Committer<'a> {
         let Some(contract) = self.transactions[index].to() else { return };
         let stale = self.stale_calls.entry(contract).or_default();
         *stale += 1;
-        // Each look takes longer than the last.
+        // Check only at powers of two, because each scan is longer than the last.
         if *stale >= HOT_STALE_MIN && stale.is_power_of_two() {
             let so_far = self.transactions[start..=index].iter();
             let calls = so_far.filter(|tx| tx.to() == Some(contract)).count();
