@@ -46,8 +46,8 @@ pub(crate) struct WallClock {
     start_unix_ms: u64,
 }
 
-/// The time that blocks carry: the wall clock as it was when it was last found right, and the ticks since. So a wall clock
-/// that is set anew does not move the chain's time before it was compared with the other members'.
+/// The clock for block timestamps: the last verified wall-clock reading plus the monotonic time since. A wall-clock jump therefore
+/// does not affect the chain's time until it has been compared with the other members' clocks.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockClock {
     ticks: Clock,
@@ -73,7 +73,7 @@ impl BlockClock {
         reading.start_unix_ms + self.ticks.tick().0
     }
 
-    /// The reading was right.
+    /// Adopts a verified wall-clock reading as the base of block timestamps.
     pub(crate) fn adopt(&self, reading: WallClock) {
         self.start_unix_ms.store(reading.start_unix_ms, Ordering::Relaxed);
     }

@@ -37,7 +37,7 @@ pub enum NodeError {
     /// A member is not what it was taken for.
     #[error(transparent)]
     Membership(#[from] blockraft_raft::MembershipChangeError),
-    /// The configuration speaks of another cluster than the log.
+    /// The configured members belong to a different cluster than the log.
     #[error(
         "--members names {configured}, and the log in the data directory is of a cluster of {logged}: \
          --members only founds clusters. To join the other nodes instead, remove the data directory"
@@ -54,7 +54,7 @@ pub enum NodeError {
         /// The next admission id of that chain for as long as no client has used it.
         unused_at: AdmissionId,
     },
-    /// A majority has gone on with other blocks, as it does after a member's disk was set back to an older image.
+    /// A majority has continued with different blocks, for example after a member's disk was restored from an older image.
     #[error(
         "this node's chain is not the cluster's, which node {leader} leads, from block {from} on"
     )]
@@ -86,7 +86,7 @@ pub enum NodeError {
     /// The state trie could not be loaded.
     #[error(transparent)]
     Trie(#[from] TrieError),
-    /// The system gives no thread.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
     /// The RPC server.
@@ -105,12 +105,12 @@ pub enum NodeError {
     WrongRoot {
         /// Block height.
         number: u64,
-        /// What this node computes.
+        /// The state root that this node computed.
         got: B256,
-        /// What the header says.
+        /// The state root in the header.
         expected: B256,
     },
-    /// The same of one subtrie.
+    /// A subtrie root differs from the block's: this node must not serve or lead.
     #[error(
         "subtrie {partition:#04x} is not what block {number} says: this node's state is wrong, it stops"
     )]
@@ -129,7 +129,7 @@ pub enum NodeError {
     /// An earlier failure left the trie half way.
     #[error("the state trie is not usable after an earlier failure: this node must start again")]
     TrieLost,
-    /// What a running node found out about itself.
+    /// The running node detected that its state has diverged.
     #[error("{0}")]
     Diverged(String),
     /// The head is not what a block was to be built on.
@@ -161,7 +161,7 @@ pub enum NodeError {
         /// Blocks needed.
         expected: u64,
     },
-    /// What the scrub found, where no other member can lead.
+    /// The scrub found damaged state, and no other member can lead.
     #[error("the state on disk is damaged: {0}: run `blockraft db repair`")]
     StateDamaged(String),
     /// The address for other nodes.
@@ -178,12 +178,12 @@ pub enum NodeError {
     /// A damaged shard cannot be rebuilt from what there is.
     #[error("cannot rebuild: {0}")]
     NoSource(String),
-    /// A log record that is none of ours.
+    /// A log record cannot be decoded.
     #[error("log entry {index} cannot be read: {source}")]
     LogRecord {
         /// Its index.
         index: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         source: std::io::Error,
     },
     /// A peer did not give its snapshot.
@@ -197,7 +197,7 @@ pub enum NodeError {
     /// The metrics registry is taken.
     #[error("metrics: {0}")]
     Metrics(String),
-    /// A thread that the node cannot go on without ended.
+    /// An essential thread or task ended unexpectedly.
     #[error("the {0} ended unexpectedly")]
     TaskEnded(&'static str),
     /// The cluster did not come up.

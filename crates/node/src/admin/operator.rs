@@ -34,7 +34,7 @@ use tokio::{
 const SOCKET: &str = "operator.sock";
 /// How long a request may take after the connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause when no connection can be taken: out of file descriptors, say.
+/// Delay after a failed accept, for example when file descriptors are exhausted.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An operator's request.
@@ -69,10 +69,10 @@ pub enum AskError {
     NoNode {
         /// The data directory.
         datadir: PathBuf,
-        /// The operating system's words.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The connection broke, or the answer is none.
+    /// The connection broke, or the response is malformed.
     #[error("the node did not answer, look at the cluster before you ask again: {0}")]
     NoAnswer(#[from] io::Error),
     /// The node closed the connection, as it does on a request that it cannot read.
@@ -97,7 +97,7 @@ pub(crate) struct AdminContext {
     pub(crate) settings: SettingsService,
 }
 
-/// Has the cluster of the node that runs over `datadir` carry out a command: the cluster after it, as its leader sees it.
+/// Sends a membership command to the node running on `datadir`. Returns the leader's view of the cluster afterwards.
 pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterStatus, AskError> {
     match ask(datadir, &Request::Members(command)).await? {
         Reply::Done(cluster) => Ok(cluster),
@@ -106,7 +106,7 @@ pub async fn change_members(datadir: &Path, command: Command) -> Result<ClusterS
     }
 }
 
-/// Has the cluster of the node that runs over `datadir` tell or change its settings: those after it.
+/// Reads or changes the cluster's settings through the node running on `datadir`. Returns the resulting settings.
 pub async fn settings(
     datadir: &Path,
     command: settings::Command,
@@ -150,7 +150,7 @@ impl SocketPath {
         if SocketAddr::from_pathname(&path).is_ok() {
             return Ok(Self { path, link: None });
         }
-        // Not the folder of `TMPDIR`, which may be as long.
+        // Avoid `TMPDIR`, whose path may also be too long.
         let link = PathBuf::from(format!("/tmp/blockraft-{:x}", B64::random()));
         symlink(std::path::absolute(datadir)?, &link)?;
         Ok(Self { path: link.join(SOCKET), link: Some(link) })
@@ -202,7 +202,7 @@ pub(crate) async fn serve(datadir: PathBuf, node: AdminContext) {
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
-    // What a process left that was killed.
+    // Remove the stale socket of a killed process.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -34,19 +34,19 @@ use tokio::{
     time::Instant,
 };
 
-/// A report counts for so long.
+/// How long a report is cached.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the figures of the process are reused; they take longer to read.
 const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
-/// A member of an earlier release is left alone for so long.
+/// How long to skip a member of an earlier release before querying it again.
 const OLDER_MEMBER_PAUSE: Duration = Duration::from_secs(60);
 
-/// A question to another member, postcard.
+/// A postcard-encoded request to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Question {
-    /// How are you, and how did you build the blocks from this number on?
+    /// Requests the member's report and its build reports for blocks from this number on.
     Node { blocks_from: u64 },
-    /// What did you see of this transaction?
+    /// Requests the member's timeline of this transaction.
     Transaction(B256),
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Reporter {
     pub(crate) process: parking_lot::Mutex<Option<(Instant, (u64, u64))>>,
 }
 
-/// The last report, and what the next one needs.
+/// The cached report and the state carried over to the next one.
 #[derive(Debug, Default)]
 pub(crate) struct LastReport {
     made_at: Option<Instant>,
@@ -127,7 +127,7 @@ pub(crate) struct LastReport {
     older: BTreeMap<NodeId, Instant>,
 }
 
-/// What another member answered, and how long it took.
+/// A member's id, with its response and the round-trip time.
 type TimedAnswer = (NodeId, Result<(NodeAnswer, Duration), PeerError>);
 
 impl fmt::Debug for Reporter {
@@ -137,14 +137,14 @@ impl fmt::Debug for Reporter {
 }
 
 impl Reporter {
-    /// The cluster now.
+    /// Returns a current report on the cluster.
     pub(crate) async fn report(&self) -> Arc<ClusterReport> {
         let mut last = self.last.lock().await;
         if last.made_at.is_some_and(|at| at.elapsed() < REPORT_AGE_MAX) {
             return last.report.clone();
         }
         let raft = self.peers.raft.status().borrow().clone();
-        // Taken first: what the members say afterwards tells how these were built.
+        // Read the blocks first, so that the members' responses cover how they were built.
         let known = last.blocks.back().map_or(0, |block| block.sequence);
         let new = self.chain.timelines.blocks_after(known);
         let blocks_from = new.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
@@ -189,7 +189,7 @@ impl Reporter {
         last.report.clone()
     }
 
-    /// What each member saw of a transaction.
+    /// Collects every member's timeline of a transaction.
     pub(crate) async fn timelines(&self, transaction: B256) -> Vec<TxTimeline> {
         let raft = self.peers.raft.status().borrow().clone();
         let asked = raft.members.iter().map(|member| self.timeline_at(member.id, transaction));

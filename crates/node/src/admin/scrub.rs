@@ -2,8 +2,9 @@
 //! whose root each header has confirmed.
 //!
 //! It notes the roots of the trie's 256 subtries and computes each again from the flat state as it was after that block. When the
-//! block leaves the history or the chain, it goes on at the same partition with a newer one. A node with a wrong state is no longer
-//! ready and does not lead; if no other member could lead, it stops. A damaged table of the trie is only a cache, and is rebuilt.
+//! block leaves the history or the chain, it resumes at the same partition with a newer block. A node with a wrong state is no
+//! longer ready and does not lead; if no other member could lead, it stops. A damaged table of the trie is only a cache, and is
+//! rebuilt.
 
 use crate::{
     chain::Chain,
@@ -38,9 +39,9 @@ impl Default for Pace {
     }
 }
 
-/// How often it looks whether the block is on disk by now.
+/// Polling interval while waiting for the block to be persisted.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How often at most: a block that was proposed may never be applied.
+/// Maximum number of polls: a proposed block may never be applied.
 const RETRIES_MAX: usize = 200;
 
 /// The task that compares the state on disk with the state trie.
@@ -104,7 +105,7 @@ impl Scrub {
             let first = next;
             let checked = match self.begin().await {
                 Ok(Some(round)) => self.check(&round, &mut next).await,
-                // The block did not come, or the trie is not there: the node sees to that itself.
+                // The block was never persisted or the trie is unavailable; the node handles both elsewhere.
                 Ok(None) | Err(_) => Ok(None),
             };
             match checked {
@@ -112,12 +113,12 @@ impl Scrub {
                 Ok(Some(damage)) => return self.refuse(damage).await,
                 Err(NodeError::State(StateError::Pruned { .. } | StateError::UnknownBlock(_))) => {
                     tracing::debug!(partition = next, "scrub: its block is out of reach by now");
-                    // A partition that outlasts the history by itself must not keep the others from their turn.
+                    // Skip a partition whose check alone outlasts the history, so that it does not starve the others.
                     if next == first {
                         next = next.wrapping_add(1);
                     }
                 }
-                // A state that cannot be read is no better than one that reads wrong.
+                // Treat an unreadable state as damaged.
                 Err(error) => return self.refuse(format!("cannot be read: {error}")).await,
             }
         }
@@ -160,7 +161,7 @@ impl Scrub {
         Ok(None)
     }
 
-    /// Says what is wrong: a member with a fault does not lead. Where no other member can, the node ends.
+    /// Reports the damage as a fault, which prevents this member from leading. Stops the node if it is the leader and only voter.
     async fn refuse(self, damage: String) {
         metrics::gauge!("blockraft_state_damaged").set(1.0);
         tracing::error!(
@@ -277,7 +278,7 @@ mod tests {
         }
         let begin = |world: &World| Round::begin(&world.chain).unwrap();
         let round = begin(&world);
-        // The chain goes on: the round is of the block at which it began.
+        // The chain advances, but the round still checks the block at which it began.
         for _ in 0..3 {
             grow(&mut world);
         }
@@ -299,7 +300,7 @@ mod tests {
         let record = [hashed.as_slice(), address.as_slice()].concat();
         let mut open = fs::File::options().write(true).open(&file).unwrap();
         for (place, _) in bytes.windows(record.len()).enumerate().filter(|(_, w)| *w == record) {
-            // Of the address beside the key: nothing but the record itself tells; and of the balance.
+            // Corrupt the address stored beside the key, which only the record's own check detects, and the balance.
             for place in [place + 32, place + 32 + 31] {
                 open.seek(SeekFrom::Start(place as u64)).unwrap();
                 open.write_all(&[bytes[place] ^ 1]).unwrap();

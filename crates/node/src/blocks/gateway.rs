@@ -7,8 +7,8 @@
 //!
 //! All of this runs in one task, so that a lone transaction changes threads only where it has to.
 //!
-//! What breaks the rules of this node's head is refused once the node has all that its leader has: a fork or a setting that it
-//! does not know yet may allow it.
+//! A transaction that is invalid under the rules of this node's head is rejected only after the node has caught up with its leader:
+//! a fork or setting that it has not applied yet may allow the transaction.
 
 use crate::{
     blocks::producer::ProducerHandle,
@@ -92,7 +92,7 @@ impl Reply {
     }
 }
 
-/// Transactions that passed every check which needs no state, with the replies that are owed.
+/// Transactions that passed all stateless checks, with their pending replies.
 #[derive(Default)]
 struct DecodedBatch {
     transactions: Vec<Transaction>,
@@ -127,10 +127,10 @@ impl Gateway {
                 first = submissions.recv(), if waiting.is_none() => {
                     let Some(first) = first else { return };
                     waiting = Some(first);
-                    // Requests that have arrived on other connections get their turn, and join the batch.
+                    // Yield so that requests from other connections can join the batch.
                     tokio::task::yield_now().await;
                 }
-                // What comes in while all cores recover becomes one batch, which takes less time than many.
+                // Submissions that arrive while all cores are busy recovering senders are merged: one batch is faster than many.
                 turn = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
                     let mut batch = gather(first, &mut submissions);
@@ -147,7 +147,7 @@ impl Gateway {
         }
     }
 
-    /// Decodes and checks a batch, and responds to what is refused for good.
+    /// Decodes and checks a batch, and responds to the transactions that are permanently invalid.
     async fn decode(
         &self,
         batch: Vec<Submission>,
@@ -173,7 +173,7 @@ impl Gateway {
         }
     }
 
-    /// What a transaction must meet here without a look at the state.
+    /// Returns this node's rules for stateless transaction validation.
     fn rules(&self) -> AdmissionRules {
         let mut rules = self.chain.rules();
         rules.submission = self.submission;
@@ -181,7 +181,7 @@ impl Gateway {
         rules
     }
 
-    /// Judges transactions again by the rules that hold once this node has caught up.
+    /// Catches up with the leader, then validates the deferred transactions again.
     async fn reconsider(&self, doubtful: DeferredBatch) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let is_current = self.peers.read_barrier(deadline).await.is_ok();
@@ -220,7 +220,7 @@ impl Gateway {
         }
     }
 
-    /// Sends a batch on its way in order. Returns its parts, each with its verdicts to come.
+    /// Submits a batch to the leader, preserving order. Returns its parts, each with its pending verdicts.
     async fn offer(&self, mut decoded: DecodedBatch) -> Vec<(DecodedBatch, PendingVerdicts)> {
         self.answer_known(&mut decoded);
         let mut offered = Vec::new();
@@ -235,8 +235,7 @@ impl Gateway {
         join_all(offered.into_iter().map(|(part, first_try)| self.finish(part, first_try))).await;
     }
 
-    /// Answers what the cluster has already: the same raw transaction, sent twice, anywhere, gives
-    /// the same hash.
+    /// Responds to transactions that are already in the pool or the chain: resending one to any member returns the same hash.
     fn answer_known(&self, decoded: &mut DecodedBatch) {
         let known = self.chain.are_known(&decoded.transactions);
         if !known.contains(&true) {
@@ -346,7 +345,7 @@ impl Gateway {
         let ask_at = deadline.min(Instant::now() + APPLY_WAIT);
         loop {
             progress.mark_unchanged();
-            // The last one is mostly of the latest entry, so that one look decides.
+            // The last transaction is usually in the latest entry, so one lookup suffices.
             while let Some((last, before)) = accepted.split_last()
                 && self.chain.has(last)
             {
@@ -387,7 +386,8 @@ fn gather(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submi
     batch
 }
 
-/// Answers what is refused for good. What may be taken after a later block comes with the reason.
+/// Responds to permanently invalid transactions. Returns the valid ones and, with their errors, those that may become valid after a
+/// later block.
 fn answer_refusals(
     batch: Vec<Submission>,
     results: Results,

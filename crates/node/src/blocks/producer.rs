@@ -35,7 +35,7 @@ use tokio::{
 
 /// Pause before a barrier is tried again.
 const BARRIER_RETRY: Duration = Duration::from_millis(50);
-/// Time between two looks at whether a fork has begun.
+/// Interval between checks for a fork activation.
 const FORK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most transactions whose accounts are read on this task's thread, without handing its other tasks to another one.
 const INLINE_TX_COUNT_MAX: usize = 32;
@@ -107,15 +107,15 @@ pub(crate) struct Producer {
     leader: Leader,
     proposed: ProposedBlocks,
     head: Head,
-    /// The chain's last turn that the leader knows of.
+    /// Log index of the last out-of-band chain change (`Tip::turn`) reported to the leader's state machine.
     turn: u64,
     built: Option<(BuildId, Proposal)>,
     waiting: BTreeMap<Ticket, WaitingBatch>,
     next_ticket: Ticket,
     wake_at: Option<Tick>,
-    /// What the leader was told last; `None` where blocks come from elsewhere.
+    /// The block timing last reported to the leader's state machine; `None` if this node does not produce blocks.
     pace: Option<Pace>,
-    /// Likewise: blocks that are wanted at once.
+    /// The number of blocks requested immediately, as last reported to the leader's state machine.
     owed: u64,
     /// The time of the last fork that began while this task ran. Admission and estimates go by the head's rules, so an idle
     /// chain gets a block of that fork.
@@ -172,7 +172,7 @@ struct WaitingBatch {
 }
 
 impl Producer {
-    /// Where blocks come from elsewhere, this task only admits transactions.
+    /// Creates the producer. If blocks come from an external source, it only admits transactions.
     pub(crate) fn new(
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
@@ -215,7 +215,7 @@ impl Producer {
         }
     }
 
-    /// Runs until the node stops. `progress` tells of every applied entry.
+    /// Runs until the node stops. `progress` changes with every applied entry.
     pub(crate) async fn run(
         mut self,
         mut queue: ProducerQueue,
@@ -271,7 +271,7 @@ impl Producer {
     }
 
     async fn take(&mut self, input: Input) {
-        // A build or a proposal that a turn has voided is no failure, and its block is not proposed.
+        // Discard build and proposal results that an out-of-band chain change has made stale; they are not failures.
         let is_of_a_block =
             matches!(input, Input::Built { .. } | Input::Event(Event::ProposalFailed { .. }));
         if is_of_a_block && self.chain.tip().turn != self.turn {
@@ -307,7 +307,7 @@ impl Producer {
         }
     }
 
-    /// Notifies the leader's state machine of changes of the pace, the owed blocks and the head.
+    /// Notifies the leader's state machine of changes to the block timing, the number of requested blocks and the head.
     async fn follow_chain(&mut self) {
         let (tip, pace) = (self.chain.tip(), self.chain.pace());
         let owed = tip.owed.max(u64::from(self.fork_time > Some(tip.header.timestamp)));
@@ -361,7 +361,7 @@ impl Producer {
         }
     }
 
-    /// Checks a batch against the state, and passes what is left to the leader's state machine.
+    /// Checks a batch against the state and passes the remaining transactions to the leader's state machine.
     async fn submitted(
         &mut self,
         transactions: Vec<Transaction>,
@@ -435,7 +435,7 @@ impl Producer {
             Command::MakeRoom { is_idle } => {
                 if !self.fitness.has_older_members() {
                     let entry = self.chain.room_entry(is_idle).encode();
-                    // Where it is not taken, the pool is still crowded afterwards.
+                    // If the proposal fails, the pool simply stays full.
                     drop(self.raft.propose_ff(entry.into()).await);
                 }
             }
@@ -443,8 +443,8 @@ impl Producer {
         }
     }
 
-    /// Sends verdicts. A refusal costs no log entry, so it counts only once a majority confirms this leader: one that
-    /// was paused, or cut off, does not know what the log has by now.
+    /// Sends verdicts. A rejection writes no log entry, so it is sent only after a majority confirms this leader: a paused or
+    /// partitioned leader may have a stale log.
     fn answer(&self, reply: oneshot::Sender<Verdicts>, verdicts: Vec<Result<(), PoolError>>) {
         if verdicts.iter().all(Result::is_ok) {
             // The gateway may have gone.
@@ -513,7 +513,7 @@ impl Producer {
             proposer: node_number(self.node_id),
             unapplied: self.proposed.list(),
             in_flight: self.proposed.in_flight.clone(),
-            // A client that asks for a block expects it to take all that fits.
+            // A block that a client requested has no time limit: it must include every transaction that fits.
             time_max: self.pace.filter(|pace| !pace.on_demand && self.owed == 0).map(|pace| {
                 Duration::from_millis(pace.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX))
             }),
@@ -521,7 +521,7 @@ impl Producer {
         let guard = self.spawner.guard("building of a block");
         tracker.spawn_blocking(move || {
             let _guard = guard;
-            // A saved state's blocks move the head before their command counts as a turn.
+            // Restoring a saved state moves the head before its command updates `tip.turn`.
             let is_overtaken = || {
                 let tip = builder.chain.tip();
                 tip.turn != turn || (order.unapplied.is_empty() && tip.header.hash() != parent.hash)

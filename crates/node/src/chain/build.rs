@@ -89,7 +89,7 @@ impl fmt::Debug for BlockBuilder {
     }
 }
 
-/// An order to a leader's builder.
+/// The parameters of a leader's request to build a block.
 #[derive(Clone, Debug)]
 pub(crate) struct BuildOrder {
     /// The head, or the last of `unapplied`.
@@ -103,7 +103,7 @@ pub(crate) struct BuildOrder {
     pub(crate) unapplied: Vec<Arc<UnappliedBlock>>,
     /// Their transactions.
     pub(crate) in_flight: Arc<PendingNonces>,
-    /// Time after which no further candidate runs; `None` where the block takes all that fit.
+    /// Execution time limit, after which no further candidate starts; `None` fills the block regardless of time.
     pub(crate) time_max: Option<Duration>,
 }
 
@@ -138,7 +138,7 @@ type SourceOf<'a> = &'a dyn Fn(usize) -> BlockSource;
 enum Cut {
     /// At most this number.
     First(usize),
-    /// None. This one is dropped: a block with it alone has an entry that is too long.
+    /// No transactions. The given one is dropped, because even a block with it alone exceeds the entry size limit.
     Without(AdmissionId),
 }
 
@@ -151,7 +151,7 @@ struct Plan {
     ids: Vec<AdmissionId>,
     /// One for each id, in the order of execution.
     candidates: Vec<Transaction>,
-    /// What the pool holds that a fork forbids from this block on.
+    /// Pooled transactions that a fork makes invalid from this block on.
     outdated: Vec<(AdmissionId, Transaction)>,
     /// A transaction of the pool waits for a lower base fee.
     waits_for_base_fee: bool,
@@ -229,7 +229,7 @@ impl BlockBuilder {
         let _ = self.root_distributor.set(roots);
     }
 
-    /// Contradictions between other members.
+    /// Returns the recorded disagreements between other members' results.
     pub(crate) fn evidence(&self) -> Vec<Disagreement> {
         self.distributor.get().map(Distributor::evidence).unwrap_or_default()
     }
@@ -340,7 +340,8 @@ impl BlockBuilder {
         self.seal(order, plan, built)
     }
 
-    /// Also returns the head's number and the blocks between the head and the parent.
+    /// Selects the candidates and settings of the next block. Also returns the head's number and the blocks between the head and
+    /// the parent.
     fn plan<'a>(
         &self,
         order: &'a BuildOrder,
@@ -391,7 +392,7 @@ impl BlockBuilder {
         Ok((plan, head.number, unapplied))
     }
 
-    /// The time of a block: the leader's, unless clients of a development chain have another.
+    /// Returns a block's timestamp: the leader's time, unless a test method has overridden it.
     fn timestamp(
         &self,
         settings: &Settings,
@@ -605,8 +606,8 @@ impl BlockBuilder {
         Ok(Proposal { block, entry, content, stages, is_empty })
     }
 
-    /// Returns whether an empty block brings a waiting transaction nearer to a block. Fees and the gas limit move only with
-    /// blocks, so a chain that makes none without transactions would keep it waiting for ever. anvil does.
+    /// Returns whether an empty block would help a waiting transaction become includable. Fees and the gas limit change only with
+    /// blocks, so a chain that produces no empty blocks would keep it waiting forever, as anvil does.
     fn helps_waiting(&self, plan: &Plan, header: &Header) -> bool {
         let spec = plan.settings.spec();
         if spec.dialect().is_anvil() {

@@ -15,18 +15,18 @@ use blockraft_primitives::{
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
-/// The end of the chain, as of one log entry.
+/// A consistent view of the chain's head and development state as of one log entry.
 #[derive(Debug)]
 pub(crate) struct Tip {
     pub(crate) header: Sealed<Header>,
-    /// Blocks that clients want at once on top of it.
+    /// Number of blocks that clients have requested to be mined immediately.
     pub(crate) owed: u64,
-    /// Log index of the last command for a development chain. It grows where the head returns to the same block.
+    /// Log index of the last development command. It increases even if the head returns to the same block.
     pub(crate) turn: u64,
 }
 
 impl Chain {
-    /// Reads the head together with what clients have asked for on top of it.
+    /// Returns the head together with the pending mining requests.
     pub(crate) fn tip(&self) -> Tip {
         // An entry changes all three under the pool's lock. The old count on the new head would make one block too many.
         let _pool = self.store.settings().is_for_development().then(|| self.pool.read());
@@ -35,7 +35,7 @@ impl Chain {
         Tip { header: self.store.head(), owed, turn: development.index }
     }
 
-    /// The next block's base fee where a transaction that offers less is refused at once: on a development chain.
+    /// Returns the next block's base fee if transactions offering less are rejected immediately, as on a development chain.
     pub(crate) fn least_fee(&self) -> Option<u64> {
         let (settings, head) = (self.store.settings(), self.store.head());
         if !settings.spec().exemptions().any_sender {
@@ -209,7 +209,7 @@ impl Chain {
         Ok(DevelopmentOutcome::Done)
     }
 
-    /// Blocks are cut under the pool's lock: one is made by the state of its pool's log index.
+    /// Stores a new development state under the pool lock, so that a block sees the pool and overrides of the same log index.
     fn move_to(&self, applied: AppliedPosition, development: Development, pool: Vec<PoolChange>) {
         let _pool = self.pool.write();
         let development = Some(Arc::new(development));
@@ -259,15 +259,15 @@ impl Chain {
     }
 }
 
-/// The part that clients have in a block on `parent`.
+/// The overrides that test methods have set for a block.
 pub(super) struct DevelopedBlock {
     controls: Controls,
-    /// Changes that come before its own.
+    /// Account edits that are applied before the block's transactions.
     edits: Option<Arc<StateDiff>>,
 }
 
 impl DevelopedBlock {
-    /// For the block after `unapplied_count` blocks on top of the head.
+    /// Returns the overrides for the block after `unapplied_count` blocks on top of the head.
     pub(super) fn new(development: &Development, head: u64, unapplied_count: usize) -> Self {
         let after = |controls: Controls, _| controls.after_block();
         let edits = development.edits_on(head).filter(|_| unapplied_count == 0);
@@ -277,7 +277,7 @@ impl DevelopedBlock {
         }
     }
 
-    /// Whether other members can tell what the block runs with.
+    /// Returns whether the block has no overrides, so that other members can reproduce its execution environment.
     pub(super) fn is_plain(&self) -> bool {
         self.edits.is_none() && self.controls.is_plain()
     }
@@ -286,7 +286,7 @@ impl DevelopedBlock {
         &self.controls
     }
 
-    /// Sets what clients have chosen for the next block.
+    /// Applies the overrides to the block's attributes.
     pub(super) fn shape(&self, attributes: &mut BlockAttributes) {
         let next = &self.controls.next;
         attributes.base_fee = next.base_fee;

@@ -50,7 +50,7 @@ pub(crate) struct Chain {
     pub(crate) pool: Arc<RwLock<Pool>>,
     /// How this node builds blocks, unless the settings say otherwise.
     options: BlockOptions,
-    /// Sends each block that becomes visible or is taken back.
+    /// Broadcasts each block that is added to or removed from the canonical chain.
     pub(crate) heads: broadcast::Sender<HeadChange>,
     /// Sends the pool's transactions that became executable with an `Admit` entry.
     pub(crate) pending: broadcast::Sender<Arc<[Transaction]>>,
@@ -58,7 +58,7 @@ pub(crate) struct Chain {
     pub(crate) finality: watch::Sender<Finality>,
     /// Work done for other members.
     pub(crate) shared_work: SharedWorkTotals,
-    /// Payloads that a consensus client named, and blocks that it wants, as the log says.
+    /// Payloads and build requests received from a consensus client, as recorded in the log.
     pub(crate) named: Mutex<PayloadStore>,
     /// Payloads that this member found invalid.
     pub(crate) bad_blocks: Arc<BadBlocks>,
@@ -129,7 +129,7 @@ impl Chain {
         self.store.apply(AppliedStep::blank(applied));
     }
 
-    /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry must not go on.
+    /// Applies an application entry. An error is fatal: a node that cannot apply a committed entry must stop.
     pub(crate) fn apply(
         &self,
         applied: AppliedPosition,
@@ -357,7 +357,7 @@ impl Chain {
         let view = self.store.view(self.store.head().number)?;
         let mut failed = None;
         let account_of = |sender| read_account(&view, sender, &mut failed);
-        // What cannot be read here is refused when it runs.
+        // If the code cannot be read here, the sender is checked at execution instead.
         let rules = self.rules();
         let is_contract = |account: &Account| {
             !rules.exemptions.any_sender
@@ -374,7 +374,7 @@ impl Chain {
             let pool = self.pool.read();
             transactions.iter().map(|tx| pool.by_hash(tx.tx_hash()).is_some()).collect()
         };
-        // Taken after the pool was asked: what has left it since is in a block of this view.
+        // Open the view after querying the pool, so that it contains any transaction that has since moved from the pool to a block.
         let Ok(view) = self.store.view(self.store.head().number) else { return known };
         let mut nonces = AddressMap::<u64>::default();
         for (tx, known) in transactions.iter().zip(&mut known).filter(|(_, known)| !**known) {
@@ -404,7 +404,7 @@ impl Chain {
         matches!(self.store.transaction(hash), Ok(Some(_)))
     }
 
-    /// The entry that makes room in the pool. `is_idle` tells that no block is being built or proposed.
+    /// Returns the entry that evicts transactions from the pool. `is_idle` means that no block is being built or proposed.
     pub(crate) fn room_entry(&self, is_idle: bool) -> LogEntry {
         let applied = self.store.applied().position.map_or(0, |position| position.index);
         LogEntry::MakeRoom { pool_index: if is_idle { applied } else { 0 } }
@@ -437,7 +437,7 @@ impl Chain {
         root.inspect_err(|error| self.divergence.check(error, None))
     }
 
-    /// Replaces everything by the state of another member, and tells subscribers what came with it.
+    /// Installs a state snapshot from another member, replacing the local state, and notifies subscribers of the changes.
     pub(crate) fn install(&self, staged: Staged) -> Result<(), NodeError> {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
@@ -484,12 +484,12 @@ fn restore_pool(store: &Store) -> Result<Pool, NodeError> {
     failed.map_or(Ok(pool), |error| Err(error.into()))
 }
 
-/// Code that stands for another account's (EIP-7702): its account still sends transactions.
+/// Returns whether the code is an EIP-7702 delegation designator. A delegated account may still send transactions.
 fn is_delegation(code: &[u8]) -> bool {
     code.len() == 23 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
 }
 
-/// The pool asks for accounts through a closure that cannot fail; the first failure is told afterwards.
+/// Reads an account for the pool's infallible callback, storing the first error in `failed`.
 fn read_account(view: &StateView, sender: Address, failed: &mut Option<StateError>) -> Account {
     view.account(sender).map(Option::unwrap_or_default).unwrap_or_else(|error| {
         failed.get_or_insert(error);

@@ -33,7 +33,7 @@ impl OwnEntries {
         entries.drain(..=at).next_back().map(|(_, entry)| entry)
     }
 
-    /// Nothing of this is proposed any more.
+    /// Drops all kept entries once they are no longer being proposed.
     pub(crate) fn clear(&self) {
         self.entries.lock().clear();
     }

@@ -112,8 +112,8 @@ impl Chain {
         Ok(Outcome::Block { accepted: true })
     }
 
-    /// Moves the head to the end of a branch. Clients see one step. The disk may see several: each leaves the chain at a block on
-    /// the way, from where the entry goes on when it is applied again.
+    /// Reorganizes the chain to the tip of a branch. Clients see one atomic step. It may be persisted in several steps, each ending
+    /// at an intermediate block from which the entry resumes if it is applied again.
     pub(super) fn apply_new_head(
         &self,
         mut applied: AppliedPosition,
@@ -179,7 +179,7 @@ impl Chain {
         Outcome::Block { accepted: true }
     }
 
-    /// Reads back what the applied log holds of payloads that may become the head and of builds that were begun, for a start.
+    /// Restores candidate payloads and started builds from the applied log at startup.
     pub(crate) fn restore_named(&self) -> Result<(), NodeError> {
         let Some(last) = self.store.applied().position else { return Ok(()) };
         let read_back = |is_kind: fn(&[u8]) -> bool, count_max| {
@@ -214,7 +214,7 @@ impl Chain {
         }
     }
 
-    /// Takes back the blocks from `last` down to the one above `target`, oldest first, and returns their transactions to the pool.
+    /// Unwinds the blocks above `target` up to `last` and returns their transactions to the pool. Returns the blocks, oldest first.
     fn leave(
         &self,
         applied: AppliedPosition,
@@ -228,7 +228,7 @@ impl Chain {
     }
 }
 
-/// Whether payloads lead on from a block, one after the other.
+/// Returns whether the payloads form a contiguous chain on top of `ancestor`.
 fn are_consecutive(
     ancestor: &Sealed<Header>,
     hashes: &[B256],

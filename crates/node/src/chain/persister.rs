@@ -1,4 +1,4 @@
-//! The thread that writes applied blocks behind: many in one MDBX transaction per shard.
+//! The write-behind thread, which persists applied blocks in batches, with one MDBX transaction per shard.
 
 use crate::{clock::Stopwatch, error::NodeError};
 use blockraft_primitives::limits::{OVERLAY_BLOCK_COUNT_MAX, OVERLAY_KEY_COUNT_MAX};
@@ -9,19 +9,20 @@ use std::{
     time::Duration,
 };
 
-/// How long applied blocks gather before they are written.
+/// How long applied blocks accumulate before they are written.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// While blocks keep coming, they gather this many times as long as the last write took. In a large state a short batch copies
-/// a page for nearly every key; a longer one has several keys on each.
+/// Under continuous load, the batching time is this multiple of the duration of the last write. In a large state a short batch
+/// copies a page for nearly every key; a longer one has several keys on each.
 const GATHER_FACTOR: u32 = 10;
-/// The longest time for which they gather.
+/// Upper bound of the batching time.
 const GATHER_MAX: Duration = Duration::from_secs(4);
-/// A changed key that waits takes about 1 KiB with its transaction. Together they may take a fifth of the trie's limit, beside it.
+/// Bytes of the trie's memory limit per pending changed key. A pending key takes about 1 KiB with its transaction, so together they
+/// may use an additional fifth of that limit.
 const TRIE_BYTES_PER_KEY: usize = 5 << 10;
-/// Changed keys that may gather under any limit.
+/// Number of changed keys that may accumulate regardless of the memory limit.
 const GATHER_KEY_COUNT_MIN: usize = 50_000;
-/// Rounds without a block after which what waits in the pool is written all the same: until then the next block
-/// would mostly have it deleted again, and the log has it.
+/// Rounds without a block after which pool changes are persisted anyway. Until then the next block would usually delete them again,
+/// and the log holds them.
 const ROUNDS_WITHOUT_BLOCK_MAX: u32 = 10;
 /// How long a full disk is left alone before the next attempt.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl Persistence {
         store: &Store,
         trie_memory_bytes: Option<usize>,
     ) -> Result<(), NodeError> {
-        // Of its own: a thread that waits for the disk must not be one that executes blocks.
+        // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(usize::from(store.genesis().options.shards).min(WRITER_COUNT_MAX))
             .thread_name(|n| format!("persister-{n}"))
@@ -123,12 +124,12 @@ impl Persistence {
         metrics::gauge!("blockraft_storage_full").set(f64::from(u8::from(is_full)));
     }
 
-    /// Whether the disk took nothing more when it was last tried.
+    /// Returns whether the last write failed because the disk was full.
     pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Returns what was asked for meanwhile.
+    /// Waits up to `timeout` for a request to persist or stop, and returns the pending requests.
     fn wait(&self, timeout: Duration) -> State {
         let mut state = self.state.lock();
         if !state.hurry && !state.stop {
@@ -150,7 +151,7 @@ impl Persistence {
         self.persisted.notify_all();
     }
 
-    /// Blocks while more is applied and not persisted than may be.
+    /// Blocks while the backlog of applied but unpersisted changes exceeds its limit.
     pub(crate) fn wait_for_room(&self, store: &Store) {
         while !has_room(store) {
             let mut state = self.state.lock();

@@ -1,7 +1,7 @@
-//! Brings the state's pages into memory before they are needed, many at a time.
+//! Prefetches state pages from disk with many concurrent reads.
 //!
-//! A block's threads read one page after the other, and wait for the disk each time. Once the state is larger than memory, that wait is
-//! most of a block's time. What is read here is thrown away: no outcome depends on it.
+//! A block's threads read one page after the other, and wait for the disk each time. Once the state is larger than memory, that
+//! wait is most of a block's time. The prefetched values are discarded: no outcome depends on it.
 
 use crate::clock::Stopwatch;
 use alloy_consensus::Transaction as _;
@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 const READER_COUNT_MAX: usize = 16;
 /// Keys that wait for a reader. Further ones are read when they are needed.
 const QUEUE_LEN_MAX: usize = 100_000;
-/// How long a verdict on the disk holds.
+/// Interval between checks of whether pages are being read from disk.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// With more keys for each page from disk, reading every key twice costs more than it saves.
 const KEYS_PER_PAGE_MAX: u64 = 32;
@@ -33,7 +33,7 @@ type Key = (Address, Option<U256>);
 #[derive(Default)]
 pub(crate) struct ReadAhead(OnceLock<(Arc<Readers>, Mutex<DiskGauge>)>);
 
-/// Threads that come when there are keys, and go when there are none.
+/// Reader threads, which are spawned when keys are queued and exit when the queue is empty.
 struct Readers {
     read: Box<dyn Fn(Key) + Send + Sync>,
     spawner: Spawner,
@@ -47,7 +47,7 @@ struct Queue {
     reader_count: usize,
 }
 
-/// Tells whether the process has lately waited for many pages, against the keys that it used.
+/// Detects a cold page cache by comparing the process's recent page reads with the number of keys used.
 struct DiskGauge {
     checked: Stopwatch,
     /// The process's count at the last check.
@@ -61,7 +61,7 @@ impl ReadAhead {
     /// Begins to read from this store. Call it within the runtime.
     pub(crate) fn start(&self, store: Store, spawner: Spawner) {
         let read = move |(address, slot): Key| {
-            // Whoever needs the value meets the same error. A fork's base is not on this disk.
+            // Errors are ignored, because the real read will report them. A fork's base state is not on this disk.
             let Ok(view) = store.view(store.head_number()) else { return };
             let _ = match slot {
                 None => view.without_base().account(address).map(drop),
@@ -94,7 +94,7 @@ impl ReadAhead {
         self.request(diff.key_count(), keys);
     }
 
-    /// `count` is about the number of keys, which are not looked at unless they are read.
+    /// Queues keys for prefetching if it is active. `count` estimates their number; otherwise `keys` is not iterated.
     fn request(&self, count: usize, keys: impl Iterator<Item = Key>) {
         if let Some((readers, gauge)) = self.0.get()
             && gauge.lock().add_keys(count)

@@ -1,4 +1,4 @@
-//! Chains that are served for reading alone: imported, and none that a cluster may go on with.
+//! Read-only chains: imported chains that a cluster must not extend.
 
 use crate::observe::origin::EXTRA_DATA_PREFIX;
 use blockraft_api::{Submission, SubmitError};

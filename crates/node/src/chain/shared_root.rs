@@ -119,8 +119,9 @@ fn shared_state_root(
     })
 }
 
-/// Hashes `own` partitions here, takes the other roots from `wait_for_others`, and hashes here what is missing then.
-/// `wait_for_others` gets the number of keys hashed here and the time that took, nanoseconds.
+/// Computes the state root from subtrie roots: hashes the `own` partitions locally, takes the others from `wait_for_others`, and
+/// hashes any missing ones locally. `wait_for_others` receives the number of keys hashed locally and the time taken, in
+/// nanoseconds.
 pub(super) fn assemble(
     trie: &mut TrieLease<'_>,
     diff: &PartitionedDiff<'_>,

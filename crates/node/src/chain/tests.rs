@@ -314,7 +314,7 @@ fn run_random_blocks(mut world: World, blocks: u64, path: &Path) -> MemoryState 
         match world.rng.random_range(0..4) {
             0 => world.chain.trie.abandon(proposal.block.header.hash()).unwrap(),
             1 => {
-                // Another block at the same height, as after a lost lead: the first is taken back.
+                // Build another block at the same height, as after a loss of leadership: the first is reverted.
                 let other = world.build_on(&[], 2);
                 assert_ne!(other.block.header, proposal.block.header);
             }
@@ -376,7 +376,7 @@ fn blocks_of_many_transactions_have_the_root_of_a_from_scratch_trie() {
 fn a_trie_without_memory_to_spare_follows_the_chain() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
-    // One byte: all that can be dropped is, after every block.
+    // With a limit of one byte, everything evictable is evicted after every block.
     let world = World::with_crowd(&path, &[("shanghai", 0)], 4, 8_000, Some(1));
     run_random_blocks(world, 60, &path);
 }
@@ -505,8 +505,8 @@ fn roots_after_changes_are_those_of_the_blocks_that_make_them_and_leave_the_trie
     world.apply_block(&entry);
 }
 
-/// Blocks are built on up to two that are not applied; some are thrown away with all that stands on them,
-/// proofs are made in between, and other leaders' blocks come instead.
+/// Blocks are built on up to two that are not applied; some are discarded with their descendants, proofs are made in between, and
+/// other leaders' blocks come instead.
 fn check_pipelined_blocks(forks: &[(&str, u64)], seed: u64) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");

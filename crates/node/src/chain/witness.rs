@@ -47,7 +47,7 @@ impl Chain {
     }
 }
 
-/// A state that records what is read from it.
+/// A state view that records every read.
 struct ReadRecorder {
     view: StateView,
     reads: Mutex<Reads>,

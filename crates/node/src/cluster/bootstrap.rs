@@ -90,7 +90,7 @@ pub(crate) fn check_members(
     if is_whole {
         return Err(error);
     }
-    // They may have been members before what is left of the log.
+    // They may have been members in the purged part of the log.
     tracing::warn!("{error}");
     Ok(())
 }
@@ -205,7 +205,7 @@ fn not_added(own: &Introduction, leader: &Introduction) -> Option<String> {
 /// The answers of the other first members, by number.
 type Answers = BTreeMap<u64, Result<Introduction, String>>;
 
-/// `is_heard`: a cluster may be there that wants this node back.
+/// Decides the next bootstrap step. `is_heard` means that an existing cluster may still count this node as a member.
 fn plan(own: &Introduction, answers: &Answers, is_founder: bool, is_heard: bool) -> Plan {
     let number = node_number(own.id);
     if let Some(member) = answers.values().flatten().find(|other| !other.members.is_empty()) {

@@ -1,7 +1,7 @@
 //! Compares this member's chain with those of the others.
 //!
-//! Raft keeps chains equal only while no disk forgets. After one is set back to an older image, a majority can go on without
-//! entries that another member has applied. So members keep exchanging their heads:
+//! Raft keeps chains equal only if no disk loses data. After a disk is restored from an older image, a majority can continue
+//! without entries that another member has applied. Members therefore exchange their heads continuously:
 //!
 //! - A member whose chain is not its leader's is not ready. Raft puts it in quarantine, as it does when log ids contradict.
 //! - While any voter has another chain, a member leads only if a majority has its own.

@@ -160,8 +160,8 @@ impl Fitness {
         join_all(learners.map(|learner| self.probe(learner.id, self.clock.read()))).await;
     }
 
-    /// Whether this member is fit now, for a new leader, which waits for no more responses than it needs. `None` while too few
-    /// voters have reported their clocks, or the search for a second cluster goes on.
+    /// Checks this member's fitness for a new leader, waiting only for as many responses as needed. Returns `None` while too few
+    /// voters have reported their clocks or the search for a second cluster is still running.
     pub(crate) async fn check_now(&self) -> Option<bool> {
         if self.faults.has(Fault::Searching) {
             return None;
@@ -311,7 +311,7 @@ impl Fitness {
 pub(crate) struct FitnessChanges(watch::Receiver<Option<Impediment>>);
 
 impl FitnessChanges {
-    /// Waits for a change. Whether the member is fit then.
+    /// Waits for a change and returns whether the member is then fit to lead.
     pub(crate) async fn next(&mut self) -> bool {
         if self.0.changed().await.is_err() {
             // The node stops.

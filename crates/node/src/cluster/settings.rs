@@ -1,5 +1,5 @@
-//! Settings of a running cluster. An operator asks any member; the leader puts
-//! what was set into the log. The first one that reaches all members writes down what its genesis file says.
+//! Settings of a running cluster. An operator sends a change to any member, and the leader appends it to the log. The first leader
+//! that reaches all members logs the settings of its genesis file.
 
 use super::{
     capabilities::Capabilities,
@@ -54,7 +54,7 @@ pub struct ClusterSettings {
     pub set: SettingsChange,
     /// Changes that wait for their first block.
     pub waiting: Vec<SettingsChange>,
-    /// What the members can do, by id.
+    /// The capabilities of each member's release, ordered by id.
     pub members: Vec<MemberRelease>,
     /// Contracts that blocks call from Amsterdam on, if that is scheduled, and that the chain does not have.
     pub missing_contracts: Vec<Address>,
@@ -148,7 +148,7 @@ pub(crate) struct SettingsService {
 }
 
 impl SettingsService {
-    /// Does what an operator wants.
+    /// Executes an operator's settings command.
     pub(crate) async fn carry_out(&self, command: &Command) -> Reply {
         let change = match command {
             Command::Show => return Reply::Done(Box::new(self.show().await)),
@@ -239,8 +239,9 @@ impl SettingsService {
         }
     }
 
-    /// Refuses an entry that a member's program may not be able to run. A silent member counts as having what the log requires
-    /// already, since it would be excluded otherwise, and with it all that came with the first settings.
+    /// Refuses an entry that a member's program may not be able to run. An unresponsive member is assumed to support the features
+    /// that the log already requires, since it would otherwise be excluded, and also every feature introduced with the first
+    /// settings entry.
     fn check_programs(
         &self,
         members: &[ProbedMember],
@@ -268,7 +269,7 @@ impl SettingsService {
         Ok(())
     }
 
-    /// Whether the entry counts.
+    /// Proposes a settings entry and returns whether it was accepted.
     async fn propose(&self, content: SettingsContent) -> Result<bool, ProposeError> {
         let after = self.chain.store.settings().record().index;
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();

@@ -1,9 +1,9 @@
-//! How this member and its cluster are: what `/readyz`, `eth_syncing`, `blockraft status` and the metrics say.
+//! The status of this member and its cluster, as reported by `/readyz`, `eth_syncing`, `blockraft status` and the metrics.
 //!
-//! Raft's own view does not do for that. After a start it names the leader of before, and a member that was away does not
-//! know what it lacks. So a leader has a majority confirm it, every half a second, and any other member asks its leader. An
-//! answer counts for three seconds; one that comes after a longer silence says what the member has to reach before it counts
-//! as being in sync again.
+//! Raft's own view is insufficient: after a restart it names the previous leader, and a member that was offline does not know how
+//! far behind it is. So a leader confirms its leadership with a majority every half second, and every other member polls its
+//! leader. A response is valid for three seconds; the first one after a longer gap sets the position that the member must reach to
+//! be in sync again.
 
 use super::{
     comparison::{ChainComparison, ChainPoint},
@@ -20,8 +20,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// How long an answer counts, and how long a member in sync may take to get what it says: longer than any election takes,
-/// and than a slow disk.
+/// How long a response stays valid, and how long an in-sync member may take to reach its position. It exceeds the delay of an
+/// election or a slow disk.
 const ANSWER_VALID: Duration = Duration::from_secs(3);
 /// Time from one question to the next.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ const ASK_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 /// Blocks that may be on their way to a member that has all it needed.
 const NEAR_BLOCK_COUNT: u64 = 8;
 
-/// How far a member is.
+/// A member's progress in the log and the chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Position {
     /// Last log entry that it has applied.
@@ -262,7 +262,7 @@ fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position, peers: &mu
     }
 }
 
-/// Raft's status, and what is wrong with this node, in the words of `blockraft_status`.
+/// Converts Raft's status and this node's fault into the response of `blockraft_status`.
 pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> ClusterStatus {
     let mut status = ClusterStatus {
         node_id: node_number(raft.id),
@@ -329,7 +329,7 @@ mod tests {
         Position { index, block }
     }
 
-    /// What is published of a member at `own`: the leader, and where it began and what it has heard of if it is syncing.
+    /// Returns the published status of a member at `own`: its leader and, if it is syncing, its starting and highest blocks.
     fn seen(
         standing: &SyncState,
         now: Instant,

@@ -149,7 +149,7 @@ impl DevelopmentService {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         let applied = self.peers.wait_for_index(reply.index, deadline).await;
         applied.map_err(|_| DevelopmentError::Behind)?;
-        // A revert forgets the blocks that are owed: the head may then never reach `until`.
+        // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
             let tip = self.chain.tip();
             tip.header.number < until && tip.owed > 0

@@ -43,7 +43,7 @@ pub(crate) struct Replayer {
     builder: Arc<BlockBuilder>,
     peers: Peers,
     upload: Mutex<Vec<u8>>,
-    /// Not the chain's, whose blocks go on meanwhile. It runs one job at a time.
+    /// A distributor separate from the chain's, which keeps producing blocks meanwhile. It runs one job at a time.
     distributor: Mutex<Distributor>,
 }
 

@@ -1,4 +1,4 @@
-//! Forkchoice: the head goes where the consensus client says, in one entry of the log.
+//! Applies a consensus client's forkchoice update, moving the head in one log entry.
 
 use super::{
     Engine, branch::tip_header, head_moving_error, internal, invalid, not_terminal, valid,
@@ -102,7 +102,7 @@ impl Engine {
         Err(head_moving_error())
     }
 
-    /// Says once that a head is unknown: clients name it again and again.
+    /// Reports an unknown head only once, because clients send it repeatedly.
     fn report_unknown(&mut self, head: B256) {
         if self.payloads.get_invalid(&head).is_some() || self.unknown_head == head {
             return;
@@ -127,8 +127,8 @@ impl Engine {
         plan_head(&self.payloads, &goal, |hash| self.committed(hash))
     }
 
-    /// Whether this member's client has not seen the `head` that another member's client has named: it asks for a lower and older
-    /// `tip`, is not in a later slot, and has named none of the blocks that would be taken back.
+    /// Returns whether this member's consensus client lags behind the `head` set by another member's client: it requests a lower
+    /// and older `tip`, is not in a later slot, and has chosen none of the blocks that would be unwound.
     fn is_behind(
         &self,
         branch: &Branch,
@@ -143,7 +143,7 @@ impl Engine {
         Ok(self.committed(&self.client_head)?.is_none_or(|named| named <= branch.ancestor.0))
     }
 
-    /// What is safe and final after a call of a client that is behind: it moves neither back, nor off the chain.
+    /// Returns the safe and finalized blocks after a call from a lagging client. Neither moves backwards or off the chain.
     fn later_finality(&self, state: &ForkchoiceState) -> Result<Finality, EngineError> {
         let known = *self.chain.finality.borrow();
         let later = |named: B256, known: B256| -> Result<B256, EngineError> {
@@ -155,7 +155,7 @@ impl Engine {
         })
     }
 
-    /// What is safe and final from now on: what is final never goes back, and a client that names nothing changes nothing.
+    /// Returns the new safe and finalized blocks. Finality never moves backwards, and a zero hash keeps the current value.
     fn finality(&self, branch: &Branch, state: &ForkchoiceState) -> Result<Finality, EngineError> {
         let known = *self.chain.finality.borrow();
         let height = |hash: &B256| match branch.payloads.iter().find(|p| p.header.hash() == *hash) {
@@ -170,8 +170,8 @@ impl Engine {
         Ok(Finality { safe: or(safe, known.safe), finalized: or(finalized, known.finalized) })
     }
 
-    /// Proposes what leads to the goal; `head` is the present one. Entries that do not fit the chain any more are left out when
-    /// they are applied: whether the head is where it should be is for the caller to look at.
+    /// Proposes the entries that move the current `head` to the goal. Entries that no longer fit the chain are skipped when
+    /// applied, so the caller must check the resulting head.
     async fn carry_out(
         &self,
         change: HeadMove,
@@ -226,7 +226,7 @@ impl Engine {
         }
     }
 
-    /// The same by the entries of the first release, one for each block: in between, clients see the common ancestor.
+    /// Moves the head using the first release's entries, one per block. In between, clients see the common ancestor.
     async fn carry_out_singly(
         &self,
         branch: Option<&Branch>,

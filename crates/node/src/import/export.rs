@@ -5,17 +5,17 @@ use blockraft_primitives::StateError;
 use blockraft_storage::Store;
 use std::{io::Write, ops::RangeInclusive};
 
-/// Why a chain was not written.
+/// An error while exporting a chain.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// Blocks that the chain does not have.
     #[error("blocks {from} to {to} were asked for, the chain has 0 to {head}")]
     Range {
-        /// First.
+        /// The first block requested.
         from: u64,
-        /// Last.
+        /// The last block requested.
         to: u64,
-        /// The chain's last.
+        /// The chain's head.
         head: u64,
     },
     /// Blocks that were pruned.
@@ -35,7 +35,7 @@ pub enum ExportError {
     Write(#[from] std::io::Error),
 }
 
-/// The blocks of the chain from one to another; to the last one when none is named.
+/// Validates and returns the range of blocks to export. The end defaults to the head.
 ///
 /// # Errors
 /// [`ExportError::Range`] or [`ExportError::Pruned`] when the chain does not have them all.
@@ -59,8 +59,7 @@ pub fn export_range(
     Ok(from..=to)
 }
 
-/// Writes these blocks, one after the other; never more than one is in memory. `report` is told of each.
-/// Returns the bytes written.
+/// Writes the blocks in order, holding one in memory at a time and calling `report` for each. Returns the bytes written.
 pub fn export_chain(
     store: &Store,
     blocks: RangeInclusive<u64>,

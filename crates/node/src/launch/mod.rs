@@ -80,13 +80,14 @@ impl Node {
             spawner.spawn_critical("logging of base values", upkeep.run(tasks.peers.clone()));
         }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
-            // It is its whole cluster: its first client finds a leader. If it takes longer, clients wait.
+            // A single-member cluster waits for its own election, so that the first client finds a leader. After the timeout,
+            // clients wait instead.
             let mut status = tasks.raft.status();
             let leads = status.wait_for(|now| now.is_leader() && now.applied_index.is_some());
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, leads).await;
         }
         if config.engine_api.is_some() && config.raft.members.len() > 1 {
-            // A consensus client asks no other member while it reaches this one: first it has what they were told.
+            // Catch up with the cluster first: a consensus client does not fail over while it can reach this member.
             let mut cluster = tasks.cluster.clone();
             let ready = cluster.wait_for(|status| status.unready_reasons().is_empty());
             let _ = tokio::time::timeout(ELECTION_TIMEOUT, ready).await;
@@ -174,7 +175,7 @@ impl Node {
         }
     }
 
-    /// Completes when the node cannot go on: another member leads, this process should end.
+    /// Completes with the error when the node fails fatally. The process should then exit and leave leadership to another member.
     pub async fn failed(&mut self) -> NodeError {
         let mut divergence = self.chain.divergence.subscribe();
         tokio::select! {
@@ -191,9 +192,8 @@ impl Node {
         }
     }
 
-    /// Stops in an order that clients do not notice. The consensus client's port closes first; `/readyz` sends other clients
-    /// elsewhere while all goes on; WebSockets end; leadership is handed over; the RPC port closes; what is applied is
-    /// written down.
+    /// Shuts down gracefully. In order: closes the Engine API port; fails `/readyz` while still serving, so that clients move
+    /// elsewhere; closes WebSockets; transfers leadership; closes the RPC port; persists the applied state.
     pub async fn shutdown(self) {
         self.rpc.stop_engine();
         self.rpc.drain(self.drain).await;

@@ -21,7 +21,7 @@ use futures::future::{BoxFuture, FutureExt};
 use std::sync::{Arc, OnceLock};
 use tokio::{sync::watch, task::spawn_blocking, time::Instant};
 
-/// The transport's handler for all that is not Raft's own.
+/// The transport's handler for all non-Raft requests.
 #[derive(Debug)]
 pub(super) struct PeerHandler(pub(super) Arc<PeerServices>);
 

@@ -1,4 +1,4 @@
-//! What a member starts to agree with the others: the transport between members, and Raft over it.
+//! Starts a member's consensus layer: the peer transport and Raft on top of it.
 
 use crate::{
     NodeConfig,
@@ -87,7 +87,7 @@ impl Consensus {
         })
     }
 
-    /// Responds to other members from now on; `data` serves all that is not Raft's own.
+    /// Starts serving other members; `data` handles all non-Raft requests.
     pub(super) fn serve(
         self,
         programs: Arc<Programs>,

@@ -1,4 +1,4 @@
-//! What a member starts for its clients: the RPC server, and the Engine API for a consensus client.
+//! Starts a member's client-facing servers: JSON-RPC and the Engine API.
 
 use super::{backend, tasks::Tasks};
 use crate::{

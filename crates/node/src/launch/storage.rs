@@ -1,4 +1,4 @@
-//! What a member starts on its disk: store, chain, and the thread that writes applied blocks behind.
+//! Starts a member's storage: the store, the chain and the write-behind thread.
 
 use super::chain_mode;
 use crate::{
@@ -15,8 +15,8 @@ use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// How long a start waits for the process that used the directory before: one that was killed holds it until
-/// the kernel has taken it apart, and may be replaced before that.
+/// How long startup waits for the directory lock. A killed process holds it until the kernel has cleaned it up, which may be after
+/// its replacement starts.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);

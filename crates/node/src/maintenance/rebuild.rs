@@ -1,4 +1,4 @@
-//! Shards built anew, to name what is wrong with the old ones and to replace them.
+//! Rebuilds shards, to locate damage in the existing ones and to replace them.
 
 use super::{Damage, Maintenance, Progress, ScrubReport, scrub};
 use crate::error::NodeError;
@@ -40,12 +40,12 @@ pub struct RepairReport {
     pub shards: Vec<usize>,
     /// From what; `None` if nothing had to be done.
     pub source: Option<Source>,
-    /// The last look: of the state as it is now.
+    /// The final scrub report, of the state after the repair.
     pub report: ScrubReport,
 }
 
-/// Names what is wrong where a scrub could only tell that the root is: builds the shards anew beside the
-/// old ones and compares. Adds to `report`; the directory stays as it is.
+/// Locates the damage when a scrub found only a wrong root: rebuilds the shards beside the existing ones and compares them. Adds
+/// the findings to `report` and leaves the directory unchanged.
 pub fn locate(maintenance: &mut Maintenance, report: &mut ScrubReport) -> Result<(), NodeError> {
     if report.root_matches() {
         return Ok(());
@@ -136,7 +136,7 @@ pub(super) fn repair_with(
             return Err(error);
         }
     };
-    // What is wrong with the chain cannot be healed here, and was told.
+    // Check only the rebuilt shards: damage to the block data cannot be repaired here and was already reported.
     let after = scrub(maintenance, &progress)?;
     if let Some(damage) = after.damage.iter().find(|d| d.shard.is_some_and(|s| shards.contains(&s)))
     {
@@ -197,7 +197,7 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
         for record in &records {
             for (header, diff) in blocks_in(record.index, &record.bytes)? {
                 let hash = header.hash_slow();
-                // What was left out, or taken back by a consensus client, is in the log and not in the chain.
+                // Skip blocks that are in the log but not in the chain: rejected ones, and those unwound by a consensus client.
                 if header.number != reached + 1
                     || maintenance.block_hash(header.number)? != Some(hash)
                 {

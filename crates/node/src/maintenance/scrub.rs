@@ -1,4 +1,4 @@
-//! Every subtree hashed again from flat state, and held against the header.
+//! Rehashes every subtree from the flat state and compares the root with the header's.
 
 use super::{Damage, Maintenance};
 use crate::error::NodeError;
@@ -31,7 +31,7 @@ pub struct ScrubReport {
     pub block: u64,
     /// Root of the flat state.
     pub state_root: B256,
-    /// What the block's header says.
+    /// The state root in the block's header.
     pub expected_state_root: B256,
     /// Accounts hashed.
     pub accounts: usize,
@@ -56,7 +56,7 @@ impl ScrubReport {
 /// Reads all shards, on the rayon pool of the caller. `progress` is called after each partition.
 ///
 /// # Errors
-/// None for what is wrong on disk: that is in the report.
+/// Damage on disk is not an error: it is listed in the report.
 pub fn scrub(
     maintenance: &Maintenance,
     progress: impl Fn(Progress) + Sync,

@@ -1,4 +1,4 @@
-//! What is left of a cluster that has lost its majority for good.
+//! Disaster recovery from a surviving member of a cluster that has permanently lost its majority.
 
 use super::Maintenance;
 use crate::NodeError;
@@ -13,8 +13,8 @@ pub fn survey(maintenance: &Maintenance) -> Result<Survivor, NodeError> {
     Ok(blockraft_raft::survey(maintenance.raft_log(), maintenance.applied())?)
 }
 
-/// Makes a stopped member the first and only one of a new cluster, which has the old one's chain. Members of the old one
-/// that come back cannot reach it, nor it them, from the first step on: what is interrupted can be repeated.
+/// Makes a stopped member the sole founder of a new cluster that continues the old chain. The first step isolates it from any
+/// returning members of the old cluster, so an interrupted call can safely be repeated.
 pub fn found_cluster(
     maintenance: &mut Maintenance,
     survivor: &Survivor,

@@ -96,7 +96,7 @@ impl ClosedDirectory {
         write(&file, &bytes);
     }
 
-    /// Scrubs and says what is wrong where.
+    /// Scrubs the directory and returns the located damage.
     fn damage(&self) -> Vec<Damage> {
         let mut maintenance = self.open();
         let mut report = scrub(&maintenance, |_| {}).unwrap();
@@ -142,7 +142,7 @@ fn shard_of(address: Address) -> usize {
     usize::from(keccak256(address)[0]) * SHARDS / 256
 }
 
-/// Of a record of the accounts table.
+/// Returns the shard, partition, table and key of a damaged record.
 fn place(damage: &Damage) -> (Option<usize>, Option<u8>, Option<&'static str>, Option<B256>) {
     (damage.shard, damage.partition, damage.table, damage.key)
 }

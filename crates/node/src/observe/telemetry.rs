@@ -15,7 +15,7 @@ const SECONDS: [f64; 16] = [
 /// How often samples of histograms are added up. Until then each of them takes memory of its own.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The help text of every metric, a line each; the house rules (`tidy.rs`) look here for all that the code counts.
+/// The help text of every metric, one per line. The `tidy.rs` test checks that every metric in the code is listed here.
 const HELP: &str = "\
 blockraft_block_age_seconds Time since the timestamp of the last block, by this member's clock.
 blockraft_block_dropped_txs_total Transactions that left the pool because no block could include them, by reason.

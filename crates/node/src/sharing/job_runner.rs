@@ -121,7 +121,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
                 self.step(&mut state, now, JobEvent::Timer);
                 continue;
             }
-            // The loop looks at what has changed.
+            // The loop rechecks the state after any wakeup.
             match state.wake {
                 Some(wake) => {
                     let _ = self.changed.wait_until(&mut state, self.clock.instant_at(wake));

@@ -33,9 +33,9 @@ const INLINE_COUNT_MAX: usize = CHUNK_LEN_MIN;
 /// Their bytes together. A transaction with blobs is longer.
 const INLINE_BYTES_MAX: usize = 32 * 1024;
 
-/// Recovers the senders of all that may join the chain.
+/// The shared sender recoverer for all transactions that may enter the chain.
 static RECOVERER: LazyLock<Recoverer> = LazyLock::new(|| {
-    // With a seed that others know, they could make signatures that take longer.
+    // The seed is random, because an attacker who knew it could craft signatures that are slow to recover.
     let recoverer = Recoverer::new(B256::random());
     if recoverer.has_failed() {
         tracing::warn!(
@@ -64,7 +64,7 @@ pub(crate) struct Recovery {
     turns: Arc<Semaphore>,
 }
 
-/// Leave to keep one core busy.
+/// A permit to use one core.
 pub(crate) type CorePermit = Option<OwnedSemaphorePermit>;
 
 impl Recovery {
@@ -131,7 +131,7 @@ impl Recovery {
         chosen
     }
 
-    /// Off the tasks' threads. Nothing where the process is stopping.
+    /// Runs `work` outside the async runtime's threads. Returns an empty result during shutdown.
     async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Vec<T> + Send + 'static,
@@ -164,7 +164,7 @@ fn signed_hashes(parsed: &[DecodedTransaction]) -> impl Iterator<Item = SignedHa
     parsed.iter().filter_map(|one| one.as_ref().ok()).map(|(_, signed)| *signed)
 }
 
-/// `senders` has one for each that was parsed.
+/// Pairs the decoded transactions with `senders`, which has one element per successfully decoded transaction.
 fn attach_senders(
     parsed: Vec<DecodedTransaction>,
     senders: Vec<Option<Address>>,
@@ -188,7 +188,7 @@ pub(crate) fn recover_all(signed: &[SignedHash]) -> Vec<Option<Address>> {
     senders
 }
 
-/// The transactions of block `number` with their senders, or what is wrong with them.
+/// Recovers the senders of the transactions of block `number`. Returns a result for each transaction.
 pub(crate) fn recover_block(
     spec: &ChainSpec,
     number: u64,

@@ -72,7 +72,7 @@ async fn blobs_of_the_pool_come_with_the_block_that_includes_their_transaction()
     let client = world.client(1);
     let (raw, blob) = blob_transfer(0);
     let hash = client.result("eth_sendRawTransaction", json!([raw])).await;
-    // The same again is the same success.
+    // Resending the transaction returns the same hash.
     assert_eq!(client.result("eth_sendRawTransaction", json!([raw])).await, hash);
     let pooled = client.result("eth_getTransactionByHash", json!([hash])).await;
     assert_eq!(pooled["blobVersionedHashes"], json!([blob]));
@@ -198,7 +198,7 @@ async fn safe_and_final_blocks_are_those_that_the_client_names() {
     }
     assert_eq!(client.set_head(unknown).await, syncing());
     assert_eq!(client.set_head(B256::ZERO).await, ("INVALID".to_owned(), None));
-    // What lies below the last final block is no head any more.
+    // A block below the finalized block can no longer become the head.
     let updated = client.forkchoice(hashes[0], B256::ZERO, B256::ZERO).await;
     assert_eq!(updated["payloadStatus"]["status"], "VALID");
     assert_eq!(client.block("latest").await, Some((3, hashes[3])));
@@ -222,7 +222,7 @@ async fn a_chain_goes_on_after_a_restart() {
     world.ready(1).await;
     let client = world.client(1);
     assert_eq!(client.head().await, (2, second.hash()));
-    // What was not the head is still known: the client does not name it again.
+    // The side branch survives the restart, so the client need not send its payload again.
     assert_eq!(client.set_head(branch.hash()).await, valid(branch.hash()));
     assert_eq!(client.head().await, (2, branch.hash()));
     let updated = client.forkchoice(branch.hash(), first.hash(), genesis.hash()).await;

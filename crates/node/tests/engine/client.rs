@@ -1,4 +1,4 @@
-//! A consensus client, as far as tests need one: JSON-RPC over HTTP with a token.
+//! A minimal consensus client for tests: JSON-RPC over HTTP with a JWT.
 
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip4844::kzg_to_versioned_hash;
@@ -12,7 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// What all nodes of these tests share with their consensus client.
+/// The JWT secret shared by all test nodes and their consensus client.
 pub(crate) const SECRET: JwtSecret = JwtSecret::new([0x5e; 32]);
 
 /// Talks to one node's Engine API.
@@ -20,7 +20,7 @@ pub(crate) const SECRET: JwtSecret = JwtSecret::new([0x5e; 32]);
 pub(crate) struct Client(pub(crate) SocketAddr);
 
 impl Client {
-    /// A call's whole answer.
+    /// Calls a method and returns the whole JSON-RPC response.
     pub(crate) async fn call(&self, method: &str, params: Value) -> Value {
         let body = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
         let body = body.to_string();
@@ -53,7 +53,7 @@ impl Client {
         answer["error"]["code"].as_i64().unwrap_or_else(|| panic!("{method}: {answer}"))
     }
 
-    /// `status` and `latestValidHash`; a valid or unknown payload has no error text, an invalid one has.
+    /// Sends a payload and returns its `status` and `latestValidHash`. Only an invalid payload may have an error text.
     pub(crate) async fn new_payload(&self, payload: &Payload) -> (String, Option<B256>) {
         let status = self.result(payload.method(), payload.params()).await;
         assert_eq!(
@@ -64,19 +64,19 @@ impl Client {
         parts(&status)
     }
 
-    /// The same of the head after forkchoice, nothing being safe or final.
+    /// Sets the head by a forkchoice update without safe or finalized blocks. Returns its `status` and `latestValidHash`.
     pub(crate) async fn set_head(&self, head: B256) -> (String, Option<B256>) {
         let updated = self.forkchoice(head, B256::ZERO, B256::ZERO).await;
         parts(&updated["payloadStatus"])
     }
 
-    /// The whole answer of forkchoice.
+    /// Sends a forkchoice update and returns its whole result.
     pub(crate) async fn forkchoice(&self, head: B256, safe: B256, finalized: B256) -> Value {
         let state = forkchoice_state(head, safe, finalized);
         self.result("engine_forkchoiceUpdatedV3", json!([state])).await
     }
 
-    /// Forkchoice, then the block that the node builds on that head.
+    /// Sets the head and returns the payload that the node builds on it.
     pub(crate) async fn build(&self, head: B256, attributes: Value) -> Payload {
         let state = forkchoice_state(head, B256::ZERO, B256::ZERO);
         let updated = self.result("engine_forkchoiceUpdatedV3", json!([state, attributes])).await;
@@ -140,7 +140,7 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
-    /// A block as a payload of a version. Its requests are not in a block: they are none here.
+    /// Converts a block into a payload of the given version. Blocks do not carry execution requests, so the payload has none.
     pub(crate) fn of_block(version: u8, block: &Block<TxEnvelope>) -> Self {
         use alloy_consensus::Transaction;
         let blobs = block.body.transactions.iter().filter_map(|tx| tx.blob_versioned_hashes());

@@ -70,7 +70,7 @@ async fn the_client_may_talk_to_any_node_and_nodes_may_fall() {
     name(&follower, &[&two, &beside]).await;
     set_head(&follower, two.hash()).await;
     assert_eq!(follower.head().await, (2, two.hash()));
-    // Blocks are taken back on every node.
+    // The reorg happens on every node.
     set_head(&follower, beside.hash()).await;
     for id in 1..=3 {
         follows(&world.client(id), (2, beside.hash())).await;
@@ -80,7 +80,7 @@ async fn the_client_may_talk_to_any_node_and_nodes_may_fall() {
         );
     }
 
-    // The leader falls; the client goes on with another node, which was not told of the block by it.
+    // The leader stops. The client fails over to a node to which it never sent the block.
     world.stop_node(first_leader).await;
     let client = world.client(others[1]);
     set_head(&client, two.hash()).await;
@@ -112,7 +112,7 @@ async fn what_one_node_was_told_holds_for_the_others() {
     // Named and valid, and no head yet: a block, and one on it.
     let one = client.build(genesis.hash(), attributes(12, FEES)).await;
     let two = client.build(one.hash(), attributes(24, FEES)).await;
-    // Begun there, and given here.
+    // Start the build on one member and fetch the payload from another.
     let state = forkchoice_state(two.hash(), B256::ZERO, B256::ZERO);
     let begun = client.result("engine_forkchoiceUpdatedV3", json!([state, attributes(36, FEES)]));
     let id = begun.await["payloadId"].clone();
@@ -153,7 +153,7 @@ async fn a_client_that_is_behind_takes_no_blocks_back() {
         assert_eq!(behind.block("finalized").await, Some((2, hashes[2])));
         assert_eq!(behind.block("safe").await.unwrap().0, number.max(3) as u64);
     }
-    // One that was there takes them back.
+    // A client that has seen these blocks may unwind them.
     assert_eq!(ahead.set_head(hashes[3]).await, valid(hashes[3]));
     assert_eq!(ahead.head().await, (3, hashes[3]));
     world.stop().await;
@@ -217,6 +217,6 @@ async fn a_transaction_that_waits_for_a_majority_does_not_outlive_its_node() {
     assert!(tokio::time::timeout(Duration::from_millis(200), send).await.is_err(), "it waits");
     let began = Instant::now();
     world.stop_node(1).await;
-    // A stop waits three seconds for tasks that go on.
+    // Shutdown would wait three seconds for a task that was still running.
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }

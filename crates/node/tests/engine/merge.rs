@@ -1,5 +1,5 @@
-//! Where a consensus client takes over a chain of proof of work: at the block that reached the terminal total
-//! difficulty, at no other.
+//! The merge transition: a consensus client may take over a proof-of-work chain only at the block that reached the terminal total
+//! difficulty.
 
 use crate::{
     client::{Client, Payload, invalid, valid},
@@ -67,7 +67,7 @@ async fn a_chain_is_taken_over_at_the_block_that_reached_the_terminal_difficulty
         assert_eq!(client.set_head(head).await, invalid(B256::ZERO));
     };
 
-    // One block short of it nothing can be taken over.
+    // One block before the terminal block, no transition is possible.
     let short = &work[..first - 1];
     let world = World::start_over(&genesis, &encoded(short)).await;
     let client = world.client(1);
@@ -81,7 +81,7 @@ async fn a_chain_is_taken_over_at_the_block_that_reached_the_terminal_difficulty
     }
     world.stop().await;
 
-    // At it, no block below it can.
+    // At the terminal block, no earlier block is accepted as the transition's parent.
     let world = World::start_over(&genesis, &encoded(work)).await;
     let client = world.client(1);
     let terminal = work.last().unwrap().header.hash_slow();
@@ -90,7 +90,7 @@ async fn a_chain_is_taken_over_at_the_block_that_reached_the_terminal_difficulty
     let child = payload_of(&genesis, &child_of(head, &stake[0]));
     assert_eq!(client.new_payload(&child).await, invalid(B256::ZERO));
     assert_eq!(client.set_head(terminal).await, valid(terminal));
-    // What is wrong on it has no valid ancestor that the consensus client could name.
+    // An invalid child of the terminal block has no valid proof-of-stake ancestor, so `latestValidHash` is zero.
     let mut wrong = stake[0].clone();
     wrong.header.state_root = B256::repeat_byte(1);
     assert_eq!(client.new_payload(&payload_of(&genesis, &wrong)).await, invalid(B256::ZERO));

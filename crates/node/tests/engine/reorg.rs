@@ -76,7 +76,7 @@ async fn the_head_goes_to_another_branch_and_back() {
     // The state is that of its branch at every height.
     let at = |id: &'static str| client.result("eth_getBalance", json!([BOB, id]));
     assert_eq!((at("0x2").await, at("0x3").await), (json!("0x0"), json!("0x44c")));
-    // And the chain goes on there.
+    // The chain can be extended on that branch.
     let on = extend(&client, b[0].hash(), 4..=6, 2).await;
     assert_eq!(client.head().await, (6, on[2].hash()));
     world.stop().await;
@@ -93,7 +93,7 @@ async fn payloads_of_any_known_branch_are_executed() {
     let b = extend(&client, genesis.hash(), 1..=3, 1).await;
     world.stop().await;
 
-    // Another cluster is told of them without being moved: child after child, branch beside branch.
+    // Send the payloads of both branches to another cluster without moving its head.
     let world = World::start(&genesis, 1).await;
     let client = world.client(1);
     assert_eq!(client.new_payload(&a[1]).await, syncing());

@@ -25,7 +25,7 @@ pub(crate) fn unpacked(pack: &str, fits: impl Fn(&str) -> bool) -> Option<(TempD
     sample(pack, fits, 1)
 }
 
-/// The same of every `step`th JSON file.
+/// Unpacks every `step`th JSON file of a pack among those whose name fits.
 fn sample_json(
     pack: &str,
     fits: impl Fn(&str) -> bool,
@@ -161,7 +161,7 @@ async fn payloads_of_amsterdam_are_what_the_suite_says() {
     played.collect::<()>().await;
 }
 
-/// Names a test's payloads, each valid one made the head, and looks at what comes of them. How many they were.
+/// Sends a test's payloads, makes each valid one the head, and checks the results. Returns the number of payloads.
 async fn drive(client: &Client, name: &str, test: &Value) -> usize {
     let payloads = test["engineNewPayloads"].as_array().unwrap();
     for call in payloads {
@@ -200,7 +200,7 @@ async fn check_state(client: &Client, name: &str, test: &Value) {
     }
 }
 
-/// What becomes of one block of a test as a payload.
+/// Sends one block of a test as a payload. Returns whether it was accepted, or `None` if it cannot be sent as a payload.
 async fn play(
     client: &Client,
     name: &str,

@@ -52,7 +52,7 @@ pub(crate) fn merged_config(chain_id: u64) -> Value {
     serde_json::to_value(network("Paris", chain_id).unwrap()).unwrap()
 }
 
-/// The same with other keys in its `config`.
+/// Returns the test genesis with `changes` applied to its `config`.
 pub(crate) fn genesis_with(changes: &Value) -> ClusterGenesis {
     use alloy_eips::{eip2935, eip4788, eip7002, eip7251};
     let mut config = merged_config(7);
@@ -142,8 +142,7 @@ pub(crate) fn blob_transfer(nonce: u64) -> (String, B256) {
     (hex::encode_prefixed(envelope.encoded_2718()), blob)
 }
 
-/// Below the range from which the system takes ports for outgoing connections: a node that starts again
-/// finds its port free.
+/// Returns a free address whose port is below the ephemeral range, so that a restarted node finds it still free.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 10_000 + (std::process::id() % 40) as u16 * 250;

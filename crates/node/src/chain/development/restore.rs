@@ -11,8 +11,8 @@ impl Chain {
     /// Appends the blocks that are above the head, as part of the entry at `index`. Returns the problem of the first one that
     /// cannot join the chain.
     ///
-    /// The entry does not count as applied yet: after a crash it goes on behind the blocks that are there. A block keeps its
-    /// hash if its parent and its changes are those of the chain that was saved.
+    /// The entry is not marked as applied yet: after a crash it resumes after the blocks already stored. A block keeps its hash if
+    /// its parent and its changes are those of the chain that was saved.
     pub(super) fn restore_blocks(
         &self,
         index: u64,

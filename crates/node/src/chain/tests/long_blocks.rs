@@ -19,7 +19,7 @@ fn a_block_is_cut_below_the_limit_of_an_entry() {
     assert!((1..all).contains(&cut.content.transactions.len()));
     world.apply_block(&cut.entry);
 
-    // No transaction fits: each leaves the pool with a block of its own, and the chain goes on.
+    // No transaction fits: each leaves the pool with a block of its own, and the chain keeps advancing.
     Arc::get_mut(&mut world.builder).unwrap().entry_bytes_max = empty;
     while world.chain.pool.read().status().0 > 0 {
         let proposal = world.build();

@@ -1,4 +1,4 @@
-//! Entries that cannot be applied are refused, and the chain goes on.
+//! Entries that cannot be applied are rejected without stopping the chain.
 
 use super::*;
 use blockraft_primitives::{
