@@ -1,4 +1,4 @@
-//! From a genesis file's `config` to the rules in force at a block.
+//! Derives the rules in force at a block from a genesis file's `config`.
 
 use crate::{BlobLimits, ClusterOptions, Dialect, GenesisError, SettingsChange};
 use alloy_consensus::Header;
@@ -51,12 +51,13 @@ pub(crate) fn blob_forks() -> impl Iterator<Item = &'static str> {
     fork_keys().filter_map(|key| key.strip_suffix("Time")).filter(|fork| *fork != "shanghai")
 }
 
-/// A block's height or time, whichever a fork's key speaks of.
+/// Returns the block's timestamp if the fork's key is time-based, otherwise its number.
 pub(crate) fn place_of(key: &str, number: u64, timestamp: u64) -> u64 {
     if key.ends_with("Time") { timestamp } else { number }
 }
 
-/// The config for any JSON reader: a terminal total difficulty beyond 64 bits, as mainnet's, is text.
+/// Returns the config in a form that any JSON reader accepts: a terminal total difficulty beyond 64 bits, such as mainnet's,
+/// becomes a string.
 pub(crate) fn portable_config(config: &ChainConfig) -> ChainConfig {
     let mut config = config.clone();
     if let Some(terminal) =
@@ -85,14 +86,14 @@ pub struct ChainSpec {
     first_block: u64,
 }
 
-/// Rules for transactions that a development chain does without.
+/// Transaction rules that a development chain waives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Exemptions {
     /// Contracts may send transactions (EIP-3607), and accounts without a signature.
     pub any_sender: bool,
     /// A transaction may ask for all gas of a block (EIP-7825).
     pub any_gas_limit: bool,
-    /// anvil's lifts the limits of the pool, and has its own rule for the base fee.
+    /// The compatibility dialect. anvil's lifts the pool's limits and has its own base fee rule.
     pub dialect: Dialect,
 }
 
@@ -119,7 +120,7 @@ impl ChainSpec {
         Self { first_block, ..self }
     }
 
-    /// The same rules but for those that the chain's options lift.
+    /// Returns these rules with the exemptions that the chain's options grant.
     pub(crate) fn with_exemptions(&self, options: &ClusterOptions) -> Self {
         let any_gas_limit = options.development && !options.tx_gas_cap;
         let dialect = if options.development { options.dialect } else { Dialect::Geth };
@@ -197,7 +198,7 @@ impl ChainSpec {
         (!merged_from_genesis(&self.config, terminal)).then_some(terminal)
     }
 
-    /// The same rules, with the first block after proof of work at a known height, or at none yet.
+    /// Returns these rules with the first proof-of-stake block set to `block`, or unknown if `None`.
     pub fn merged_at(&self, block: Option<u64>) -> Result<Self, GenesisError> {
         let mut config = self.config.clone();
         config.merge_netsplit_block = block;
@@ -207,7 +208,7 @@ impl ChainSpec {
         Ok(Self { config, forks, ..self.clone() })
     }
 
-    /// The same rules, with other beginnings of some forks, named by their keys of a genesis file, and other blobs.
+    /// Returns these rules with changed fork activations, keyed as in a genesis file, and changed blob limits.
     pub(crate) fn with_forks<'a>(
         &self,
         forks: impl Iterator<Item = (&'a String, &'a Option<u64>)>,
@@ -228,7 +229,7 @@ impl ChainSpec {
         serde_json::to_value(portable_config(&self.config)).ok()?.get(key)?.as_u64()
     }
 
-    /// The newest fork that a block is of.
+    /// Returns the latest fork that is active at a block.
     pub fn fork_of(&self, header: &Header) -> EthereumHardfork {
         let is_active = |condition: &ForkCondition| match condition {
             ForkCondition::Timestamp(time) => header.timestamp >= *time,
@@ -268,7 +269,7 @@ impl EthExecutorSpec for ChainSpec {
     }
 }
 
-/// alloy looks for Amsterdam's parameters under a name that no genesis file has.
+/// Returns the blob schedule, working around alloy's lookup of Amsterdam's parameters under a name that no genesis file uses.
 fn blob_schedule(config: &ChainConfig) -> BlobScheduleBlobParams {
     let mut config = config.clone();
     if let Some(params) = config.blob_schedule.remove("amsterdam") {

@@ -1,5 +1,4 @@
-//! What test suites ask of a development chain beside transactions: other accounts, another time, blocks on demand, and the
-//! way back to an earlier moment.
+//! Test-method state of a development chain: account edits, time control, mining on demand, and snapshots.
 //!
 //! All of it is replicated state. A `Development` entry of the log changes it, on every member alike, and only where the
 //! members have agreed that the chain is for development.
@@ -35,11 +34,11 @@ use std::{
 pub struct DevelopmentEntry {
     /// The leader's clock, milliseconds since 1970.
     pub now_ms: u64,
-    /// What a client asked for.
+    /// The client's command.
     pub command: DevelopmentCommand,
 }
 
-/// What a client can ask of a development chain.
+/// A client's command to a development chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DevelopmentCommand {
@@ -51,25 +50,25 @@ pub enum DevelopmentCommand {
     Mine {
         /// How many.
         blocks: u64,
-        /// Seconds between them; as time goes if absent.
+        /// Seconds between their timestamps; `None` follows the clock.
         interval: Option<u64>,
     },
-    /// Remember this moment.
+    /// Take a snapshot of the chain.
     Snapshot,
-    /// Go back to a remembered moment.
+    /// Revert to the snapshot with this id.
     Revert(u64),
-    /// Take the last blocks back.
+    /// Unwind the last blocks.
     Rollback {
         /// How many.
         depth: u64,
     },
     /// Go back to block 0, with the controls and the clock of the start.
     Reset,
-    /// The same, but keep how blocks are made and which accounts may send transactions.
+    /// Reset to block 0, but keep the mining settings and impersonated accounts.
     ResetChain,
-    /// Take the present controls and clock for those of the start.
+    /// Record the current controls and clock as those that a reset restores.
     MarkStart,
-    /// A command that takes blocks back, from a leader that keeps less history than such a command may ask for.
+    /// An unwinding command, wrapped by a leader that keeps less history than such a command may request.
     WithHistory {
         /// Blocks below the head whose state the leader keeps.
         blocks: u64,
@@ -82,11 +81,11 @@ pub enum DevelopmentCommand {
     DropTransaction(B256),
     /// Take a sender's transactions out of the pool; all if absent.
     DropTransactions(Option<Address>),
-    /// Change the chain id. In anvil's dialect alone.
+    /// Change the chain id. Only in anvil's dialect.
     SetChainId(u64),
-    /// Append blocks of a saved state, without running them. In anvil's dialect alone.
+    /// Append blocks of a saved state, without running them. Only in anvil's dialect.
     Restore(Vec<RestoredBlock>),
-    /// Replace a temporary chain by the one of this genesis file. In anvil's dialect alone.
+    /// Replace a temporary chain by the one of this genesis file. Only in anvil's dialect.
     Restart(String),
 }
 
@@ -115,13 +114,13 @@ impl DevelopmentCommand {
         edits.iter().chain(blocks.iter().flat_map(|block| &block.edits))
     }
 
-    /// Whether the command takes blocks back.
+    /// Returns whether the command unwinds blocks.
     pub fn goes_back(&self) -> bool {
         matches!(self, Self::Revert(_) | Self::Rollback { .. } | Self::Reset | Self::ResetChain)
     }
 }
 
-/// New values of one account; what is absent stays as it is.
+/// New values of one account; absent fields are left unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AccountEdit {
@@ -150,7 +149,7 @@ pub struct AccountEdit {
 pub enum DevelopmentOutcome {
     /// It is done.
     Done,
-    /// The moment is remembered under this number.
+    /// A snapshot was taken with this id.
     Snapshot(u64),
     /// There was no such snapshot.
     NoSnapshot,
@@ -174,7 +173,7 @@ pub struct DevelopmentReply {
     pub outcome: DevelopmentOutcome,
 }
 
-/// A moment that a client can go back to.
+/// A snapshot of a development chain, to which a client can revert.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChainMoment {
     /// Number and hash of its last block.
@@ -196,15 +195,14 @@ struct StartControls {
     time_ms: i64,
 }
 
-/// The development state of a chain: empty where it is for nothing else than use.
+/// The development state of a chain; empty on a production chain.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Development {
-    /// Index of the last entry that counted; 0 where there was none. A block that was cut before it does not join the chain.
+    /// Index of the last entry that changed this state; 0 if none did. A block that was built before it is rejected.
     pub index: u64,
     /// How blocks are made, and which accounts may send transactions.
     pub controls: Controls,
-    /// The oldest block that the chain can go back to, as of the last time that it went back. Pruned state does not return
-    /// when the head falls.
+    /// The oldest block that the chain can be unwound to, as of the last unwind. Lowering the head does not restore pruned state.
     pub oldest_block: u64,
     /// Log index of the last reset; 0 where there was none.
     pub reset_index: u64,
@@ -216,14 +214,14 @@ pub struct Development {
 }
 
 impl Development {
-    /// Returns the state before the first command. The clock of a fork goes on from the forked block's time.
+    /// Returns the state before the first command. The clock of a fork continues from the forked block's time.
     pub fn of_genesis(genesis: &ClusterGenesis) -> Self {
         let forked_at_ms = genesis.options.fork.as_ref().and_then(|forked| forked.forked_at_ms);
         forked_at_ms
             .map_or_else(Self::default, |at| Self::default().after_restart(0, at, &genesis.header))
     }
 
-    /// Whether a block fits that was cut when the log had been applied up to `pool_index`.
+    /// Returns whether a block built at log index `pool_index` is still valid for this state.
     pub fn holds_for(&self, pool_index: u64) -> bool {
         pool_index >= self.index
     }
@@ -233,7 +231,7 @@ impl Development {
         self.edits.get(block)
     }
 
-    /// Whether the block on `head` is made as on any other chain, but for its time.
+    /// Returns whether the block after `head` has no overrides other than its timestamp.
     pub fn is_plain_after(&self, head: u64) -> bool {
         self.edits_on(head).is_none() && self.controls.is_plain()
     }
@@ -244,17 +242,17 @@ impl Development {
         (controls != self.controls).then(|| Self { controls, ..self.clone() })
     }
 
-    /// After the entry at `index` has changed accounts on top of the block `head`.
+    /// Returns the state after the entry at `index` has edited accounts on top of block `head`.
     pub fn with_edits(&self, index: u64, head: u64, diff: &StateDiff) -> Self {
         Self { index, edits: self.edits.with(head, diff), ..self.clone() }
     }
 
-    /// After the entry at `index` has changed the controls.
+    /// Returns the state after the entry at `index` has changed the controls.
     pub fn with_controls(&self, index: u64, controls: Controls) -> Self {
         Self { index, controls, ..self.clone() }
     }
 
-    /// Remembers the moment after `block`, and returns its number.
+    /// Takes a snapshot after `block` and returns its id.
     pub fn remember(
         &self,
         index: u64,
@@ -277,18 +275,18 @@ impl Development {
         (Self { index, moments: Arc::new(moments), next_moment: id + 1, ..self.clone() }, id)
     }
 
-    /// A remembered moment.
+    /// Returns the snapshot with this id.
     pub fn moment(&self, id: u64) -> Option<&Arc<ChainMoment>> {
         self.moments.get(&id)
     }
 
-    /// All remembered moments, by number.
+    /// Returns all snapshots, ordered by id.
     pub fn moments(&self) -> impl Iterator<Item = (u64, &ChainMoment)> {
         self.moments.iter().map(|(id, moment)| (*id, &**moment))
     }
 
-    /// After the chain has gone back to a moment, which is forgotten, with all later ones. What belongs to a client's session
-    /// stays: how blocks are made, and which accounts may send transactions.
+    /// Returns the state after a revert to a snapshot, which is deleted with all later ones. Session settings are kept: the mining
+    /// mode and the impersonated accounts.
     pub fn after_revert(
         &self,
         index: u64,
@@ -309,14 +307,14 @@ impl Development {
         development
     }
 
-    /// After the entry at `index` has made the present controls and clock those of the start.
+    /// Returns the state after the entry at `index` has recorded the current controls and clock for later resets.
     pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
         let controls = Controls { next: NextBlock::default(), owed: None, ..self.controls.clone() };
         let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
         Self { index, start: Some(start), ..self.clone() }
     }
 
-    /// After the chain has gone back to its start. Without a marked start, controls are the default and the clock is the leader's.
+    /// Returns the state after a reset. Without a marked start, controls are the default and the clock is the leader's.
     pub fn after_reset(&self, index: u64, now_ms: u64) -> Self {
         let controls = self.start.as_ref().map_or_else(Controls::default, |start| {
             start.controls.after_revert(&start.controls, start.time_ms, now_ms)
@@ -324,7 +322,7 @@ impl Development {
         Self { index, reset_index: index, controls, start: self.start.clone(), ..Self::default() }
     }
 
-    /// The same with the present controls, except the clock and what was set for the next blocks.
+    /// Returns the state after a reset that keeps the current controls, except the clock and the overrides for the next blocks.
     pub fn after_chain_reset(&self, index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(index, now_ms);
         let Controls { time_offset_ms, next, owed, .. } = reset.controls;
@@ -342,7 +340,7 @@ impl Development {
         Self { reset_index: index, controls, ..Self::default() }.with_start(index, now_ms)
     }
 
-    /// After the blocks above `head` were taken back.
+    /// Returns the state after the blocks above `head` were unwound.
     pub fn after_unwind(&self, index: u64, head: u64) -> Self {
         let edits = self.edits.iter().filter(|(number, _)| *number <= head).collect();
         let is_there = |moment: &ChainMoment| moment.block.0 <= head;
@@ -431,7 +429,7 @@ struct StoredMoment {
     time_ms: i64,
 }
 
-/// The changes that edits come to on a state. An account with nothing in it is none.
+/// Converts edits into a state diff on `state`. An account that becomes empty is treated as nonexistent.
 pub fn changes_of(
     state: &impl StateReader,
     edits: &[AccountEdit],
@@ -537,7 +535,7 @@ mod tests {
         assert_eq!(back.edits_on(4), edited.edits_on(4));
         assert_eq!(back.edits_on(7), None);
         assert_eq!((back.moment(0), back.moment(1)), (None, None));
-        // The chain's clock goes on where it was.
+        // The chain's clock resumes from the snapshot's time.
         assert_eq!(back.controls.time_ms(60_500), 10_500);
         assert_eq!(Development::from_bytes(&on.to_bytes()), Ok(on));
         assert_eq!(Development::from_bytes(&back.to_bytes()), Ok(back));

@@ -1,8 +1,8 @@
-//! What the Raft log carries, and its bytes.
+//! The application entries of the Raft log and their encoding.
 //!
-//! An entry is `version, kind, payload`: compact for what every transaction goes through (`bytes.rs`), RLP
-//! for a consensus client's word, JSON for settings and development. Transactions travel as `sender, EIP-2718 bytes`: the gateway has recovered
-//! the sender, and members of one cluster trust each other (crash faults only).
+//! An entry is `version, kind, payload`: a compact encoding on the transaction hot path (`bytes.rs`), RLP for a consensus client's
+//! requests, JSON for settings and development. Transactions travel as `sender, EIP-2718 bytes`: the gateway has recovered the
+//! sender, and members of one cluster trust each other (crash faults only).
 
 mod at_rest;
 mod bytes;
@@ -43,7 +43,7 @@ const BASE_VALUES: Tag = [4, 9];
 const NAMED_PAYLOAD: Tag = [4, 16];
 const NEW_HEAD: Tag = [4, 17];
 
-/// Room made for a transaction in a batch, and for what a block says of one: it grows where that is too little.
+/// Initial buffer capacity per transaction in a batch and in a block entry. The buffer grows if needed.
 const TX_BYTES_EXPECTED: usize = 160;
 const BLOCK_TX_BYTES_EXPECTED: usize = 64;
 
@@ -56,11 +56,11 @@ pub enum LogEntry {
     Block(Box<BlockEntry>),
     /// A block that a consensus client named joins the chain.
     Payload(Box<PayloadEntry>),
-    /// A consensus client says where the chain ends: blocks above that leave it again.
+    /// A consensus client sets the head; blocks above it are unwound.
     Forkchoice(ForkchoiceEntry),
-    /// Members go by other settings from here on.
+    /// Changes the cluster's settings from this entry on.
     Settings(Box<SettingsEntry>),
-    /// Some of the pool's transactions give way to others.
+    /// Evicts transactions from the pool to make room for others.
     MakeRoom {
         /// Blocks that are applied later were cut when the leader's pool had applied this log index at least.
         pool_index: u64,
@@ -72,9 +72,9 @@ pub enum LogEntry {
     },
     /// A consensus client has named a payload, which may become the head.
     NamedPayload(Box<NamedPayload>),
-    /// A consensus client says where the chain ends, which may be on another branch.
+    /// A consensus client sets the head, possibly on another branch.
     NewHead(Box<NewHeadEntry>),
-    /// A client of a development chain changes it, beside transactions.
+    /// A test method's command to a development chain.
     Development(Box<DevelopmentEntry>),
     /// Values of the chain that a fork continues. Of two values for one key, the first in the log stands.
     BaseValues(Vec<BaseValue>),
@@ -97,9 +97,9 @@ pub struct BlockEntry {
     pub transactions: Vec<AdmissionId>,
     /// Pool transactions that can never run and leave the pool with this block.
     pub dropped: Vec<DroppedTransaction>,
-    /// One a transaction.
+    /// One receipt per transaction.
     pub receipts: Vec<Receipt>,
-    /// What the block changes in the state.
+    /// The block's state changes.
     pub diff: Arc<StateDiff>,
     /// Index of the last log entry that the leader's pool had applied when it cut this block.
     /// Replaced transactions are kept until a block with a later index has been applied.
@@ -130,7 +130,7 @@ pub enum DropReason {
     Poison = 2,
 }
 
-/// Bytes that are no entry.
+/// An error while decoding a log entry.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EntryError {
     /// Nothing there.
@@ -148,7 +148,7 @@ pub enum EntryError {
         /// Kind found.
         got: u8,
     },
-    /// The payload does not decode: what is wrong.
+    /// The payload does not decode, for the given reason.
     #[error("malformed log entry: {0}")]
     Malformed(&'static str),
     /// RLP in the payload does not decode.
@@ -157,7 +157,7 @@ pub enum EntryError {
     /// The settings do not decode.
     #[error("malformed settings in log entry: {0}")]
     Settings(String),
-    /// What a client asks of a development chain does not decode.
+    /// A development command does not decode.
     #[error("malformed development command in log entry: {0}")]
     Development(String),
     /// A transaction does not decode.

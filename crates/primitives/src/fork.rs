@@ -1,8 +1,8 @@
 //! The state of a fork: local changes over the state of another chain, the *base*.
 //!
-//! The store holds the local changes as an ordinary state, in which zero and absent are the same. So a slot that was set to
-//! zero and an account that was removed each get a *mark*: a slot of one reserved account, which hides the base value. Trie,
-//! history and scrub need to know nothing of forks, and the state root does not depend on what has been fetched.
+//! The store holds the local changes as an ordinary state, in which zero and absent are the same. So a slot that was set to zero
+//! and an account that was removed each get a *mark*: a slot of one reserved account, which hides the base value. Trie, history and
+//! scrub are unaware of forks, and the state root does not depend on which base values were fetched.
 
 use crate::{Account, AccountChange, AccountDiff, SlotChange, StateDiff, StateError, StateReader};
 use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, address, keccak256};
@@ -21,7 +21,7 @@ pub struct ForkedBlock {
     pub chain_id: u64,
     /// The block's hash on that chain, which the first local block names as its parent.
     pub hash: B256,
-    /// The next base fee follows from it.
+    /// The block's gas used, which determines the next base fee.
     pub gas_used: u64,
     /// PREVRANDAO of every local block, for chains on which that opcode still gives the difficulty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,7 +34,7 @@ pub struct ForkedBlock {
 /// A value of the base as the log and the store hold it. The fork crate gives key and bytes their meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, RlpEncodable, RlpDecodable)]
 pub struct BaseValue {
-    /// What it is the value of.
+    /// The key that identifies the value.
     pub key: B256,
     /// Its encoding.
     pub bytes: Bytes,
@@ -77,7 +77,7 @@ impl<L: StateReader, B: StateReader> StateReader for ForkedState<L, B> {
         self.local.has_storage(address)
     }
 
-    /// The base is asked first: a local state takes an unknown code for damage.
+    /// Reads the base first, because the local state reports unknown code as corruption.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError> {
         self.base.code(code_hash).or_else(|_| self.local.code(code_hash))
     }

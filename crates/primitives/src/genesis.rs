@@ -203,9 +203,9 @@ pub enum GenesisError {
     StateRoot {
         /// The first block.
         number: u64,
-        /// Of the accounts.
+        /// The state root computed from the accounts.
         got: B256,
-        /// Of the header.
+        /// The state root in the header.
         expected: B256,
     },
     /// Only a development chain, and one with a first header, can begin above block 0.
@@ -217,7 +217,7 @@ pub enum GenesisError {
 }
 
 impl ClusterGenesis {
-    /// Reads a genesis file as people have them.
+    /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(bytes: impl Read) -> Result<Self, GenesisError> {
         let (mut genesis, accounts) = file::read(bytes)?;
         foreign::translate(&mut genesis.config);
@@ -295,8 +295,8 @@ impl ClusterGenesis {
         Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
     }
 
-    /// The same chain as the first release began it where Amsterdam is in force from block 0: that header lacks what
-    /// Amsterdam brings. `None` where there is no difference.
+    /// Returns this genesis as the first release built it if Amsterdam is active from block 0: that header lacks Amsterdam's
+    /// fields. Returns `None` if there is no difference.
     pub fn of_first_release(&self) -> Option<Self> {
         let header = self.header.inner();
         header.block_access_list_hash.filter(|_| {
@@ -307,7 +307,7 @@ impl ClusterGenesis {
         Some(Self { genesis, header: header.seal_slow(), ..self.clone() })
     }
 
-    /// Hash of block 0: what tells one chain from another.
+    /// Returns the hash of block 0, which identifies the chain.
     pub fn hash(&self) -> B256 {
         self.header.hash()
     }
@@ -317,7 +317,7 @@ impl ClusterGenesis {
         self.options.gas_limit.unwrap_or(self.genesis.gas_limit)
     }
 
-    /// The options with the gas limit that they come to: what a leader writes into the log.
+    /// Returns the options with the effective gas limit filled in, as a leader writes them to the log.
     pub fn agreed_options(&self) -> ClusterOptions {
         ClusterOptions {
             gas_limit: Some(self.block_gas_limit()),
@@ -358,7 +358,7 @@ impl ClusterGenesis {
     }
 }
 
-/// Fields that a fork does not have are absent, not zero.
+/// Builds the header of block 0. Fields of inactive forks are absent, not zero.
 fn genesis_header(
     genesis: &Genesis,
     state_root: B256,

@@ -257,7 +257,7 @@ pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
 pub const FORK_GUEST_CALLS_PER_SECOND: u32 = 10;
 /// Such calls in a burst. Refuses.
 pub const FORK_GUEST_CALL_COUNT_MAX: u32 = 5_000;
-/// A block with all that it reads, for a replay on a cluster, bytes. Refuses.
+/// A block with the state that it reads, for a replay on a cluster, bytes. Refuses.
 pub const REPLAY_BLOCK_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024 * 1024;
 /// The cache of all forks on disk, bytes; the least recently used fork goes first. Evicts.
 pub const FORK_CACHE_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;

@@ -1,4 +1,4 @@
-//! How code below storage reads the state, and the in-memory forms of it.
+//! The state-reading interface for the crates below storage, and its in-memory implementations.
 
 use crate::{Account, AccountChange, StateDiff};
 use alloy_primitives::{
@@ -7,7 +7,7 @@ use alloy_primitives::{
 };
 use std::sync::Arc;
 
-/// The store below could not answer. Never an EVM outcome.
+/// A failure to read the state. It is never an EVM outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// The history before this block was pruned.
@@ -27,12 +27,12 @@ pub enum StateError {
     /// A value of the chain that a fork continues could not be fetched. Never fatal: the read may succeed later.
     #[error("{0}")]
     Remote(String),
-    /// What was read cannot be what was written.
+    /// The stored data is corrupt.
     #[error("state database is corrupt at {place}: {problem}")]
     Corrupt {
         /// Table and key.
         place: String,
-        /// What is wrong there.
+        /// A description of the corruption.
         problem: String,
     },
 }
@@ -44,8 +44,8 @@ pub trait StateReader: Send + Sync {
     fn account(&self, address: Address) -> Result<Option<Account>, StateError>;
     /// A storage slot; zero where there is none.
     fn storage(&self, address: Address, slot: U256) -> Result<U256, StateError>;
-    /// Whether an account without nonce and code has storage all the same: nothing can be created at its
-    /// address (EIP-7610). Not for other accounts: of these, slots that became zero may still count.
+    /// Returns whether an account without nonce and code has storage, which forbids creating a contract at its address (EIP-7610).
+    /// For other accounts the result is unreliable: slots that became zero may still count.
     fn has_storage(&self, address: Address) -> Result<bool, StateError>;
     /// Code by its keccak256.
     fn code(&self, code_hash: B256) -> Result<Bytes, StateError>;
@@ -138,7 +138,7 @@ impl DiffIndex {
         self.stack().filter_map(move |index| index.accounts.get(address))
     }
 
-    /// The account as this diff leaves it; outer `None` where the diff does not say.
+    /// Returns the account after this diff; the outer `None` means that the diff does not change it.
     pub fn account(&self, address: &Address) -> Option<Option<Account>> {
         self.layers(address).find_map(|layer| match layer.change {
             AccountChange::Unchanged => None,
@@ -147,7 +147,7 @@ impl DiffIndex {
         })
     }
 
-    /// The slot as this diff leaves it; `None` where the diff does not say.
+    /// Returns the slot after this diff, or `None` if the diff does not change it.
     pub fn storage(&self, address: &Address, slot: &U256) -> Option<U256> {
         self.layers(address).find_map(|layer| match layer.storage.get(slot) {
             Some(value) => Some(*value),

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 pub enum Control {
     /// Whether a transaction makes a block at once.
     Automine(bool),
-    /// Milliseconds between blocks; 0 ends that.
+    /// Milliseconds between blocks; 0 disables interval mining.
     BlockTimeMs(u64),
     /// Seconds by which the chain's clock goes forward.
     IncreaseTime(u64),
@@ -20,7 +20,7 @@ pub enum Control {
     Time(u64),
     /// The next block's time, seconds since 1970.
     NextTimestamp(u64),
-    /// Seconds from each block to the next one; as time goes if absent.
+    /// Seconds between consecutive block timestamps; `None` follows the clock.
     TimestampInterval(Option<u64>),
     /// The next block's base fee, wei a gas.
     NextBaseFee(u64),
@@ -34,7 +34,7 @@ pub enum Control {
     GasLimit(u64),
     /// Whether an account sends transactions without a signature.
     Impersonation(Address, bool),
-    /// Whether all accounts do.
+    /// Whether all accounts may send transactions without a signature.
     ImpersonateAll(bool),
     /// Whether the highest tip goes first into a block, instead of the oldest transaction.
     OrderByTip(bool),
@@ -42,7 +42,7 @@ pub enum Control {
     GasPrice(u64),
 }
 
-/// What a development chain's clients have set for its next blocks and its senders.
+/// The mining, time and impersonation settings that clients have made on a development chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Controls {
@@ -50,9 +50,9 @@ pub struct Controls {
     pub automine: bool,
     /// Milliseconds between blocks; as the settings say if absent.
     pub block_time_ms: Option<u64>,
-    /// What the chain's clock is ahead of the leader's, milliseconds.
+    /// Offset of the chain's clock from the leader's, in milliseconds.
     pub time_offset_ms: i64,
-    /// Seconds from each block to the next one; as time goes if absent.
+    /// Seconds between consecutive block timestamps; `None` follows the clock.
     pub timestamp_interval: Option<u64>,
     /// Receives priority fees; as the settings say if absent.
     pub fee_recipient: Option<Address>,
@@ -60,7 +60,7 @@ pub struct Controls {
     pub gas_limit: Option<u64>,
     /// Accounts that send transactions without a signature.
     pub impersonated: BTreeSet<Address>,
-    /// All of them do.
+    /// Whether all accounts may send transactions without a signature.
     pub impersonates_all: bool,
     /// The highest tip goes first into a block, instead of the oldest transaction.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -68,9 +68,9 @@ pub struct Controls {
     /// The suggested price before London, wei a gas; the dialect's if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_price: Option<u64>,
-    /// What holds for the next block alone.
+    /// Overrides for the next block only.
     pub next: NextBlock,
-    /// Blocks that are made at once.
+    /// Blocks requested to be mined immediately.
     pub owed: Option<OwedBlocks>,
 }
 
@@ -97,7 +97,7 @@ pub struct NextBlock {
 pub struct OwedBlocks {
     /// How many are still to be made.
     pub count: u64,
-    /// Seconds between them; as time goes if absent.
+    /// Seconds between their timestamps; `None` follows the clock.
     pub interval: Option<u64>,
     /// None of them is made yet.
     pub is_first: bool,
@@ -124,7 +124,7 @@ impl Default for Controls {
 }
 
 impl Controls {
-    /// The controls after a change on top of the block `head`, or why it cannot be.
+    /// Returns the controls after a change on top of block `head`, or the reason why the change is invalid.
     pub fn with(
         &self,
         control: &Control,
@@ -197,7 +197,7 @@ impl Controls {
         self.impersonates_all || self.impersonated.contains(address)
     }
 
-    /// Whether the next block is made as on any other chain, but for its time.
+    /// Returns whether the next block has no header overrides other than its timestamp.
     pub fn is_plain(&self) -> bool {
         self.next == NextBlock::default() && self.gas_limit.is_none()
     }
@@ -267,7 +267,7 @@ impl Controls {
     }
 }
 
-/// Far beyond any calendar, so that sums of a few fit.
+/// Converts milliseconds to a signed value, clamped far beyond any real date so that a few can be added without overflow.
 fn clock_ms(ms: u64) -> i64 {
     const MAX: u64 = i64::MAX as u64 / 4;
     ms.min(MAX) as i64
