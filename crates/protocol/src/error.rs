@@ -88,7 +88,7 @@ pub enum PoolError {
     IntrinsicGas {
         /// The transaction's gas limit.
         gas: u64,
-        /// What it must be at least.
+        /// The minimum gas limit.
         needed: u64,
     },
     /// Less gas than the transaction's data costs at least (EIP-7623).
@@ -96,7 +96,7 @@ pub enum PoolError {
     FloorGas {
         /// The transaction's gas limit.
         gas: u64,
-        /// What it must be at least.
+        /// The minimum gas limit.
         needed: u64,
     },
     /// A set-code transaction that sets nothing (EIP-7702).
@@ -157,7 +157,7 @@ pub enum PoolError {
         balance: U256,
         /// Cost of the sender's transactions in the pool, wei.
         queued: U256,
-        /// What the replacement costs more, wei.
+        /// The additional cost of the replacement, in wei.
         bump: U256,
     },
     /// Another transaction has this nonce, and this one does not pay 10 % more.
@@ -192,7 +192,7 @@ pub enum PoolError {
         code_hash: B256,
     },
 
-    // What is special to blobs.
+    // Errors of blob transactions.
     /// The blob sidecar is invalid.
     #[error(transparent)]
     Blob(#[from] BlobError),
@@ -200,7 +200,7 @@ pub enum PoolError {
     #[error("address already reserved")]
     AddressReserved,
 
-    // Fees beyond all ether.
+    // Errors of fees and costs.
     /// A fee cap of more than 256 bits.
     #[error("max fee per gas higher than 2^256-1")]
     FeeVeryHigh,
@@ -213,10 +213,10 @@ pub enum PoolError {
         /// Gas limit times fee cap plus value, wei.
         cost: U256,
     },
-    /// Nothing is offered for gas.
+    /// The gas price is zero.
     #[error("transaction underpriced")]
     Underpriced,
-    /// Less is offered beyond the base fee than the cluster takes.
+    /// The priority fee is below the cluster's minimum.
     #[error("transaction gas price below minimum: gas tip cap {tip}, minimum needed {needed}")]
     PriorityFee {
         /// Wei a gas.
@@ -224,7 +224,7 @@ pub enum PoolError {
         /// Wei a gas.
         needed: u128,
     },
-    /// Less is offered than the next block takes.
+    /// The fee cap is below the next block's base fee.
     #[error(
         "max fee per gas less than block base fee: maxFeePerGas: {fee_cap}, baseFee: {base_fee}"
     )]
@@ -240,8 +240,8 @@ pub enum PoolError {
 }
 
 impl PoolError {
-    /// Whether a transaction that is refused without a look at the state may be taken after a later block: forks and
-    /// settings change what is asked of it.
+    /// Returns whether a transaction rejected by this stateless check may become valid after a later block, because a fork or
+    /// setting changes the rule.
     pub const fn may_pass_later(&self) -> bool {
         matches!(
             self,

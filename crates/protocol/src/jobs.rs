@@ -223,7 +223,7 @@ pub enum JobCommand<Part> {
 pub struct Evidence {
     /// The unit's fence.
     pub fence: Fence,
-    /// What the unit was about.
+    /// The content of the disputed unit.
     pub subject: EvidenceSubject,
     /// The members and their answers.
     pub answers: [(NodeId, Bytes); 2],

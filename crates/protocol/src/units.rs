@@ -1,4 +1,4 @@
-//! Units of work: what one member does for another, when it may, and what it answers.
+//! Units of work that one member performs for another: requests, admission checks and responses.
 //!
 //! A unit names everything that its result depends on: the cluster, the leader and its term, the height and the parent of the
 //! block, the epoch of the partition map, the share and the attempt. A member refuses a unit that does not fit its own state;
@@ -49,7 +49,7 @@ pub struct UnitId {
 pub struct Unit {
     /// Its id, which the answer repeats.
     pub id: UnitId,
-    /// What to do.
+    /// The work to perform.
     pub work: UnitWork,
 }
 
@@ -104,7 +104,7 @@ pub struct PoolWork {
 pub struct SubtrieWork {
     /// The subtries.
     pub partitions: PartitionSet,
-    /// What the block changes in them, encoded by the primitives crate.
+    /// The block's state changes in these subtries, encoded by the primitives crate.
     pub changes: Bytes,
 }
 
@@ -251,7 +251,8 @@ pub enum UnitDecision {
 #[derive(Clone, Debug, Default)]
 pub struct UnitGuard {
     execution: Option<Leadership>,
-    /// Apart, because partition maps for hashing have epochs of their own.
+    /// The newest leadership seen in hashing units. It is tracked separately because hashing's partition maps have their own
+    /// epochs.
     hashing: Option<Leadership>,
 }
 
@@ -264,8 +265,8 @@ struct Leadership {
 }
 
 impl UnitGuard {
-    /// Decides on a unit. Leadership that is newer than what was known is remembered, and older units are refused from then on.
-    /// Any member may share out a payload: only cluster and parent must fit, and the parent may lie below the head.
+    /// Decides whether a unit may run. The newest leadership seen is remembered, and older units are refused from then on. Any
+    /// member may share out a payload: only cluster and parent must fit, and the parent may lie below the head.
     pub fn check(&mut self, unit: &Unit, position: &ExecutorPosition) -> UnitDecision {
         let fence = &unit.id.fence;
         let (newest, pool_index) = match &unit.work {

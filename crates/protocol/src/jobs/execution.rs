@@ -1,8 +1,8 @@
 //! Jobs that execute a block: a leader plans its block and has members run shares of it on the parent state. A payload that
 //! a consensus client sends is shared out in the same way by the member that was asked about it.
 //!
-//! The shell runs what has no outcome at the end, and then reports how the block came out ([`JobTracker::learn`]). The
-//! commands and events stand in `jobs.rs`.
+//! At the end, the caller executes the transactions that have no outcome and reports the block's measurements
+//! ([`JobTracker::learn`]). The commands and events are defined in `jobs.rs`.
 
 use super::{
     EvidenceSubject, JobCommand, JobKind, JobTarget, JobTracker, Micros,
@@ -18,7 +18,7 @@ use alloy_primitives::{Address, B256};
 use blockraft_primitives::{AdmissionId, NodeId, Transaction};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Blocks between two looks at the balance of the partition map.
+/// Number of blocks between checks of the partition map's balance.
 const REBALANCE_INTERVAL: u64 = 32;
 /// Predicted cost of a probe on this node, nanoseconds.
 const PROBE_NS: u64 = 2_000_000;
@@ -227,8 +227,8 @@ impl JobTracker<Execution> {
         Some(reason)
     }
 
-    /// The first of some transactions as a block of their own, for a probe: the block, its indices and its predicted cost. A probe
-    /// of an owner is empty, because only its response matters and not its speed.
+    /// Builds a probe from the first few transactions. Returns it as a block, with its indices and predicted cost. A probe of an
+    /// owner is empty, because only its response matters and not its speed.
     fn probe_sample(
         &self,
         work: &BlockWork,
@@ -258,7 +258,8 @@ impl JobTracker<Execution> {
         (count_max == 0 || !taken.is_empty()).then_some(sample)
     }
 
-    /// Updates the map and dispatches by it. A member that has failed, or still owes a unit of an earlier block, owns nothing.
+    /// Updates the partition map and assigns the transactions by it. A member that has failed, or has an outstanding unit of an
+    /// earlier block, owns no partitions.
     fn plan_by_partition(&mut self, now: Micros, work: &BlockWork) -> Plan {
         let ready: Vec<NodeId> = match self.available_workers(now, work.term(), work.height) {
             Ok(workers) => {

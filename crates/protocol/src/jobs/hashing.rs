@@ -1,8 +1,8 @@
 //! Jobs that hash a block's changes: each member hashes the subtries of its own partitions, and the leader puts the state root
 //! together (decision 0014).
 //!
-//! The shell hashes what has no roots at the end, and reports how long its own hashing took ([`JobTracker::record_hashing`]).
-//! The commands and events stand in `jobs.rs`.
+//! At the end, the caller hashes the subtries that have no root and reports how long its own hashing took
+//! ([`JobTracker::record_hashing`]). The commands and events are defined in `jobs.rs`.
 //!
 //! **Invariant**: each partition that changes is hashed by one of the members asked or by the leader.
 

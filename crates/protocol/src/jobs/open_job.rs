@@ -80,7 +80,7 @@ pub(super) struct Attempt {
     pub(super) is_probe: bool,
 }
 
-/// An answer compared with what is known of its share.
+/// The result of comparing an answer with the earlier results of its share.
 #[derive(Debug)]
 pub(super) enum AnswerCheck<P> {
     /// The first result of the share.

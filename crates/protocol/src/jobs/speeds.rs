@@ -13,9 +13,9 @@ pub(super) struct SpeedSamples {
     job: Option<JobId>,
     /// Answers that came before this node had done a share of its own.
     waiting: Vec<RunSample>,
-    /// What this node's own shares took and were predicted to take, microseconds.
+    /// The actual and predicted run times of this node's own shares, in microseconds.
     own: Option<(u64, u64)>,
-    /// The same of the last job whose own shares were long enough to tell.
+    /// The value of `own` from the last job whose own shares ran long enough to measure.
     reference: Option<(u64, u64)>,
 }
 

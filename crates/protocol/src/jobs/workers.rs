@@ -1,4 +1,4 @@
-//! What is known of each member: how fast it is, what it is working on, and whether it may get work now.
+//! Per-member records: speed, outstanding units, and eligibility for work.
 
 use super::{JobId, Micros};
 use crate::{plan::Worker, units::UnitId};

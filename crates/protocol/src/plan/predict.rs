@@ -318,7 +318,7 @@ impl Word {
         }
     }
 
-    /// All that a transaction has.
+    /// Returns all rule inputs: the sender and each matched argument.
     fn all() -> impl Iterator<Item = Self> + Clone {
         let arguments = (0..ARGUMENT_COUNT_MAX as u8).map(Self::Argument);
         std::iter::once(Self::Sender).chain(arguments)
@@ -549,7 +549,7 @@ mod tests {
         assert_eq!(predictor.cost_ns(&tx), 90 * NS_PER_KILOGAS);
         predictor.learn(&tx, 50_000, None);
         assert_eq!(predictor.cost_ns(&tx), 50 * NS_PER_KILOGAS);
-        // The first measurement counts for all that gas has said.
+        // The first measurement fully replaces the estimate based on gas.
         predictor.calibrate([&tx, &tx].into_iter(), 2_000_000);
         assert_eq!(predictor.cost_ns(&tx), 1_000_000);
         for _ in 0..100 {
@@ -571,7 +571,7 @@ mod tests {
         let value = TxEip1559 { to: TxKind::Call(TOKEN), gas_limit: 21_000, ..Default::default() };
         let value = unsigned_transaction(3, value);
         predictor.learn(&value, 21_000, None);
-        // Plain transfers take next to nothing of what was measured, and say nothing about calls.
+        // Plain transfers account for almost none of the measured time and do not affect estimates for calls.
         predictor.calibrate([&value].into_iter(), 1_000);
         assert_eq!(predictor.cost_ns(&unknown), 80 * NS_PER_KILOGAS);
         predictor.calibrate([&known, &value].into_iter(), 4 * 50 * NS_PER_KILOGAS + 4_000);

@@ -1,5 +1,5 @@
-//! Golden bytes: what is in `testdata/wire` is what other versions write and read. A changed file is
-//! an approved change of format. `UPDATE_EXPECT=1` rewrites them.
+//! Golden-file tests: `testdata/wire` holds the bytes that other versions write and read. A changed file is an approved change of
+//! format. `UPDATE_EXPECT=1` rewrites them.
 
 use alloy_consensus::{
     Eip658Value, Header, Signed, TxEip1559, TxEip2930, TxEip7702, TxEnvelope, TxLegacy,
@@ -270,7 +270,7 @@ fn new_head() -> NewHeadEntry {
     }
 }
 
-/// What is absent is not what is empty.
+/// An absent field is encoded differently from an empty one.
 #[test]
 fn a_block_to_be_built_has_what_its_fork_has() {
     let build = new_head().build.unwrap();
@@ -502,7 +502,7 @@ fn foreign_bytes_are_told_from_messages() {
         request(&[2, 1, 0, 0]).to_string(),
         "malformed batch: malformed log entry: bytes left over"
     );
-    // What would be committed must be readable, and another node's to propose.
+    // A forwarded entry must decode, and must be of a kind that another node may propose.
     assert_eq!(
         request(&[2, 16, 0xff]).to_string(),
         "malformed batch: log entry version 255 is not supported, the newest is 4"

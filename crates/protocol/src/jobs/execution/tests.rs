@@ -39,7 +39,7 @@ pub(super) fn work(term: u64, height: u64, count: u64) -> BlockWork {
     }
 }
 
-/// The same transactions in a block that a consensus client named.
+/// Returns the transactions of `work` as a consensus client's payload.
 fn payload_work(height: u64, count: u64) -> BlockWork {
     let header = Header { number: height, ..Header::default() };
     BlockWork { source: BlockSource::Payload(Arc::new(header)), ..work(0, height, count) }
@@ -548,7 +548,7 @@ fn a_member_twenty_times_slower_costs_one_wait() {
     let commands = tracker.step(wake, JobEvent::Timer);
     let [Send { to: 2, unit: again }, ..] = &commands[..] else { panic!("{commands:?}") };
     assert!(closes(&tracker.step(wake, answer(again, 2, b"y"))));
-    // Every answer takes twenty times as long as it should; blocks go on for two minutes.
+    // Every answer takes twenty times as long as it should; blocks are built for two minutes.
     let slow = |unit: &Unit, cost_us: u64| {
         let (echo, run_us) = (unit.id, 20 * cost_us);
         UnitAnswer { echo, executor: 3, run_us, result: Bytes::from_static(b"y") }

@@ -154,7 +154,7 @@ fn a_dead_owners_subtries_go_to_another_once_then_to_the_leader_and_stay_away() 
     assert_eq!(alone, [RunAlone { reason: LocalReason::Alone }]);
     let (after, _, _) = open(&mut tracker, Micros(300_000), 11);
     assert_eq!(after.keys().copied().collect::<Vec<_>>(), [2, 3]);
-    // What need not move has not moved.
+    // Partitions move only when necessary.
     assert_eq!(after[&2].1.or(&after[&3].1), before[&2].1.or(&before[&3].1));
     assert!(own.and(&after[&2].1).is_empty());
 }
@@ -210,7 +210,7 @@ fn answers_to_a_deposed_leader_count_nothing() {
 const OPEN_US_MAX: u64 =
     2 * (limits::HEDGE_US_MAX + limits::UNIT_RUN_US_MAX + limits::UNIT_PARENT_WAIT_MS * 1000);
 
-/// What a property test does next.
+/// One step of a property test.
 #[derive(Clone, Debug)]
 enum Action {
     Block {
@@ -267,7 +267,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     prop::collection::vec(act, 1..120)
 }
 
-/// What the shell of a tracker sees, held against what must be.
+/// A model of the tracker's caller, which checks the tracker's commands against the invariants.
 #[derive(Default)]
 struct Shell {
     term: u64,

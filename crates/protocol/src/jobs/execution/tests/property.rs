@@ -64,7 +64,7 @@ struct World {
     executors: BTreeMap<NodeId, Executor>,
     network: Vec<Message>,
     wake: Option<Micros>,
-    /// The open job, and what is settled of it already.
+    /// The open job and its completed shares.
     open: Option<SharedJob>,
     units: Vec<Unit>,
 }
@@ -84,7 +84,7 @@ fn hash_at(height: u64) -> B256 {
     B256::with_last_byte((height + 1) as u8)
 }
 
-/// What running a unit gives, wherever it is run.
+/// Returns the deterministic result of running a unit on any member.
 fn digest(unit: &Unit) -> Bytes {
     let of =
         (unit.id.fence.parent, pool_work(unit).transactions.iter().map(|id| id.0).sum::<u64>());
@@ -200,7 +200,7 @@ impl World {
         }
     }
 
-    /// The leader goes on, and waits for missing answers as long as it may.
+    /// Finishes the leader's own shares, then waits for missing answers until the job's deadline.
     fn end(&mut self) {
         while self.open.as_ref().is_some_and(|open| !open.at_work.is_empty()) {
             self.pass(1_000);
