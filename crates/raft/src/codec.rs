@@ -1,4 +1,4 @@
-//! Entries, votes and memberships as bytes, for the disk and the wire alike.
+//! The encoding of entries, votes and memberships, used both on disk and on the wire.
 //!
 //! A record is `version u8, kind u8, term u64 (big endian), payload`: raw bytes for an application
 //! entry, postcard for a membership, nothing for a blank. Its index is kept beside it.
@@ -16,7 +16,7 @@ const KIND_BLANK: u8 = 0;
 const KIND_MEMBERSHIP: u8 = 1;
 const KIND_ENTRY: u8 = 2;
 
-/// Bytes that are none of ours.
+/// An error while decoding a record or message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
     #[error("raft record is {got} bytes long, shorter than its header")]
@@ -35,7 +35,7 @@ impl From<CodecError> for std::io::Error {
     }
 }
 
-/// Memory and disk that an entry takes, roughly.
+/// Returns the approximate size of an entry in memory and on disk.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     let payload = match &entry.payload {
         EntryPayload::Blank => 0,
@@ -89,13 +89,13 @@ pub(crate) fn decode_entry(index: u64, record: &Bytes) -> Result<Entry, CodecErr
 /// The application's bytes in a stored record of the log; `None` for entries that are Raft's own.
 ///
 /// # Errors
-/// The record is none of this crate's.
+/// The record was not written by this crate.
 pub fn application_entry(record: &Bytes) -> std::io::Result<Option<Bytes>> {
     let (_, kind) = decode_header(record)?;
     Ok((kind == KIND_ENTRY).then(|| record.slice(RECORD_HEADER_BYTES..)))
 }
 
-/// The same of bytes that need not be a whole record; `None` for any other bytes, too.
+/// Returns the application's bytes in a possibly truncated record, or `None` if it is not an application entry.
 pub fn application_part(record: &[u8]) -> Option<&[u8]> {
     let (_, kind) = decode_header(record).ok()?;
     (kind == KIND_ENTRY).then(|| &record[RECORD_HEADER_BYTES..])
@@ -112,7 +112,7 @@ fn decode_header(record: &[u8]) -> Result<(u64, u8), CodecError> {
     Ok((u64::from_be_bytes(term), kind))
 }
 
-/// Votes, log ids, memberships and small messages.
+/// Encodes a vote, log id, membership or small message with postcard.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("raft's own types have no unsized or unknown parts")
 }

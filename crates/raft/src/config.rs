@@ -1,4 +1,4 @@
-//! How Raft is tuned.
+//! Raft's timers and limits.
 
 use crate::RaftError;
 use blockraft_primitives::limits;
@@ -19,7 +19,7 @@ pub(crate) const LOG_WRITE_QUEUE_LEN_MAX: usize = 4096;
 /// Bytes that one durable write of the log merges, unless a single append is longer.
 pub(crate) const LOG_WRITE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The longest deadline of a heartbeat: openraft looks at its timers only five times in this span.
+/// The longest deadline of a heartbeat: openraft checks its timers only five times in this span.
 const HEARTBEAT_DEADLINE_MS_MAX: u64 = 2000;
 
 /// Proposals and messages of other members that wait for Raft's core.
@@ -34,22 +34,23 @@ pub struct RaftConfig {
     pub election_min_ms: u64,
     /// Longest election timeout, and the leader's lease, milliseconds.
     pub election_max_ms: u64,
-    /// Entries between two cuts of the log.
+    /// Number of entries between log compactions.
     pub snapshot_entry_interval: u64,
-    /// Entries that a cut leaves behind the database.
+    /// Number of already persisted entries that a compaction keeps.
     pub log_entries_kept: u64,
     /// Entries that one replication request carries.
     pub append_entry_count_max: u64,
-    /// Bytes of the log at which it is cut to half of that, however few entries it has.
+    /// Log size at which it is compacted to half that size, regardless of the number of entries.
     pub log_bytes_max: u64,
     /// Bytes of the log beyond which it is not kept for any member.
     pub log_held_bytes_max: u64,
     /// How long the log is kept for a member that has fallen silent, milliseconds.
     pub hold_ms: u64,
-    /// The application has state that no entry made. The first entry is then cut at once, so that new members pull that state.
+    /// Whether the application has state that did not come from the log. The first entry is then purged at once, so that new
+    /// members pull that state.
     pub has_unlogged_state: bool,
-    /// Raft's core flushes short appends itself, which spares each two changes of thread. For a node that is alone: while its disk
-    /// hangs it sends no heartbeat, reports no stall, and may serve no request.
+    /// Whether Raft's core flushes short appends itself, saving two thread switches each. Meant for a single-node cluster: while
+    /// its disk hangs, it sends no heartbeat, reports no stall and may serve no request.
     pub flushes_in_place: bool,
 }
 
@@ -97,13 +98,13 @@ impl RaftConfig {
             election_timeout_max: self.election_max_ms,
             max_payload_entries: self.append_entry_count_max,
             replication_lag_threshold: self.snapshot_entry_interval + self.log_entries_kept,
-            // `retention.rs` alone cuts the log.
+            // Only `retention.rs` purges the log.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             api_channel_size: Some(PROPOSAL_QUEUE_LEN_MAX),
             enable_pre_vote: Some(true),
-            // The state machine writes behind, so a restarted leader must be elected anew before
-            // it may answer for what it had applied.
+            // The state machine writes behind, so a restarted leader must be re-elected before it may serve the entries that it had
+            // applied.
             enable_leader_restore: Some(false),
             // A member of the first release that lost its disk comes back under its old id.
             allow_log_reversion: Some(true),

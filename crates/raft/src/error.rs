@@ -1,4 +1,4 @@
-//! What can go wrong at the door.
+//! The errors of this crate's public API.
 
 use crate::ApplicationError;
 use blockraft_primitives::{NodeId, node_number};
@@ -24,16 +24,16 @@ pub enum RaftError {
     Stopped(String),
 }
 
-/// Why a proposal has no answer.
+/// The reason why a proposal failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not taken: this node does not lead, or may not take writes at the moment. Safe to retry.
+    /// The proposal was not accepted: this node does not lead, or may not take writes at the moment. Safe to retry.
     #[error("this node does not lead, the leader is {:?}", leader.map(node_number))]
     NotLeader {
         /// The leader; `None` while none is known (retry soon).
         leader: Option<NodeId>,
     },
-    /// Taken, and then leadership was lost: it may or may not be committed.
+    /// Leadership was lost after the proposal was accepted: it may or may not be committed.
     #[error("leadership was lost, the outcome of the proposal is unknown")]
     Unknown,
     /// The node has stopped.

@@ -1,4 +1,4 @@
-//! What Prometheus gets to see. Names as etcd has them, with our prefix.
+//! Raft's Prometheus metrics. They use etcd's names with this project's prefix.
 
 use crate::RaftStatus;
 use blockraft_primitives::node_number;
@@ -11,17 +11,17 @@ pub(crate) fn log_append(elapsed: Duration, entries: usize, bytes: usize) {
     metrics::counter!("blockraft_raft_wal_bytes_total").increment(bytes as u64);
 }
 
-/// Writes of the log that wait for the one underway.
+/// Records the number of queued log writes.
 pub(crate) fn log_queue(length: usize) {
     metrics::gauge!("blockraft_queue_length", "queue" => "log_writes").set(length as f64);
 }
 
-/// A frame goes to another member.
+/// Records a frame sent to another member.
 pub(crate) fn sent(bytes: usize) {
     metrics::counter!("blockraft_network_sent_bytes_total").increment(bytes as u64);
 }
 
-/// A proposal was answered.
+/// Records the outcome of a proposal.
 pub(crate) fn proposal(committed: bool) {
     if committed {
         metrics::counter!("blockraft_raft_proposals_committed_total").increment(1);
@@ -30,18 +30,18 @@ pub(crate) fn proposal(committed: bool) {
     }
 }
 
-/// Entries went through the state machine.
+/// Records a batch of applied entries.
 pub(crate) fn applied(elapsed: Duration, entries: usize) {
     metrics::histogram!("blockraft_raft_apply_duration_seconds").record(elapsed);
     metrics::counter!("blockraft_raft_proposals_applied_total").increment(entries as u64);
 }
 
-/// The log is cut up to this index.
+/// Records the index up to which the log was purged.
 pub(crate) fn cut(index: u64) {
     metrics::gauge!("blockraft_raft_cut_index").set(index as f64);
 }
 
-/// The view of the cluster changed.
+/// Records a change of the Raft status.
 pub(crate) fn status(before: &RaftStatus, now: &RaftStatus) {
     metrics::gauge!("blockraft_raft_term").set(now.term as f64);
     metrics::gauge!("blockraft_raft_commit_index").set(now.committed_index.unwrap_or(0) as f64);
@@ -56,7 +56,7 @@ pub(crate) fn stalled(is_stalled: bool) {
     metrics::gauge!("blockraft_raft_stalled").set(f64::from(is_stalled));
 }
 
-/// A request to another member was answered.
+/// Records the round-trip time of a request to another member.
 pub(crate) fn round_trip(peer: u64, elapsed: Duration) {
     metrics::histogram!("blockraft_raft_peer_round_trip_time_seconds", "peer" => node_number(peer).to_string())
         .record(elapsed);

@@ -1,4 +1,4 @@
-//! The door: one member's Raft.
+//! The crate's entry point: one member's Raft instance.
 
 mod failover;
 mod failure;
@@ -61,10 +61,9 @@ impl fmt::Debug for RaftNode {
 }
 
 impl RaftNode {
-    /// Starts Raft over what is on disk: applies again what was committed and lost, then takes part
-    /// in elections, if it is a member of a cluster. The identity is the transport's. Call it from
-    /// within the runtime; tasks and threads are spawned on `spawner`, which must be the
-    /// transport's own.
+    /// Starts Raft from the stored log: reapplies committed entries that the state machine has lost, then takes part in elections,
+    /// if it is a member of a cluster. The identity is the transport's. Call it from within the runtime; tasks and threads are
+    /// spawned on `spawner`, which must be the transport's own.
     ///
     /// Nothing reaches this node before [`Self::handler`] is served.
     pub async fn start(
@@ -214,7 +213,8 @@ impl RaftNode {
         self.quarantine.set_relations(relations);
     }
 
-    /// How long ago each other member was heard: a leader hears all of them, any other node its leader.
+    /// Returns the time since each other member was last heard from. A leader hears from all members, any other node only from its
+    /// leader.
     pub fn silences(&self) -> BTreeMap<NodeId, Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -245,7 +245,7 @@ impl RaftNode {
 }
 
 impl Failure {
-    /// The failure that stopped openraft, or else openraft's own words.
+    /// Returns the recorded failure that stopped openraft, or else converts openraft's own error.
     fn or(&self, error: Fatal<TypeConfig>) -> RaftError {
         match error {
             Fatal::Stopped => RaftError::ShutDown,

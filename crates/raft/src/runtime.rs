@@ -1,6 +1,6 @@
-//! What this crate takes from the system: clock, tasks, threads and sockets.
+//! The runtime abstraction: clock, tasks, threads and sockets.
 //!
-//! Tests get the twins of `tests/runtime.rs`, which pass to the simulator on its thread and to [`system`] on any other.
+//! Tests use the replacements in `tests/runtime.rs`, which delegate to the simulator on its thread and to [`system`] on any other.
 //! A `select!` in this crate is `biased`, because tokio's random choice does not follow the simulator's seed.
 
 use std::sync::{
@@ -30,7 +30,7 @@ impl Activity {
     }
 }
 
-/// tokio.
+/// The production runtime, backed by tokio.
 pub(crate) mod system {
     pub(crate) use openraft::impls::TokioRuntime as Runtime;
     pub(crate) use tokio::{

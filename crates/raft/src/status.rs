@@ -1,11 +1,11 @@
-//! What a member tells of itself.
+//! The Raft status that a member publishes.
 
 use crate::{Member, TransferStatus, types::TypeConfig};
 use blockraft_primitives::NodeId;
 use openraft::{Instant, RaftMetrics, ServerState};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Longer than any election takes, and than a slow disk.
+/// Silence after which contact counts as lost. It exceeds the delay of an election or a slow disk.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A member's view of the cluster, published whenever it changes.

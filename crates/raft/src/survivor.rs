@@ -1,5 +1,5 @@
-//! A member that goes on without others: the last one of a cluster that has lost its majority for good, or the first one of
-//! a cluster that begins with a snapshot.
+//! Forcing a single-member cluster: for the last member of a cluster that has permanently lost its majority, or the first member of
+//! a cluster that starts from a snapshot.
 
 use crate::{
     Member,
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The last entry and the membership of a stopped member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// The last entry of its log. Of several survivors, the one with the greatest has all that the others have, and more.
+    /// The last entry of its log. Among several survivors, the one with the greatest position has the most complete log.
     pub last: LogPosition,
     /// The members of its cluster.
     pub members: BTreeMap<NodeId, Member>,
@@ -24,7 +24,7 @@ pub struct Survivor {
     pub voters: BTreeSet<NodeId>,
 }
 
-/// Looks at the log of a member that is stopped. `applied` is how far its state machine has come.
+/// Inspects the log of a stopped member. `applied` is the position of its state machine.
 pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor, StorageError> {
     // A snapshot may have been installed, and the log not yet been cut.
     let last = open_cache(log)?.last().as_ref().map(position).max(applied.position);
@@ -43,7 +43,7 @@ pub fn survey(log: &dyn LogDevice, applied: &AppliedPosition) -> Result<Survivor
     Ok(Survivor { last: last.unwrap_or_default(), members: members.collect(), voters })
 }
 
-/// The members as of what is applied.
+/// Returns the membership at the applied position.
 pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>, StorageError> {
     if applied.membership.is_empty() {
         return Ok(BTreeMap::new());
@@ -53,7 +53,7 @@ pub fn members_at(applied: &AppliedPosition) -> Result<BTreeMap<NodeId, Member>,
     Ok(membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect())
 }
 
-/// All members that a log speaks of, and whether it goes back to the founding of the cluster.
+/// Returns all members that appear in the log, and whether the log reaches back to the founding of the cluster.
 pub fn members_ever(log: &dyn LogDevice) -> Result<(BTreeSet<NodeId>, bool), StorageError> {
     let mut ever = BTreeSet::new();
     for found in memberships(log)? {
@@ -85,8 +85,8 @@ fn memberships(log: &dyn LogDevice) -> Result<Vec<StoredMembership>, StorageErro
     Ok(memberships)
 }
 
-/// Makes a stopped member the only one of its cluster. All that is in its log is committed when it starts: also what the
-/// lost members had not acknowledged yet, and nothing that only they had. They must never meet it again.
+/// Makes a stopped member the only one of its cluster. Its whole log is committed when it starts, including entries that the lost
+/// members had not acknowledged; entries that only they had are lost. They must never contact it again.
 pub fn go_alone(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -99,7 +99,7 @@ pub fn go_alone(
     let logged = cache.last().as_ref().map(position);
     let last = logged.max(applied.position);
     if let Some(installed) = last.filter(|_| last > logged) {
-        // From a snapshot: the log goes on behind it.
+        // The state came from a snapshot, so the log continues from the snapshot's index.
         log.purge_to(installed.index, &encode(&log_id(&installed)))?;
     }
     let voted = cache.vote.map_or(0, |vote| vote.leader_id.term);

@@ -54,12 +54,12 @@ impl Spawner {
         });
     }
 
-    /// The guard of work that others wait for: if it panics, [`Self::ended`] completes. It is held while the work is done.
+    /// Returns a guard to hold during work that others wait for. If the work panics, [`Self::ended`] completes.
     pub fn guard(&self, name: &'static str) -> Guard {
         Guard { name, lasts: false, spawner: self.clone() }
     }
 
-    /// Completes when a task has ended that the node cannot go on without, with its name.
+    /// Completes with the name of a critical task when it ends prematurely.
     pub async fn ended(&self) -> &'static str {
         let mut ended = self.ended.subscribe();
         let name = ended.wait_for(Option::is_some).await.expect("the sender is part of self");

@@ -8,18 +8,18 @@ use crate::{
 };
 use std::{collections::VecDeque, ops::Range};
 
-/// Shared by the store (which writes), its writer (which says what is durable) and the readers.
+/// The in-memory log state, shared by the store (which appends), its writer (which marks entries durable) and the readers.
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
     /// Contiguous up to `last`.
     entries: VecDeque<Entry>,
-    /// What `entries` weigh.
+    /// Total size of `entries`, in bytes.
     bytes: usize,
     /// Entries below this index are on disk as they are here.
     durable_next: u64,
     /// Index of the first entry of the log, or of the next one when it is empty.
     first: u64,
-    /// The last entry of the log, or what was purged last when it is empty.
+    /// The last entry of the log, or the last purged entry if the log is empty.
     last: Option<LogId>,
     /// The last entry that was purged.
     purged: Option<LogId>,
@@ -134,7 +134,7 @@ impl LogCache {
         }
     }
 
-    /// Drops everything up to `upto`. False when that was done before.
+    /// Drops all entries up to `upto`. Returns `false` if they were already purged.
     pub(super) fn purge(&mut self, upto: LogId) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return false;
@@ -153,8 +153,8 @@ impl LogCache {
         true
     }
 
-    /// What is in memory of `range`, up to `bytes_max` (at least one entry), and the part of the
-    /// range below it that has to come from disk.
+    /// Returns the cached entries of `range`, up to `bytes_max` but at least one, and the preceding part of the range that must be
+    /// read from disk.
     pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> CacheRead {
         let start = range.start.max(self.first);
         let end = range.end.min(next_index(&self.last));
@@ -181,7 +181,7 @@ impl LogCache {
 pub(crate) struct CacheRead {
     /// To be read from disk; may be empty.
     pub(super) on_disk: Range<u64>,
-    /// What follows it.
+    /// The cached entries that follow `on_disk`.
     pub(super) cached: Vec<Entry>,
 }
 
@@ -254,7 +254,7 @@ mod tests {
         assert!(cache.purge(id(3)));
         assert!(!cache.purge(id(3)), "done before");
         check(&cache, 0..100, usize::MAX, 0..0, 4..7);
-        // A snapshot beyond the log: the log goes on behind it.
+        // After a snapshot beyond the log's end, the log continues from the snapshot's index.
         assert!(cache.purge(id(20)));
         assert_eq!((cache.last(), cache.purged()), (Some(id(20)), Some(id(20))));
         cache.push(entry(21, 10));

@@ -1,4 +1,4 @@
-//! The log on disk, as this crate needs it.
+//! The storage interface for the Raft log.
 
 use blockraft_storage::{LogBounds, LogRecord, RaftLog, StorageError};
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::ops::Range;
 /// The log on disk: [`RaftLog`], or one that fails on purpose. Synchronous; every write but
 /// [`Self::save_committed`] is durable when it returns. Indices are contiguous.
 pub trait LogDevice: Send + Sync + 'static {
-    /// Appends records that follow the last one, or else what was purged.
+    /// Appends records after the last record, or after the purged index if the log is empty.
     fn append(&self, records: &[LogRecord]) -> Result<(), StorageError>;
 
     /// Records of `range` in order: at least one when the first is there, then as many as fit into
@@ -19,8 +19,8 @@ pub trait LogDevice: Send + Sync + 'static {
     /// Drops the record at `index` and all after it.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Drops the record at `index` and all before it, and keeps `mark` as what [`Self::purged`]
-    /// answers. An index beyond the last record empties the log, which goes on after it.
+    /// Drops the record at `index` and all before it, and stores `mark` for [`Self::purged`]. An index beyond the last record
+    /// empties the log, which then continues after that index.
     fn purge_to(&self, index: u64, mark: &[u8]) -> Result<(), StorageError>;
 
     /// Frees the space of purged records. It runs beside the other calls, and may take long.
@@ -28,7 +28,7 @@ pub trait LogDevice: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether writes wait for a disk. Those that do not are made without a change of thread.
+    /// Returns whether writes wait for a disk. If not, they are performed on the caller's thread.
     fn is_durable(&self) -> bool {
         true
     }

@@ -1,4 +1,4 @@
-//! What replication and apply read.
+//! The log reader used by replication and by the state machine.
 
 use super::{cache::LogCache, device::LogDevice, store::corrupt};
 use crate::{
@@ -51,7 +51,7 @@ impl LogReader {
         }
         let end = read.on_disk.end;
         let mut entries = self.read_disk(read.on_disk, bytes_max).await?;
-        // What memory holds may only follow if the disk part is complete.
+        // Append the cached entries only if the disk read reached them, so that there is no gap.
         if entries.last().is_some_and(|entry| entry.log_id.index + 1 == end) {
             let bytes: usize = entries.iter().map(crate::codec::entry_bytes).sum();
             if bytes < bytes_max {

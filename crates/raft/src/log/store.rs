@@ -1,4 +1,4 @@
-//! What openraft's core writes to.
+//! The log store that openraft's core writes to.
 
 use super::{
     cache::{LogCache, next_index},
@@ -37,7 +37,7 @@ pub(crate) struct LogStore {
     failure: Failure,
     /// See [`crate::RaftConfig::flushes_in_place`].
     flushes_in_place: bool,
-    /// That of the writer.
+    /// The writer thread's activity, for stall detection.
     pub(crate) activity: Activity,
     /// The commit mark that the next append takes to the disk.
     unsaved_committed: Option<LogId>,
@@ -137,7 +137,7 @@ pub(crate) fn open_cache(device: &dyn LogDevice) -> Result<LogCache, StorageErro
         Some(last) => Some(read_log_id(device, last)?),
         None => None,
     };
-    // The commit mark follows the entries to disk; one beyond them speaks of a log that was lost.
+    // The commit mark is written after its entries, so a mark beyond the log's end means that entries were lost.
     let end = last.or(purged);
     let committed = committed.filter(|committed| Some(committed.index) <= end.map(|id| id.index));
     Ok(LogCache::opened(bounds.first, last, purged, vote, committed))
@@ -254,7 +254,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.cache.lock().truncate_after(last_log_id);
         let (done, cut) = oneshot::channel();
         self.perform(Job::Truncate { from, done }, cut).await?;
-        // Appends that were on their way have reported since: what they said is cut off again.
+        // In-flight appends have completed in the meantime, so truncate the cache again.
         self.cache.lock().truncate_after(last_log_id);
         Ok(())
     }

@@ -82,7 +82,7 @@ impl Writer {
                 group.bytes += records.iter().map(|record| record.bytes.len()).sum::<usize>();
                 group.records.extend(records);
                 group.callbacks.push(callback);
-                // It reaches the disk with this group, never before the entries that it speaks of.
+                // The commit mark is written with this group, never before the entries that it covers.
                 committed.map_or(Ok(()), |id| self.device.save_committed(&encode(&id)))
             }
             Job::Vote { vote, done } => {
@@ -119,8 +119,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes, and repeats the write for as long as the disk is full: nothing of it is there then, and nothing is
-    /// answered for.
+    /// Performs a write, retrying while the disk is full. A failed attempt stores nothing and acknowledges nothing.
     fn write(
         &self,
         write: impl Fn(&dyn LogDevice) -> Result<(), StorageError>,
@@ -145,7 +144,7 @@ impl Writer {
         }
     }
 
-    /// The first failure is the last write: everything that waits is told so, and the queue closes.
+    /// Stops the writer after its first failure: fails all pending writes and closes the queue.
     fn fail(&self, error: StorageError, group: Group, jobs: &mut mpsc::Receiver<Job>) {
         let text = report(&self.failure, error);
         let refused = || io::Error::other(text.clone());
@@ -179,7 +178,7 @@ pub(super) fn report(failure: &Failure, error: StorageError) -> String {
     text
 }
 
-/// Tells the asker, and keeps an error for the caller.
+/// Sends the result to the requester and also returns it to the caller.
 fn answer(
     done: oneshot::Sender<io::Result<()>>,
     result: Result<(), StorageError>,

@@ -44,7 +44,7 @@ struct AppendHeader {
     leader_commit: Option<LogId>,
 }
 
-/// Opens the transfer of a snapshot; answered with the offset to go on from, a u64.
+/// Starts a snapshot transfer. The response is the offset to resume from, as a u64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotBegin {
     pub(crate) vote: Vote,

@@ -71,13 +71,13 @@ impl Receiver {
         }
     }
 
-    /// Answers from where to go on.
+    /// Starts or resumes a download and returns the offset that the sender should continue from.
     pub(super) async fn begin(&self, begin: SnapshotBegin) -> Result<u64, ReceiveError> {
         let mut download = self.download.lock().await;
         if let Some(known) = download.as_mut()
             && (known.begin.hash, known.begin.bytes) == (begin.hash, begin.bytes)
         {
-            // The same snapshot after a lost connection, perhaps from a new leader.
+            // Resume the same snapshot after a lost connection, possibly from a new leader.
             known.begin = begin;
             return Ok(known.written);
         }
@@ -113,7 +113,7 @@ impl Receiver {
             return Err(ReceiveError::Length { got: after, expected });
         }
         if let Err(error) = download.file.write_all(&chunk.data).await {
-            // How much of it arrived is not known: begin anew.
+            // The number of bytes written is unknown, so restart the download.
             *slot = None;
             return Err(error.into());
         }

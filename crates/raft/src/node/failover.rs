@@ -1,8 +1,8 @@
-//! An election at once when the leader's process has ended.
+//! Fast failover: starts an election immediately when the leader's process has exited.
 //!
-//! A silent leader may only be busy, so openraft waits for its lease and an election timeout. A leader that has closed its
-//! control connection and takes no new one is gone: each follower that finds so drops the lease, and they stand in turns.
-//! They stand by a pre-vote, so the suspicion of a minority changes no term. No read relies on the lease.
+//! A silent leader may only be busy, so openraft waits for its lease and an election timeout. A leader that has closed its control
+//! connection and accepts no new one is dead: each follower that detects this drops the lease, and they campaign one after another.
+//! They use pre-vote, so a minority's suspicion does not change the term. No read relies on the lease.
 
 use crate::{
     RaftConfig, Transport,
@@ -31,7 +31,7 @@ struct Leader {
     id: NodeId,
     vote: Vote,
     address: String,
-    /// The other voters, in the order in which they stand.
+    /// The other voters, in the order in which they campaign.
     successors: Vec<NodeId>,
 }
 
@@ -69,7 +69,7 @@ impl Failover {
         let wait = Duration::from_millis(self.config.election_min_ms);
         match timeout(wait, self.transport.identify(&leader.address)).await {
             Ok(found) => found.ok() != Some(leader.id),
-            // The address of a container ends with its process, and refuses nothing.
+            // A stopped container's address disappears with its process, so connections are not refused.
             Err(_) => self.contact.silence() > wait / 2,
         }
     }
@@ -79,10 +79,10 @@ impl Failover {
         // A transfer to another node than this one only drops the lease of that vote, and is never refused.
         let release = TransferLeaderRequest::new(leader.vote, leader.id, None);
         let _ = self.raft.handle_transfer_leader(release).await?;
-        // Turns keep the votes from being split, and pass over a voter that is down or lacks entries. They go on beyond the
-        // lease, which members of the first release wait for.
+        // Staggered campaigns avoid split votes and skip a voter that is down or lacks entries. They continue beyond the lease,
+        // which members of the first release wait for.
         let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = self.config;
-        // A pre-vote and the request for the vote must reach the next in turn before it stands.
+        // A pre-vote and a vote request must reach the next candidate before it campaigns.
         let round_trip =
             leader.successors.iter().filter_map(|id| self.probes.round_trip(*id)).max();
         let turn_ms =

@@ -1,6 +1,6 @@
-//! Whether this member's disk answers and the members reach each other. A leader that fails either test hands over.
+//! Health checks of this member's disk and of connectivity between members. A leader that fails either transfers leadership.
 //!
-//! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, goes on sending heartbeats.
+//! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, keeps sending heartbeats.
 //!
 //! A leader also hands over when a member of an earlier release needs a snapshot file, which only a leader of such a release sends.
 
@@ -14,16 +14,16 @@ use blockraft_primitives::{NodeId, node_number};
 use futures::future::{join_all, join4};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-/// Time between two looks at the workers, and between two rounds of probes. Faults are timed by counting looks, so a pause of
-/// the whole process is none.
+/// Interval between worker checks and between rounds of probes. Faults are timed by counting checks, so a pause of the whole
+/// process does not count as one.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Looks that find the log's writer at the same write before it counts as stalled.
+/// Consecutive checks that find the log writer at the same write before it counts as stalled.
 const LOG_STALL_LOOKS: u32 = 6;
-/// Looks that find the state machine at the same entries before it counts as stalled. Large blocks take their time.
+/// Consecutive checks that find the state machine at the same entries before it counts as stalled. Large blocks are slow.
 const APPLY_STALL_LOOKS: u32 = 10;
-/// Looks that find a majority unable to dial the leader before it hands over.
+/// Consecutive checks that find a majority unable to dial the leader before it transfers leadership.
 const UNREACHED_LOOKS: u32 = 6;
-/// Looks or rounds between two lines in the log about a lasting fault.
+/// Checks or probe rounds between log messages about a persistent fault.
 const REMINDER_LOOKS: u32 = 120;
 /// Pause after a hand-over to an earlier release, in case that member is unfit and hands back.
 const YIELD_PAUSE: Duration = Duration::from_secs(15);
@@ -44,7 +44,7 @@ enum Fault {
     Unreached,
 }
 
-/// Counts the looks that find a worker at the same job.
+/// Counts the consecutive checks that find a worker at the same job.
 #[derive(Default)]
 struct Stopwatch {
     job: Option<u64>,
@@ -63,7 +63,8 @@ impl Health {
         .await;
     }
 
-    /// openraft's own interval is also its deadline for the response, so it is set too long to be the pace.
+    /// Sends heartbeats at the configured rate. openraft's own interval doubles as its response deadline, so it is set too long for
+    /// that.
     async fn send_heartbeats(&self) {
         loop {
             sleep(Duration::from_millis(self.node.config.heartbeat_ms)).await;
@@ -78,7 +79,7 @@ impl Health {
         }
     }
 
-    /// Probes also keep the control connections open, so an election waits for no handshake.
+    /// Probes the other voters periodically. Probes also keep the control connections open, so an election waits for no handshake.
     async fn probe_voters(&self) {
         let (probes, config) = (&self.node.probes, &self.node.config);
         let mut warned_in = BTreeMap::<NodeId, u32>::new();
@@ -109,7 +110,7 @@ impl Health {
     async fn watch(&self) {
         let (mut writing, mut applying) = (Stopwatch::default(), Stopwatch::default());
         let (mut unreached_looks, mut fault, mut fault_looks) = (0, None, 0);
-        // A core that waits for the disk does not see its successor, and goes on showing itself as the leader.
+        // A core that is blocked on the disk does not notice its successor and keeps reporting itself as leader.
         let mut term_given_up = None;
         loop {
             sleep(INTERVAL).await;
@@ -181,7 +182,7 @@ impl Health {
             && !is_majority(reaching.count(), status)
     }
 
-    /// A member that can be elected and would do better. Without one this member leads on.
+    /// Returns an electable member that does not share the fault. If there is none, this member remains leader.
     async fn find_better_leader(&self, status: &RaftStatus, fault: Fault) -> Option<NodeId> {
         let voters = other_voters(status);
         let is_better = |target: NodeId, report: &Report| {
@@ -198,7 +199,7 @@ impl Health {
 }
 
 impl Stopwatch {
-    /// The number of earlier looks that found the worker at its present job.
+    /// Returns the number of earlier checks that found the worker at its current job.
     fn look(&mut self, worker: &Activity) -> u32 {
         let job = worker.job();
         self.looks =

@@ -1,4 +1,4 @@
-//! The side of the member that is behind: offers arrive here, and the application hands over the state that it has pulled.
+//! The receiving side of a state transfer: it handles the leader's offers and installs the state that the application has pulled.
 
 use super::{
     TransferStatus, Transfers,
@@ -35,7 +35,7 @@ pub async fn pull(
     transport.request(donor, Plane::Snapshot, PULL, request, deadline).await
 }
 
-/// The state of another member, checked and on disk, which does not count yet.
+/// Another member's state, verified and on disk but not yet installed.
 pub struct PulledState {
     /// Its position.
     pub applied: AppliedPosition,
@@ -167,7 +167,7 @@ impl StateTransfer {
             reaches(&state.applied) && state.applied.position.is_some_and(|at| at.term <= term)
         };
         let snapshot = if reaches(&application.applied()) {
-            // openraft installs nothing that is committed here, and only looks at the vote.
+            // openraft does not install a snapshot that is already committed here; it only processes the vote.
             Snapshot { meta: offer.meta, snapshot: SnapshotData::Position { members: Vec::new() } }
         } else {
             self.note(&offer);

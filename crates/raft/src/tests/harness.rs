@@ -116,7 +116,7 @@ impl TestNode {
         Self { id, address, application, raft, transport, spawner, config, dir }
     }
 
-    /// Stops as if the power went: nothing is handed over, what was not written behind is lost.
+    /// Simulates a power failure: leadership is not transferred, and unpersisted state is lost.
     pub(super) async fn crash(self) -> StoppedNode {
         self.spawner.stop.cancel();
         self.raft.shutdown().await.unwrap();
@@ -151,7 +151,7 @@ pub(super) struct StoppedNode {
 }
 
 impl StoppedNode {
-    /// The machine with another disk: nothing is left of what it knew, and so its id is another one.
+    /// Returns the machine with an empty disk, and therefore with a new id.
     pub(super) fn without_disk(self) -> Self {
         let application = Arc::new(MemoryApplication::new());
         let id = raft_id(node_number(self.id), 1).unwrap();

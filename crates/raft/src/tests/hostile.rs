@@ -1,4 +1,4 @@
-//! What a port on a network gets to see: nothing of it harms the cluster.
+//! Malformed network input on the Raft port does not harm the cluster.
 
 use super::harness::{CLUSTER, TestNode, cluster, config, item, leader};
 use crate::{ApplyResponse, PROTOCOL_VERSION};
@@ -18,7 +18,7 @@ fn hello(magic: &[u8; 8], version: u16, cluster: [u8; 32], node: u64, plane: u8)
     out
 }
 
-/// Sends bytes and returns all that comes back until the node closes the connection.
+/// Sends bytes and returns everything received until the node closes the connection.
 async fn send(node: &TestNode, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     // The node may close before it has read everything.
@@ -57,7 +57,7 @@ async fn garbage_strangers_and_giant_frames_harm_nothing() {
         bytes.extend([1, 2, 3]);
         assert_eq!(verdict(send(node, &bytes).await), (52, Some(0)));
     }
-    // Frames of every kind with nonsense in them are refused, and the connection goes on.
+    // Malformed frames of every kind are rejected, and the connection stays open.
     for plane in [1, 2, 3] {
         let mut stream = TcpStream::connect(&node.address).await.unwrap();
         stream.write_all(&hello(MAGIC, PROTOCOL_VERSION, CLUSTER.0, 9, plane)).await.unwrap();

@@ -1,4 +1,4 @@
-//! An application in memory that keeps its promises, and a log device that breaks them on demand.
+//! A correct in-memory application, and a log device with fault injection.
 
 use crate::{
     Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, LogDevice, Payload,
@@ -59,7 +59,7 @@ impl MemoryApplication {
         Self { live, disk, dir, installed, broken, gaps: false }
     }
 
-    /// The same disk after a crash.
+    /// Returns the application as it restarts from the same disk after a crash.
     pub(super) fn restarted(&self) -> Self {
         Self::over(Arc::clone(&self.disk), Arc::clone(&self.dir))
     }
@@ -155,7 +155,7 @@ pub(crate) struct MemoryLog {
     needed: Mutex<Option<u64>>,
     installing: Mutex<Option<u64>>,
     is_quarantined: AtomicBool,
-    /// What was written, in order, in words.
+    /// A description of each write, in order.
     pub(super) writes: Mutex<Vec<String>>,
     held: Mutex<bool>,
     released: Condvar,

@@ -1,4 +1,4 @@
-//! The twins of [`system`]: simulated on a simulator's thread, the system's own on any other.
+//! Test replacements for [`system`]: simulated on a simulator's thread, and the real runtime on any other.
 
 mod streams;
 mod time;
@@ -34,7 +34,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     if !is_simulated() {
         return system::run_blocking(tasks, work).await;
     }
-    // Like a thread, it goes on when its caller is dropped.
+    // Like a thread, the work continues if its caller is dropped.
     Runtime::spawn(async move {
         sleep(disk::latency()).await;
         let result = work();

@@ -1,4 +1,4 @@
-//! Certificates between members: which of them talk, and what both are told.
+//! Mutual TLS between members: which certificates are accepted, and the errors that both sides report.
 
 use super::harness::{CLUSTER, Echo, PATIENCE};
 use crate::{
@@ -75,7 +75,7 @@ fn transport(node_id: NodeId, security: Security) -> (Transport, Spawner) {
     (Transport::new(identity, config, spawner.clone()), spawner)
 }
 
-/// What node 2 hears when it asks node 1.
+/// Sends a request from node 2 to node 1 with the given security settings and returns the result.
 async fn ask(first: Security, second: Security) -> Result<Bytes, TransportError> {
     let ((server, spawner), (client, other)) = (transport(1, first), transport(2, second));
     let listener = Transport::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! The transport by itself: many requests at a time, and what goes wrong.
+//! Tests of the transport alone: concurrent requests and failure cases.
 
 use super::harness::{CLUSTER, Echo, PATIENCE};
 use crate::{

@@ -1,4 +1,4 @@
-//! Asking other members: the door of the dialling side.
+//! The transport's client API for sending requests to other members.
 
 use super::{
     Handler, Plane, Rejection, Spawner,
@@ -77,7 +77,7 @@ pub enum TransportError {
     Unreachable {
         /// The other node.
         peer: NodeId,
-        /// The operating system's words.
+        /// The operating system's error message.
         reason: String,
     },
     /// The nodes do not belong together. Nothing was sent.
@@ -85,7 +85,7 @@ pub enum TransportError {
     Rejected {
         /// The other node.
         peer: NodeId,
-        /// What does not fit.
+        /// The reason for the rejection.
         rejection: Rejection,
     },
     /// No answer in time; the request may have been carried out.
@@ -107,7 +107,7 @@ pub enum TransportError {
     Refused {
         /// The other node.
         peer: NodeId,
-        /// Its words.
+        /// The handler's error message.
         message: String,
     },
     /// Longer than a frame may be. Nothing was sent.
@@ -156,8 +156,8 @@ struct Link {
 }
 
 impl Peers {
-    /// The membership's address first. The hint helps where machines were moved while none of them ran: a hello tells
-    /// whether the right node answers.
+    /// Returns the addresses to dial: the membership's first, then the hint. The hint helps if machines were moved while none was
+    /// running; the handshake verifies that the right node answers.
     fn addresses_of(&self, peer: NodeId) -> Vec<String> {
         let known = self.addresses.get(&peer);
         let hint = self.hints.get(&node_number(peer)).filter(|hint| known != Some(*hint));
@@ -234,7 +234,7 @@ impl Transport {
     /// The id of the node that listens at an address, which may be this one.
     ///
     /// # Errors
-    /// No member of this cluster listens there; the text says what does.
+    /// No member of this cluster listens there; the message describes the listener that was found.
     pub async fn identify(&self, address: &str) -> io::Result<NodeId> {
         let TransportState { identity, config, .. } = &*self.inner;
         let greet = |address| async move {

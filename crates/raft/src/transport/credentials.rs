@@ -44,7 +44,7 @@ pub struct TlsOptions {
     pub optional: bool,
 }
 
-/// The credentials in use, and their files.
+/// Holds the credentials in use and reloads them from their files.
 #[derive(Debug)]
 pub(super) struct Keeper {
     pub(super) options: TlsOptions,
@@ -110,7 +110,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Renews, and tells the log and the metrics what an operator must know.
+    /// Attempts a renewal and reports the result in the log and the metrics.
     pub(super) fn look(&self, number: u64, now: UnixTime) {
         let refusal = self.renew(number, now).err();
         let before = std::mem::replace(&mut self.logged.lock().refusal, refusal.clone());
@@ -194,7 +194,8 @@ impl Credentials {
             .with_client_auth_cert(chain.clone(), private)
             .map_err(unusable_pair)?;
         client.enable_sni = false;
-        // Every connection looks at the certificate anew: it may have expired, or its authority may be replaced.
+        // Disable session resumption, so that every connection verifies the certificate: it may have expired, or its CA may have
+        // been replaced.
         client.resumption = Resumption::disabled();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;

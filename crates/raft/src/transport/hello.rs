@@ -105,7 +105,7 @@ pub enum Rejection {
         /// The byte that came.
         got: u8,
     },
-    /// TLS did not come about.
+    /// The TLS handshake failed.
     #[error("no TLS: {0}")]
     Tls(String),
     /// The other side has no certificate, and this cluster's members ask for one.
@@ -173,7 +173,7 @@ impl Rejection {
     }
 }
 
-/// A handshake that did not come about.
+/// A failed handshake.
 #[derive(Debug)]
 pub(super) enum HandshakeError {
     Rejected(Rejection),
@@ -244,7 +244,7 @@ impl Hello {
     }
 }
 
-/// The dialling side. `expected` is the node that should answer.
+/// Performs the dialling side of the handshake. `expected` is the node that should answer.
 pub(super) async fn dial(
     stream: &mut Channel,
     ours: Identity,
@@ -258,7 +258,7 @@ pub(super) async fn dial(
     Ok(())
 }
 
-/// The same where any node may answer: returns its id.
+/// Performs the dialling side of the handshake with any node and returns its id.
 pub(super) async fn greet(
     stream: &mut Channel,
     ours: Identity,

@@ -230,8 +230,8 @@ impl Link {
         Err(io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Forgets requests that ran out of time. When the peer has been silent meanwhile, the
-    /// connection may be half open: ends it, so that the next request dials anew.
+    /// Expires timed-out requests. If the peer has also been silent, the connection may be half open, so this closes it and the
+    /// next request reconnects.
     async fn watch(&self, pending: &Mutex<PendingRequests>) -> io::Result<()> {
         loop {
             sleep(self.config.silence_max / 4).await;

@@ -1,4 +1,4 @@
-//! What the log says of members that cannot be reached: a line a minute for each, however often they are tried.
+//! Rate-limited logging of unreachable members: at most one line per minute for each, however often it is dialled.
 
 use super::{Rejection, TransportError};
 use crate::runtime::Instant;
@@ -6,7 +6,7 @@ use blockraft_primitives::{NodeId, node_number};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 
-/// Members start and stop one after the other: nothing is said of one that comes within this time.
+/// Grace period before an unreachable member is logged, because members start and stop at different times.
 const GRACE: Duration = Duration::from_secs(3);
 /// Pause between two lines about one member.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ struct Outage {
 }
 
 impl Outages {
-    /// An attempt to connect has failed.
+    /// Records a failed connection attempt.
     pub(super) fn failed(&self, peer: NodeId, address: &str, error: &TransportError) {
         // A machine that has lost its log finds itself at the address of its former id.
         if let TransportError::Rejected { rejection: Rejection::SameNode(own), .. } = error
@@ -33,7 +33,7 @@ impl Outages {
         let now = Instant::now();
         let mut outages = self.0.lock();
         let outage = outages.entry(peer).or_insert(Outage { since: now, said: None });
-        // Time does not mend what does not fit.
+        // A rejected handshake is logged at once, because waiting will not fix it.
         let is_due = match outage.said {
             Some(said) => now - said >= REMINDER_INTERVAL,
             None => matches!(error, TransportError::Rejected { .. }) || now - outage.since >= GRACE,
@@ -44,7 +44,7 @@ impl Outages {
         }
     }
 
-    /// A connection stands.
+    /// Records a successful connection.
     pub(super) fn reached(&self, peer: NodeId) {
         let outage = self.0.lock().remove(&peer);
         if let Some(Outage { since, said: Some(_) }) = outage {

@@ -38,7 +38,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// How long a refused peer has to read why.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time between two looks at the files of the certificate.
+/// Interval between checks of the certificate files.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How a member's connections are secured; by default they are not.
@@ -72,7 +72,7 @@ impl Security {
         }
     }
 
-    /// Looks for renewed files, and at the time that the certificate has left, for ever.
+    /// Periodically checks for renewed files and for the certificate's expiry. Never returns.
     pub(super) async fn keep_renewed(self, id: NodeId, tasks: TaskTracker) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
@@ -97,7 +97,7 @@ impl Security {
         let connector = TlsConnector::from(Arc::clone(&tls.credentials().client));
         match connector.connect(name, buffered(stream)).await {
             Ok(stream) => Ok(Channel::Tls(Box::new(stream.into()))),
-            // What a member without certificates does when TLS begins.
+            // A member without certificates closes the connection when TLS begins, so retry in plaintext.
             Err(error) if is_hang_up(&error) && tls.options.optional => {
                 Ok(Channel::Plain { stream: connect(address).await?, is_allowed: true })
             }

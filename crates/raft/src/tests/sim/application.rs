@@ -53,7 +53,7 @@ impl Ledger {
         Self(Mutex::default(), log)
     }
 
-    /// Returns a copy of what is written behind, over a copy of the log.
+    /// Returns a copy of the persisted state, on top of a copy of the log.
     pub(super) fn image(&self, log: Arc<Log>) -> Self {
         let durable = self.0.lock().durable.clone();
         Self(Mutex::new(Store { live: durable.clone(), durable, ..Store::default() }), log)
@@ -70,7 +70,7 @@ impl Ledger {
         self.0.lock().durable.items.len()
     }
 
-    /// Drops what was not written behind.
+    /// Discards the state that was not persisted.
     pub(super) fn crash(&self) {
         let mut store = self.0.lock();
         store.live = store.durable.clone();

@@ -50,7 +50,7 @@ impl Default for Machine {
 }
 
 impl Machine {
-    /// Returns a stopped copy with what is on the disk.
+    /// Returns a stopped copy of the machine with only its durable data.
     pub(super) fn image(&self) -> Self {
         let log = Arc::new(self.log.image());
         let ledger = Arc::new(self.ledger.image(Arc::clone(&log)));

@@ -112,7 +112,7 @@ impl Log {
         self.0.lock().writes_left = Some(write_count);
     }
 
-    /// Drops what was not synced.
+    /// Discards unsynced writes.
     pub(super) fn crash(&self) {
         let mut log = self.0.lock();
         let content = log.remains.take().unwrap_or_else(|| log.content.clone());
@@ -132,7 +132,7 @@ impl Log {
         (log.committed, log.content.committed) = (None, None);
     }
 
-    /// Returns a copy of what is synced.
+    /// Returns a copy of the synced content.
     pub(super) fn image(&self) -> Self {
         let content = self.0.lock().content.clone();
         Self(Mutex::new(LogState {

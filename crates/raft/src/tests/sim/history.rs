@@ -1,4 +1,4 @@
-//! What all members and clients have seen, and the invariants over it.
+//! The history observed by all members and clients, and the invariants checked on it.
 
 use super::{Host, Outcome, executor};
 use crate::types::StoredMembership;

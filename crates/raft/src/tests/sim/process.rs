@@ -1,4 +1,5 @@
-//! The process of a simulated machine: a [`RaftNode`], its clients, and the upkeep of the membership that the `node` crate has.
+//! The process of a simulated machine: a [`RaftNode`], its clients, and the membership reconciliation that the `node` crate
+//! performs.
 
 use super::{
     Host, Mutant,
