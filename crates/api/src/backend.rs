@@ -114,7 +114,7 @@ pub enum HeadChange {
     },
 }
 
-/// Why there is no proof.
+/// The reason why a proof is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
     /// The block lies too far back for the trie to be unwound to it.

@@ -1,16 +1,16 @@
-//! Members that contradicted each other (`blockraft_evidence`).
+//! Evidence of members that returned different results for the same work (`blockraft_evidence`).
 
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Two different results of one unit of work: one of two members computes or stores wrongly.
+/// Two different results for one unit of work, which means that one of the two members has faulty execution or storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Disagreement {
     /// The leader, which kept both results.
     pub leader: NodeId,
-    /// In this term.
+    /// The leader's term.
     pub term: u64,
     /// Number of the block that was being built.
     pub block_number: u64,

@@ -1,5 +1,4 @@
-//! The whole cluster at work, as one node sees it and as its members report it (`blockraft_clusterReport`, `blockraft_txTimelines`):
-//! what the live page and `blockraft top` show.
+//! The cluster-wide report shown by the live page and `blockraft top` (`blockraft_clusterReport`, `blockraft_txTimelines`).
 
 use crate::{LocalReason, NodeStatus};
 use alloy_primitives::B256;
@@ -11,11 +10,11 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterReport {
-    /// The node that says this.
+    /// The reporting node.
     pub node_id: NodeId,
     /// Its clock, milliseconds since 1970.
     pub unix_ms: u64,
-    /// The chain.
+    /// The chain id.
     pub chain_id: u64,
     /// Milliseconds between blocks; 0 makes one as soon as there is a transaction.
     pub block_time_ms: u64,
@@ -79,7 +78,7 @@ pub struct NodeReport {
     pub heard_ms: BTreeMap<NodeId, u64>,
     /// The lengths of its queues.
     pub queues: QueueReport,
-    /// How long each stage took of late.
+    /// Recent durations of each stage.
     pub stages: Vec<StageReport>,
     /// Work done for other members since the start.
     pub helped: HelpReport,
@@ -89,7 +88,7 @@ pub struct NodeReport {
     pub memory_bytes: u64,
 }
 
-/// Lengths of the queues on a transaction's way.
+/// Lengths of the queues in the transaction pipeline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueueReport {
@@ -135,9 +134,9 @@ pub struct HelpReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BlockReport {
-    /// Counts the blocks that became visible on the node that says this, since its start.
+    /// The reporting node's count of blocks that have become visible since it started.
     pub sequence: u64,
-    /// Its number. One that comes again replaces the earlier block and those above it.
+    /// Its number. A repeated number replaces the earlier block and those above it.
     pub number: u64,
     /// Its hash.
     pub hash: B256,
@@ -147,13 +146,13 @@ pub struct BlockReport {
     pub applied_unix_ms: u64,
     /// Number of its transactions.
     pub transaction_count: u64,
-    /// Its gas.
+    /// Its gas used.
     pub gas_used: u64,
-    /// The gas that it could have.
+    /// Its gas limit.
     pub gas_limit: u64,
     /// The member that built it; `None` for a block of a consensus client.
     pub builder_id: Option<NodeId>,
-    /// How it was built; `None` where its builder does not say.
+    /// How it was built; `None` if its builder did not report that.
     pub build: Option<BuildReport>,
     /// The partitions whose state it changed. They are recorded only while reports are being requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -215,7 +214,7 @@ pub struct ElectionReport {
 }
 
 impl ClusterReport {
-    /// Leaves the blocks after a [sequence number](BlockReport::sequence).
+    /// Returns a copy with only the blocks after a [sequence number](BlockReport::sequence).
     pub fn with_blocks_after(&self, sequence: u64) -> Self {
         let newer = self.blocks.partition_point(|block| block.sequence <= sequence);
         let Self { members, elections, partition_map, .. } = self;

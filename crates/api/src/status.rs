@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
 use tokio::time::Instant;
 
-/// Which part a node plays in Raft now.
+/// A node's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -43,7 +43,7 @@ impl fmt::Display for Role {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterStatus {
-    /// The node that says this.
+    /// The reporting node.
     pub node_id: NodeId,
     /// Its role.
     pub role: Role,
@@ -62,18 +62,18 @@ pub struct ClusterStatus {
     /// This node's own fault, if it has one; it then does not lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// The blocks that this node may lack; `None` while it has what its leader has.
+    /// The range of blocks still to be synced; `None` while this node is in sync with its leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub syncing: Option<SyncRange>,
-    /// Members that need more than the leader's log has: this node, or on the leader any.
+    /// Members that need a state transfer because the leader's log no longer reaches them: this node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
-    /// When the leader's last word is too old: from then on no leader is known, and blocks may be missing.
+    /// The time at which the leader's last confirmation expires. After it, no leader is known and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
 }
 
-/// A member that pulls the state from another one, or would have to.
+/// A member that is pulling the state from another one, or needs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Transfer {
@@ -90,7 +90,7 @@ pub struct Transfer {
     pub waits_for_space: bool,
 }
 
-/// A node on its way to its leader's head.
+/// The sync progress of a node that is catching up with its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SyncRange {
@@ -111,8 +111,8 @@ impl ClusterStatus {
         self.members.iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
-    /// Returns the status as it still holds at `now`, on a node whose head is `block`. A process that was paused wakes up with what it
-    /// had last published.
+    /// Returns the status that is still valid at `now` on a node whose head is `block`. A paused process resumes with a stale
+    /// status.
     pub fn at(&self, now: Instant, block: u64) -> Self {
         let mut status = self.clone();
         if self.valid_until.is_some_and(|until| until < now) {
@@ -149,7 +149,7 @@ pub struct MemberStatus {
     pub rpc_addr: String,
     /// Whether it votes.
     pub voter: bool,
-    /// How far its log agrees with the leader's; only the leader knows.
+    /// The highest log index known to be replicated on it; only the leader knows.
     pub matched: Option<u64>,
     /// Whether it has responded to the leader recently; only the leader knows.
     pub answers: Option<bool>,
@@ -159,7 +159,7 @@ pub struct MemberStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// Raft's side.
+    /// The Raft status.
     #[serde(flatten)]
     pub cluster: ClusterStatus,
     /// Number of the last visible block.

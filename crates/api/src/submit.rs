@@ -31,7 +31,7 @@ pub enum SubmitError {
         term: u64,
         /// The last known leader.
         last_leader: Option<NodeId>,
-        /// When another attempt makes sense.
+        /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u64,
     },
     /// The leader was lost, or lost its majority, after the transaction had gone to it: it may or may not be in the log.
@@ -49,7 +49,7 @@ pub enum SubmitError {
         /// The transaction.
         hash: B256,
     },
-    /// The node serves a chain that no cluster made.
+    /// The node serves an imported, read-only chain.
     #[error("this chain was imported and is served for reading alone: transactions are not taken")]
     ReadOnly,
     /// A fork cannot read the sender's account. Nothing was written.

@@ -9,11 +9,11 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StageTimes {
-    /// A client's request with it was taken up: by the node that it was sent to.
+    /// The node that received the client's request began to process it.
     pub received: Option<u64>,
     /// Its `Admit` entry was applied.
     pub admitted: Option<u64>,
-    /// Its block was begun: this and the next four by the node that built the block.
+    /// Building of its block began. This and the next four stages are recorded by the builder.
     pub begun: Option<u64>,
     /// It was taken from the pool.
     pub in_block: Option<u64>,
@@ -103,9 +103,9 @@ pub struct TxTimeline {
     pub block_number: u64,
     /// Hash of its block.
     pub block_hash: B256,
-    /// Its place in the block.
+    /// Its index in the block.
     pub transaction_index: u64,
-    /// The node that says this.
+    /// The reporting node.
     pub node_id: NodeId,
     /// The node that built the block, which knows how it was made.
     pub builder_id: Option<NodeId>,
