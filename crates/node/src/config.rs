@@ -42,7 +42,7 @@ pub struct NodeConfig {
 /// Options of a fork whose base values are kept in the log.
 #[derive(Clone, Debug, Default)]
 pub struct ForkOptions {
-    /// Without one, this member asks the others.
+    /// The upstream client. Without one, this member relays its calls through the others.
     pub upstream: Option<Arc<Upstream>>,
     /// Values that were fetched for the genesis.
     pub known: Vec<BaseValue>,
@@ -69,9 +69,9 @@ pub struct RaftOptions {
     pub heartbeat_ms: u64,
     /// Shortest election timeout, milliseconds.
     pub election_ms: u64,
-    /// Applied log entries between two cuts of the Raft log.
+    /// Applied log entries between compactions of the Raft log.
     pub snapshot_entry_interval: u64,
-    /// Log entries that a cut leaves, for members that lag a little.
+    /// Log entries that a compaction keeps for slightly lagging members.
     pub log_entries_kept: u64,
 }
 

@@ -32,7 +32,7 @@ const PART: u8 = 0;
 const ERROR: u8 = 1;
 /// The opening response for a chain that a consensus client drives. Other chains, and earlier releases, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
-/// The faults with which a member's data may not be the cluster's. A member without a leader can be backed up.
+/// The faults under which a member's data may differ from the cluster's. A member without a leader can still be backed up.
 const DISQUALIFYING_FAULTS: [Fault; 6] = [
     Fault::Damage,
     Fault::Program,
@@ -44,7 +44,7 @@ const DISQUALIFYING_FAULTS: [Fault; 6] = [
 /// How long the command may take to write a part or to sync a file.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The node that runs over a data directory, as the source of a backup.
+/// A connection to the node running on a data directory, used as the source of a backup.
 #[derive(Debug)]
 pub struct NodeSource {
     stream: UnixStream,
@@ -166,7 +166,7 @@ fn lag(status: &ClusterStatus, head: u64, has_chain: bool) -> Option<String> {
     }
 }
 
-/// Adds the next step to the error of a part that could not be read.
+/// Formats the error of an unreadable part, with advice on the next step.
 fn explain(error: TransferError) -> String {
     match error {
         TransferError::Storage(error) => {

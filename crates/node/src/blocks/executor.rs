@@ -53,7 +53,7 @@ impl ExecutorHandle {
         self.calls.max_capacity() - self.calls.capacity()
     }
 
-    /// Has a unit done. A full queue refuses it at once: the sender can ask another member.
+    /// Queues a unit and returns its response. A full queue rejects it at once, so that the sender can ask another member.
     pub(crate) async fn work(&self, unit: Unit) -> Response {
         let echo = unit.id;
         let refuse = |refusal| {

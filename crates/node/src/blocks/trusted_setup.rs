@@ -7,7 +7,7 @@ use std::{sync::Arc, thread, time::Duration};
 /// Time without new transactions after which the setup is loaded. Loading takes a core for about two seconds, which neither a
 /// start nor a short-lived process should pay for.
 const QUIET: Duration = Duration::from_secs(3);
-/// Such periods after which a busy node loads it all the same.
+/// Number of such periods after which a busy node loads the setup anyway.
 const PERIOD_COUNT_MAX: usize = 20;
 
 /// Loads the setup at the first quiet moment, on a chain that has blobs or will have them. In anvil's dialect the first blob loads
@@ -26,7 +26,7 @@ pub(crate) async fn preload(chain: Arc<Chain>) {
     if chain.store.settings().spec().blob_params(u64::MAX).is_none() {
         return;
     }
-    // A thread of its own, which a stop of the node does not wait for.
+    // Use a detached thread, so that shutdown does not wait for it.
     let thread = thread::Builder::new().name("trusted-setup".to_owned());
     if let Err(error) = thread.spawn(|| _ = load_trusted_setup()) {
         tracing::warn!(%error, "the trusted setup is left to be loaded by the first blob");

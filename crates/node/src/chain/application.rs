@@ -31,7 +31,7 @@ const REPLAY_BYTES_MAX: usize = 4 << 20;
 /// Pause between two checks that the log has written the skipped entries.
 const LOG_PAUSE: Duration = Duration::from_millis(5);
 
-/// Applies committed entries to the chain, and keeps the disk from falling too far behind.
+/// Applies committed entries to the chain, with backpressure when persistence falls behind.
 pub(crate) struct ChainApplication {
     pub(crate) chain: Arc<Chain>,
     pub(crate) persistence: Arc<Persistence>,
@@ -51,7 +51,7 @@ impl ChainApplication {
         installed.map(drop).map_err(|e| ApplicationError::new("install a snapshot", e))
     }
 
-    /// Installs state whose position lies within the gap, and applies the skipped entries behind it. It blocks.
+    /// Installs state whose position lies within the gap, then applies the skipped entries after it. Blocking.
     pub(crate) fn close_gap(
         &self,
         staged: Staged,

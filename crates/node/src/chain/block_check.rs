@@ -1,4 +1,4 @@
-//! The checks of an entry before it is applied. They read only the log's own state, so all members refuse alike.
+//! Validates entries before they are applied. The checks read only replicated state, so all members reach the same verdict.
 
 use super::Chain;
 use alloy_consensus::{Header, Sealed};
@@ -32,7 +32,7 @@ pub(super) fn may_be_newer(error: &EntryError) -> bool {
     !matches!(error, EntryError::Empty | EntryError::Malformed(_) | EntryError::Rlp(_))
 }
 
-/// The first field of a header that differs from what the settings and forks prescribe.
+/// Returns the first header field that violates the settings or the fork rules.
 fn wrong_field(settings: &Settings, parent: &Sealed<Header>, got: &Header) -> Option<&'static str> {
     let options = settings.at(got.number);
     let attributes = BlockAttributes {

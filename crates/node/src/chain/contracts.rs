@@ -1,4 +1,5 @@
-//! The contracts that blocks call for requests (EIP-7002, EIP-7251, EIP-8282), where a fork that needs them is to come.
+//! Checks for the system contracts that process execution requests (EIP-7002, EIP-7251, EIP-8282) when a fork needing them is
+//! scheduled.
 
 use crate::error::NodeError;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};

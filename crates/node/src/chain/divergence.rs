@@ -30,7 +30,7 @@ impl Divergence {
         self.found.subscribe()
     }
 
-    /// Reports an error if it says that this node's state is wrong and is the first such.
+    /// Reports the first error that indicates a wrong state on this node; ignores all others.
     pub(super) fn check(&self, error: &NodeError, entry: Option<FailedEntry<'_>>) {
         if !error.is_wrong_state() || self.found.borrow().is_some() {
             return;

@@ -31,11 +31,11 @@ const HOLD_DISK_BYTES_MIN: u64 = 4 * LEADER_DISK_BYTES_MIN;
 pub(crate) struct DonorService {
     store: Store,
     session: Mutex<Option<Session>>,
-    /// Set while this member waits for state itself. No log continues the state that it has.
+    /// Set while this member itself waits for a state transfer, because no log continues its current state.
     is_suspended: AtomicBool,
 }
 
-/// Lasts from a request until none has come for [`TRANSFER_HOLD_MS`].
+/// A donor session, which lasts from a request until none has arrived for [`TRANSFER_HOLD_MS`].
 #[derive(Debug)]
 struct Session {
     donor: Arc<Donor>,

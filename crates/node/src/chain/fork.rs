@@ -35,9 +35,8 @@ impl Chain {
         if self.fork().is_some() { localize(diff, before) } else { Ok(diff) }
     }
 
-    /// Replaces the chain by a new one. The base of a temporary fork has been put into `next_base`: URLs stay out of the log. A
-    /// lasting fork keeps its upstream, so that the entry also applies after a crash.
-    /// Returns the reason if it cannot be done.
+    /// Replaces the chain with a new one, or returns the reason why it cannot. A temporary fork's base comes from `next_base`,
+    /// which keeps URLs out of the log. A persistent fork keeps its upstream, so that the entry also applies after a crash.
     pub(super) fn restart(
         &self,
         applied: AppliedPosition,
@@ -93,8 +92,8 @@ impl Chain {
 }
 
 impl BlockBuilder {
-    /// Fetches what the candidates of a block read. Senders whose values do not come in time are held, and their transactions
-    /// are removed from `offered`, as are those of senders that were held before.
+    /// Prefetches the base values that a block's candidates read. Senders whose values do not arrive in time are put on hold. Their
+    /// transactions, and those of senders already on hold, are removed from `offered`.
     pub(super) fn fetch_base_values(
         &self,
         base: &Base,
@@ -150,7 +149,7 @@ impl BlockBuilder {
             }
             lacking.retain(|(_, keys)| !keys.is_empty());
             if lacking.is_empty() {
-                // Only together do they read these keys.
+                // These keys are read only when the transactions run together.
                 lacking.extend(senders.last().map(|sender| (*sender, missing)));
             }
             for (sender, keys) in lacking {

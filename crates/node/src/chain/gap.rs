@@ -1,7 +1,7 @@
 //! Tracks the committed entries that a member skips because it has pruned the block to which one of them unwinds.
 //!
 //! The member keeps storing the log, so the cluster keeps its majority. Its state stays at the entry before the gap until a
-//! transfer brings a later one. The entries behind that state are then applied from the log.
+//! transfer brings a later one. The entries after that state are then applied from the log.
 
 use crate::error::NodeError;
 use blockraft_primitives::StateError;
@@ -50,7 +50,7 @@ impl Gap {
         skipped.wait_for(Option::is_some).await.map(drop).expect("the sender is part of self");
     }
 
-    /// Takes the right to apply entries and to install state.
+    /// Acquires the lock for applying entries and installing state.
     pub(super) fn lock(&self) -> MutexGuard<'_, ()> {
         self.applying.lock()
     }

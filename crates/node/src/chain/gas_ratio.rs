@@ -10,11 +10,11 @@ use std::{
 
 /// A ratio of one.
 const ONE: u64 = 1024;
-/// Greatest ratio. With a higher one, candidates that do not fit in the end would have run for nothing.
+/// Upper bound of the ratio. A higher one would waste work on candidates that do not fit.
 const RATIO_MAX: u64 = 2;
 
-/// The ratio of the gas limits that fitted the last block to its gas. A wrong one only shares too few candidates, or runs some in
-/// vain.
+/// The ratio of the summed gas limits in the last block to its gas used. An inaccurate ratio only distributes too few candidates or
+/// wastes work on some.
 #[derive(Debug)]
 pub(super) struct GasRatio(AtomicU64);
 
@@ -33,7 +33,8 @@ impl GasRatio {
         candidates.iter().scan(self.limit_for(gas), take).count()
     }
 
-    /// Records a block that ran for longer than it may: gas limits of `limits` took `took`, in a block of `gas`.
+    /// Records a block that exceeded its time limit: transactions whose gas limits sum to `limits` ran for `took`, in a block of
+    /// `gas`.
     pub(super) fn record_overdue(
         &self,
         (limits, gas): (u64, u64),

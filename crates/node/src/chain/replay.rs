@@ -1,4 +1,4 @@
-//! A block of another chain that is replayed beside this one, with the state that it reads in memory.
+//! Replays a block of another chain, independently of this chain, on an in-memory copy of the state that it reads.
 
 use super::{BlockBuilder, build::gas_used_of};
 use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor::Distributor};
@@ -15,7 +15,7 @@ use blockraft_protocol::{BlockSource, BlockWork};
 use blockraft_validation::receipts_root_and_bloom;
 use std::{error::Error, sync::Arc};
 
-/// The height in the units of a replayed block, which no block of a chain has. Their parent is the hash of the block's upload.
+/// The sentinel height in the units of a replayed block, which no built block has. Their parent hash is the hash of the upload.
 pub(super) const REPLAY_HEIGHT: u64 = 0;
 
 /// Members, each with the indices of transactions that it ran.
@@ -51,7 +51,7 @@ impl StagedBlock {
 }
 
 impl BlockBuilder {
-    /// Keeps the block of this RLP in the place of the last one.
+    /// Decodes a block's RLP and stages it, replacing the previous block.
     pub(crate) fn stage(&self, rlp: &[u8]) -> Result<(), String> {
         let block =
             StagedBlock::decode(rlp).map_err(|error| format!("the upload is no block: {error}"))?;
@@ -64,7 +64,8 @@ impl BlockBuilder {
         self.staged.lock().clone().filter(|block| block.hash == hash)
     }
 
-    /// Executes the kept block as a payload is executed. The parts are returned beside the turn; what no member ran is `own_id`'s.
+    /// Executes the staged block like a payload. Returns the result and each member's part; transactions that no member ran are
+    /// attributed to `own_id`.
     pub(crate) fn replay(
         &self,
         hash: B256,

@@ -1,4 +1,4 @@
-//! The settings that members agree on: what their entries do to the state machine, and what a block is made by.
+//! Applies the replicated settings to the state machine and reports the settings in force.
 
 use super::{Chain, Outcome, contracts};
 use blockraft_primitives::{AppliedPosition, ClusterOptions, SettingsContent, SettingsEntry};
@@ -6,8 +6,8 @@ use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
 impl Chain {
-    /// The time of the last fork that has begun by the clock since `since_ms`. On a development chain the chain's own clock must
-    /// have reached it too, and blocks must come by themselves.
+    /// Returns the time of the last fork that has activated by the wall clock since `since_ms`. On a development chain, the chain's
+    /// own clock must also have reached it, and blocks must be produced automatically.
     pub(crate) fn fork_begun(&self, since_ms: u64, now_ms: u64) -> Option<u64> {
         let chain_time = self.store.development().controls.timestamp(now_ms, &self.store.head(), 0);
         let begun = since_ms / 1000..=chain_time.min(now_ms / 1000);
@@ -22,7 +22,7 @@ impl Chain {
         index: u64,
         entry: &SettingsEntry,
     ) -> Outcome {
-        // A block is cut under the same lock: it is made by the settings of its pool's log index.
+        // Block building takes the same lock, so a block sees the pool and settings of the same log index.
         let pool = self.pool.write();
         let settings = match self.store.settings().apply(entry, index, &self.store.head()) {
             Ok(settings) => settings,
@@ -49,7 +49,7 @@ impl Chain {
         Outcome::Block { accepted: true }
     }
 
-    /// Tells which settings hold, and where this node's genesis file and flags say otherwise.
+    /// Logs the settings in force and any differences from this node's genesis file and flags.
     pub(crate) fn report_settings(&self) {
         let (settings, next) = (self.store.settings(), self.store.head().number + 1);
         let (holds, set) = (settings.at(next), settings.set_at(next));
@@ -61,7 +61,7 @@ impl Chain {
             min_priority_fee = holds.min_priority_fee,
             "settings"
         );
-        // A flag holds unless something was set.
+        // A flag applies unless an operator has changed that setting.
         let mut flags = holds.clone();
         if let (Some(block_time_ms), Some(_)) = (self.options.block_time_ms, set.block_time_ms) {
             flags.block_time_ms = block_time_ms;
@@ -82,7 +82,7 @@ impl Chain {
     }
 }
 
-/// The settings that the chain has other values of than a node was given.
+/// Describes the settings in which the chain differs from the node's configuration.
 fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
     let values = |options: &ClusterOptions| {
         [

@@ -59,7 +59,7 @@ pub(super) fn above_head<'a>(
     Ok(above)
 }
 
-/// The state after `blocks`, the first of which stands on the view's block.
+/// Returns the state after `blocks`, the first of which is a child of the view's block.
 pub(super) fn state_after(
     base: StateView,
     blocks: &[Arc<UnappliedBlock>],

@@ -8,7 +8,7 @@ use blockraft_protocol::AdmissionRules;
 use blockraft_storage::AppliedStep;
 use std::sync::Arc;
 
-/// The state of a development chain after it has gone back.
+/// The state that a development chain has after an unwind.
 pub(super) struct Destination {
     pub(super) development: Development,
     /// The pool's transactions.

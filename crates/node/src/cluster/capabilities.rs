@@ -1,4 +1,4 @@
-//! The features that a program has, and those that the log requires of it.
+//! The features that a binary supports, and those that the log requires.
 //!
 //! A feature is a name: the key of a setting or of a fork, or a cluster version. This program's names come from the types that it
 //! decodes, so a new setting is covered without a change here.
@@ -113,7 +113,7 @@ fn version_feature(version: ClusterVersion) -> Option<String> {
     (version != ClusterVersion::default()).then(|| version_name(format_args!("{version:?}")))
 }
 
-/// The forks whose last change names a beginning.
+/// Returns the forks whose last change sets an activation point.
 fn scheduled<'a>(changes: impl Iterator<Item = (&'a String, &'a Option<u64>)>) -> Vec<String> {
     let last: BTreeMap<_, _> = changes.collect();
     last.into_iter().filter(|(_, at)| at.is_some()).map(|(key, _)| key.clone()).collect()

@@ -40,7 +40,8 @@ impl CutOffTask {
         }
     }
 
-    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name.
+    /// Introduces this node at all addresses that it knows, and then to the leader that those nodes name. Returns the leader's
+    /// response.
     async fn find_leader(&self) -> Option<Introduction> {
         let own = self.introducer.own();
         let configured = self.introducer.configured_members().values().map(|m| &m.raft_addr);
@@ -56,7 +57,7 @@ impl CutOffTask {
     }
 }
 
-/// The text for an operator, if the leader's membership has no place for this machine.
+/// Returns a message for the operator if this machine is not in the leader's membership.
 fn removal(own: &Introduction, leader: &Introduction) -> Option<String> {
     let number = node_number(own.id);
     (!leader.members.keys().any(|id| node_number(*id) == number)).then(|| {

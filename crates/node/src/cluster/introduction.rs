@@ -1,5 +1,5 @@
-//! Introductions between nodes that may not be members of one cluster: first members that found one together, machines that
-//! have lost their log, were restored or have moved, and the leader that takes those in.
+//! Introductions between nodes that may not share a cluster yet: founding members, machines that lost their log, were restored or
+//! have moved, and the leader that admits them.
 
 use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 pub(crate) struct Introduction {
     /// Its Raft id.
     pub(crate) id: NodeId,
-    /// Where others reach it, if it knows.
+    /// Its advertised addresses, if known.
     pub(crate) address: Option<Member>,
     /// Numbers of the members that it would found a cluster with.
     pub(crate) founders: BTreeSet<u64>,
@@ -37,7 +37,7 @@ pub(crate) struct Introduction {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Usage {
-    /// It acknowledges nothing at present.
+    /// Whether it currently acknowledges no writes.
     pub(crate) is_held: bool,
     /// No client has used its chain since it was founded or restored.
     pub(crate) is_unused: bool,

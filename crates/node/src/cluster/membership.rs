@@ -1,7 +1,6 @@
-//! Changes of a running cluster's membership. An operator asks any member;
-//! the leader checks that the cluster keeps its majority, and
-//! makes the change. Members are named by their numbers ([`node_number`]); while a machine that lost its log gets it again,
-//! two Raft ids have its number.
+//! Changes of a running cluster's membership. An operator asks any member; the leader checks that the cluster keeps its majority,
+//! and makes the change. Members are named by their numbers ([`node_number`]); while a machine that lost its log catches up, two
+//! Raft ids have its number.
 
 use crate::{
     cluster::status::cluster_status,
@@ -27,7 +26,7 @@ use tokio::time::{Instant, timeout};
 pub enum Command {
     /// Show the members.
     List,
-    /// Take a node in that gets the log and does not vote.
+    /// Add a learner, which receives the log but does not vote.
     Add {
         /// Its id.
         id: NodeId,
@@ -36,17 +35,17 @@ pub enum Command {
         /// `host:port` for clients.
         rpc_addr: String,
     },
-    /// Let a member vote.
+    /// Promote a learner to a voter.
     Promote {
         /// Its id.
         id: NodeId,
     },
-    /// Leave a member out from now on.
+    /// Remove a member.
     Remove {
         /// Its id.
         id: NodeId,
     },
-    /// Have another member lead.
+    /// Transfer leadership to another member.
     MoveLeader {
         /// Its id; by default the member with the longest log.
         to: Option<NodeId>,
@@ -92,7 +91,7 @@ impl LeaderRequest for Command {
     }
 }
 
-/// Has the leader carry out a command.
+/// Executes a command on the leader, forwarding it if necessary.
 pub(crate) async fn carry_out(peers: &Peers, command: &Command) -> Reply {
     let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
     match peers.at_leader(command, || lead(&peers.raft, command), deadline).await {
@@ -131,11 +130,11 @@ async fn lead(raft: &RaftNode, command: &Command) -> Reply {
     }
 }
 
-/// Makes a change and waits until this node shows it.
+/// Performs a membership change and waits until this node's status reflects it.
 async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Result<(), Reply> {
     match command {
         Command::List => {}
-        // The machine may have no log yet, and so no Raft id. Its place has its number until the leader meets it.
+        // The machine may have no log, and so no Raft id, yet. Its number is a placeholder until the leader contacts it.
         Command::Add { id, raft_addr, rpc_addr } => {
             let member = Member { raft_addr: raft_addr.clone(), rpc_addr: rpc_addr.clone() };
             raft.add_learner(*id, member, BTreeSet::new()).await?;
@@ -145,7 +144,7 @@ async fn change(raft: &RaftNode, command: &Command, status: &RaftStatus) -> Resu
             let learner = newest(learners).ok_or_else(|| Reply::Refused(not_a_member(*id)))?;
             raft.promote(learner.id, voters.iter().map(|member| member.id).collect()).await?;
         }
-        // The next leader takes it out: the cluster would have to elect one first, if it did so itself.
+        // Let the next leader remove this node: removing itself would leave the cluster without a leader until an election.
         Command::Remove { id } if *id == node_number(status.id) => {
             raft.transfer_leadership(None).await?;
             return Err(Reply::NotLeader);
@@ -188,7 +187,7 @@ fn not_a_member(number: u64) -> String {
     format!("node {number} is not a member")
 }
 
-/// Whether a leader should carry out a command. If not, it makes no sense, or the cluster could not write any more.
+/// Validates a command on the leader. Rejects one that is meaningless or would leave the cluster unable to commit.
 fn allow(command: &Command, status: &RaftStatus) -> Result<(), String> {
     let members = &status.members;
     let member = |number: &u64| {

@@ -61,7 +61,7 @@ impl OutvotedTask {
         std::future::pending().await
     }
 
-    /// Saves a backup if this member keeps old blocks or states for good that no other member has.
+    /// Saves a backup if this member archives old blocks or states that no other member has.
     async fn retire(&self) -> Result<(), NodeError> {
         let raft = self.peers.raft.status().borrow().clone();
         let others = raft.members.iter().filter(|member| member.id != raft.id);
@@ -84,7 +84,8 @@ impl OutvotedTask {
         Ok(())
     }
 
-    /// Bisects for the last block that the leader has too. A block about which it says nothing counts as different.
+    /// Finds the last block shared with the leader by binary search. A block for which the leader returns no hash counts as
+    /// different.
     async fn last_common_block(&self, leader: NodeId) -> u64 {
         let store = &self.chain.store;
         let mut high = store.head_number();

@@ -1,7 +1,7 @@
-//! The programs that the members run. A member whose program cannot run what the log holds gets no vote and no entries.
+//! Tracks the features of each member's binary. A member whose binary cannot apply the log gets no votes and no entries.
 //!
-//! An earlier program may start on a directory whose settings it cannot see, so it cannot be relied on to stand aside. The
-//! others exclude it: they send it nothing on Raft's connections, and refuse what it sends there.
+//! An earlier release may start on a directory whose settings it cannot see, so it cannot be trusted to exclude itself. The other
+//! members exclude it instead: they send it no Raft messages and reject those that it sends.
 
 use super::{
     capabilities::Capabilities,
@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a longer round trip the regular
-/// probes must do, so that elections stay quick.
+/// How long a vote or a heartbeat on a new connection waits for a probe of its sender. Over a longer round trip only the periodic
+/// probes are used, so that elections stay quick.
 const CHECK_WAIT: Duration = Duration::from_millis(50);
 /// Time between two probes of a member of the first release, which logs a warning for each.
 const FIRST_RELEASE_PAUSE: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ pub(crate) struct Programs {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Silence changes nothing here.
+    /// The last reported features. They are kept when a member stops responding.
     capabilities: BTreeMap<NodeId, Capabilities>,
     /// When the last probe of each member was sent.
     probed_at: BTreeMap<NodeId, Instant>,
@@ -127,7 +127,7 @@ impl Programs {
         self.review();
     }
 
-    /// Compares all programs, this one included, with what the log requires.
+    /// Compares every member's features, including this one's, with those that the log requires.
     fn review(&self) {
         let settings = self.store.settings();
         let mut state = self.state.lock();
@@ -152,7 +152,8 @@ impl Programs {
         state.excluded = excluded;
     }
 
-    /// A restarted process has to dial again, so a member that has not dialled still runs the program that was probed.
+    /// Returns whether the peer has dialled since its last probe. A restarted process must dial again, so a member that has not
+    /// still runs the binary that was probed.
     fn has_dialled_since_probe(&self, state: &State, peer: NodeId) -> bool {
         let dialled = self.peers.transport.silence_of_callers(|id| id == peer);
         let probed = state.probed_at.get(&peer).map(Instant::elapsed);

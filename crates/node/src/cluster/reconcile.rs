@@ -1,6 +1,5 @@
-//! The changes of the membership that a leader makes without an operator. It finishes changes of the membership that were cut off, takes in
-//! machines that have lost their log, lets them vote in the place of what they were before, and notes where members have
-//! moved to.
+//! Automatic membership reconciliation on the leader. It completes interrupted changes, readmits machines that have lost their log,
+//! promotes them in place of their former ids, and records changed addresses.
 
 use crate::cluster::{
     introduction::{Introducer, Introduction},
@@ -15,7 +14,7 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// Pause between two looks at the members.
+/// Interval between membership checks.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The task of every member; it acts while the member leads.
@@ -29,19 +28,19 @@ pub(crate) struct MembershipTask {
     told: BTreeMap<u64, String>,
 }
 
-/// A change of the membership that needs no look at other machines.
+/// A membership change that can be decided without contacting other machines.
 #[derive(Debug, PartialEq, Eq)]
 enum DueChange {
     /// The second step of a change.
     Completion,
-    /// A machine that had lost its log has it again: it votes, and its old ids do not any more.
+    /// A machine that lost its log has caught up: its new id replaces its old ids as a voter.
     Return { id: NodeId, instead_of: BTreeSet<NodeId> },
 }
 
 /// The decision about a node that answers at a member's address but is not that member.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// It is the same machine without its log: it gets the log in the place of these learners.
+    /// It is the same machine without its log: add it as a learner in place of these learners.
     TakeIn { instead_of: BTreeSet<NodeId> },
     /// It belongs to the cluster already.
     Known,
@@ -65,7 +64,7 @@ impl MembershipTask {
                 continue;
             }
             if let Err(error) = self.check_members(&status).await {
-                // It leads no more, or the change is on its way: the next look tells.
+                // Leadership was lost or the change is in progress; the next check will retry if needed.
                 tracing::debug!(%error, "the membership was not changed");
             }
         }
@@ -111,7 +110,7 @@ impl MembershipTask {
         Ok(())
     }
 
-    /// Looks whether machines of missing members are there, and have lost their logs.
+    /// Probes the addresses of missing members for machines that have lost their log.
     async fn visit_missing(&mut self, status: &RaftStatus) -> Result<(), MembershipChangeError> {
         let mut places = Vec::new();
         for missing in status.members.iter().filter(|m| m.id != status.id && is_missing(m)) {
@@ -122,7 +121,7 @@ impl MembershipTask {
                 places.extend(self.introducer.newcomers(number).into_iter().map(|at| (number, at)));
             }
         }
-        // All at a time: a machine that is gone may not even refuse.
+        // Probe concurrently: a dead machine may time out instead of refusing the connection.
         let found = places.iter().map(|(_, place)| self.introducer.ask(&place.raft_addr));
         let found = futures::future::join_all(found).await;
         for ((number, place), found) in places.into_iter().zip(found) {
@@ -148,14 +147,14 @@ impl MembershipTask {
     }
 }
 
-/// Waits until a change is committed, but not for ever.
+/// Waits, with a timeout, until a change is committed.
 async fn committed(
     change: impl Future<Output = Result<(), MembershipChangeError>>,
 ) -> Result<(), MembershipChangeError> {
     timeout(COMMIT_TIMEOUT, change).await.unwrap_or(Err(MembershipChangeError::Unknown))
 }
 
-/// Whether nothing has come from a member of late, or never.
+/// Returns whether a member has not responded recently or has never acknowledged an entry.
 fn is_missing(member: &MemberStatus) -> bool {
     member.answers == Some(false) || member.matched_index.is_none()
 }
@@ -175,7 +174,7 @@ fn due_change(status: &RaftStatus) -> Option<DueChange> {
     })
 }
 
-/// Whether commits would not wait for a learner if it voted.
+/// Returns whether a learner is close enough to the leader that commits would not wait for it as a voter.
 fn has_caught_up(status: &RaftStatus, learner: &MemberStatus) -> bool {
     let last = status.last_log_index.unwrap_or(0);
     learner.answers == Some(true)
@@ -184,7 +183,7 @@ fn has_caught_up(status: &RaftStatus, learner: &MemberStatus) -> bool {
             .is_some_and(|at| last.saturating_sub(at) <= PROMOTED_LAG_ENTRY_COUNT_MAX)
 }
 
-/// `found` answers where the member with this number should be.
+/// Decides how to treat the node `found` at the address of the member with this number.
 fn classify(status: &RaftStatus, number: u64, found: &Introduction) -> Verdict {
     let ids: BTreeSet<NodeId> = status.members.iter().map(|member| member.id).collect();
     if ids.contains(&found.id) {

@@ -1,5 +1,5 @@
-//! A node that is the only member of its cluster although other nodes of the same cluster name exist: it was restored from a
-//! backup, or it lost its log and founded a cluster while no other member ran.
+//! Split-brain detection for a node that is the only member of its cluster although other nodes with the same cluster name exist:
+//! it was restored from a backup, or it lost its log and founded a cluster while no other member ran.
 //!
 //! Such a node asks every address that it knows before it acknowledges anything, and keeps asking while it is alone. If it finds
 //! a cluster that takes precedence, it gives its own chain up and joins, unless a client has used that chain.
@@ -125,7 +125,7 @@ impl SplitWatcher {
     }
 }
 
-/// `None` if the other node is not in a second cluster.
+/// Decides which of two clusters yields. Returns `None` if the other node is not in a second cluster.
 fn decide(own: &Introduction, other: &Introduction) -> Option<Decision> {
     if other.members.is_empty() || other.members.contains_key(&own.id) || !own.is_alone() {
         return None;

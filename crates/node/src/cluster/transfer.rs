@@ -29,7 +29,7 @@ use tokio::{
 const PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two checks that this member's log has reached the pulled position.
 const LOG_PAUSE: Duration = Duration::from_millis(20);
-/// Pause between two looks at what this member holds for others.
+/// Interval between checks for expired holds of other members.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time between two lines of progress in the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// The most that the next download takes from this member's database.
+    /// Returns how much of this member's database the next download may reuse.
     fn reuse_limit(&self) -> Reuse {
         match self.corrupt_count {
             0..2 => Reuse::State,
@@ -114,7 +114,7 @@ impl TransferTask {
             tokio::select! {
                 biased;
                 () = self.needed() => {}
-                // The log has done what an interrupted download was for.
+                // The member has caught up from the log, so an interrupted download is obsolete.
                 true = is_ready => self.tidy(|task| task.store().discard_download()).await,
             }
             self.needed().await;
@@ -167,7 +167,7 @@ impl TransferTask {
         donors
     }
 
-    /// Releases what no other member needs any more.
+    /// Periodically releases the holds that other members no longer need.
     async fn release(&self) {
         loop {
             sleep(EXPIRY_PAUSE).await;
@@ -279,7 +279,7 @@ impl TransferTask {
         done.await.map_err(|_| NodeError::TaskEnded(NAME))
     }
 
-    /// Pulls and verifies the state, and saves the past that it would replace. It blocks.
+    /// Pulls and verifies the state, and saves the local history that it would replace. Blocking.
     fn attempt(&self, donors: &[(NodeId, Summary)], run: &Run) -> Result<Staged, NodeError> {
         let staged = match self.download(donors, run) {
             Ok(staged) => staged,
@@ -322,7 +322,7 @@ impl TransferTask {
         );
         let mut source = Holding { source: self.source(donor), donor, task: self, run };
         let mut show = |progress| self.report(Some(run.meter.lock().measure(progress)));
-        // A member that waits for room says so until it has written a part.
+        // A member that is waiting for disk space keeps reporting that until it has written a part.
         if !run.attempts.lock().is_disk_full {
             show(download.progress());
         }
@@ -411,7 +411,7 @@ impl TransferTask {
         &self.application.chain.store
     }
 
-    /// The reason against readiness and leadership while entries are skipped.
+    /// Returns the fault that prevents readiness and leadership while entries are being skipped.
     fn gap_fault(&self) -> Option<String> {
         let reason = "the chain was unwound below this member's history: it pulls the state";
         self.application.gap.skipped().map(|_| reason.to_owned())

@@ -1,4 +1,4 @@
-//! The base of a fork that lasts: puts fetched values into the log, and makes the calls of members that have no upstream.
+//! The base state of a persistent fork: logs fetched values, and relays upstream calls for members that have no upstream.
 
 use crate::{
     ForkOptions,
@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Pause before values are offered again that no leader has taken.
+/// Delay before retrying values that no leader has accepted.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long another member may take for calls, with all its attempts.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -78,7 +78,7 @@ impl PeerRequest for MakeCalls {
     }
 }
 
-/// The task that a lasting base needs.
+/// The background task that maintains a persistent fork's base.
 #[derive(Debug)]
 pub(crate) struct BaseUpkeep {
     base: Base,
@@ -164,7 +164,7 @@ async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
     }
 }
 
-/// Has the first member that can make each batch of calls.
+/// Relays each batch of upstream calls to the first member that can serve it.
 async fn relay(mut queue: mpsc::Receiver<RelayedCalls>, peers: &Peers) {
     let ask = |(calls, reply): RelayedCalls| async move {
         let members: Vec<_> =

@@ -210,7 +210,7 @@ impl Launcher<'_> {
         };
         spawn_guarded(self.spawner, "search for the leader", cut_off.run());
 
-        // A backup can be restored again; an imported chain and a consensus client's may be the only copy.
+        // A backup can be restored again, but an imported chain or a consensus client's chain may be the only copy.
         let is_replaceable = is_own_chain(&self.chain.store);
         let unused_at = match restored {
             Some(restored) => Some(restored.next_admission),
@@ -482,7 +482,7 @@ fn seconds() -> Interval {
     seconds
 }
 
-/// Runs a task that may come to an end before the node does. Its panic ends the node.
+/// Spawns a task that may finish before the node stops. A panic in it stops the node.
 fn spawn_guarded(
     spawner: &Spawner,
     name: &'static str,

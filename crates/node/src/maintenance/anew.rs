@@ -1,4 +1,4 @@
-//! A data directory whose chain is given up.
+//! Resets a data directory whose chain is being abandoned.
 
 use super::heal::{on_worker, retry_while_locked};
 use crate::NodeError;
@@ -6,8 +6,8 @@ use blockraft_primitives::AdmissionId;
 use blockraft_storage::{Staging, Store, read_genesis};
 use std::path::Path;
 
-/// Resets a directory to its genesis, so that its node joins a cluster as one that has lost its disk. With `unused_at`, a chain
-/// whose next admission id is another one stays as it is: a client has used it.
+/// Resets a directory to its genesis, so that its node rejoins the cluster as if it had lost its disk. If `unused_at` is given and
+/// differs from the next admission id, a client has used the chain, and it is left unchanged.
 pub async fn reset_to_genesis(
     datadir: &Path,
     unused_at: Option<AdmissionId>,

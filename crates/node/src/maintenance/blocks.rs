@@ -1,5 +1,4 @@
-//! Keeps the stored blocks in order: seals and prunes them, scrubs them, and gets damaged and missing ones from other
-//! members.
+//! Maintains the stored blocks: seals, prunes and scrubs them, and fetches damaged or missing ones from other members.
 //!
 //! A damaged block does not keep a member from leading or serving: reads of it fail, and nothing else depends on it.
 
@@ -169,7 +168,7 @@ impl BlockKeeper {
         }
     }
 
-    /// Gets the blocks below the first one, newest first, a segment at a time.
+    /// Backfills the blocks below the first stored one, newest first, one segment at a time.
     async fn backfill(&self) {
         let mut failures = 0;
         loop {

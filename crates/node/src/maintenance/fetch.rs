@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, time::Duration};
 use tokio::runtime::Handle;
 
-/// Writing a snapshot takes the peer a while.
+/// Timeout of the first request, which is long because the peer must write a snapshot.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 

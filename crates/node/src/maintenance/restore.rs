@@ -1,4 +1,4 @@
-//! A data directory from a backup: a cluster begins where another one was.
+//! Restores a data directory from a backup, as the first member of a new cluster.
 
 use crate::{NodeError, chain::trie, cluster::bootstrap::give_new_id};
 use alloy_consensus::Transaction as _;
@@ -32,7 +32,7 @@ pub fn restore(
 ) -> Result<RangeInclusive<u64>, NodeError> {
     let has_rules = backup.genesis().map(|own| check_rules(own, genesis)).transpose()?.is_some();
     if has_chain(datadir) {
-        // One that was initialised for this and never used may be replaced.
+        // A directory that was initialised for this restore and never used may be replaced.
         blockraft_storage::init(datadir, genesis, identity)?;
         let store = Store::open(datadir)?;
         if store.head().number > 0 || store.raft_log().bounds()?.last.is_some() {

@@ -1,4 +1,4 @@
-//! Metrics and timelines: what the other folders record about their work.
+//! Metrics and timelines recorded by the other modules.
 
 pub(crate) mod dispatch;
 pub(crate) mod origin;

@@ -1,7 +1,7 @@
-//! When the last blocks and their transactions passed the stages of their way, as this node saw it.
+//! Records when recent blocks and their transactions passed each pipeline stage on this node.
 //!
-//! Nothing here is replicated: a gateway knows when a transaction came in, the leader how a block was
-//! made, and every node when it applied what. Clocks of different machines are not mixed.
+//! Nothing here is replicated: the gateway records when a transaction arrived, the leader how a block was built, and every node
+//! when it applied each entry. Clocks of different machines are never mixed.
 
 mod report;
 
@@ -71,8 +71,7 @@ pub(crate) struct Timelines {
     elections: Mutex<Elections>,
 }
 
-/// Transactions that are in no block yet. Those that never come into one are forgotten with their
-/// generation.
+/// Arrival times of transactions not yet in a block. Those that are never included expire with their generation.
 #[derive(Debug, Default)]
 struct Arrivals {
     young: B256Map<Arrival>,
@@ -111,7 +110,7 @@ struct BlockTimes {
     log_index: u64,
     changed: PartitionSet,
     applied: Micros,
-    /// One a transaction.
+    /// One per transaction.
     arrivals: Vec<Arrival>,
 }
 
@@ -185,7 +184,7 @@ impl Timelines {
         }
     }
 
-    /// A block of this node is given to Raft.
+    /// Records that this node has proposed a block.
     pub(crate) fn record_proposal(&self, hash: B256, stages: BuildStages) {
         let mut proposed = self.proposed.lock();
         if proposed.len() >= TIMELINE_BLOCK_COUNT_MAX {
@@ -229,7 +228,7 @@ impl Timelines {
         let build = {
             let mut proposed = self.proposed.lock();
             let at = proposed.iter().position(|(of, _)| *of == hash);
-            // Those before it came to nothing.
+            // Earlier proposals were never applied.
             at.and_then(|at| proposed.drain(..=at).next_back()).map(|(_, stages)| stages)
         };
         if let Some(build) = build {
@@ -344,7 +343,7 @@ impl Timelines {
     }
 }
 
-/// How long each stage of an own block took.
+/// Records the duration of each stage of a block that this node built.
 fn record_stages(build: &BuildStages, committed: Micros) {
     let stages = [
         ("cut", build.begun, build.cut),

@@ -39,8 +39,8 @@ pub(crate) enum LeaderError {
 }
 
 impl Peers {
-    /// Has the leader serve a request: `here` if this node leads. Retries until `deadline` while no leader takes it, and also
-    /// after an unknown outcome if the request is idempotent.
+    /// Sends a request to the leader, or calls `here` if this node leads. Retries until `deadline` while no leader accepts it, and
+    /// also after an unknown outcome if the request is idempotent.
     pub(crate) async fn at_leader<R: LeaderRequest, F: Future<Output = R::Response> + Send>(
         &self,
         request: &R,

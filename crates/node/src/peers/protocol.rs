@@ -46,7 +46,8 @@ impl PeerRequest for Request {
     }
 }
 
-/// The pool knows a transaction by its hash, and a consensus client's entry counts only on the head that it names.
+/// These requests are idempotent: the pool identifies a transaction by its hash, and a consensus client's entry applies only on the
+/// head that it names.
 impl LeaderRequest for Request {
     const IS_IDEMPOTENT: bool = true;
 
@@ -99,7 +100,7 @@ impl Peers {
         }
     }
 
-    /// Has a member recover senders; `None` if it does not do so in time.
+    /// Asks a member to recover senders; `None` if it does not respond in time.
     pub(crate) async fn recover(
         &self,
         peer: NodeId,

@@ -82,7 +82,7 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Call it within the runtime. `stop` ends a request that is under way.
+    /// Creates a source. Must be called within the runtime. `stop` cancels a request in flight.
     pub(crate) fn new(transport: Transport, donor: NodeId, stop: CancellationToken) -> Self {
         Self { transport, donor, runtime: Handle::current(), stop, ahead: None }
     }

@@ -1,4 +1,4 @@
-//! Has other members execute parts of a block, while the threads that make the block run this node's own shares.
+//! Distributes parts of a block to other members for optimistic execution, while the local threads run this node's own shares.
 
 use crate::{
     clock::Stopwatch,
@@ -35,12 +35,12 @@ const METRICS: JobMetrics = JobMetrics {
     map_epoch: "blockraft_execution_partition_map_epoch",
 };
 
-/// The outcomes of a block's transactions from before the block is built.
+/// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteOutcomes {
-    /// Of other members: indices in the block, and the encoded outcomes.
+    /// Other members' results: indices in the block, and the encoded outcomes.
     remote: Vec<(Vec<usize>, Bytes)>,
-    /// Of this node.
+    /// This node's outcomes.
     own: Vec<(usize, Outcome)>,
     samples: CostSamples,
 }
@@ -72,7 +72,7 @@ impl RemoteOutcomes {
     }
 }
 
-/// Shares out the execution of blocks.
+/// Distributes the execution of blocks across members.
 #[derive(Clone, Debug)]
 pub(crate) struct Distributor(Arc<JobRunner<Execution>>);
 
@@ -107,15 +107,14 @@ impl Distributor {
         self.0.follow(watcher).await;
     }
 
-    /// Names the voters, in the place of [`Self::follow`]: payloads need no leader.
+    /// Sets the voters directly, instead of through [`Self::follow`]: payloads need no leader.
     pub(crate) fn set_members(&self, others: Vec<NodeId>) {
         self.0.event(JobEvent::Role { leading: None, others });
     }
 
-    /// Runs a block's transactions on this node and other members, if sharing them out pays; else returns no outcomes. Also
-    /// returns which member ran what.
-    /// `run_own` runs the transactions at some indices here, on each of the `workers`. Late members do not delay the return
-    /// beyond a limit.
+    /// Runs a block's transactions on this node and other members, if distributing them is predicted to be faster; else returns no
+    /// outcomes. Also returns which member ran what. `run_own` runs the transactions at some indices here, on each of the
+    /// `workers`. Late members do not delay the return beyond a limit.
     pub(crate) fn run(
         &self,
         work: impl FnOnce() -> BlockWork,
@@ -218,7 +217,7 @@ impl Distributor {
         self.0.with_tracker(|tracker| tracker.learn(transactions, &feedback));
     }
 
-    /// Contradictions between members, the latest last.
+    /// Returns the disagreements between members, oldest first.
     pub(crate) fn evidence(&self) -> Vec<Disagreement> {
         self.0.with_tracker(|tracker| tracker.evidence().filter_map(disagreement).collect())
     }

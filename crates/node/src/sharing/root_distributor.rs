@@ -1,4 +1,4 @@
-//! Has other members hash the subtries of their partitions, while the thread that makes the block hashes this node's own.
+//! Distributes subtrie hashing to the members that own the partitions, while the block's thread hashes this node's own.
 
 use crate::sharing::{
     job_runner::{JobMetrics, JobRunner},
@@ -17,7 +17,7 @@ const METRICS: JobMetrics = JobMetrics {
     map_epoch: "blockraft_root_partition_map_epoch",
 };
 
-/// Shares out the hashing of blocks.
+/// Distributes the hashing of blocks across members.
 #[derive(Clone, Debug)]
 pub(crate) struct RootDistributor(Arc<JobRunner<Hashing>>);
 
@@ -60,7 +60,8 @@ impl RootDistributor {
         self.0.with_tracker(|tracker| tracker.local_reason().is_none())
     }
 
-    /// Sends members a block's changes in their partitions, if that pays. `encode` gives the changes in some partitions.
+    /// Sends members a block's changes in their partitions, if that is predicted to be faster. `encode` gives the changes in some
+    /// partitions.
     pub(crate) fn begin(
         &self,
         work: &RootWork,

@@ -1,4 +1,4 @@
-//! Watches what sharing work out depends on: leadership, members and applied blocks.
+//! Watches the inputs of work distribution: leadership, members and applied blocks.
 
 use blockraft_api::HeadChange;
 use blockraft_primitives::NodeId;

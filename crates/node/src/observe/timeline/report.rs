@@ -1,5 +1,4 @@
-//! The report on the last blocks: how long stages took, which members ran what, and how long the chain stood still
-//! when its leader changed.
+//! Reports on recent blocks: stage durations, execution by member, and the gap in block production at each leader change.
 
 use super::{Arrival, BlockTimes, Micros, Timelines};
 use crate::observe::dispatch::{Dispatch, PlannedMap};
@@ -12,7 +11,7 @@ use blockraft_primitives::{
 use blockraft_raft::LeaderChange;
 use std::{collections::VecDeque, sync::atomic::Ordering};
 
-/// Blocks count for the stages for so long, microseconds.
+/// Window of recent blocks over which stage durations are reported, in microseconds.
 const STAGE_WINDOW_US: Micros = 10_000_000;
 /// Time after a report during which changed partitions are recorded, microseconds.
 const WATCH_US: Micros = 10_000_000;
@@ -37,7 +36,7 @@ impl Elections {
         self.0.back().is_some_and(|election| election.resumed.is_none())
     }
 
-    /// Looks for the blocks on both sides of the last change.
+    /// Finds the last block before and the first block after the latest leader change.
     pub(super) fn find_gap(&mut self, blocks: &VecDeque<BlockTimes>) {
         let Some(election) = self.0.back_mut().filter(|election| election.resumed.is_none()) else {
             return;
@@ -56,7 +55,7 @@ impl Elections {
 }
 
 impl Timelines {
-    /// The leader has changed.
+    /// Records a leader change.
     pub(crate) fn record_election(&self, change: LeaderChange) {
         let (at, blocks) = (self.now(), self.blocks.lock());
         let mut elections = self.elections.lock();
@@ -112,14 +111,14 @@ impl Timelines {
         blocks.range(first..).map(report).collect()
     }
 
-    /// How this node built the kept blocks of its own from a number on.
+    /// Returns the build reports of this node's retained blocks from `number` on.
     pub(crate) fn builds_from(&self, number: u64) -> Vec<(B256, BuildReport)> {
         let blocks = self.blocks.lock();
         let built = blocks.iter().filter(|block| block.number >= number && block.build.begun != 0);
         built.map(|block| (block.hash, build_report(block))).collect()
     }
 
-    /// How long the stages of the last seconds took.
+    /// Returns the stage durations of the last few seconds.
     pub(crate) fn stages(&self) -> Vec<StageReport> {
         let since = self.now().saturating_sub(STAGE_WINDOW_US);
         let blocks = self.blocks.lock();
