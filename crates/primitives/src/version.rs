@@ -1,4 +1,4 @@
-//! The cluster version: the newest behaviour that all members have.
+//! The cluster version: the newest behaviour that all members support.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ impl ClusterVersion {
     /// The newest version that this program has.
     pub const LATEST: Self = Self::V2;
 
-    /// Returns whether it is the version that is stored by leaving it out.
+    /// Returns whether this is the first version, which is omitted when serialized.
     pub(crate) fn is_first(&self) -> bool {
         *self == Self::V1
     }

@@ -1,10 +1,10 @@
-//! The program that a chain follows where geth and anvil differ.
+//! The compatibility dialect: whether a chain follows geth or anvil where they differ.
 
 use crate::limits::{BLOB_TX_SIZE_MAX, TX_SIZE_MAX};
 use serde::{Deserialize, Serialize};
 
-/// The program whose rules, limits and responses a chain has where geth and anvil differ. It is part of the genesis, and counts
-/// on development chains alone.
+/// Selects whether a chain uses geth's or anvil's rules, limits and responses. It is part of the genesis and applies only to
+/// development chains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Dialect {

@@ -1,11 +1,11 @@
-//! The bytes of transactions and receipts at rest, written without copies of what they are made of.
+//! The storage encoding of transactions and receipts, written without intermediate copies.
 
 use crate::{Receipt, Transaction};
 use alloy_consensus::Eip658Value;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_rlp::{BufMut, Encodable, Header};
 
-/// A list whose one item is the list of transactions.
+/// Encodes transactions as an RLP list whose only item is the list of transactions.
 pub(super) fn transactions(transactions: &[Transaction]) -> Vec<u8> {
     let transactions: Vec<_> = transactions.iter().map(TransactionAtRest::new).collect();
     let header = Header { list: true, payload_length: transactions.length() };
@@ -15,7 +15,7 @@ pub(super) fn transactions(transactions: &[Transaction]) -> Vec<u8> {
     out
 }
 
-/// A list of receipts.
+/// Encodes receipts as an RLP list.
 pub(super) fn receipts(receipts: &[Receipt]) -> Vec<u8> {
     alloy_rlp::encode(receipts.iter().map(ReceiptAtRest::new).collect::<Vec<_>>())
 }

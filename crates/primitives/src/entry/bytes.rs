@@ -1,7 +1,7 @@
-//! The bytes of batches and blocks in the log: nothing is said twice, and nothing that follows from the rest.
+//! The compact log encoding of batches and blocks, which omits repeated and derivable data.
 //!
-//! Senders are named once a batch. A block names runs of transactions; a receipt is one byte where it is like
-//! the one before and has no logs; addresses and topics that occur again are references.
+//! Each sender is written once per batch. A block lists runs of transaction ids. A receipt takes one byte if it equals the previous
+//! one and has no logs. Repeated addresses and topics are back-references.
 
 use super::{
     AdmitBatch, BlockEntry, DropReason, DroppedTransaction, EntryError, decode_raw_transaction,
@@ -89,7 +89,7 @@ pub(super) fn put_block(block: &BlockEntry, out: &mut Writer) {
     out.bytes(&block.subtrie_roots);
 }
 
-/// Reads [`put_block`] back. Neither knows the block access list.
+/// Decodes [`put_block`]. Neither function handles the block access list.
 pub(super) fn take_block(input: &mut Reader<'_>) -> Result<BlockEntry, EntryError> {
     let header = Header::decode(input.buffer())?;
     let pool_index = input.integer()?;
@@ -122,7 +122,7 @@ fn drop_reason(code: u8) -> Result<DropReason, EntryError> {
     }
 }
 
-/// The number of all, then runs of consecutive ids: how far from the end of the last one, and how long.
+/// Writes the count of ids, then each run of consecutive ids as its offset from the previous run's end and its length.
 fn put_ids(ids: &[AdmissionId], out: &mut Writer) {
     out.count(ids.len());
     let mut end = 0;
@@ -273,7 +273,7 @@ fn put_receipts(receipts: &[Receipt], out: &mut Writer) {
     }
 }
 
-/// Data that is whole words is written as such: most of it is small numbers and addresses.
+/// Writes a log. Data that consists of whole words is written word by word, since most are small numbers and addresses.
 fn put_log(log: &Log, out: &mut Writer) {
     out.address(&log.address);
     out.count(log.data.topics().len());
