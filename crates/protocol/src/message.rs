@@ -48,8 +48,8 @@ pub enum Request {
     Submit(AdmitBatch),
     /// Report identity and position.
     Status,
-    /// Put this encoded entry of a consensus client into the log. For the leader, as above. Read once before it gets
-    /// there: a committed entry that no node can read would stop all of them.
+    /// Put this encoded entry of a consensus client into the log. For the leader, as above. It is decoded before being proposed,
+    /// because an undecodable committed entry would stop all of them.
     Propose(Bytes),
     /// Do a unit of work.
     Work(Unit),
@@ -109,7 +109,7 @@ pub struct NodeStatus {
     pub head_hash: B256,
 }
 
-/// Bytes that are no message.
+/// An error while decoding a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// Fewer bytes than version and kind take.
@@ -121,7 +121,7 @@ pub enum WireError {
         /// Version found.
         got: u8,
     },
-    /// A kind that has no place here.
+    /// A message kind that is not valid in this direction.
     #[error("unexpected message kind {got}")]
     Kind {
         /// Kind found.
@@ -130,7 +130,7 @@ pub enum WireError {
     /// The payload does not decode.
     #[error("malformed message: {0}")]
     Payload(#[from] postcard::Error),
-    /// The payload is longer than what it says.
+    /// The payload has trailing bytes.
     #[error("malformed message: {left} bytes left over")]
     LeftOver {
         /// Bytes.
@@ -142,10 +142,10 @@ pub enum WireError {
     /// A header or a payload does not decode.
     #[error("malformed header or payload: {0}")]
     Header(#[from] alloy_rlp::Error),
-    /// No whole number of signatures, or of senders.
+    /// The length is not a multiple of the size of a signature or sender.
     #[error("malformed list of signatures or senders")]
     Recovery,
-    /// A log entry that only the leader itself makes.
+    /// The entry is of a kind that only the leader itself may propose.
     #[error("only entries of a consensus client can be proposed from another node")]
     Entry,
 }
@@ -277,7 +277,7 @@ impl Response {
     }
 }
 
-/// Id, member and duration as postcard, then the result as it is.
+/// Encodes an answer: id, member and duration as postcard, followed by the raw result.
 fn encode_answer(kind: u8, answer: &UnitAnswer) -> Bytes {
     let header = to_postcard(&(answer.echo, answer.executor, answer.run_us));
     [&[WIRE_VERSION, kind], &header[..], &answer.result].concat().into()

@@ -63,7 +63,7 @@ impl PartitionMap {
         &self.owners
     }
 
-    /// Counts up from 1 in each term.
+    /// Returns the map's epoch, which counts up from 1 in each term.
     pub const fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -86,7 +86,7 @@ impl PartitionMap {
         if members.is_empty() {
             return None;
         }
-        // An idle partition counts a little, or a new member would never be given any of them.
+        // Give idle partitions a small cost, or a new member would never be assigned any.
         let idle = costs.iter().sum::<u64>() / PARTITION_COUNT as u64 / 16 + 1;
         let cost = |partition: usize| costs.get(partition).copied().unwrap_or_default() + idle;
         let mut owners = self.owners.clone();

@@ -1,4 +1,4 @@
-//! The plan of a block: which member runs which transactions, and whether sharing them out pays at all.
+//! Plans a block's execution: which member runs which transactions, and whether distributing them is worthwhile.
 //!
 //! A wrong prediction costs time, never correctness, because every outcome is validated in block order. [`Predictor`] predicts
 //! a transaction's cost and writes from earlier ones of its kind. [`Planner::plan`] keeps likely conflicts together, assigns the
@@ -21,13 +21,13 @@ use blockraft_primitives::{NodeId, Transaction};
 use place::{Item, PIECE_NS_MIN, Piece, Placement, place, stale_cost};
 use std::collections::BTreeMap;
 
-/// Predicted work below which a block is not worth a message, nanoseconds.
+/// Minimum predicted work for distributing a block, in nanoseconds.
 const WORK_NS_MIN: u64 = 1_000_000;
 /// Leader's work for a transaction that another member ran: to decode and validate its outcome.
 const REMOTE_OUTCOME_NS: u64 = 1_500;
 /// Leader's work for each transaction besides running it (admission, log, trie); other members cannot take it over.
 const LEADER_NS: u64 = 6_000;
-/// Least part of the time that sharing a block out must save, percent.
+/// Minimum time saving for distributing a block, in percent.
 const GAIN_PERCENT_MIN: u64 = 10;
 /// How much later than the least loaded worker the owner of a main account may finish and still get the work, percent of an
 /// equal share.
@@ -57,7 +57,7 @@ pub struct Share {
     pub cost_ns: u64,
 }
 
-/// Whether blocks are shared out.
+/// The policy for distributing blocks across members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Distribution {
     /// Never.
@@ -226,7 +226,7 @@ impl Planner {
         self.predictor.cost_ns(tx)
     }
 
-    /// Records what a transaction used and wrote; `writes` is `None` if they were not looked at.
+    /// Records a transaction's gas use and writes; `writes` is `None` if they were not sampled.
     pub fn learn(&mut self, tx: &Transaction, gas_used: u64, writes: Option<&WriteSet>) {
         self.predictor.learn(tx, gas_used, writes);
     }
@@ -285,7 +285,7 @@ impl Estimate {
     }
 }
 
-/// Predicted duration of a block that is shared out like this.
+/// Returns the predicted duration of a block under this placement.
 fn shared_ns(items: &[Item], placement: &Placement) -> u64 {
     let Placement { pieces, finish_ns, leader_ns } = placement;
     // One thread runs a piece, however many threads there are.

@@ -112,7 +112,7 @@ struct Peer {
 }
 
 impl RecoveryBalancer {
-    /// Creates one with nothing pending.
+    /// Creates a balancer with no batches in flight.
     pub fn new(recover_at: RecoveryPolicy) -> Self {
         Self { recover_at, ..Self::default() }
     }

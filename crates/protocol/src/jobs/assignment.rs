@@ -1,15 +1,15 @@
-//! Which member gets which share when.
+//! Schedules a job's shares across members.
 //!
-//! A member has a few shares at a time and gets another one for each answer; this node takes one after the other. So a fast
-//! member does more, whatever the plan predicted, and a late or stopped member holds little and gets nothing more until it has
-//! answered. Shares that are not movable all go out at the beginning.
+//! A member has a few shares in flight and receives another for each answer; this node takes them one at a time. A fast member
+//! therefore does more, regardless of the plan, while a late or stopped member holds few shares and gets no more until it answers.
+//! Shares that are not movable are all sent at the start.
 
 use super::{JobCommand, JobId, JobKind, JobTracker, Micros, Readmission};
 use crate::units::UnitId;
 use blockraft_primitives::NodeId;
 
-/// A member gets a share in advance only while its present ones take less than this many round trips: any other member could
-/// do what it has not begun with.
+/// A member receives a share in advance only while its current shares take less than this many round trips, because any other
+/// member could run a share that it has not started.
 const ROUND_TRIPS_IN_ADVANCE: u64 = 4;
 
 impl<K: JobKind> JobTracker<K> {
@@ -108,7 +108,7 @@ impl<K: JobKind> JobTracker<K> {
         self.close_or_wake(out);
     }
 
-    /// Repeats a unit that will have no answer.
+    /// Resends a unit that has failed.
     pub(super) fn on_unit_failed(
         &mut self,
         now: Micros,

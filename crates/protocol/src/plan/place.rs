@@ -4,7 +4,7 @@ use super::{OWNER_SLACK_PERCENT, Worker};
 use alloy_primitives::map::HashMap;
 use blockraft_primitives::NodeId;
 
-/// Work below which a piece is not worth a message of its own, nanoseconds.
+/// Minimum work for sending a piece as a separate message, in nanoseconds.
 pub(super) const PIECE_NS_MIN: u64 = 10_000_000;
 /// Most pieces of one thread's work. The last piece delays the end by at most 1 / `PIECE_COUNT_MAX`.
 const PIECE_COUNT_MAX: u64 = 8;
@@ -115,7 +115,7 @@ impl Load {
     }
 }
 
-/// Cost of the items that must run again because they read what another piece writes before them.
+/// Returns the cost of the items that must be re-executed because they read an earlier write of another piece.
 pub(super) fn stale_cost(items: &[Item], pieces: &[Piece]) -> u64 {
     let mut piece_of = vec![0; items.len()];
     for (at, piece) in pieces.iter().enumerate() {
