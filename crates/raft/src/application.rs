@@ -9,25 +9,25 @@ use std::path::{Path, PathBuf};
 /// The replicated state machine. `apply` and `install_snapshot` are called on one worker thread, one after the other; the others at
 /// any time, also while `apply` runs. All but `applied` and `persisted` may block.
 pub trait Application: Send + Sync + 'static {
-    /// The position up to which entries are applied. After a restart it is that of the state on disk, and the entries behind it are
-    /// applied again. The application keeps [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or those
-    /// of the installed snapshot.
+    /// The position up to which entries are applied. After a restart it is that of the state on disk, and the entries after it are
+    /// applied again. The application keeps [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or
+    /// those of the installed snapshot.
     fn applied(&self) -> AppliedPosition;
 
     /// Applies committed entries: contiguous, in log order, one response for each.
     fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError>;
 
-    /// Returns whether applying these entries takes less time than the way to the worker thread and back. They are then
-    /// applied on Raft's own task. This method must not block.
+    /// Returns whether applying these entries is faster than a round trip to the worker thread. They are then applied on Raft's own
+    /// task. This method must not block.
     fn is_quick(&self, _entries: &[AppliedEntry]) -> bool {
         false
     }
 
-    /// The position of the state on disk, which a restart does not go back behind. The log is cut up to here.
+    /// Returns the position of the state on disk, which survives a restart. The log may be purged up to it.
     fn persisted(&self) -> AppliedPosition;
 
-    /// Whether a replay of the whole log would give another state than this one. The first entry is then cut at once, so that new
-    /// members pull the state. It extends [`crate::RaftConfig::has_unlogged_state`] to a state that comes about after the start.
+    /// Whether a replay of the whole log would produce a different state. The first entry is then purged at once, so that new
+    /// members pull the state. It extends [`crate::RaftConfig::has_unlogged_state`] to a state that arises after startup.
     fn has_unlogged_state(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! A Raft id belongs to one log: what it has acknowledged or voted for is in that log, or it must not be asked again.
+//! Ties a Raft id to one log: if the log loses an acknowledged entry or a vote, the id must never be used again.
 
 use crate::{
     codec::encode,
@@ -28,8 +28,8 @@ pub fn has_lost_entries(
     Ok(open_cache(log)?.last().is_none_or(|last| last.index < applied.index))
 }
 
-/// Empties a log that [has lost entries](has_lost_entries), so that it continues behind the application's position. This hides
-/// the loss, so the member must have its new id first.
+/// Empties a log that [has lost entries](has_lost_entries), so that it continues after the application's position. This hides the
+/// loss, so the member must have its new id first.
 pub fn skip_lost_entries(
     log: &dyn LogDevice,
     applied: &AppliedPosition,
@@ -58,8 +58,8 @@ pub fn needs_new_id(
         // A log with a vote was used under this id. Its member may be a voter already: a founder, or by a snapshot.
         return Ok(is_of_first_release || cache.vote.is_none() || log.read_needed().is_some());
     };
-    // The first release kept the id of a member that had lost its log, and noted what it had to get again. Every member
-    // wrote the first entry by itself, so that one alone says nothing.
+    // The first release kept the id of a member that had lost its log, and recorded the entries that it had to refetch. Every
+    // member wrote the first entry itself, so that entry alone proves nothing.
     if is_of_first_release && last.index == 0 && log.read_needed().is_none() {
         log.truncate_from(0)?;
         return Ok(true);

@@ -1,8 +1,8 @@
 //! Quarantine of a member whose history contradicts its leader's.
 //!
-//! A leader that was elected from rolled-back disks can lack committed entries. openraft assumes that this never happens, and
-//! would append the leader's entries behind the contradicting ones. A member that finds such a contradiction cannot tell which
-//! side is right. It acknowledges nothing, grants no vote and does not campaign, but still learns which member leads.
+//! A leader that was elected from rolled-back disks can lack committed entries. openraft assumes that this never happens, and would
+//! append the leader's entries after the contradicting ones. A member that finds such a contradiction cannot tell which side is
+//! right. It acknowledges nothing, grants no vote and does not campaign, but still learns which member leads.
 //!
 //! The quarantine is stored with the log. It ends when a majority of the voters confirms this member's history ([`review`]), or
 //! when the log is replaced.

@@ -26,7 +26,7 @@ use openraft::{
 use std::{fmt, io, ops::ControlFlow, path::PathBuf, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// The content of what openraft calls a snapshot.
+/// The data of an openraft snapshot.
 #[derive(Debug)]
 pub(crate) enum SnapshotData {
     /// No content: the database is the snapshot, and any of these members serves it.
@@ -42,7 +42,7 @@ pub(crate) struct StateMachine {
     application: Arc<dyn Application>,
     log: Arc<dyn LogDevice>,
     work: mpsc::Sender<Work>,
-    /// That of the worker.
+    /// The worker thread's activity, for stall detection.
     pub(crate) activity: runtime::Activity,
     holds: Arc<Holds>,
     failure: Failure,
@@ -87,7 +87,7 @@ impl StateMachine {
     }
 }
 
-/// Every failure of the application is final.
+/// Reports an application error as fatal and converts it for openraft.
 fn fail(failure: &Failure, error: ApplicationError) -> io::Error {
     tracing::error!(%error, source = %error.source, "the state machine failed, raft stops");
     let text = error.to_string();
@@ -215,7 +215,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// The position that a leader offers. If a member is pulling an older one, it is that: the newest is never reached on a busy chain.
+    /// Returns the position that a leader offers as its snapshot. If a member is pulling an older position, that one is returned,
+    /// because on a busy chain it would never reach the newest.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let mut snapshot = persisted_snapshot(&*self.application)?;
         if let Some(held) = self.holds.lowest() {
@@ -225,7 +226,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Names the position of the database. It copies nothing.
+/// Builds a snapshot that only records the database's position and copies no data.
 pub(crate) struct SnapshotBuilder(Arc<dyn Application>);
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -244,7 +245,7 @@ fn persisted_snapshot(application: &dyn Application) -> io::Result<Snapshot> {
     Ok(Snapshot { meta, snapshot: SnapshotData::Position { members } })
 }
 
-/// A position in openraft's terms.
+/// Converts an applied position into openraft's snapshot metadata.
 pub(crate) fn snapshot_meta(applied: &AppliedPosition) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: applied.position.as_ref().map(log_id),

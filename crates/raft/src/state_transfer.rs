@@ -1,4 +1,4 @@
-//! State for a member that the log cannot bring up to date. See `docs/internals/transfer.md`.
+//! State transfer for a member that cannot catch up from the log. See `docs/internals/transfer.md`.
 //!
 //! The application's database is the snapshot. The leader only sends an [`offer`]; the [`receiver`] has the application pull the
 //! state from any member, and [`retention`] keeps the log for it meanwhile.
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The situation of a member that needs more than the log has.
+/// The state-transfer status of a member that cannot catch up from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferStatus {
     /// It pulls the state.

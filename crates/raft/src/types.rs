@@ -54,8 +54,8 @@ impl fmt::Display for EntryData {
     }
 }
 
-/// A log id as the rest of the system knows it. With one leader a term the term alone names the
-/// leader, and openraft keeps nothing else: `leader` is 0 in every position, on every node alike.
+/// Converts openraft's log id into a log position. A term has one leader, so openraft stores only the term, and `leader` is 0 in
+/// every position on every node.
 pub(crate) fn position(id: &LogId) -> LogPosition {
     LogPosition { term: **id.committed_leader_id(), leader: 0, index: id.index }
 }

@@ -1,4 +1,4 @@
-//! The sending side: what openraft's core and its replication tasks call.
+//! The sending side of Raft's network, called by openraft's core and replication tasks.
 
 use super::{
     message::{APPEND, PRE_VOTE, TRANSFER, VOTE, encode_append},
@@ -75,7 +75,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// A way to one peer.
+/// The Raft client for one peer.
 #[derive(Debug)]
 pub(crate) struct Network {
     factory: NetworkFactory,
@@ -124,8 +124,8 @@ impl Network {
         ask(&transport, target, RPCTypes::AppendEntries, plane, APPEND, payload, deadline).await
     }
 
-    /// openraft's budget is that of a heartbeat; entries have to reach the disk, which may take longer, and a request
-    /// without entries waits behind them.
+    /// Returns the deadline of an append. openraft's budget is that of a heartbeat, but entries must reach the disk, which may take
+    /// longer, and an empty request queues behind them.
     fn append_deadline(&self, option: &RPCOption) -> Duration {
         if self.plane == Plane::Replication {
             self.factory.append_timeout.max(option.hard_ttl())
@@ -151,7 +151,7 @@ async fn ask<T: Wire>(
     T::from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
 }
 
-/// openraft backs off from an unreachable peer and retries the others at once.
+/// Converts a transport error for openraft, which backs off from an unreachable peer and retries other errors at once.
 fn rpc_error(
     transport: &Transport,
     target: NodeId,
@@ -188,11 +188,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         Self::append(self.transport().clone(), self.target, self.plane, rpc, deadline).await
     }
 
-    /// Several requests are on their way at a time; answers come back in the order of the requests.
+    /// Pipelines append requests; responses are returned in request order.
     ///
-    /// openraft takes a success as the answer to every request that ends at the same entry, also to a later one without
-    /// entries, and as a confirmation of its leadership at that later time. A barrier in between would pass on a deposed
-    /// leader. While one is under way such a success is left out: the later request's own answer says as much.
+    /// openraft treats a success as the response to every request that ends at the same entry, including a later empty one, and as
+    /// confirming its leadership at that later time. A read barrier in between could then pass on a deposed leader. While a barrier
+    /// is in progress such a success is dropped: the later request's own response carries the same information.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

@@ -1,4 +1,4 @@
-//! When this node last heard from its leader. openraft tells that of a leader and its followers, not the other way round.
+//! Tracks when this node last heard from its leader. openraft reports only when a leader heard from its followers.
 
 use crate::runtime::Instant;
 use blockraft_primitives::NodeId;
@@ -13,14 +13,14 @@ pub(crate) struct Contact(Mutex<ContactState>);
 struct ContactState {
     leader: Option<NodeId>,
     at: Instant,
-    /// How long no leader wrote before this one did.
+    /// The time without any leader's message before this leader's first one.
     silence_before: Duration,
     /// The last term whose leader was found to be gone.
     ended_term: Option<u64>,
 }
 
 impl Contact {
-    /// Starts as if a leader had just written.
+    /// Creates the state as if a leader had just been heard.
     pub(crate) fn new() -> Self {
         let silence_before = Duration::ZERO;
         Self(Mutex::new(ContactState {
@@ -31,7 +31,7 @@ impl Contact {
         }))
     }
 
-    /// `leader` has written, and this node has followed.
+    /// Records an accepted message from `leader`.
     pub(crate) fn hear(&self, leader: NodeId) {
         let mut state = self.0.lock();
         if state.leader != Some(leader) {
@@ -41,7 +41,7 @@ impl Contact {
         state.at = Instant::now();
     }
 
-    /// This node has just begun to follow: the leader has not had time to write.
+    /// Restarts the silence timer when this node becomes a follower, because the leader has had no time to send anything.
     pub(crate) fn expect(&self) {
         self.0.lock().at = Instant::now();
     }
@@ -56,12 +56,12 @@ impl Contact {
         self.0.lock().ended_term == Some(term)
     }
 
-    /// How long ago a leader wrote.
+    /// Returns the time since a leader was last heard.
     pub(crate) fn silence(&self) -> Duration {
         self.0.lock().at.elapsed()
     }
 
-    /// How long no other leader was heard when `leader` began to lead. `None` while it has not written, unless it `is_own`.
+    /// Returns how long no leader was heard before `leader` took over. `None` until it has been heard, unless it `is_own`.
     pub(crate) fn silence_before(&self, leader: NodeId, is_own: bool) -> Option<Duration> {
         let state = self.0.lock();
         match state.leader == Some(leader) {

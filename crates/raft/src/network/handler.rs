@@ -1,4 +1,4 @@
-//! The answering side: other members' messages to this node's Raft.
+//! The receiving side of Raft's network: handles other members' messages.
 
 use super::{
     Contact, Probes,
@@ -25,7 +25,7 @@ use openraft::{Raft, raft::AppendEntriesResponse};
 use serde::Serialize;
 use std::{fmt::Display, future::ready, sync::Arc};
 
-/// Answers Raft's planes and passes the node's own on.
+/// Handles requests on Raft's planes and forwards the others to the node's handler.
 pub(crate) struct RaftHandler {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) snapshots: Arc<SnapshotHandler>,

@@ -1,5 +1,5 @@
-//! Probes: each member asks each voter how it is, on the control plane and past Raft's core. They show which members respond,
-//! how far away they are, and which members they cannot dial.
+//! Health probes: each member polls each voter on the control plane, bypassing Raft's core. The probes show which members respond,
+//! their round-trip times, and which members they cannot dial.
 
 use super::message::PROBE;
 use crate::{
@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// Probes whose shortest counts as the round trip: a single one may have waited for a handshake or a busy thread.
+/// Number of probes whose minimum is taken as the round-trip time: a single one may have waited for a handshake or a busy thread.
 const SAMPLE_COUNT: usize = 3;
 
 /// The response to a probe. A member of an earlier release refuses the probe, and counts as the default.

@@ -1,5 +1,5 @@
-//! Votes, hand-overs and their responses as they travel. Members of all releases share these bytes, so the forms here fix
-//! them, and not the fields of openraft's messages. `codec.rs` pins the bytes of a vote and of a log id.
+//! The wire format of votes, leadership transfers and their responses. All releases share these bytes, so the types here define
+//! them rather than openraft's messages. `codec.rs` pins the bytes of a vote and of a log id.
 
 use crate::{
     codec::{CodecError, decode, encode},
@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// A message of openraft that travels as postcard of its form.
+/// An openraft message that is sent as the postcard encoding of its wire form.
 pub(super) trait Wire: Sized {
     type Form: Serialize + DeserializeOwned;
 
@@ -66,7 +66,7 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
     }
 }
 
-/// The reason for which a member does not take over: what the leader expected, and what the member has.
+/// The reason why a member refuses a leadership transfer, with the expected and the actual value.
 #[derive(Serialize, Deserialize)]
 pub(super) enum TransferRefusal {
     VoteChanged(Vote, Vote),

@@ -1,4 +1,4 @@
-//! The one failure that ends Raft.
+//! Records the first fatal error of Raft.
 
 use crate::RaftError;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Default for Failure {
 }
 
 impl Failure {
-    /// Later failures are consequences of the first.
+    /// Records an error if it is the first; later ones are its consequences.
     pub(crate) fn report(&self, error: RaftError) {
         self.first.send_if_modified(|first| {
             let news = first.is_none();

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 type Change = ChangeMembers<NodeId, Member>;
 
 impl RaftNode {
-    /// Adds a member that receives the log and does not vote, and takes out the learners of `instead_of`. Does not wait
-    /// until it has caught up: see [`crate::MemberStatus::matched_index`].
+    /// Adds a learner and removes the learners in `instead_of`. Does not wait until it has caught up: see
+    /// [`crate::MemberStatus::matched_index`].
     pub async fn add_learner(
         &self,
         id: NodeId,
@@ -35,7 +35,7 @@ impl RaftNode {
         self.change(Change::Batch(vec![Change::RemoveVoters(instead_of), add])).await
     }
 
-    /// Takes members out. A leader that is taken out hands over and then is no member.
+    /// Removes members. A leader that is removed transfers leadership and then leaves.
     pub async fn remove(&self, ids: BTreeSet<NodeId>) -> Result<(), MembershipChangeError> {
         let status = self.status.borrow().clone();
         let voters = status.members.iter().filter(|member| member.voter).map(|member| member.id);
@@ -51,8 +51,7 @@ impl RaftNode {
         .await
     }
 
-    /// Writes down where a member is reached from now on. It must have been found there: two nodes of one id would be
-    /// two votes.
+    /// Updates a member's addresses. The caller must have verified that it is there: two nodes with one id would cast two votes.
     pub async fn move_member(
         &self,
         id: NodeId,

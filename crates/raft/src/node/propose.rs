@@ -1,4 +1,4 @@
-//! Writing to the log, and reading behind everything that was written.
+//! Proposals and linearizable read barriers.
 
 use super::RaftNode;
 use crate::{
@@ -20,7 +20,7 @@ use std::{
     task::{Context, Poll},
 };
 
-/// A proposal that Raft has taken; resolves when the entry was applied here, or is given up.
+/// A proposal that Raft has accepted; resolves when the entry is applied here or abandoned.
 #[must_use = "a proposal's outcome tells whether it was committed"]
 pub struct Proposal {
     outcome: BoxFuture<'static, Result<ApplyResponse, ProposeError>>,
@@ -68,7 +68,7 @@ impl RaftNode {
                     ClientWriteError::ChangeMembershipError(_)
                     | ClientWriteError::PreconditionFailed(_),
                 )) => unreachable!("a proposal changes no membership and has no precondition"),
-                // Raft stopped with the proposal in its hands.
+                // Raft stopped while the proposal was pending.
                 Err(_) => Err(ProposeError::Unknown),
             };
             metric::proposal(outcome.is_ok());
@@ -77,9 +77,8 @@ impl RaftNode {
         Ok(Proposal { outcome: outcome.boxed() })
     }
 
-    /// Confirms with a quorum that this node leads, and waits until it has applied everything that
-    /// was committed before the call. Answers the index that was reached. A new leader calls it
-    /// before it builds on its state.
+    /// Confirms with a quorum that this node leads, and waits until it has applied everything that was committed before the call.
+    /// Returns the index that was reached. A new leader calls it before it builds on its state.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         let _token = self.barriers.token();
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {

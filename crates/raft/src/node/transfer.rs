@@ -1,4 +1,4 @@
-//! Handing leadership over.
+//! Leadership transfer.
 
 use super::RaftNode;
 use crate::{RaftStatus, TransferError, network::Report, runtime::timeout};
@@ -63,7 +63,7 @@ impl RaftNode {
         }
     }
 
-    /// The target votes at once; a lost message costs an ordinary election.
+    /// Returns the timeout of a leadership transfer. The target campaigns at once, but a lost message costs an ordinary election.
     pub(super) fn transfer_timeout(&self) -> Duration {
         Duration::from_millis(4 * self.config.election_max_ms)
     }

@@ -1,4 +1,4 @@
-//! From openraft's metrics to [`RaftStatus`], the address book, the gauges, and a line in the log for every leader.
+//! Derives [`RaftStatus`], the peer addresses and the gauges from openraft's metrics, and logs each new leader.
 
 use super::Failure;
 use crate::{
@@ -15,7 +15,7 @@ use openraft::{Raft, ServerState, async_runtime::watch::WatchReceiver, errors::F
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// Silence is no change: it is looked for so often.
+/// Polling interval for detecting silence, which triggers no metrics update.
 const LISTENING_INTERVAL: Duration = Duration::from_millis(500);
 /// Changes of the metrics that are published at once within one [`BURST_WINDOW`]. Every entry changes them several times, and
 /// every publication wakes all tasks that watch the status.
@@ -102,18 +102,18 @@ pub(super) fn spawn(
 /// Logs a new leader with its term, and the reason for the change.
 struct Leaders {
     last: Option<LeaderChange>,
-    /// A leader that was silent for less has given up by itself.
+    /// The minimum election timeout. A leader that was silent for less stepped down voluntarily.
     election_min: Duration,
 }
 
 impl Leaders {
-    /// `quorum_heard` is when a majority last followed this node.
+    /// Logs a change of leader, if there is one. `quorum_heard` is when a majority last acknowledged this node.
     fn follow(&mut self, now: &RaftStatus, contact: &Contact, quorum_heard: Option<Instant>) {
         let known = self.last.map(|last| (last.to, last.term));
         let Some(leader) = now.leader.filter(|leader| known != Some((*leader, now.term))) else {
             return;
         };
-        // After a start openraft names the one that led before, until another one does.
+        // After a restart, openraft reports the previous leader until a new one is elected.
         let Some(silence) = contact.silence_before(leader, now.is_leader()) else { return };
         let before = known.map(|(before, _)| before);
         let silence = match quorum_heard {

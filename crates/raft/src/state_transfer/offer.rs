@@ -24,7 +24,7 @@ pub(crate) struct Offer {
     pub(crate) vote: Vote,
     /// The position that the member must have reached to respond with success.
     pub(crate) meta: SnapshotMeta,
-    /// The last entry that the leader has dropped. State of an earlier position is of no use.
+    /// The last entry that the leader has purged. State at an earlier position is unusable.
     pub(crate) cut: Option<u64>,
     /// Ids and addresses of the members. A new member has no other source for them.
     pub(crate) members: Vec<(NodeId, String)>,

@@ -1,4 +1,4 @@
-//! Cuts the log behind the application's database, and keeps it for members that still need it.
+//! Log compaction: purges entries that the application has persisted, but retains those that other members still need.
 //!
 //! **Invariant:** the log is cut only up to [`Application::persisted`], so it always reaches back to the database.
 
@@ -13,12 +13,12 @@ use openraft::{Raft, async_runtime::watch::WatchReceiver, errors::Fatal};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// Pause between two looks at the log.
+/// Interval between compaction checks.
 const CUT_PAUSE: Duration = Duration::from_millis(250);
-/// The time after a start in which nothing is cut, so that other members can renew their holds.
+/// Time after startup in which nothing is purged, so that other members can renew their holds.
 const START_GRACE: Duration = Duration::from_secs(2);
 
-/// The positions behind which other members want the log kept. They live in memory alone.
+/// The positions after which other members need the log retained. They are kept only in memory.
 #[derive(Debug)]
 pub(crate) struct Holds {
     lifetime: Duration,
@@ -61,16 +61,16 @@ impl HoldState {
     }
 }
 
-/// The facts that decide where the log is cut. Each is the index of an entry; a cut drops that entry and all before it.
+/// The inputs of a compaction decision. Each is an entry index; a cut purges that entry and all before it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Marks {
     cut: Option<u64>,
     persisted: u64,
-    /// The cut that the limit of bytes asks for.
+    /// The cut required by the size limit.
     oversize: Option<u64>,
     /// The lowest position of a hold or of a follower.
     needed: Option<u64>,
-    /// The cut that is made whatever is needed, because the disk would fill.
+    /// The cut that is forced regardless of holds, because the disk would otherwise fill.
     forced: Option<u64>,
 }
 

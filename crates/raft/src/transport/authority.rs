@@ -1,4 +1,4 @@
-//! The checks of a member's certificate, and their failures in an operator's words.
+//! Verifies members' certificates and describes failures for operators.
 
 use std::{io, sync::Arc};
 use tokio_rustls::rustls::{
@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::time::ASN1Time;
 
-/// Checks that a certificate is of the cluster's authority, whichever member's it is.
+/// Verifies that a certificate is signed by the cluster's CA, regardless of which member it names.
 #[derive(Debug)]
 pub(super) struct Authority {
     pub(super) roots: Arc<RootCertStore>,

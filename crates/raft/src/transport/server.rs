@@ -1,4 +1,4 @@
-//! Answering other members.
+//! The transport's server, which handles other members' requests.
 
 use super::{
     Plane, Rejection, Spawner, TransportConfig,
@@ -48,7 +48,7 @@ pub trait Handler: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>>;
 }
 
-/// A request that is not answered; the asker gets the text.
+/// A handler's refusal of a request; the text is sent to the requester.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct HandlerError(pub String);
@@ -81,7 +81,7 @@ impl Callers {
         let _ = self.arrivals.send(id);
     }
 
-    /// How long it is since a member called for which `counts` holds.
+    /// Returns the time since the last call from any member for which `counts` holds.
     pub(super) fn silence(&self, counts: impl Fn(NodeId) -> bool) -> Option<Duration> {
         let callers = self.last_calls.lock();
         callers.iter().filter(|(id, _)| counts(**id)).map(|(_, at)| at.elapsed()).min()
@@ -111,7 +111,7 @@ struct Server {
     identity: Identity,
     config: TransportConfig,
     handler: Arc<dyn Handler>,
-    /// Why each address was refused last, so that one that keeps knocking is logged once.
+    /// The last rejection of each address, so that repeated attempts are logged once.
     refusals: Arc<Mutex<BTreeMap<IpAddr, Rejection>>>,
     callers: Arc<Callers>,
     spawner: Spawner,
