@@ -1,4 +1,4 @@
-//! What is wrong on disk, and where: the words of `blockraft db`.
+//! Describes on-disk corruption and its location, as `blockraft db` reports it.
 
 use crate::StorageError;
 use alloy_primitives::B256;
@@ -27,7 +27,7 @@ pub struct Damage {
     /// The block that a record of the history or of the chain is of.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u64>,
-    /// What is wrong there.
+    /// Description of the problem.
     pub problem: String,
 }
 

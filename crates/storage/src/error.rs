@@ -1,4 +1,4 @@
-//! What can go wrong on disk.
+//! Storage errors.
 
 use alloy_primitives::B256;
 use blockraft_primitives::{GenesisError, NodeId, StateError};
@@ -15,7 +15,7 @@ pub enum StorageError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A file that the data directory needs cannot be opened.
@@ -31,24 +31,24 @@ pub enum StorageError {
     Mdbx {
         /// The environment.
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// What MDBX said.
+        /// The underlying MDBX error.
         source: signet_libmdbx::MdbxError,
     },
-    /// An environment has reached the size that it was opened for. What was not written stays queued.
+    /// An environment has reached the maximum size that it was opened with. Unwritten data stays queued.
     #[error("{}: the database is as large as its disk was when the node started: start it again", path.display())]
     MapFull {
         /// The environment.
         path: PathBuf,
     },
-    /// The file system has no space left. What was not written stays queued.
+    /// The file system has no space left. Unwritten data stays queued.
     #[error("{}: no space left on device", path.display())]
     DiskFull {
         /// The environment or file.
         path: PathBuf,
     },
-    /// There is too little space to begin with something. Nothing was written.
+    /// There is not enough free space to start an operation. Nothing was written.
     #[error("{}: too little space on this disk: {} MiB are free, {} MiB are needed", path.display(), free >> 20, needed.div_ceil(1 << 20))]
     NoRoom {
         /// A file or directory on it.
@@ -77,9 +77,9 @@ pub enum StorageError {
     AnotherGenesis {
         /// The data directory.
         datadir: PathBuf,
-        /// Genesis hash of what is there.
+        /// The genesis hash found in the directory.
         got: B256,
-        /// Genesis hash of what was asked for.
+        /// The expected genesis hash.
         expected: B256,
     },
     /// The directory belongs to another member.
@@ -150,19 +150,19 @@ pub enum StorageError {
         "{place} has format version {got}, expected {expected}: make the directory again, or use the program that wrote it"
     )]
     Version {
-        /// What was read.
+        /// The file or database that was read.
         place: String,
         /// The version found.
         got: u32,
         /// The version this program writes.
         expected: u32,
     },
-    /// What was read cannot be what was written.
+    /// Stored data is corrupt.
     #[error("{place} is corrupt: {problem}")]
     Corrupt {
         /// File, or table and key.
         place: String,
-        /// What is wrong there.
+        /// Description of the problem.
         problem: String,
     },
     /// A part of the state cannot be read. The others and the chain can.
@@ -172,7 +172,7 @@ pub enum StorageError {
     ShardDamaged {
         /// Which shard.
         shard: usize,
-        /// What is wrong there.
+        /// Description of the problem.
         problem: String,
     },
     /// A shard has lost blocks that the chain has.
@@ -193,12 +193,12 @@ pub enum StorageError {
     /// The block is below the first one that the store has.
     #[error("block {number} is not kept: the blocks here begin at {first}")]
     BlockPruned {
-        /// The block that was asked for.
+        /// The requested block number.
         number: u64,
-        /// The first block beside the genesis block.
+        /// The first stored block after the genesis block.
         first: u64,
     },
-    /// A part of the index is being made again, or older blocks are still to come. The text is geth's.
+    /// Part of the index is being rebuilt, or older blocks have not been fetched yet. The message is geth's.
     #[error("transaction indexing is in progress")]
     IndexIncomplete,
     /// The chain cannot go back so far.
@@ -234,7 +234,7 @@ pub enum StorageError {
         /// Index that comes next.
         expected: u64,
     },
-    /// A key or value beyond what the database takes.
+    /// A key or value exceeds the database's size limit.
     #[error("{table}: a {what} of {got} bytes is over the limit of {limit}")]
     TooLarge {
         /// The table.
@@ -246,7 +246,7 @@ pub enum StorageError {
         /// The limit, bytes.
         limit: usize,
     },
-    /// A failure that a test asked for.
+    /// A failure injected by a test.
     #[error("injected failure at {point}")]
     Injected {
         /// The crash point.

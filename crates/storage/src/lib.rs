@@ -1,24 +1,23 @@
 //! Everything BlockRaFT keeps on disk, over MDBX.
 //!
-//! **Door**: [`init`] makes a data directory, [`Store`] is an open one, [`RaftLog`] its log,
-//! [`StateView`] the state at one block. All calls are synchronous: reads take microseconds,
-//! [`RaftLog`] writes wait for the disk, [`Store::persist`] and the calls of [`transfer`] take as long as
-//! they need. This crate starts no thread and reads no clock; shards are written beside one another on
-//! the rayon pool in which a call is made.
+//! **Door**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its log, and [`StateView`] is the state at
+//! one block. All calls are synchronous: reads take microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and
+//! the calls of [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards are written in
+//! parallel on the caller's rayon pool.
 //!
 //! **Invariants**
-//! - What [`RaftLog`] took is on disk when the call returns; everything else can be made again from it.
-//! - A shard's marker tells the truth: it is written in the MDBX transaction of the data it speaks of.
-//! - On disk, every shard is at the chain's head or ahead of it; opening takes back what is ahead.
-//! - Applying changes what readers see at once and all at once: a view is of one block, for good.
-//! - A backup, a generation or a file is there whole or not at all.
+//! - A write to [`RaftLog`] is on disk when the call returns. Everything else can be rebuilt from the log.
+//! - A shard's marker always matches its data, because both are written in one MDBX transaction.
+//! - On disk, every shard is at the chain's head or ahead of it. Opening unwinds the shards that are ahead.
+//! - An applied step becomes visible to readers immediately and atomically. A view always refers to the same block.
+//! - Backups, generations and files are created atomically.
 //! - MDBX environments are never opened with a writable map.
 //!
-//! **Terms**: an *environment* is one MDBX file; a *shard* the environment of a range of partitions; a
-//! *marker* where a shard stands; the *overlay* what is applied and not on disk; the *history* what
-//! keys held before blocks; a *history index* at which blocks a key changed; a *tombstone* the record of a key that
-//! is no more and has a history; a *generation* one set of chain and shards, replaced whole by a transfer.
-//! What lies where: `tables.rs` and `datadir.rs`.
+//! **Terms**: an *environment* is one MDBX file. A *shard* is the environment of a range of partitions, and its *marker* records
+//! the block that it has reached. The *overlay* holds changes that are applied but not yet persisted. The *history* holds the
+//! values of keys before each block, and a *history index* lists the blocks at which a key changed. A *tombstone* is the record of
+//! a deleted key that has history. A *generation* is one set of chain and shards, which a transfer replaces as a whole. For the
+//! on-disk layout, see `tables.rs` and `datadir/mod.rs`.
 
 mod chain;
 mod damage;

@@ -18,7 +18,7 @@ pub(crate) const FORMAT_VERSION: u32 = 3;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TableSizes {
-    /// As in this file.
+    /// The table's name, as defined in this file.
     pub name: &'static str,
     /// Records.
     pub entries: u64,
@@ -61,14 +61,14 @@ pub(crate) const TRANSACTIONS: Table = Table { name: "transactions", slot: 4 };
 pub(crate) const LOG_INDEX: Table = Table { name: "log_index", slot: 5 };
 /// `admission id (8)` -> pool record. The replicated pool at the applied position.
 pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
-/// `state` -> how far the chain has come, see `chain::ChainMeta`. Written with what it speaks of.
-/// `settings` -> what was set through the log, JSON (`SettingsRecord`); absent where nothing was.
-/// `finality` -> `safe (32), finalized (32)`: the blocks that a consensus client named last; absent where it named none.
-/// `development` -> the development state (`Development`); absent where the chain is for nothing else than use.
+/// `state` -> the chain's progress, see `chain::ChainMeta`. Written in the same transaction as the data that it describes.
+/// `settings` -> the settings changed through the log, as JSON (`SettingsRecord`); absent if there are none.
+/// `finality` -> `safe (32), finalized (32)`: the blocks that a consensus client last set; absent if it set none.
+/// `development` -> the development state (`Development`); absent on a production chain.
 pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
 
-/// `block (8)` -> block access list, RLP. Of the last blocks from Amsterdam on. A snapshot has it behind everything else, and
-/// only where it holds something: members of earlier releases do not know it.
+/// `block (8)` -> block access list, RLP, for recent blocks from Amsterdam on. A snapshot includes this table last, and only if it
+/// is not empty, because members of earlier releases do not know it.
 pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
 
 /// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are not sealed yet. Parts:
@@ -103,7 +103,7 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
     BASE_VALUES,
 ];
 
-/// Those that a snapshot begins with.
+/// The tables that a snapshot begins with.
 pub(crate) const SNAPSHOT_CHAIN_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
 
 // A state shard.

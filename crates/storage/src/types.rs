@@ -1,4 +1,4 @@
-//! The values of this crate's door.
+//! The value types of this crate's public API.
 
 use alloy_primitives::{Address, B256, U256};
 use blockraft_primitives::{
@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub struct Identity {
     /// The cluster: a node of another cluster is refused by its peers.
     pub cluster_id: B256,
-    /// This node within it.
+    /// The id of this node in the cluster.
     pub node_id: NodeId,
 }
 
@@ -28,8 +28,8 @@ pub struct StoreOptions {
     /// Address space, and so the largest size, of each MDBX environment, bytes; no more than its disk has, but for
     /// small disks.
     pub map_bytes_max: usize,
-    /// Whether writes to log, chain and state wait for the disk. Without it the directory outlives a killed process, but not a machine
-    /// that stops: for a chain that ends with its process.
+    /// Whether writes to the log, chain and state are synced to disk. If not, the directory survives a killed process but not a
+    /// machine crash, which suits a chain that lives only as long as its process.
     pub is_durable: bool,
 }
 
@@ -47,13 +47,13 @@ impl Default for StoreOptions {
 /// One step of the replicated state machine: the effects of one or more log entries.
 #[derive(Clone, Debug)]
 pub struct AppliedStep {
-    /// How far the state machine has come with this step.
+    /// The state machine's position after this step.
     pub applied: AppliedPosition,
     /// The block that joined the chain, if one did: its number is the head's plus one.
     pub block: Option<CommittedBlock>,
-    /// What happens to the stored pool, in order.
+    /// Changes to the stored pool, in order.
     pub pool: Vec<PoolChange>,
-    /// All that was set, if this step sets something.
+    /// The complete settings record, if this step changes a setting.
     pub settings: Option<Arc<SettingsRecord>>,
     /// The development state, if this step changes it.
     pub development: Option<Arc<Development>>,
@@ -78,7 +78,7 @@ pub struct Backlog {
 /// The result of [`crate::Store::persist`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PersistReport {
-    /// How far the disk has come.
+    /// The persisted position.
     pub applied: AppliedPosition,
     /// Blocks written by this call.
     pub blocks: usize,
@@ -129,18 +129,18 @@ pub struct LogBounds {
 /// The net effect of many [`PoolChange`]s on one stored record.
 pub(crate) type PoolEffect<'a> = (AdmissionId, Option<&'a PoolRecord>);
 
-/// A slot that holds something, with what its hash stands for.
+/// A non-empty slot with the preimage of its hashed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedSlot {
     /// keccak256 of the slot: the order of slots.
     pub hash: B256,
     /// The slot.
     pub slot: U256,
-    /// Not zero.
+    /// The slot's value, which is never zero.
     pub value: U256,
 }
 
-/// An account, with what its hash stands for.
+/// An account with the preimage of its hashed address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamedAccount {
     /// keccak256 of the address: the order of accounts.

@@ -1,4 +1,4 @@
-//! The stored blocks: reading them from wherever they lie, appending, and unwinding.
+//! Block storage: reading blocks from the table or from segments, appending, and unwinding.
 //!
 //! Every read verifies checksums. A block that fails is noted for `repair.rs`, and the reader gets an error.
 
@@ -59,11 +59,11 @@ pub(crate) struct Blocks {
     pub(super) unwinds: AtomicU64,
     /// Whether the other members were asked for the missing older blocks, and none has them.
     pub(crate) are_older_unavailable: AtomicBool,
-    /// By the count of unwinds and the number. A request by hash reads its block twice.
+    /// Cache of decoded blocks, keyed by unwind count and block number. It helps because a lookup by hash reads its block twice.
     decoded: Cache<(u64, u64), SealedBlock>,
 }
 
-/// Where a block lies.
+/// The storage location of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Table,
@@ -106,13 +106,13 @@ impl Blocks {
         Ok(Extent::read(&self.env.read()?)?.genesis)
     }
 
-    /// The stored blocks beside the genesis block.
+    /// Returns the range of stored blocks, excluding the genesis block.
     pub(crate) fn range(&self) -> Result<Range<u64>, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         Ok(extent.first..extent.end)
     }
 
-    /// The first block that is not in a segment, beside the genesis block.
+    /// Returns the first block after the genesis block that is not in a segment.
     pub(crate) fn sealed_end(&self) -> Result<u64, StorageError> {
         Ok(Extent::read(&self.env.read()?)?.sealed)
     }

@@ -1,4 +1,4 @@
-//! The rows that say where blocks lie: in which table or file. They change in the MDBX transaction that moves the blocks.
+//! The catalog rows that record which table or file holds each block. They change in the MDBX transaction that moves the blocks.
 
 use super::checksum;
 use crate::{
@@ -14,7 +14,7 @@ const RUNS: &[u8] = b"runs";
 /// A second copy of the last header, without which a node could neither start nor be repaired.
 pub(super) const HEAD: &[u8] = b"head";
 
-/// The stored blocks, by place. The genesis block stays in the table for good.
+/// The ranges of stored blocks, by location. The genesis block always stays in the table.
 ///
 /// ```text
 /// genesis | pruned | first .. segments | sealed .. tables of format 3 | table .. table of blocks | end

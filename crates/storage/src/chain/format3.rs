@@ -1,7 +1,7 @@
 //! Blocks in the tables of disk format 3, from a data directory or a snapshot file of an earlier release.
 //!
-//! They stay where they are until they are sealed. They have no checksums, so each is checked against its header, and
-//! the old tables of hashes answer for them.
+//! These blocks stay in place until they are sealed. They have no checksums, so each is verified against its header. Lookups by
+//! hash use the old hash tables.
 
 use super::{
     blocks::{put_values, set_head},
@@ -27,7 +27,7 @@ pub(super) const BLOCK_TABLES: [Table; 3] = [HEADERS, BODIES, RECEIPTS];
 /// Rows that one MDBX transaction deletes.
 const CLEARED_AT_ONCE: usize = 100_000;
 
-/// Records that the blocks up to `head` lie in the old tables, if they do and it has not been recorded.
+/// Records that the blocks up to `head` are in the format 3 tables, if they are and this is not yet recorded.
 pub(super) fn adopt(env: &Env, head: u64) -> Result<(), StorageError> {
     let tx = env.read()?;
     if Extent::read(&tx)?.end == head + 1 || tx.get(HEADERS, &head.to_be_bytes())?.is_none() {

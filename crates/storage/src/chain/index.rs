@@ -1,7 +1,7 @@
 //! The index of hashes, logs and accounts: which blocks have a key.
 //!
-//! Sealed blocks are listed in runs, which cover ranges of blocks that do not overlap. The postings of the blocks in the
-//! table are held in memory and read from their rows at a start. So no write goes to a random page.
+//! Sealed blocks are indexed in runs, which cover disjoint block ranges. The postings of the blocks in the table are held in memory
+//! and rebuilt from their rows at startup. The index therefore causes no random page writes.
 
 use super::{
     catalog::{Extent, Listed},
@@ -75,7 +75,7 @@ impl IndexRun {
         });
     }
 
-    /// Reads from the run, and marks it as damaged if that fails. A damaged run answers no further read.
+    /// Reads from the run, and marks it as damaged if that fails. All later reads of a damaged run fail.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(&Run) -> Result<T, StorageError>,
@@ -211,7 +211,7 @@ impl Index {
         let state = self.state.read();
         let in_memory = state.memory.range((UNINDEXED, 0)..(UNINDEXED + 1, 0));
         let mut blocks: Vec<u64> = in_memory.map(|(_, number)| *number).collect();
-        // The present spans have what was sealed since `spans` were taken.
+        // Include the current spans, which cover the blocks that were sealed after `spans` was read.
         let sealed_since =
             if Arc::ptr_eq(spans, &state.spans) { &[][..] } else { &state.spans[..] };
         for (_, source) in spans.iter().chain(sealed_since) {

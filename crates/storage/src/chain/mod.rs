@@ -1,7 +1,7 @@
-//! The chain environment: blocks, their index, the pool, and how far all of it has come.
+//! The chain environment: blocks, their index, the pool, and the applied position.
 //!
-//! New blocks go into a table, in the MDBX transaction that moves the position. Background work seals them into segments
-//! and runs (`upkeep.rs`); `blocks.rs` reads them from wherever they are.
+//! New blocks are written to a table, in the MDBX transaction that advances the position. A background task seals them into
+//! segments and runs (`upkeep.rs`), and `blocks.rs` reads them from either location.
 
 mod base_values;
 pub(crate) mod blocks;
@@ -50,7 +50,7 @@ const DEVELOPMENT: &[u8] = b"development";
 pub(crate) struct Chain {
     env: Arc<Env>,
     pub(crate) blocks: Arc<Blocks>,
-    /// As of the state machine in memory. It reaches the disk with the next write.
+    /// The state machine's current safe and finalized blocks. They are persisted with the next write.
     pub(crate) finality: Mutex<Finality>,
 }
 
@@ -96,7 +96,7 @@ impl Chain {
             .map_err(|error| StorageError::corrupt("settings", error.to_string()))
     }
 
-    /// The development state; nothing on a chain that is for use.
+    /// Reads the development state, which is empty on a production chain.
     pub(crate) fn development(&self) -> Result<Development, StorageError> {
         let tx = self.env.read()?;
         let Some(bytes) = tx.get(CHAIN_META, DEVELOPMENT)? else {
@@ -106,8 +106,8 @@ impl Chain {
             .map_err(|error| StorageError::corrupt("development", error.to_string()))
     }
 
-    /// Writes blocks that follow the chain, changes the pool and, where there are new ones, the settings and the
-    /// development state, and moves the position: all or nothing, durably. `pool` is sorted by id, one effect an id.
+    /// Atomically and durably appends blocks, applies the pool changes, stores any new settings and development state, and advances
+    /// the position. `pool` is sorted by id and has one effect per id.
     pub(crate) fn write(
         &self,
         blocks: &[&CommittedBlock],
@@ -130,7 +130,7 @@ impl Chain {
         tx.commit()
     }
 
-    /// Deletes the blocks above `meta`'s head, changes the pool, and moves the position back: all or nothing, durably.
+    /// Atomically and durably deletes the blocks above `meta`'s head, applies the pool changes, and stores the position.
     pub(crate) fn truncate(
         &self,
         pool: &[PoolEffect<'_>],
@@ -149,7 +149,8 @@ impl Chain {
         self.blocks.append_records(records)
     }
 
-    /// Finality may be newer than the position: the entries in between say the same again.
+    /// Writes the chain metadata and finality. Finality may be newer than the position, because replaying the entries in between
+    /// sets it again.
     fn write_state(&self, tx: &WriteTx<'_>, meta: &ChainMeta) -> Result<(), StorageError> {
         let finality = *self.finality.lock();
         if finality != Finality::default() {
@@ -189,7 +190,8 @@ fn read_meta(env: &Env) -> Result<Option<ChainMeta>, StorageError> {
     ChainMeta::decode(&bytes, &format!("{} meta", env.path().display())).map(Some)
 }
 
-/// What a consensus client last called safe and final; nothing in a directory of an earlier release.
+/// Reads the safe and finalized blocks that a consensus client last set. Returns the default if none are stored, as in a directory
+/// of an earlier release.
 fn read_finality(env: &Env) -> Result<Finality, StorageError> {
     let tx = env.read()?;
     let Some(bytes) = tx.get(CHAIN_META, FINALITY)? else { return Ok(Finality::default()) };

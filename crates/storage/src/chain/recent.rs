@@ -1,11 +1,11 @@
-//! The last blocks, in memory: all that are not on disk yet, and some that are.
+//! An in-memory cache of the latest blocks. It holds every block that is not yet persisted, and some that are.
 
 use crate::TransactionLocation;
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_primitives::SealedBlock;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Blocks kept although they are on disk: clients ask for the newest ones most.
+/// Number of persisted blocks that stay in memory, because clients request the newest blocks most often.
 const PERSISTED_BLOCKS_KEPT: usize = 128;
 
 /// The last blocks, in memory.
@@ -39,7 +39,7 @@ impl RecentBlocks {
         }
     }
 
-    /// Forgets the blocks above `number`, which are no more.
+    /// Removes the blocks above `number`, which were unwound.
     pub(crate) fn truncate(&mut self, number: u64) {
         for block in self.blocks.split_off(&(number + 1)).into_values() {
             self.hashes.remove(&block.hash());

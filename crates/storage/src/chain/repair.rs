@@ -17,7 +17,7 @@ use crate::{
 };
 use std::{collections::VecDeque, ops::Range, sync::atomic::Ordering};
 
-/// Blocks, and their bytes, after which a step of the scrub ends.
+/// Maximum number of blocks, and of bytes, in one scrub step.
 const STEP_BLOCKS: u64 = 1024;
 const STEP_BYTES: usize = 4 << 20;
 /// Pages of the index that a step reads.

@@ -1,4 +1,4 @@
-//! Runs: files of sorted postings, each of which says that a block has a key.
+//! Runs: files of sorted postings. A posting records that a block contains a key.
 //!
 //! ```text
 //! leaf pages    postings

@@ -29,7 +29,7 @@ impl Order {
     }
 }
 
-/// What a search looks for.
+/// The criteria of a block search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wanted<'a> {
     Logs(&'a LogQuery),
@@ -37,13 +37,13 @@ pub(crate) enum Wanted<'a> {
     Sender(Address),
 }
 
-/// The numbers of the blocks that may hold what was searched for. All that do are among them, so the caller checks each.
-/// It reads the index as it goes and holds no MDBX transaction.
+/// The numbers of the candidate blocks of a search. There are no false negatives but may be false positives, so the caller checks
+/// each block. It reads the index lazily and holds no MDBX transaction.
 #[derive(Debug)]
 pub struct BlockSearch {
     blocks: Arc<Blocks>,
     constraints: Vec<Vec<Key>>,
-    /// For blocks of format 3, which have only their headers' blooms.
+    /// The log query, for matching blocks of format 3, which have only their header blooms.
     logs: Option<LogQuery>,
     order: Order,
     stored: Search,

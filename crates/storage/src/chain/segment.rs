@@ -23,7 +23,7 @@ use std::{
     sync::Arc,
 };
 
-/// A frame ends with the first value that brings it to this size, bytes.
+/// Target frame size in bytes. A frame is closed after the first value that reaches it.
 const FRAME_BYTES: usize = 64 * 1024;
 const COMPRESSION_LEVEL: i32 = 3;
 /// Names the format in the checksum of the table.
@@ -112,7 +112,7 @@ struct Segment {
 pub(super) struct SegmentReader {
     folder: PathBuf,
     files: Cache<u64, Segment>,
-    /// By file and offset.
+    /// Cache of frames, keyed by file and offset.
     frames: Cache<(u64, u64), Bytes>,
 }
 

@@ -1,19 +1,19 @@
-//! Space on the file systems that a data directory lies on.
+//! Disk space of the file systems that hold a data directory.
 
 use crate::StorageError;
 use nix::sys::statvfs::statvfs;
 use std::{fs::File, io, path::Path};
 
-/// Space of the file system that a path lies on, bytes.
+/// Free and total space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What this process may still write.
+    /// Bytes available to this process.
     pub free: u64,
     /// The size of the file system.
     pub total: u64,
 }
 
-/// The space of the file system that an existing path lies on.
+/// Returns the space of the file system that contains `path`, which must exist.
 pub fn disk_space(path: &Path) -> Result<DiskSpace, StorageError> {
     let stat = statvfs(path).map_err(|errno| StorageError::io(path, errno.into()))?;
     let unit = stat.fragment_size();
@@ -28,7 +28,7 @@ fn widen(number: impl Into<u64>) -> u64 {
     number.into()
 }
 
-/// Fails unless `needed` bytes are free where `path` lies.
+/// Fails unless the file system that contains `path` has `needed` bytes free.
 pub(crate) fn require(path: &Path, needed: u64) -> Result<(), StorageError> {
     let free = disk_space(path)?.free;
     if free < needed {
@@ -37,8 +37,8 @@ pub(crate) fn require(path: &Path, needed: u64) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Makes a file if there is none, and takes the disk's space for its first `bytes`. What is written through a
-/// memory map to space that the disk does not have kills the process.
+/// Creates the file if it is missing, and preallocates disk space for its first `bytes`. Without this, a write through a memory map
+/// on a full disk would kill the process.
 pub(crate) fn allocate(path: &Path, bytes: u64) -> Result<(), StorageError> {
     let file = File::options().create(true).truncate(false).write(true).open(path);
     let file = file.map_err(|error| StorageError::io(path, error))?;
@@ -62,7 +62,7 @@ fn take_space(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Writes zeros behind the end of a file until it has `bytes`.
+/// Appends zeros to a file until its length is `bytes`.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn take_space(mut file: &File, bytes: u64) -> io::Result<()> {
     use std::io::{Read as _, Seek as _};

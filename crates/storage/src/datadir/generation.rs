@@ -13,7 +13,7 @@ use std::{
 
 const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "generation-";
-/// A file of disk format 3 that nothing reads.
+/// An obsolete file of disk format 3.
 const TRIE_CHECKPOINT: &str = "trie.checkpoint";
 
 /// The paths of one generation of chain and state.
@@ -80,7 +80,7 @@ impl DataDir {
         Ok(numbers.into_iter().map(|number| self.generation(number)).collect())
     }
 
-    /// Whether the directory has any data of a chain. An empty mount point is none.
+    /// Returns whether the directory has any chain data. An empty mount point does not count.
     pub(super) fn holds_chain(&self) -> bool {
         volumes::contents(&self.generation(0).chain()).is_ok_and(|files| !files.is_empty())
             || self.root.join(CURRENT).exists()

@@ -1,11 +1,10 @@
-//! What the operating system says of the machine that this process runs on: memory and disk.
-//! Systems other than Linux have `None` for what Linux says in `/proc`.
+//! Memory and disk statistics from the operating system. Values that Linux provides in `/proc` are `None` on other systems.
 
 use crate::{StorageError, datadir::disk::disk_space};
 use nix::sys::resource::{UsageWho, getrusage};
 use std::path::{Path, PathBuf};
 
-/// The text of a file in which Linux says something of itself.
+/// Reads a kernel information file, such as one in `/proc`.
 #[cfg(all(target_os = "linux", not(portable)))]
 fn kernel_file(path: impl AsRef<Path>) -> Option<String> {
     std::fs::read_to_string(path).ok()
@@ -28,13 +27,12 @@ pub fn free_disk_bytes(path: &Path) -> Result<u64, StorageError> {
     Ok(disk_space(path)?.free)
 }
 
-/// Pages of mapped files for which this process has waited on a disk so far; 0 where the system does not tell.
+/// Returns the number of major page faults of this process so far, or 0 if it is unavailable.
 pub fn page_read_count() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.major_page_faults().unsigned_abs())
 }
 
-/// Memory that this process may use at most, bytes: the machine's, or less where a control group (a container's, say)
-/// has a limit.
+/// Returns the memory limit of this process in bytes: the machine's memory, or a lower cgroup limit such as a container's.
 pub fn memory_limit_bytes() -> Option<u64> {
     let machine = kernel_file("/proc/meminfo")?;
     let machine = value(&machine, "MemTotal:")? * 1024;
@@ -46,8 +44,8 @@ pub fn memory_limit_bytes() -> Option<u64> {
     Some(limits.fold(machine, u64::min))
 }
 
-/// The files that may limit the memory of a process with these control groups: its own group's, and those of the
-/// groups around it. Within a container the paths may be those of the machine, where only the mount's root is there.
+/// Returns the files that may limit the memory of a process in these cgroups: those of its own group and of its ancestors. In a
+/// container the paths may be the host's, of which only the root of the mount exists.
 fn group_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

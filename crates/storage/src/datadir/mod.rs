@@ -123,7 +123,7 @@ impl DataDir {
         self.read_genesis_with(ClusterGenesis::from_stored_json)
     }
 
-    /// The same without its accounts, for callers that have them in the state: the root is block 0's.
+    /// Reads the genesis without its accounts, for callers that have them in the state. `state_root` is the state root of block 0.
     pub(crate) fn read_rules(&self, state_root: B256) -> Result<ClusterGenesis, StorageError> {
         self.read_genesis_with(|file| rules::read(file, state_root))?
             .ok_or_else(|| self.not_initialised())
@@ -194,7 +194,7 @@ impl DataDir {
         Ok(built)
     }
 
-    /// Makes it a directory that was never initialised, until [`Self::adopt_init`] has replaced all that it holds.
+    /// Marks the directory as uninitialised by removing its genesis, until [`Self::adopt_init`] has replaced its contents.
     pub(crate) fn forget_genesis(&self) -> Result<(), StorageError> {
         remove_dir(&self.root.join(GENESIS))?;
         sync_dir(&self.root)

@@ -4,7 +4,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, GenesisError};
 use std::{fs::File, os::unix::fs::FileExt};
 
-/// The bytes at each end of the file in which the ends of the allocation are looked for.
+/// Number of bytes at each end of the file that are searched for the boundaries of the allocation.
 const END_BYTES: u64 = 64 << 10;
 /// Every release writes these: the configuration, then the allocation, then numbers and hashes only.
 const CONFIG: &str = "\n  \"config\": {";

@@ -1,4 +1,4 @@
-//! Folders of a data directory that lie on volumes of their own: mount points, and links to folders.
+//! Handles subdirectories of a data directory that are on separate volumes: mount points and symbolic links.
 
 use super::{TEMPORARY, list, remove_dir, rename, sync_dir};
 use crate::StorageError;

@@ -16,7 +16,7 @@ pub(super) const FILE_BYTES: u64 = 16 << 20;
 /// Zeros written ahead of small frames. A flush within them changes neither the file's length nor its blocks, so it does
 /// not wait for the file system's journal.
 const ROOM_BYTES: u64 = 256 << 10;
-/// A frame of this length or more gets no zeros behind it: they would cost more than they save.
+/// Frames of at least this length are not followed by zero padding, which would cost more than it saves.
 const SMALL_FRAME_BYTES: u64 = 32 << 10;
 /// Zeros are written a page at a time. A longer write makes Linux cache the file in larger units, and each small frame would
 /// then dirty a whole unit.
@@ -30,7 +30,7 @@ const EXTENSION: &str = "wal";
 #[derive(Clone, Debug)]
 pub(super) struct Folder {
     pub(super) path: PathBuf,
-    /// Without it nothing is flushed.
+    /// Whether writes are flushed to disk.
     pub(super) is_durable: bool,
     /// [`FILE_BYTES`], or less in tests.
     pub(super) file_bytes: u64,
@@ -45,7 +45,7 @@ pub(super) struct Appender {
     end: Place,
     /// The file's length: it holds zeros from `end` to here.
     room_end: u64,
-    /// A write has failed, and a part of it may lie behind `end`.
+    /// Whether a write has failed and may have left partial data after `end`.
     is_torn: bool,
     buffer: Vec<u8>,
 }
@@ -88,8 +88,8 @@ impl Folder {
 }
 
 impl Appender {
-    /// Continues the log at `end`, behind which lie zeros, or else the remains of a write if `is_torn`. The file is flushed
-    /// first: a killed process leaves frames that only the system's cache holds.
+    /// Opens the log for appending at `end`, which is followed by zeros or, if `is_torn`, by a partial write. The file is flushed
+    /// first, because a killed process may leave frames that are only in the page cache.
     pub(super) fn open(folder: Folder, end: Place, is_torn: bool) -> Result<Self, StorageError> {
         let file = folder.open(end.file)?;
         let path = folder.file(end.file);

@@ -65,7 +65,7 @@ fn open_env(folder: &Folder, path: &Path, map_bytes_max: usize) -> Result<Env, S
     Env::open(path, LOG_TABLES, sync, map_bytes_max).map_err(StorageError::of_unrepairable_env)
 }
 
-/// Puts an environment that holds only the current format in the place of the one that is there.
+/// Replaces the existing environment with one that holds only the current format version.
 fn write_format(folder: &Folder) -> Result<(), StorageError> {
     let unfinished = folder.path.join(UNFINISHED);
     datadir::remove_dir(&unfinished)?;

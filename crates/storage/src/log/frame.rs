@@ -6,7 +6,7 @@
 //! entries                                           one after another; the record has their lengths and checksums
 //! ```
 //!
-//! Every frame repeats the marks, so the last one says all and no file depends on the files before it.
+//! Every frame repeats the marks, so the last frame has their current values and no file depends on earlier files.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ pub(super) enum Action {
     Seal,
 }
 
-/// The values that the log keeps beside its entries. The bytes are the raft crate's.
+/// The metadata that the log stores along with its entries. The raft crate defines the encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
     pub(super) vote: Option<Bytes>,

@@ -201,8 +201,8 @@ impl RaftLog {
         self.inner.index.read().size_bytes()
     }
 
-    /// The lowest index from which the entries to the end take at most `bytes`: the one behind the last entry if that alone
-    /// takes more. `None` for an empty log.
+    /// Returns the lowest index from which the remaining entries total at most `bytes`. If the last entry alone is larger, this is
+    /// the index after it. Returns `None` for an empty log.
     pub fn start_of_last(&self, bytes: u64) -> Option<u64> {
         self.inner.index.read().start_of_last(bytes)
     }
@@ -232,9 +232,9 @@ impl RaftLog {
         self.inner.write(&mut writer, Frame { action, marks, entries: Vec::new() }, &[])
     }
 
-    /// Drops everything up to and including `index`, durably, and remembers `purged`, the id of that entry.
-    /// The log may end before `index` (a snapshot took its place): it goes on behind it. An index
-    /// below the last purged one changes nothing. [`Self::remove_purged`] frees the space.
+    /// Durably drops all entries up to and including `index`, and stores `purged`, the id of that entry. If the log ends before
+    /// `index` because a snapshot replaced it, the log continues after `index`. An index below the last purged one has no effect.
+    /// [`Self::remove_purged`] frees the space.
     pub fn purge_to(&self, index: u64, purged: &[u8]) -> Result<(), StorageError> {
         let mut writer = self.inner.writer.lock();
         let mut marks = self.inner.marks();
@@ -252,7 +252,7 @@ impl RaftLog {
         self.end_install(index)
     }
 
-    /// Deletes the files that hold only purged entries. Writes go on meanwhile.
+    /// Deletes the files that hold only purged entries, without blocking writes.
     pub fn remove_purged(&self) -> Result<(), StorageError> {
         let first_file = self.inner.index.read().marks.first_file;
         self.inner.folder.remove_below(first_file)

@@ -1,8 +1,8 @@
-//! Opening the log: reads the frames of all files, and tells a torn last write from damage.
+//! Log recovery: reads the frames of all files, and distinguishes a torn last write from corruption.
 //!
-//! A frame is flushed before the next one is written, so only the last can be incomplete, and no client was told of it.
-//! Bytes that are no frame are therefore the end of the log if no frame follows them, and damage if one does.
-//! Entries are skipped here, and checked when they are read.
+//! Each frame is flushed before the next is written, so only the last can be incomplete, and it was never acknowledged. Invalid
+//! bytes therefore mark the end of the log if no valid frame follows them, and are corruption if one does. Entries are skipped here
+//! and verified when they are read.
 
 use super::{
     files::{Appender, FIRST_FILE, Folder, file_name},
@@ -108,7 +108,7 @@ impl FileReader {
         Ok(false)
     }
 
-    /// Reads the frame at `place`, where the file stands, and skips its entries.
+    /// Reads the frame at `place`, the file's current position, and skips its entries.
     fn read_frame(&mut self, place: Place) -> io::Result<Option<Found>> {
         let Some(left) = self.length.checked_sub(place.offset + HEADER_BYTES as u64) else {
             return Ok(None);
@@ -145,7 +145,7 @@ impl FileReader {
         Ok(!is_intact && sectors.chunks(SECTOR_BYTES as usize).any(is_zero))
     }
 
-    /// Whether the remains of a write lie behind the last complete frame.
+    /// Returns whether a partial write follows the last complete frame.
     ///
     /// # Errors
     /// A later frame lies there, so the bytes before it are damaged.

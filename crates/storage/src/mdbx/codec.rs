@@ -16,9 +16,9 @@ pub(crate) fn slot_key(address: &B256, slot: &B256) -> [u8; 64] {
 /// A record of `ACCOUNTS`, or of `STORAGE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlatRecord<'a, Name, Value> {
-    /// What the key is the hash of.
+    /// The preimage of the hashed key.
     pub(crate) name: Name,
-    /// What it holds; nothing, or zero, in a tombstone.
+    /// The stored value, which is empty or zero in a tombstone.
     pub(crate) value: Value,
     /// At which blocks it changed: see `history_index.rs`.
     pub(crate) history_index: &'a [u8],

@@ -28,7 +28,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// MDBX would take 2022 bytes at this page size; no table of ours comes near.
+/// Maximum key length. MDBX allows 2022 bytes at this page size, but all keys here are far shorter.
 const KEY_BYTES_MAX: usize = 512;
 /// MDBX would take 2 GiB; a larger value than this is a fault of ours.
 const VALUE_BYTES_MAX: usize = 1 << 30;
@@ -104,7 +104,7 @@ pub(crate) struct TableSize {
 pub(crate) type WriteTx<'e> = Tx<'e, Rw>;
 
 impl Env {
-    /// Opens an environment and its tables, making what is not there.
+    /// Opens an environment and its tables, creating any that are missing.
     pub(crate) fn open(
         path: &Path,
         tables: &[Table],
@@ -416,7 +416,7 @@ fn open_mapped(
         })
         .set_flags(EnvironmentFlags {
             mode: Mode::ReadWrite { sync_mode: sync },
-            // Keys are hashes: what lies next to a page says nothing about what is read next.
+            // Keys are hashes, so access is random and readahead does not help.
             no_rdahead: true,
             ..Default::default()
         })

@@ -16,9 +16,9 @@
 
 use crate::StorageError;
 
-/// Blocks in the first list, which every key has that changed: what keeps flat records small.
+/// Capacity of the first list. Every changed key has this list, so a small capacity keeps flat records small.
 const FIRST_LIST_LEN_MAX: usize = 32;
-/// Blocks in any other list, which only keys have that change often: what keeps steps few.
+/// Capacity of the other lists. Only frequently changed keys have them, and a larger capacity keeps lookups short.
 const LIST_LEN_MAX: usize = 64;
 /// More than any number of blocks fills.
 const LISTS_MAX: usize = 12;
@@ -68,7 +68,7 @@ impl HistoryIndex {
         self.blocks.first().copied()
     }
 
-    /// Adds a change; the lists that its reverse diff carries away are written to `carried`.
+    /// Records a change at `block`. Full lists are moved to `carried`, to be stored in that block's reverse diff.
     pub(crate) fn push(&mut self, block: u64, carried: &mut Vec<u8>) {
         let full = (0..).take_while(|list| self.lens[*list] == len_max(*list)).count();
         assert!(full + 1 < LISTS_MAX, "no chain is so long");
@@ -83,7 +83,7 @@ impl HistoryIndex {
         self.lens[full] += 1;
     }
 
-    /// Takes the last change back, with what its reverse diff carries.
+    /// Undoes the last change, restoring the lists that its reverse diff stores in `carried`.
     pub(crate) fn pop(&mut self, number: u64, mut carried: &[u8]) -> Result<(), StorageError> {
         let full = usize::from(byte(&mut carried)?);
         let is_last = |count: usize| self.blocks.get(..count) == Some(&vec![number; count][..]);
@@ -107,7 +107,7 @@ impl HistoryIndex {
         Ok(())
     }
 
-    /// Forgets the changes up to a block: what was before them is asked for no more.
+    /// Drops the changes up to block `oldest`, because the values before them are no longer queried.
     pub(crate) fn trim(&mut self, oldest: u64) {
         if self.blocks.last().is_none_or(|last| *last > oldest) {
             return;
@@ -155,7 +155,7 @@ pub(crate) fn first_after(
     Ok(lead)
 }
 
-/// As [`first_after`], further on: what the lists say that the reverse diff of `lead.block` carries.
+/// Continues the search of [`first_after`] in the lists that are stored in the reverse diff of `lead.block`.
 pub(crate) fn narrow(
     lead: HistoryPointer,
     mut carried: &[u8],
@@ -256,7 +256,7 @@ mod tests {
         bytes
     }
 
-    /// A key that changes at these blocks: its history index, and what each reverse diff carries.
+    /// Builds the history index of a key that changes at `blocks`, and the lists that each reverse diff stores.
     fn grow(blocks: impl Iterator<Item = u64>) -> (HistoryIndex, BTreeMap<u64, Vec<u8>>) {
         let (mut history_index, mut diffs) = (HistoryIndex::default(), BTreeMap::new());
         for block in blocks {

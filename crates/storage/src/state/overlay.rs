@@ -21,7 +21,7 @@ pub(crate) struct Overlay {
     codes: RwLock<B256Map<(u64, Bytes)>>,
 }
 
-/// All that is known of one account, each list in block order.
+/// The overlay's versions of one account. Each list is in block order.
 #[derive(Debug, Default)]
 struct Versions {
     account: Vec<(u64, Option<Account>)>,
@@ -53,8 +53,8 @@ impl Overlay {
         }
     }
 
-    /// Drops what a block changed, and everything older of the same keys. A wipe goes together with all
-    /// the slots that it made zero: one that stayed behind would be read as if it had never been wiped.
+    /// Drops a block's changes and all older versions of the same keys. A wipe is dropped together with the slots that it cleared,
+    /// because a remaining slot would be read as if it had never been wiped.
     pub(crate) fn remove(&self, number: u64, diff: &StateDiff) {
         if !diff.codes.is_empty() {
             self.codes.write().retain(|_, (added, _)| *added > number);
@@ -84,7 +84,7 @@ impl Overlay {
         }
     }
 
-    /// Drops what a block changed that was taken back. `kept` is the last block that is still there.
+    /// Removes the changes of an unwound block. `kept` is the last block that remains.
     pub(crate) fn take_back(&self, kept: u64, diff: &StateDiff) {
         for account in &diff.accounts {
             let mut part = self.part(&account.address).write();
@@ -105,13 +105,13 @@ impl Overlay {
         }
     }
 
-    /// The account after block `number`; outer `None` where this does not say.
+    /// Returns the account after block `number`. The outer `None` means that the overlay has no entry.
     pub(crate) fn account(&self, address: &Address, number: u64) -> Option<Option<Account>> {
         let part = self.part(address).read();
         last_until(&part.get(address)?.account, number).map(|(_, account)| account)
     }
 
-    /// The slot after block `number`; `None` where this does not say.
+    /// Returns the slot after block `number`, or `None` if the overlay has no entry.
     pub(crate) fn storage(&self, address: &Address, slot: &U256, number: u64) -> Option<U256> {
         let part = self.part(address).read();
         let versions = part.get(address)?;
@@ -125,7 +125,7 @@ impl Overlay {
         }
     }
 
-    /// Whether the account has storage after block `number`; `None` where this does not say.
+    /// Returns whether the account has storage after block `number`, or `None` if the overlay cannot determine it.
     pub(crate) fn has_storage(&self, address: &Address, number: u64) -> Option<bool> {
         let part = self.part(address).read();
         let versions = part.get(address)?;
@@ -172,7 +172,7 @@ mod tests {
         StateDiff { accounts: vec![account], codes: Vec::new() }
     }
 
-    /// A persist lets its blocks go one after the other, and readers come in between.
+    /// A persist evicts its blocks one at a time, and readers may run in between.
     #[test]
     fn a_slot_that_was_wiped_never_comes_back_while_its_blocks_are_let_go() {
         let blocks = [

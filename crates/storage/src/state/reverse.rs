@@ -6,8 +6,8 @@
 //!           1, hashed address (32), length (2), history index, value  the account itself changed
 //! slot:     2, hashed slot (32), length (2), history index, value     of the account named last
 //! ```
-//! `history_index` is what [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) carries away, `value` what was there before
-//! the block: account RLP or a number, nothing for nothing. Accounts are in order of their keys, each before
+//! `history_index` is the data that [`HistoryIndex::push`](crate::state::history_index::HistoryIndex::push) moves out of the index.
+//! `value` is the value before the block: account RLP or a number, empty if there was none. Accounts are sorted by key, each before
 //! its slots; so the keys of a block, and its chunks by the highest key in each, are in order.
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
 use alloy_primitives::B256;
 use signet_libmdbx::Ro;
 
-/// A chunk ends before it grows beyond this: three of them fill a page.
+/// Maximum size of a chunk, chosen so that three chunks fill a page.
 const CHUNK_BYTES: usize = 1240;
 const CRC_BYTES: usize = 4;
 const RECORD_HEAD_BYTES: usize = 1 + 32 + 2;
@@ -31,7 +31,7 @@ const NAME: u8 = 0;
 const ACCOUNT: u8 = 1;
 const SLOT: u8 = 2;
 
-/// The reverse diffs of a run of blocks, while they are written. Keys come in order.
+/// Builds the reverse diffs of a range of blocks. Keys must be added in order.
 #[derive(Debug)]
 pub(crate) struct ChangeSets {
     first: u64,
@@ -56,9 +56,9 @@ pub(crate) type Key = (B256, Option<B256>);
 pub(crate) struct PreviousValue<'a> {
     /// The key.
     pub(crate) key: Key,
-    /// Lists of the key's history index that the block carried away.
+    /// The lists of the key's history index that were moved into this block's reverse diff.
     pub(crate) carried: &'a [u8],
-    /// What it held.
+    /// The key's value before the block.
     pub(crate) value: &'a [u8],
 }
 
@@ -69,7 +69,7 @@ impl ChangeSets {
         Self { first, blocks: (0..count).map(|_| Chunks::default()).collect() }
     }
 
-    /// Block `number` changed a key; `record` is what the history index carries away and the value before.
+    /// Records that block `number` changed `key`. `record` holds the lists moved out of the history index and the previous value.
     pub(crate) fn push(&mut self, number: u64, key: Key, record: &[u8]) {
         let chunks = &mut self.blocks[(number - self.first) as usize];
         chunks.push(number, key, record);
@@ -143,7 +143,7 @@ pub(crate) fn block_of(key: &[u8]) -> Result<u64, StorageError> {
     decode_u64("a key of the history", key.get(..8).unwrap_or(key))
 }
 
-/// Finds what a block holds of a key, in a table of reverse diffs, and hands it on.
+/// Looks up a key in a block's reverse diff and passes the record to the callback.
 pub(crate) fn find<T>(
     table: &mut TableCursor<'_, Ro>,
     number: u64,
@@ -179,7 +179,7 @@ pub(crate) struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Without a look at the checksum: see [`Self::checked`].
+    /// Opens a chunk without verifying its checksum. See [`Self::checked`].
     pub(crate) fn new(number: u64, chunk: &'a [u8]) -> Result<Self, StorageError> {
         let (_, rest) = chunk
             .split_at_checked(CRC_BYTES)

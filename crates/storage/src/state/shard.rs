@@ -34,7 +34,7 @@ use signet_libmdbx::SyncMode;
 use std::path::Path;
 
 const MARKER: &[u8] = b"marker";
-/// The state before this block is never read, and the block is never taken back.
+/// The genesis block number. This block is never unwound, and the state before it is never read.
 const GENESIS: u64 = 0;
 const MARKER_BYTES: usize = 4 + 1 + 1 + 8 + 32 + 8;
 
@@ -109,8 +109,8 @@ impl Shard {
         bytes.map(|bytes| self.decode_marker(&bytes)).transpose()
     }
 
-    /// Writes the changes of the blocks after the marker's, up to `to`, sorted by hashed address and
-    /// block; those of earlier blocks are passed over. Drops the history that `to.oldest` ends.
+    /// Writes the changes of the blocks after the marker, up to `to`, and skips those of earlier blocks. The changes are sorted by
+    /// hashed address and block. Prunes the history up to `to.oldest`.
     pub(crate) fn write(
         &self,
         changes: &[Change<'_>],
@@ -124,7 +124,7 @@ impl Shard {
         let first = at.map_or(to.number, |at| at.number) + 1;
         let mut writer = Writer::new(&tx, (first, to.number), to.oldest)?;
         for group in changes.chunk_by(|a, b| a.hashed == b.hashed) {
-            // Those of a block that is there come first: blocks are in order within a group.
+            // Skip the changes that are already written. They come first, because a group is in block order.
             let is_old = |change: &Change<'_>| at.is_some_and(|at| change.number <= at.number);
             let new = &group[group.partition_point(is_old)..];
             if !new.is_empty() {
@@ -158,7 +158,7 @@ impl Shard {
         tx.commit()
     }
 
-    /// Takes back the blocks above `number`, whose hash is `hash`.
+    /// Unwinds the shard to block `number`, whose hash is `hash`.
     pub(crate) fn unwind(&self, number: u64, hash: B256) -> Result<(), StorageError> {
         let place = || format!("state shard {}", self.index);
         let Some(at) = self.marker()? else {

@@ -12,7 +12,7 @@ use crate::{
 use alloy_primitives::Address;
 use std::{collections::BTreeMap, ops::Range, path::Path, sync::atomic::Ordering};
 
-/// Blocks below a state whose hashes the EVM can ask for.
+/// Number of ancestor blocks whose hashes the EVM can read.
 const BLOCK_HASH_WINDOW: u64 = 256;
 
 impl Store {
@@ -32,8 +32,8 @@ impl Store {
         self.database().options.blocks_kept
     }
 
-    /// Searches for the blocks with logs that a query asks for, in ascending order. A block that meets the query's parts
-    /// with different logs is among them.
+    /// Searches for the blocks with logs that match `query`, in ascending order. The result may include blocks in which different
+    /// logs match different parts of the query.
     ///
     /// # Errors
     /// [`StorageError::BlockPruned`] if the range has pruned blocks.
@@ -111,8 +111,8 @@ impl Store {
         database.chain.blocks.maintain(sealing, if is_held { 0 } else { database.stored_from() })
     }
 
-    /// Reads the next few megabytes of blocks or index from the disk and adds what is damaged to `damage`. Returns
-    /// `false` at the end. Damaged blocks wait for [`Self::heal_blocks`]; [`Self::maintain_blocks`] remakes the index.
+    /// Verifies the next few megabytes of blocks or index on disk and appends any corruption to `damage`. Returns `false` at the
+    /// end. [`Self::heal_blocks`] repairs damaged blocks, and [`Self::maintain_blocks`] rebuilds the index.
     pub fn scrub_blocks(
         &self,
         at: &mut BlockScrub,
@@ -150,7 +150,7 @@ impl Store {
 }
 
 impl Maintenance {
-    /// Reads all blocks and the whole index, and returns what is damaged. `progress` gets the next block.
+    /// Verifies all blocks and the whole index, and returns the corruption found. `progress` receives the next block number.
     pub fn scrub_blocks(&self, progress: impl Fn(u64)) -> Result<Vec<Damage>, StorageError> {
         let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
         while self.chain.blocks.scrub(&mut at, &mut damage)? {
@@ -159,8 +159,8 @@ impl Maintenance {
         Ok(damage)
     }
 
-    /// Heals what [`Self::scrub_blocks`] has found: blocks from `source`, the index from the blocks. Returns the number of
-    /// healed blocks.
+    /// Repairs the damage that [`Self::scrub_blocks`] found: fetches blocks from `source` and rebuilds the index from the blocks.
+    /// Returns the number of repaired blocks.
     pub fn repair_blocks(&self, source: &mut BlockSource<'_>) -> Result<u64, StorageError> {
         let healed = self.chain.blocks.heal(source)?;
         while self.chain.blocks.maintain(Sealing::Full, 0)? {}

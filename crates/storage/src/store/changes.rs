@@ -1,4 +1,4 @@
-//! What changed since a block, as a diff that leads back to it.
+//! Computes the diff that reverts the state to an earlier block.
 
 use crate::{
     state::shard::{ScanItem, hash_address},
@@ -16,8 +16,8 @@ struct Keys {
 }
 
 impl Database {
-    /// See [`crate::Store::changes_since`]. Collects keys first, from memory and then from disk, so
-    /// that none slips through while it moves; then reads what they held.
+    /// See [`crate::Store::changes_since`]. Collects the keys from memory and then from disk, so that a concurrent persist cannot
+    /// hide one, and then reads their earlier values.
     pub(crate) fn changes_since(
         &self,
         number: u64,

@@ -1,4 +1,4 @@
-//! Giving space back: an MDBX file never shrinks by itself.
+//! Compaction, which reclaims disk space. An MDBX file never shrinks on its own.
 
 use crate::{
     Sealing, StorageError, Store, StoreOptions,

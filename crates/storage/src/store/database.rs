@@ -1,4 +1,4 @@
-//! One generation of chain and state: what is on disk, and what is applied on top of it in memory.
+//! One generation of chain and state: the persisted data, and the in-memory changes applied on top of it.
 
 use crate::{
     AppliedStep, Backlog, RaftLog, StorageError, StoreOptions, TransactionLocation,
@@ -37,13 +37,13 @@ pub(crate) struct Database {
     pub(crate) trie: TrieTable,
     pub(crate) live: RwLock<CurrentState>,
     pub(crate) recent: RwLock<RecentBlocks>,
-    /// What is on disk.
+    /// The chain metadata as last persisted.
     pub(crate) durable: RwLock<ChainMeta>,
     /// The oldest block whose state every shard has.
     pub(crate) oldest: AtomicU64,
-    /// Locked while the environments are written to, or must all stand at one block.
+    /// Held while the environments are written, and while they must all stay at the same block.
     pub(crate) writer: Mutex<()>,
-    /// Where blocks were taken back.
+    /// The target blocks of past unwinds.
     pub(crate) unwinds: Unwinds,
     /// The number of transfers and backups that read this generation. No history is pruned while there is one.
     pub(crate) history_holds: AtomicU64,
@@ -92,7 +92,7 @@ impl Database {
         chain.write(&[&block], &[], (None, None), &meta)
     }
 
-    /// Opens a generation and takes back what its shards have and its chain does not.
+    /// Opens a generation and unwinds any shard that is ahead of the chain.
     pub(crate) fn open(
         generation: Generation,
         genesis: Arc<ClusterGenesis>,
@@ -214,7 +214,7 @@ impl Database {
             let header = self.chain.header(number)?.ok_or_else(missing)?;
             Ok::<_, StorageError>(header.difficulty.is_zero())
         };
-        // Block 0 may say anything. Once the difficulty is zero, it stays so.
+        // Block 0 may have any difficulty. After it, a difficulty of zero stays zero.
         let (mut first, mut end) =
             (self.chain.blocks.range()?.start, self.durable.read().head.0 + 1);
         let head = end - 1;
@@ -328,7 +328,7 @@ impl Database {
         self.chain.blocks.block(number)
     }
 
-    /// See [`crate::Store::access_list`]. Memory first: what leaves it is on disk by then.
+    /// See [`crate::Store::access_list`]. Checks memory first, because a list is evicted only after it is persisted.
     pub(crate) fn access_list(&self, number: u64) -> Result<Option<Bytes>, StorageError> {
         {
             let live = self.live.read();
@@ -348,7 +348,7 @@ impl Database {
             return Ok(Some(location));
         }
         match self.chain.blocks.transaction(hash)? {
-            // It may be in a block that is still to come.
+            // The transaction may be in an older block that has not been fetched yet.
             None if self.awaits_older_blocks() => Err(StorageError::IndexIncomplete),
             found => Ok(found),
         }
@@ -408,7 +408,7 @@ fn recover(shard: &Shard, index: usize, head: (u64, B256)) -> Result<u64, Storag
     Ok(marker.oldest)
 }
 
-/// The diffs of a run of blocks, with the hashes of all that they name.
+/// The diffs of a range of blocks, with the hashes of their addresses and slots.
 #[derive(Debug)]
 pub(crate) struct HashedDiffs<'a> {
     blocks: Vec<(u64, &'a StateDiff)>,

@@ -1,12 +1,12 @@
-//! What a node keeps of a disagreement with the chain, for its operator to look at.
+//! Stores the evidence of a node's divergence from the chain, for the operator to inspect.
 
 use crate::{StorageError, Store};
 use blockraft_primitives::limits::EVIDENCE_FILE_COUNT_MAX;
 use std::{fs, path::PathBuf};
 
 impl Store {
-    /// Keeps a text under a name in the directory `evidence`, and says where. `None` when there is much
-    /// already: the first of it tells the most.
+    /// Writes `text` to the file `name` in the `evidence` directory and returns its path. Returns `None` if the directory is at its
+    /// limit, because the earliest evidence is the most useful.
     pub fn keep_evidence(&self, name: &str, text: &str) -> Result<Option<PathBuf>, StorageError> {
         let dir = self.dir().evidence();
         let failed = |error| StorageError::io(&dir, error);

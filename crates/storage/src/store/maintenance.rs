@@ -1,8 +1,8 @@
-//! A data directory that may be damaged, while no node runs over it: what `blockraft db` works with.
+//! Offline access to a possibly corrupt data directory, for `blockraft db`.
 //!
-//! Where [`crate::Store`] stops at the first thing that is wrong, this goes on and says what and where.
-//! It rebuilds shards beside the old ones, from another member, a backup or the genesis and the blocks since, and
-//! puts them in their place.
+//! Unlike [`crate::Store`], which fails at the first corruption, this module continues and reports each problem with its location.
+//! It rebuilds shards next to the old ones, from another member, a backup or the genesis plus the later blocks, and then swaps them
+//! in.
 
 mod pull;
 mod replay;
@@ -53,7 +53,7 @@ pub struct Maintenance {
     meta: ChainMeta,
     head: Sealed<Header>,
     generation: Generation,
-    /// What cannot be opened is told as its damage.
+    /// The shards. A shard that cannot be opened is represented by its error, which is reported as damage.
     shards: Vec<Result<Shard, String>>,
     /// Shards that [`Self::rebuild`] made, in the order of their numbers.
     rebuilt: Vec<Option<Shard>>,
@@ -66,9 +66,9 @@ pub struct Maintenance {
 pub struct EnvironmentSize {
     /// `log`, `chain` or `state-NN`.
     pub name: String,
-    /// Its file on disk.
+    /// Size of the file on disk, in bytes.
     pub file_bytes: u64,
-    /// Where it stands; `None` for the log and for what cannot be read.
+    /// The block that it has reached. `None` for the log and for an unreadable environment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block: Option<u64>,
     /// The oldest block whose state it can show.
@@ -164,7 +164,7 @@ impl Maintenance {
         &self.log
     }
 
-    /// The last block on disk, at which all shards stand.
+    /// Returns the last persisted block, which all shards have reached.
     pub fn head(&self) -> &Sealed<Header> {
         &self.head
     }
@@ -294,8 +294,8 @@ impl Maintenance {
         Ok(paths)
     }
 
-    /// Writes a piece of a snapshot that comes from a peer; the one at 0 begins a new file. Returns where
-    /// it lies: it is deleted when the directory is opened again.
+    /// Writes a chunk of a snapshot received from a peer. Offset 0 starts a new file. Returns the path of the file, which is
+    /// deleted when the directory is next opened.
     pub fn keep_fetched(&self, offset: u64, bytes: &[u8]) -> Result<PathBuf, StorageError> {
         let path = self.dir.root().join(FETCHED);
         let write = || {
@@ -309,8 +309,8 @@ impl Maintenance {
         Ok(path)
     }
 
-    /// Builds some shards anew, beside the old ones: as they are in a backup, or without one as they are at
-    /// genesis. Returns a position from which the log continues them; from now on scans read these.
+    /// Rebuilds `shards` next to the old ones, from the backup `from` or, without one, from the genesis. Returns a position from
+    /// which the log can be replayed onto them. Later scans read the rebuilt shards.
     ///
     /// # Errors
     /// The snapshot is damaged or of another chain; nothing has changed then.
@@ -349,7 +349,7 @@ impl Maintenance {
         Generation { number: 0, root: self.dir.root().join(REBUILT) }
     }
 
-    /// Opens or creates these shards in the folder of rebuilt ones, and unwinds what is beyond the chain's head.
+    /// Opens or creates `shards` in the rebuild directory, and unwinds any that are ahead of the chain's head.
     fn open_rebuilt(&mut self, shards: &[usize]) -> Result<(), StorageError> {
         for &index in shards {
             let count = self.shards.len();
@@ -386,8 +386,8 @@ impl Maintenance {
         }
     }
 
-    /// Puts the rebuilt shards in the place of the old ones, which are deleted. Whenever the process
-    /// dies, each shard is there whole, or missing and so found by [`Self::check`].
+    /// Replaces the old shards with the rebuilt ones. After a crash, each shard is either complete or missing, and [`Self::check`]
+    /// reports a missing one.
     pub fn adopt(&mut self) -> Result<(), StorageError> {
         for index in 0..self.shards.len() {
             let Some(shard) = self.rebuilt[index].take() else { continue };
@@ -397,7 +397,7 @@ impl Maintenance {
             drop(shard);
             self.shards[index] = Err("is being replaced".to_owned());
             let place = self.generation.shard(index);
-            // The file goes first and comes last, so that an interruption leaves no part of it under its name.
+            // Remove the data file first and move it last, so that an interruption leaves no partial file under its name.
             datadir::remove_dir(&place.join(DATA_FILE))?;
             volumes::replace(&built, &place)?;
             datadir::sync_dir(&self.generation.root)?;
@@ -407,7 +407,7 @@ impl Maintenance {
         self.forget_rebuilt()
     }
 
-    /// Deletes what [`Self::rebuild`] made; scans read the shards in use again.
+    /// Deletes the shards that [`Self::rebuild`] created. Later scans read the live shards again.
     pub fn forget_rebuilt(&mut self) -> Result<(), StorageError> {
         self.rebuilt.fill_with(|| None);
         datadir::remove_dir(&self.dir.root().join(REBUILT))

@@ -1,4 +1,4 @@
-//! An open data directory: the door of this crate.
+//! An open data directory, the main entry point of this crate.
 
 pub(crate) mod blocks;
 pub(crate) mod changes;
@@ -42,8 +42,7 @@ use blockraft_primitives::{
 use parking_lot::RwLock;
 use std::{path::Path, sync::Arc};
 
-/// Makes a data directory: block 0 and its state. Does nothing when it is there already with the same
-/// genesis and node number.
+/// Creates a data directory with block 0 and its state. Does nothing if one exists with the same genesis and node id.
 ///
 /// # Errors
 /// [`StorageError::AnotherGenesis`] when the directory holds another chain, [`StorageError::AnotherMember`]
@@ -75,7 +74,7 @@ pub fn init(
     Database::create(&built.generation(0), genesis, StoreOptions::default())?;
     built.write_identity(identity)?;
     built.write_genesis(genesis)?;
-    // What is stored must be what was given, or the directory could never be opened.
+    // The genesis must read back unchanged, or the directory could never be opened.
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt("genesis.json", "does not read back as it was given"));
     }
@@ -119,7 +118,7 @@ pub(crate) struct Inner {
     identity: Identity,
     options: StoreOptions,
     log: RaftLog,
-    /// Those of the state machine as it is now.
+    /// The state machine's current settings.
     settings: RwLock<Arc<Settings>>,
     development: RwLock<Arc<Development>>,
     /// Replaced by [`Store::install`].
@@ -162,7 +161,7 @@ impl Store {
         let genesis = with_merge_block(genesis, &database)?;
         let settings = RwLock::new(stored_settings(&genesis, &database)?);
         let development = RwLock::new(stored_development(&database)?);
-        // Only now is it certain that the generation which stays is whole.
+        // Remove leftovers only after the current generation has opened successfully.
         dir.remove_leftovers(&database.generation)?;
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
@@ -191,7 +190,7 @@ impl Store {
         self.inner.settings.read().clone()
     }
 
-    /// The development state as of [`Self::applied`]: nothing on a chain that is for use.
+    /// Returns the development state as of [`Self::applied`]. It is empty on a production chain.
     pub fn development(&self) -> Arc<Development> {
         self.inner.development.read().clone()
     }
@@ -201,7 +200,7 @@ impl Store {
         &self.inner.identity
     }
 
-    /// From now on the directory is that of a new member.
+    /// Changes the node id, so that the directory belongs to a new member.
     ///
     /// # Panics
     /// When the store has been cloned: others may have read the old id.
@@ -256,9 +255,9 @@ impl Store {
         }
     }
 
-    /// Takes back every block above `to`, with all that speaks of them, and makes a step that has no block: visible at
-    /// once, and on disk when this returns if any of these blocks was. By the thread that calls [`Self::apply`] alone. Views of
-    /// blocks that are no more answer [`StateError::UnknownBlock`] from then on.
+    /// Unwinds to block `to`, deleting all data that refers to later blocks, and then applies `step`, which has no block. The
+    /// result is visible immediately. If any unwound block was persisted, the result is also on disk when this returns. Only the
+    /// thread that calls [`Self::apply`] may call this. Views of unwound blocks return [`StateError::UnknownBlock`] afterwards.
     ///
     /// # Errors
     /// [`StorageError::Unwind`] when the history does not reach so far, or there is no such block.
@@ -269,21 +268,20 @@ impl Store {
         Ok(())
     }
 
-    /// What is applied and not yet on disk. It is for the caller to stop applying when this grows
-    /// beyond [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
+    /// Returns how much is applied but not yet persisted. The caller must stop applying when this exceeds
+    /// [`blockraft_primitives::limits::OVERLAY_BLOCK_COUNT_MAX`].
     pub fn backlog(&self) -> Backlog {
         self.database().live.read().backlog
     }
 
-    /// Writes what is queued, up to a bound: call it again while [`Self::backlog`] is not empty.
-    /// On an error nothing is lost: it stays queued, and where [`StorageError::is_full`] the call may
-    /// be repeated.
+    /// Persists a bounded batch of queued steps. Call it again while [`Self::backlog`] is not empty. After an error the steps stay
+    /// queued, and the call may be retried if [`StorageError::is_full`] is true.
     pub fn persist(&self) -> Result<PersistReport, StorageError> {
         self.database().persist()
     }
 
-    /// As [`Self::persist`], but leaves what came behind the last block: what the pool took on there is mostly
-    /// in the next block, and would be written only to be deleted again. Does nothing where no block waits.
+    /// Like [`Self::persist`], but stops at the last queued block. Transactions admitted after it are mostly included in the next
+    /// block, so they would be written only to be deleted again. Does nothing if no block is queued.
     pub fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         self.database().persist_blocks()
     }
@@ -293,7 +291,7 @@ impl Store {
         self.database().durable.read().applied.clone()
     }
 
-    /// What a consensus client last called safe and final.
+    /// Returns the safe and finalized blocks that a consensus client last set.
     pub fn finality(&self) -> Finality {
         *self.database().chain.finality.lock()
     }
@@ -303,7 +301,8 @@ impl Store {
         *self.database().chain.finality.lock() = finality;
     }
 
-    /// Begins a change of the head in several steps, which ends when the guard is dropped: [`Self::read_stable`] shows none of them.
+    /// Begins a multi-step change of the head, which ends when the guard is dropped. [`Self::read_stable`] never observes the
+    /// intermediate states.
     pub fn begin_head_change(&self) -> HeadChangeGuard<'_> {
         self.inner.head_changes.begin(self.head_number())
     }
@@ -314,7 +313,7 @@ impl Store {
         self.inner.head_changes.read_stable(read)
     }
 
-    /// The same without waiting: `None` where [`Self::read_stable`] would wait or run again.
+    /// Runs `read` without blocking. Returns `None` if [`Self::read_stable`] would wait or retry.
     pub fn try_read_stable<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
         self.inner.head_changes.try_read_stable(read)
     }
@@ -329,7 +328,7 @@ impl Store {
         self.database().live.read().head.clone()
     }
 
-    /// Its number.
+    /// Returns the number of the head block.
     pub fn head_number(&self) -> u64 {
         self.database().live.read().head.number
     }
@@ -344,7 +343,7 @@ impl Store {
         self.database().options.history_blocks
     }
 
-    /// The state at a block, with what clients of a development chain have changed on top of it.
+    /// Returns the state at a block, including the edits that clients made on a development chain.
     ///
     /// # Errors
     /// [`StateError::UnknownBlock`] above the head, [`StateError::Pruned`] below the history.
@@ -391,22 +390,22 @@ impl Store {
         self.database().transaction(hash)
     }
 
-    /// The values at `number` of all that changed after it: on top of the head's state they give the
-    /// state at `number`. More than `key_limit` changed keys count as pruned.
+    /// Returns the values at block `number` of all keys that changed after it. Applied to the head's state, they give the state at
+    /// `number`. If more than `key_limit` keys changed, the block is reported as pruned.
     pub fn changes_since(&self, number: u64, key_limit: usize) -> Result<StateDiff, StateError> {
         self.database().changes_since(number, key_limit)
     }
 
-    /// What undoes one block that is on disk: what it changed, as it was before.
+    /// Returns the diff that reverts a persisted block: the previous values of the keys that it changed.
     ///
     /// # Errors
-    /// [`StateError::Pruned`] below the history, and above what is on disk.
+    /// [`StateError::Pruned`] if the block is older than the retained history or is not yet persisted.
     pub fn reverse_diff(&self, number: u64) -> Result<StateDiff, StateError> {
         self.database().reverse_diff(number)
     }
 
-    /// The whole state of the head, with what clients of a development chain have changed on top of it. All of it is in memory then:
-    /// for chains of that kind alone.
+    /// Returns the head's whole state, including the edits that clients made. It is loaded into memory, so this is only for
+    /// development chains.
     pub fn dump(&self) -> Result<MemoryState, StorageError> {
         let database = self.database();
         let mut state = MemoryState::default();
@@ -428,8 +427,7 @@ impl Store {
         Ok(state)
     }
 
-    /// Slots of an account after an earlier block, which must be on disk: in order of their hashes, from one on, no more than
-    /// `most`.
+    /// Returns up to `most` slots of an account after a persisted block, in hash order starting at `from`.
     ///
     /// # Errors
     /// [`StateError::Pruned`] below the history.
@@ -444,7 +442,7 @@ impl Store {
         self.database().shard(&account).slots_at(&account, from, number, most)
     }
 
-    /// As [`Self::slots_at`], accounts in order of hashed addresses.
+    /// Like [`Self::slots_at`], but returns accounts in the order of their hashed addresses.
     pub fn accounts_at(
         &self,
         from: &B256,
@@ -463,8 +461,7 @@ impl Store {
         self.database().known_code(hash)
     }
 
-    /// Records of one partition of the flat state that cannot be what was written, as far as one record by
-    /// itself tells.
+    /// Returns the corrupt records in one partition of the flat state. Each record is checked in isolation.
     pub fn damaged_records(&self, partition: u8) -> Vec<Damage> {
         let database = self.database();
         let mut damage = Vec::new();
@@ -484,7 +481,7 @@ impl Store {
         &self.inner.dir
     }
 
-    /// Space of the fullest of the disks that it lies on: the log, the chain and the state may each have their own.
+    /// Returns the space of the fullest disk that the store uses. The log, the chain and the state may each be on their own disk.
     pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
         let generation = &self.database().generation;
         let mut fullest = disk_space(&self.inner.dir.log())?;
@@ -529,7 +526,7 @@ fn stored_development(database: &Database) -> Result<Arc<Development>, StorageEr
     Ok(Arc::new(stored.unwrap_or_else(|| Development::of_genesis(&database.genesis))))
 }
 
-/// Where proof of work ends at a total difficulty, the chain knows at which height that was.
+/// Adds the merge block number to the genesis, for chains on which proof of work ends at a total difficulty.
 fn with_merge_block(
     genesis: Arc<ClusterGenesis>,
     database: &Database,

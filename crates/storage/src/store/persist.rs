@@ -1,8 +1,8 @@
-//! From memory to disk: many blocks at once, coalesced and sorted.
+//! Persists queued blocks in batches, coalesced and sorted.
 //!
-//! Order of writing: every shard, synced, all beside one another on the caller's rayon pool; then the
-//! chain with its position, durably. So a shard on disk is never behind the chain, and one that is ahead after a crash is
-//! taken back to it when the directory is opened. Only then memory is let go.
+//! Write order: first all shards are written and synced, in parallel on the caller's rayon pool. Then the chain and its position
+//! are written durably. A shard on disk is therefore never behind the chain, and one that is ahead after a crash is unwound when
+//! the directory is opened. In-memory data is released only after both writes.
 
 use crate::{
     AppliedStep, PersistReport, StorageError,
@@ -36,7 +36,7 @@ impl Database {
     pub(crate) fn persist_blocks(&self) -> Result<PersistReport, StorageError> {
         let _writer = self.writer.lock();
         let mut steps = self.next_steps();
-        // More than that may not gather.
+        // Stop at the last block unless the batch is full, which keeps the queue bounded.
         if steps.len() < PERSIST_STEPS_MAX {
             let last = steps.iter().rposition(|step| step.block.is_some());
             steps.truncate(last.map_or(0, |last| last + 1));
@@ -112,7 +112,7 @@ impl Database {
             return Ok(oldest);
         }
         let (number, hash) = head;
-        // What is needed to get back to the chain on disk must stay.
+        // Keep the history that is needed to unwind to the persisted head.
         let window = number.saturating_sub(self.options.history_blocks).min(durable_head);
         let pace = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
         if self.history_holds.load(Ordering::Acquire) == 0 {
@@ -123,12 +123,12 @@ impl Database {
         let target = Marker { number, hash, oldest };
         let written =
             self.shards.par_iter().zip(work).map(|(shard, work)| write_shard(shard, work, target));
-        // All of them run to their end, even if one fails.
+        // Let every write finish, even if one fails.
         written.collect::<Vec<_>>().into_iter().collect::<Result<(), _>>()?;
         Ok(oldest)
     }
 
-    /// Drops from memory what is on disk now.
+    /// Evicts the persisted steps from memory.
     fn evict_persisted(&self, steps: &[Arc<AppliedStep>], meta: ChainMeta, oldest: u64) {
         self.oldest.fetch_max(oldest, Ordering::AcqRel);
         let mut live = self.live.write();
@@ -138,7 +138,7 @@ impl Database {
             live.backlog.keys -= block.diff.key_count();
         }
         drop(live);
-        // All that is not above the head on disk goes with the first of these that names it.
+        // Drop overlay entries at or below the persisted head. Each is removed by the first of these blocks that touches it.
         for block in steps.iter().filter_map(|step| step.block.as_ref()) {
             self.overlay.remove(meta.head.0, &block.diff);
         }
@@ -161,8 +161,8 @@ fn write_shard(shard: &Shard, mut work: ShardWork<'_>, target: Marker) -> Result
     shard.env().sync()
 }
 
-/// The net changes of the stored pool. The pool on disk has no id from `unknown_from` on: most transactions come and
-/// go between two calls and never reach the disk.
+/// Returns the net changes to the stored pool. The pool on disk has no id from `unknown_from` on. Most transactions are added and
+/// removed between two calls, and never reach the disk.
 pub(crate) fn net_pool_effects(
     steps: &[Arc<AppliedStep>],
     unknown_from: AdmissionId,

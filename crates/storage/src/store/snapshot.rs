@@ -46,7 +46,7 @@ const LOAD_BYTES: usize = 64 << 20;
 const HASH_BYTES: u64 = 32;
 
 impl Store {
-    /// Whether a snapshot file of this size can come in and be installed.
+    /// Fails unless there is enough disk space to receive and install a snapshot file of `bytes`.
     ///
     /// # Errors
     /// [`StorageError::NoRoom`] if not.
@@ -220,7 +220,7 @@ impl<'a> HashingReader<'a> {
     }
 
     fn read(&mut self, length: usize) -> Result<Vec<u8>, StorageError> {
-        // By what is there, not by what a damaged length claims.
+        // Grow the buffer as data is read, because a corrupt length could cause a huge allocation.
         let mut bytes = Vec::new();
         let read = self.file.by_ref().take(length as u64).read_to_end(&mut bytes);
         read.map_err(|error| self.read_error(error))?;
@@ -283,7 +283,7 @@ impl<'a> HashingReader<'a> {
                 let key = self.read(key_length)?;
                 let value = self.read(value_length)?;
                 cursor.append(&key, &value).map_err(|error| match error {
-                    // Keys out of order, too long, and the like: not what a table was.
+                    // Errors such as unordered or oversized keys mean that the snapshot is corrupt.
                     StorageError::Mdbx { .. } | StorageError::TooLarge { .. } => {
                         self.corrupt(&format!("table {}: {error}", table.name))
                     }
@@ -299,7 +299,7 @@ impl<'a> HashingReader<'a> {
         Ok(more)
     }
 
-    /// Whether there is more than the hash at the end.
+    /// Returns whether any data remains before the trailing hash.
     fn has_more(&mut self) -> Result<bool, StorageError> {
         let place = self.file.stream_position().map_err(|error| self.read_error(error))?;
         let length = self.file.get_ref().metadata().map_err(|error| self.read_error(error))?.len();

@@ -22,7 +22,7 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Makes a data directory in the making: block 0 and its state. What is at `datadir` stays as it is.
+    /// Creates a staging data directory with block 0 and its state. The existing contents of `datadir` are not changed.
     pub fn begin(
         datadir: &Path,
         genesis: &ClusterGenesis,
@@ -43,7 +43,7 @@ impl Staging {
         &self.path
     }
 
-    /// Puts it into its place. What was there is replaced.
+    /// Moves the staged data into the data directory, replacing its contents.
     pub fn adopt(self) -> Result<(), StorageError> {
         self.dir.forget_genesis()?;
         datadir::remove_dir(&self.dir.snapshots())?;
@@ -60,7 +60,7 @@ impl Staging {
 impl Drop for Staging {
     fn drop(&mut self) {
         let is_adopted = !self.path.exists();
-        // What cannot be removed now goes when the directory is opened or initialised.
+        // Anything that cannot be removed now is removed when the directory is next opened or initialised.
         let _ = datadir::remove_dir(&self.path);
         if self.is_new && !is_adopted {
             let _ = datadir::remove_dir(&self.dir.root().join(datadir::LOCK));

@@ -1,7 +1,7 @@
 //! The store as the state trie uses it: ranges of the flat state, and the trie's table.
 //!
-//! Flushes wait in a queue until their block is on disk, and are then written by [`Store::persist`]. The table is a cache and is not
-//! synced for its own sake: after a crash it is a little older, and its markers say so.
+//! Flushes are queued until their block is on disk, and are then written by [`Store::persist`]. The table is a cache and needs no
+//! sync of its own: after a crash it may be slightly stale, which its markers record.
 
 use crate::{
     StaleKeys, StorageError, Store, TrieWrite, TrieWriteKind,
@@ -125,8 +125,9 @@ impl TrieStore {
         self.0.shard_of_partition(partition).is_trie_intact(partition)
     }
 
-    /// The keys whose values after a block may not be those of the table; valid while the table's version stays. Beyond `count_max`
-    /// keys the partitions with the most are given up, and all are if the search grows too long or `is_stopped` says so.
+    /// Returns the keys whose values after a block may differ from those in the table. The result is valid while the table's
+    /// version is unchanged. Above `count_max` keys, the partitions with the most keys are abandoned. All are abandoned if the
+    /// search grows too long or `is_stopped` returns `true`.
     pub fn stale_keys(
         &self,
         number: u64,

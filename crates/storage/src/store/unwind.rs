@@ -1,8 +1,8 @@
-//! Taking blocks back from the end of the chain.
+//! Unwinds blocks from the tip of the chain.
 //!
-//! Blocks that are not on disk yet only leave memory. Else the order is: everything queued goes to disk; then the chain goes back, durably and with the new position;
-//! then the shards, which are ahead of the chain until then. A crash in between is what opening heals:
-//! it takes shards back that are ahead.
+//! Blocks that are not yet persisted are only removed from memory. Otherwise the queue is persisted first, then the chain is
+//! truncated durably with the new position, and finally the shards are unwound. After a crash in between, opening the directory
+//! unwinds the shards that are ahead of the chain.
 
 use crate::{
     AppliedStep, StorageError, Store,
@@ -115,8 +115,8 @@ impl Database {
         Ok(())
     }
 
-    /// Takes back blocks that are not on disk. What was queued since the first of them becomes one step with this one: half of
-    /// it must never be on disk alone.
+    /// Unwinds blocks that are not yet persisted. The steps queued since the first of them are merged with `step` into one, so that
+    /// they are persisted atomically.
     fn unwind_in_memory(&self, to: u64, step: &AppliedStep) -> Result<(), StorageError> {
         let header = self.header(to)?;
         let Some(header) = header.filter(|header| header.number <= self.live.read().head.number)

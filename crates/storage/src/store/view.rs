@@ -6,9 +6,9 @@ use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{Account, DiffIndex, ForkedState, StateError, StateReader};
 use std::{fmt, sync::Arc};
 
-/// The state at one block, also while other blocks are applied, persisted or installed. It holds no MDBX transaction
-/// between calls, so it may live long. Once its block falls out of the history window it returns
-/// [`StateError::Pruned`], and [`StateError::UnknownBlock`] once the block was taken back.
+/// A view of the state at one block, which stays consistent while other blocks are applied, persisted or installed. It holds no
+/// MDBX transaction between calls, so it may be long-lived. It returns [`StateError::Pruned`] once its block leaves the history
+/// window, and [`StateError::UnknownBlock`] once its block is unwound.
 #[derive(Clone)]
 pub struct StateView {
     database: Arc<Database>,
@@ -52,7 +52,7 @@ impl StateView {
         Self { base: None, ..self }
     }
 
-    /// Reads below the edits: what is stored, over the base if there is one.
+    /// Reads the stored state, ignoring the edits and falling back to the fork's base if there is one.
     fn read<T>(
         &self,
         read: impl FnOnce(&dyn StateReader) -> Result<T, StateError>,
@@ -66,12 +66,12 @@ impl StateView {
         }
     }
 
-    /// What the edits say, if there are any.
+    /// Looks up a value in the edits, if there are any.
     fn read_edits<T>(&self, read: impl FnOnce(&DiffIndex) -> Option<T>) -> Option<T> {
         self.edits.as_deref().and_then(read)
     }
 
-    /// The value read, or an error if the block was taken back meanwhile.
+    /// Returns `read`, or an error if the view's block has been unwound.
     fn check_not_unwound<T>(&self, read: T) -> Result<T, StateError> {
         self.database.unwinds.check(self.unwinds, self.number)?;
         Ok(read)

@@ -1,5 +1,5 @@
-//! A process that dies at each named point, then opens the directory twice and goes on: it must end
-//! where one that never died ends.
+//! Kills a process at each fail point, then opens the directory twice and resumes. The final state must equal that of an
+//! uninterrupted run.
 //!
 //! The dying is real: this test binary starts itself as a child, which aborts inside the store.
 
@@ -35,8 +35,8 @@ fn chain() -> Chain {
     chain
 }
 
-/// What a node does: init, then log, apply and persist its blocks; at last it installs a backup from
-/// elsewhere. Continues from the present content.
+/// Simulates a node: initialises the directory, then logs, applies and persists blocks, and finally installs another node's backup.
+/// Resumes from the directory's current contents.
 fn run(datadir: &Path, snapshot: &Path) {
     let chain = chain();
     chain.init(datadir);
@@ -107,7 +107,7 @@ fn snapshot_from_elsewhere(dir: &TempDir) -> PathBuf {
     file
 }
 
-/// A directory must be whole, at a block that was applied, with what was logged. Returns its position.
+/// Checks that a directory is consistent, is at an applied block and has the logged entries. Returns its position.
 fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
     let store = Store::open_with(datadir, options(HISTORY)).unwrap();
     let head = store.head().number;

@@ -37,7 +37,7 @@ fn a_failed_write_may_be_repeated_and_readers_do_not_notice() {
         fail::remove(*point);
         assert_eq!(store.persisted(), before);
         chain.check_store(&store, 0);
-        // A transfer's position has all that is applied, and so finishes the work.
+        // A transfer's position covers every applied step, so reading it completes the persist.
         store.donor().position().unwrap();
         chain.check_store(&store, 0);
         store.persist().unwrap();

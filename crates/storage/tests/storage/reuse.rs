@@ -49,7 +49,7 @@ fn store_of(chain: &Chain, options: StoreOptions) -> (TempDir, Store) {
     (dir, store)
 }
 
-/// Runs a transfer that is interrupted after its local copy. Returns what was kept, the requests, and the retired file.
+/// Runs a transfer that is interrupted after its local copy. Returns the reuse mode, the requests, and the retired file.
 fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBuf>) {
     let mut source = Recording { donor: donor.donor(), requests: Vec::new() };
     let (head, plan) = (store.head(), store.plan_download(&mut source, 0, Reuse::State).unwrap());
@@ -65,7 +65,8 @@ fn transfer(store: &Store, donor: &Store) -> (Reuse, Vec<Request>, Option<PathBu
 
 #[test]
 fn a_member_keeps_all_that_the_donor_can_continue() {
-    // The last common block, the member's head and history, the donor's history; what is kept, and the oldest state afterwards.
+    // Inputs: the last common block, the member's head and history, and the donor's history. Expected: the reuse mode and the
+    // oldest state afterwards.
     for (common, own_head, own_history, donor_history, expected, oldest) in [
         (40, 40, u64::MAX, 25, Reuse::State, 0),
         (40, 40, u64::MAX, 20, Reuse::State, 0),

@@ -206,7 +206,7 @@ fn a_download_follows_a_chain_that_goes_back_and_ends_at_a_later_position() {
     let position = download.pull(&mut donor, &mut |_| {}).unwrap();
     drop(download.finish(&position).unwrap());
 
-    // The same chain up to block 15, then another.
+    // Build a fork that diverges after block 15.
     let mut fork = Chain::new(22, 2);
     (0..15).for_each(|_| drop(fork.extend()));
     fork.random_diff();

@@ -9,7 +9,7 @@ use blockraft_storage::{AppliedStep, Maintenance, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
 
-/// What is read from a store must not depend on when it was persisted or reopened.
+/// Checks that reads from a store do not depend on when it was persisted or reopened.
 fn check(seed: u64, shards: u8, blocks: u64, history_blocks: u64) {
     let dir = TempDir::new().unwrap();
     let mut chain = Chain::new(seed, shards);
@@ -84,7 +84,7 @@ fn the_history_window_moves_with_the_chain() {
     }
 }
 
-/// What a key held is found however often it changed; and taking all of it back leaves the genesis.
+/// Checks that a key's past values are found however often it changed, and that a full unwind restores the genesis state.
 #[test]
 fn keys_that_change_in_every_block_are_read_at_each() {
     const BLOCKS: u64 = 2200;
@@ -215,7 +215,7 @@ fn a_view_that_falls_out_of_the_window_says_so() {
         store.apply(chain.extend());
         store.persist().unwrap();
     }
-    // Pruning stays one persist behind, so that a crash can be taken back.
+    // Pruning lags one persist behind, so that shards can be unwound after a crash.
     assert_eq!(store.oldest_state(), 4);
     let answers: Vec<_> = addresses().into_iter().map(|address| view.account(address)).collect();
     for answer in answers {

@@ -9,7 +9,7 @@ use rand::Rng;
 
 const HISTORY: u64 = 20;
 
-/// The chain that the oracle goes on from, and what the pool's records change to.
+/// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's records.
 fn take_back(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
     let kept = chain.pools[to as usize].clone();
     let gone = chain.pool.keys().filter(|id| kept.iter().all(|record| record.id != **id));

@@ -1,4 +1,4 @@
-//! A process that dies while blocks are being taken back.
+//! Tests a crash during an unwind.
 
 use crate::common::{Chain, options, passes_in_own_process};
 use blockraft_primitives::{AppliedPosition, LogPosition};

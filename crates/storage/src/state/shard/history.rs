@@ -1,4 +1,4 @@
-//! What keys held after earlier blocks; going back to one; and letting go of the oldest.
+//! State history: reading the values of earlier blocks, unwinding, and pruning.
 
 use crate::{
     StorageError,
@@ -26,7 +26,7 @@ pub(super) struct History<'tx> {
 }
 
 impl<'tx> History<'tx> {
-    /// As of the state after block `number`.
+    /// Creates a reader of the state after block `number`.
     pub(super) fn new(tx: &'tx ReadTx<'_>, number: u64) -> Result<Self, StorageError> {
         Ok(Self { diffs: tx.cursor(REVERSE_DIFFS)?, number })
     }
@@ -68,7 +68,7 @@ impl<'tx> History<'tx> {
         find(&mut self.diffs, lead.block, key, |previous| decode(previous.value))
     }
 
-    /// The block of the first change of a key, if it is found where its history index says.
+    /// Returns the block of a key's first change, if the change is found where the history index points.
     pub(super) fn first_change(
         &mut self,
         key: &Key,
@@ -88,13 +88,13 @@ impl<'tx> History<'tx> {
         }
     }
 
-    /// Goes to another block.
+    /// Moves the reader to the state after block `number`.
     pub(super) fn go_to(&mut self, number: u64) {
         self.number = number;
     }
 }
 
-/// Takes back the blocks above `to`, which is not below `oldest`.
+/// Unwinds the blocks above `to`, which must not be below `oldest`.
 pub(super) fn unwind(
     tx: &WriteTx<'_>,
     (head, to): (u64, u64),
@@ -185,7 +185,7 @@ fn missing_history_error(number: u64, hashed: &B256) -> StorageError {
     StorageError::corrupt(place, format!("speaks of {hashed}, of which there is no record"))
 }
 
-/// Lets go of the history of the blocks up to `to`, and of tombstones that only it needed.
+/// Prunes the history of the blocks up to `to`, and the tombstones that only this history needed.
 pub(super) fn prune(tx: &WriteTx<'_>, to: u64) -> Result<(), StorageError> {
     let mut diffs = tx.cursor(REVERSE_DIFFS)?;
     while let Some((key, _)) = diffs.first()? {
@@ -275,7 +275,7 @@ pub(super) fn block_before(tx: &ReadTx<'_>, number: u64) -> Result<StateDiff, St
     Ok(diff)
 }
 
-/// The keys that the blocks after `number` changed, newest block first, until `visit` says `false`.
+/// Visits the keys that the blocks after `number` changed, newest block first, until `visit` returns `false`.
 pub(super) fn keys_after(
     tx: &ReadTx<'_>,
     number: u64,

@@ -160,8 +160,8 @@ impl Shard {
         }
     }
 
-    /// Everything but the flat state: codes against their hashes, history indexes against the reverse diffs,
-    /// and the number of flat records against `scanned`, what the scans of all partitions saw.
+    /// Verifies everything except the flat state: code against its hash, history indexes against the reverse diffs, and the number
+    /// of flat records against `scanned`, the total of the partition scans.
     pub(crate) fn scan_rest(&self, scanned: ScanCounts) -> Vec<Damage> {
         let mut damage = Vec::new();
         for (table, scan) in [
@@ -292,7 +292,7 @@ impl Shard {
     }
 }
 
-/// Hashed address, hashed slot and value; `None` for what is damaged.
+/// A slot's hashed address, hashed slot and value, or `None` if its record is corrupt.
 type ScannedSlot = Option<(B256, B256, U256)>;
 
 impl ScanCounts {
@@ -373,7 +373,8 @@ impl<'tx> HistoryScan<'_, 'tx> {
         if slot.is_some() { self.storage.get(key) } else { self.accounts.get(key) }
     }
 
-    /// The last change of a key that the history holds. What cannot be decoded was told before.
+    /// Checks that the history holds the last change of a flat-state record. Undecodable records are skipped, because they were
+    /// already reported.
     fn flat(&mut self, key: &[u8], value: &[u8]) {
         let Ok(history_index) = history_index_of(key, value) else { return };
         let table = if key.len() == 64 { STORAGE } else { ACCOUNTS };
@@ -405,7 +406,7 @@ fn flat_key((account, slot): &Key) -> Vec<u8> {
     }
 }
 
-/// The history index in a record of one of the flat tables, which the key's length tells apart.
+/// Returns the history index of a flat record. The key's length determines whether it is an account or a slot.
 fn history_index_of<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StorageError> {
     match key.len() {
         32 => decode_account(value).map(|flat| flat.history_index),

@@ -23,7 +23,7 @@ const MARKER: u8 = 0xff;
 /// A byte above every nibble.
 const PATH_END: u8 = 0x10;
 
-/// Changes that a search for stale keys reads for each key that it may keep: hot keys come again in every block.
+/// Maximum number of changes that a search for stale keys reads per key that it may keep. Hot keys recur in every block.
 const CHANGES_PER_KEY_MAX: usize = 16;
 
 /// The new content of the trie's table below a path.
@@ -44,7 +44,7 @@ pub enum TrieWriteKind {
     Partial,
     /// The last write of a partition that was brought to a block.
     Updated(u64, B256),
-    /// The last write of a partition of which every record was replaced. Its checksum is computed anew.
+    /// The last write of a partition of which every record was replaced. Its checksum is recomputed.
     Rebuilt(u64, B256),
     /// Changes on top of the marker's block, or of an earlier one. Refused if there is no marker, or a later one.
     Flushed(u64, B256),
@@ -171,8 +171,8 @@ impl Shard {
         Ok(accepted)
     }
 
-    /// Fills this shard's partitions of `stale` for block `number`. Beyond `count_max` keys the partitions with the most are given up,
-    /// and all of this shard are if the search grows too long or `is_stopped` says so.
+    /// Fills this shard's partitions of `stale` for block `number`. Above `count_max` keys, the partitions with the most keys are
+    /// abandoned. All of the shard's partitions are abandoned if the search grows too long or `is_stopped` returns `true`.
     pub(crate) fn stale_trie_keys(
         &self,
         number: u64,
@@ -200,7 +200,7 @@ impl Shard {
         };
         let mut next = table.seek(&[STALE])?;
         while let Some((key, _)) = next.filter(|(key, _)| key[0] == STALE) {
-            // A damaged row is skipped: the root will tell.
+            // Skip a corrupt row. The root check detects the omission.
             if let Some((account, slot)) = key[1..].split_first_chunk() {
                 add((B256::new(*account), hash_of(slot, TRIE.name).ok()));
             }

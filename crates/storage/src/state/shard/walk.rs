@@ -17,12 +17,12 @@ use signet_libmdbx::Ro;
 pub(super) struct SlotWalk<'tx> {
     cursor: TableCursor<'tx, Ro>,
     history: Option<History<'tx>>,
-    /// The next record, perhaps of a slot that holds nothing.
+    /// The next record, which may be a tombstone.
     next: Option<Record<'tx>>,
 }
 
 impl<'tx> SlotWalk<'tx> {
-    /// From the first slot at or after a key; with `past` as they were after that block.
+    /// Starts a walk at the first slot at or after `from`. With `past`, slots have their values after that block.
     pub(super) fn new(
         tx: &'tx ReadTx<'_>,
         from: &[u8],
@@ -34,7 +34,7 @@ impl<'tx> SlotWalk<'tx> {
         Ok(Self { cursor, history, next })
     }
 
-    /// Leaves behind what is before an account: slots that the visitor did not take.
+    /// Advances the cursor to `account`, skipping earlier slots that the visitor did not consume.
     fn skip_to(&mut self, account: &B256) -> Result<(), StorageError> {
         if self.next.as_ref().is_some_and(|(key, _)| key[..] < account[..]) {
             self.next = self.cursor.seek(account.as_slice())?;

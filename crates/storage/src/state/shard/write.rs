@@ -1,4 +1,4 @@
-//! What a run of blocks does to a shard's tables.
+//! Writes the state changes of a range of blocks to a shard's tables.
 
 use super::{Change, GENESIS, hash_of};
 use crate::{
@@ -21,7 +21,7 @@ use blockraft_primitives::{AccountChange, AccountDiff};
 use signet_libmdbx::Rw;
 use std::collections::BTreeMap;
 
-/// A slot and what a block sets it to.
+/// The value that one block writes to a slot.
 struct SlotVersion {
     hashed: B256,
     number: u64,
@@ -29,14 +29,14 @@ struct SlotVersion {
     value: U256,
 }
 
-/// The tables that changes go to. Keys come in order.
+/// Writes state changes to a shard's tables. Keys must be written in order.
 pub(super) struct Writer<'tx> {
     accounts: TableCursor<'tx, Rw>,
     storage: TableCursor<'tx, Rw>,
     reverse: ChangeSets,
     /// Blocks and keys that they removed.
     removals: Vec<(u64, Key)>,
-    /// The oldest block that is asked for from now on.
+    /// The oldest block whose state must remain readable.
     oldest: u64,
     key: KeyWriter,
 }
@@ -50,7 +50,7 @@ struct KeyWriter {
 }
 
 impl<'tx> Writer<'tx> {
-    /// For the blocks from `first` to `last`.
+    /// Creates a writer for the blocks from `first` to `last`.
     pub(super) fn new(
         tx: &'tx WriteTx<'_>,
         (first, last): (u64, u64),
@@ -66,7 +66,7 @@ impl<'tx> Writer<'tx> {
         })
     }
 
-    /// Writes what a run of blocks does to one account and its slots.
+    /// Writes the changes of a range of blocks to one account and its slots.
     pub(super) fn write(&mut self, group: &[Change<'_>]) -> Result<(), StorageError> {
         self.write_account(group)?;
         if group.iter().any(|change| wipes(change.diff) || !change.diff.storage.is_empty()) {
@@ -75,7 +75,7 @@ impl<'tx> Writer<'tx> {
         Ok(())
     }
 
-    /// Appends what was gathered on the way.
+    /// Appends the accumulated reverse diffs and removals to their tables.
     pub(super) fn finish(mut self, tx: &WriteTx<'_>) -> Result<(), StorageError> {
         self.reverse.append(tx)?;
         self.removals.sort_unstable();

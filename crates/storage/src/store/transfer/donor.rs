@@ -50,7 +50,7 @@ impl Store {
     /// Keeps every state from [`Self::oldest_state`] on readable. It waits for a write that is under way.
     pub fn hold_history(&self) -> HistoryHold {
         let held = self.database();
-        // A write that is under way has decided what it prunes.
+        // Wait for a running write, which has already decided which history it prunes.
         let writer = held.writer.lock();
         held.history_holds.fetch_add(1, Ordering::AcqRel);
         drop(writer);
@@ -277,7 +277,7 @@ impl Donor {
     fn read_position(&self) -> Result<Position, StorageError> {
         let database = self.store.database();
         let _writer = database.writer.lock();
-        // All that clients were told by now.
+        // Persist up to the applied position, which covers everything acknowledged to clients so far.
         let applied = database.live.read().applied.position;
         while database.durable.read().applied.position < applied
             && !database.live.read().queue.is_empty()

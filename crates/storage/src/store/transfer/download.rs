@@ -1,7 +1,7 @@
 //! Builds the next generation of a data directory from parts, beside the one in use.
 //!
-//! A range of the state is synced before the cursor behind it is written, and writing a range twice changes nothing. Diffs are
-//! synced before their blocks, and the chain's last block is the cursor of both. So a download goes on after any crash.
+//! A state range is synced before the cursor is advanced past it, and writing a range is idempotent. Diffs are synced before their
+//! blocks, and the chain's last block is the cursor for both. A download can therefore resume after any crash.
 
 mod reuse;
 
@@ -91,16 +91,16 @@ impl Store {
     /// Deletes the files of a download that is not open.
     pub fn discard_download(&self) -> Result<(), StorageError> {
         let generation = self.next_generation();
-        // Without its cursor, the rest is a leftover.
+        // Remove the cursor first. Without it, the remaining files count as leftovers.
         datadir::remove_dir(&generation.root.join(DOWNLOAD))?;
         generation.remove()
     }
 
-    /// Replaces chain, state and pool by those of `staged`: all or nothing, whenever the process dies. Views taken before keep
-    /// working. By the thread that calls [`Self::apply`] alone.
+    /// Replaces the chain, state and pool with those of `staged`, atomically even across a crash. Existing views keep working. Only
+    /// the thread that calls [`Self::apply`] may call this.
     pub fn install(&self, Staged(staged): Staged) -> Result<(), StorageError> {
         let (inner, old, new) = (&self.inner, self.database(), staged.database());
-        // Nothing of the old generation is written from here on.
+        // Block all further writes to the old generation.
         let _writer = old.writer.lock();
         datadir::sync_dir(&new.generation.root)?;
         datadir::sync_dir(inner.dir.root())?;
@@ -122,7 +122,7 @@ impl Store {
         *inner.development.write() = staged.development();
         // A persist that waits for the lock above finds nothing to do.
         old.live.write().queue.clear();
-        // Nothing depends on this: opening removes what is left.
+        // Removal is best effort, because opening the directory removes any leftovers.
         let removed = datadir::remove_dir(&cursor);
         if let Err(error) = removed.and_then(|()| old.generation.remove()) {
             tracing::warn!(%error, "could not remove the replaced database");
@@ -180,7 +180,7 @@ impl Download {
         &self.cursor.plan
     }
 
-    /// The oldest block whose state a source must have for this download to go on.
+    /// Returns the oldest block whose state a source must have for this download to resume.
     pub fn oldest_needed(&self) -> Result<u64, StorageError> {
         Ok(self.cursor.plan.base.0.max(self.last_block()?.0))
     }
@@ -190,7 +190,7 @@ impl Download {
         Ok(self.cursor.plan.first_block.max(self.last_block()?.0 + 1))
     }
 
-    /// How far it has come.
+    /// Returns the progress of the download.
     pub fn progress(&self) -> Progress {
         let Cursor { plan, state, keys } = self.cursor;
         let end = self.chain.blocks.range().map_or(0, |range| range.end);
@@ -200,8 +200,8 @@ impl Download {
         Progress { done: keys + blocks * BLOCK_WEIGHT, total: all_keys + all_blocks * BLOCK_WEIGHT }
     }
 
-    /// Fetches what is missing up to the source's present position, which it returns. After an error it may be called again, also
-    /// with another source.
+    /// Fetches the missing data up to the source's current position, and returns that position. After an error it may be retried,
+    /// with the same source or another one.
     pub fn pull(
         &mut self,
         source: &mut dyn Source,

@@ -1,9 +1,9 @@
 //! Copies of a chain, in parts: for a member that is far behind, for a repair, and for backups.
 //!
-//! All parts are logical (values at a block), so every member serves the same ones, and a copy may go on with another source.
-//! In order: the state at a *base* block, the blocks with their diffs from the base on, and the *position* (pool, settings and
-//! the log index) at the last of them; of a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation of them, and [`backup`]
-//! writes them to files.
+//! All parts are logical (values at a block), so every member serves the same ones, and a copy may resume from another source. In
+//! order: the state at a *base* block, the blocks with their diffs from the base on, and the *position* (pool, settings and the log
+//! index) at the last of them; of a fork also the base values. A [`Donor`] serves parts, a [`Download`] builds a generation from
+//! them, and [`backup`] writes them to files.
 //!
 //! **Invariant:** a download counts only once [`crate::Store::install`] has switched to it.
 
@@ -25,7 +25,7 @@ use crate::StorageError;
 use alloy_primitives::B256;
 use std::time::Duration;
 
-/// Blocks below a state whose hashes the EVM can ask for. A copy has at least those below its base.
+/// Number of ancestor blocks whose hashes the EVM can read. A copy has at least this window of blocks below its base.
 pub const BLOCK_HASH_WINDOW: u64 = 256;
 /// The weight of a block in [`Progress`], in keys of the state.
 const BLOCK_WEIGHT: u64 = 16;
@@ -39,7 +39,7 @@ pub enum TransferError {
     /// The source cannot be reached or does not have the part. Another source may.
     #[error("{0}")]
     Unavailable(String),
-    /// The source's chain does not contain this block of the copy, which therefore cannot go on.
+    /// The source's chain does not contain this block of the copy, so the copy cannot be resumed.
     #[error("the source's chain has another block {0}")]
     Diverged(u64),
 }
@@ -49,7 +49,7 @@ pub enum TransferError {
 pub struct Progress {
     /// Units that are copied.
     pub done: u64,
-    /// All units.
+    /// Total number of work units.
     pub total: u64,
 }
 
@@ -59,7 +59,7 @@ impl Progress {
         (self.done.saturating_mul(100) / self.total.max(1)).min(99) as u8
     }
 
-    /// The time to the end, if the units since `done_before` took `elapsed`. `None` while there are none.
+    /// Estimates the remaining seconds, given that the units since `done_before` took `elapsed`. Returns `None` if there are none.
     pub fn seconds_left(self, done_before: u64, elapsed: Duration) -> Option<u64> {
         let made = self.done.checked_sub(done_before).filter(|made| *made > 0)?;
         let left = self.total.saturating_sub(self.done);

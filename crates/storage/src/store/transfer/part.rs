@@ -32,9 +32,9 @@ pub enum Request {
         /// The last block that is wanted. The source's chain must contain it.
         last: BlockId,
     },
-    /// The [`Position`] of all that the source has applied.
+    /// The [`Position`] that the source has applied.
     Position,
-    /// A [`BaseValueRange`] from this key on. Asked for after the position, whose values it then covers.
+    /// A [`BaseValueRange`] starting at this key. It is requested after the position, so that it covers the position's values.
     BaseValues(B256),
 }
 

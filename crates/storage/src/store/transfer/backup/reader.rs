@@ -46,7 +46,7 @@ impl BackupReader {
         Self::new(PartReader::open(path)?, path, files)
     }
 
-    /// Opens a stream, which `name` stands for in errors.
+    /// Opens a backup from a stream. `name` identifies it in errors.
     pub fn from_stream(
         input: impl Read + Send + 'static,
         name: &Path,

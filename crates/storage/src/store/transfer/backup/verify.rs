@@ -247,7 +247,7 @@ impl RootPass {
         Self { hasher, following, is_state_complete: false, base, head, roots }
     }
 
-    /// Whether the parts that are still to come matter.
+    /// Returns whether the remaining parts are still needed.
     pub(super) fn needs_parts(&self) -> bool {
         !self.is_state_complete || self.following.is_some()
     }

@@ -1,4 +1,4 @@
-//! Starts a download from the member's own database, so that it fetches only what it lacks and keeps its past.
+//! Seeds a download from the member's own database, so that it fetches only missing data and keeps its history.
 //!
 //! The tables are copied locally and the segments are linked. The generation in use stays untouched until the new one is verified.
 
@@ -98,7 +98,7 @@ impl Store {
             download.chain.truncate(&[], None, &download.meta(kept, AppliedPosition::default()))?;
         }
         download.unwind_shards(kept)?;
-        // Blocks in the tables of format 3 are sealed first: opening takes them for the end of the chain.
+        // Seal the blocks in the format 3 tables first, because opening would treat them as the end of the chain.
         while download.chain.blocks.maintain(Sealing::Full, 0)? {}
         download.save_cursor()?;
         datadir::sync_dir(self.dir().root())?;
