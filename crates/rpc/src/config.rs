@@ -23,7 +23,7 @@ pub struct RpcConfig {
     pub listen: SocketAddr,
     /// Origins that browsers may call from; `*` for any, empty for none but the local machine.
     pub cors_origins: Vec<String>,
-    /// Names by which clients may address this node, beside the local ones; `*` for any.
+    /// Host names that clients may use in addition to the local ones. `*` allows any.
     pub hosts: Vec<String>,
     /// The certificate for TLS; without it the port speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
@@ -52,7 +52,7 @@ pub struct RpcConfig {
     pub signers: Vec<PrivateKeySigner>,
     /// Whether to serve `testing_buildBlockV1`, which builds blocks for any client.
     pub testing: bool,
-    /// With a key, test methods and those that sign need it.
+    /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`: for tracers in
     /// JavaScript, which there are none without it.
@@ -112,13 +112,13 @@ impl RpcConfig {
 /// Time limits of a port.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// From the end of one request to the end of the next one's head.
+    /// Maximum time from the end of one request to the end of the next request's headers.
     pub idle: Duration,
-    /// For the body of a request to arrive.
+    /// Maximum time to receive a request body.
     pub request_body: Duration,
-    /// For a client to read any of its pending responses.
+    /// Maximum time for which a client may read none of its pending responses.
     pub stall: Duration,
-    /// For a batch as a whole.
+    /// Maximum time for a whole batch.
     pub batch: Duration,
 }
 
@@ -139,11 +139,11 @@ pub type UnixClock = dyn Fn() -> u64 + Send + Sync;
 /// The configuration of the Engine API.
 #[derive(Clone)]
 pub struct EngineConfig {
-    /// Its own port.
+    /// The listen address of this port.
     pub listen: SocketAddr,
     /// The JWT secret that node and consensus client share.
     pub secret: JwtSecret,
-    /// Names by which clients may address this port, beside the local ones; `*` for any.
+    /// Host names that clients may use in addition to the local ones. `*` allows any.
     pub hosts: Vec<String>,
     /// Tokens have an age.
     pub clock: Arc<UnixClock>,

@@ -26,9 +26,9 @@ pub(crate) const RESPONSE_TOO_LARGE: i32 = -32003;
 pub(crate) const TOO_MANY_SUBSCRIPTIONS: i32 = -32006;
 /// The request is longer than it may be.
 pub(crate) const REQUEST_TOO_BIG: i32 = -32007;
-/// Not JSON.
+/// The request is not valid JSON.
 pub(crate) const PARSE_ERROR: i32 = -32700;
-/// Not a request.
+/// The JSON is not a valid request.
 pub(crate) const INVALID_REQUEST: i32 = -32600;
 /// No such method.
 pub(crate) const METHOD_NOT_FOUND: i32 = -32601;

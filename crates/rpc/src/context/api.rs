@@ -85,7 +85,7 @@ impl Api {
         self.backend.next_block_options()
     }
 
-    /// Gas of the block to come, as far as it may grow or shrink.
+    /// Returns the gas limit that the next block targets, which defaults to the head's.
     pub(crate) fn block_gas_limit(&self) -> u64 {
         self.next_options().gas_limit.unwrap_or_else(|| self.store.head().gas_limit)
     }

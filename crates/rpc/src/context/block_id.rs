@@ -1,7 +1,8 @@
-//! From the block that a client names to a block of the chain.
+//! Resolves a client's block id to a block of the chain.
 //!
-//! One rule for every method: a committed block is final, so `latest`, `safe` and `finalized` are the
-//! last visible block. Only where a consensus client drives the chain, it says what is safe and final. `pending` is the pool on top of it: the same state, later nonces.
+//! All methods follow one rule: a committed block is final, so `latest`, `safe` and `finalized` are the last visible block. The
+//! exception is a chain driven by a consensus client, which sets the safe and finalized blocks. `pending` is the last visible block
+//! plus the pool: it has the same state but later nonces.
 
 use crate::{
     context::{api::Api, fork::in_trial},
@@ -24,8 +25,8 @@ pub(crate) struct BlockState {
 }
 
 impl Api {
-    /// The number that a tag stands for while the head has this number. The head moves, so
-    /// numbers that are compared come from one reading of it.
+    /// Resolves a tag to a block number, given the number of the head. The head moves, so numbers that are compared must be
+    /// resolved against the same `head`.
     pub(crate) fn number(&self, tag: BlockNumberOrTag, head: u64) -> u64 {
         match tag {
             BlockNumberOrTag::Number(number) => number,
@@ -62,7 +63,7 @@ impl Api {
     /// The block's number; `None` where there is no such block.
     pub(crate) fn known_number(&self, id: BlockId) -> RpcResult<Option<u64>> {
         match id {
-            // Every block there is is canonical, so `requireCanonical` changes nothing.
+            // All stored blocks are canonical, so `requireCanonical` has no effect.
             BlockId::Hash(hash) => Ok(self.store.number_of(&hash.block_hash)?),
             BlockId::Number(tag) => {
                 let head = self.store.head_number();
@@ -87,13 +88,13 @@ impl Api {
         }
     }
 
-    /// Whether reading the block takes next to no time. True also where there is none.
+    /// Returns whether the block is cheap to read. Also true if it does not exist.
     pub(crate) fn is_short(&self, id: BlockId) -> bool {
         let gas_used = self.header(id).map(|header| header.map_or(0, |header| header.gas_used));
         id != BlockId::pending() && gas_used.is_ok_and(|gas| gas <= SHORT_BLOCK_GAS_MAX)
     }
 
-    /// The state that a call names; geth's texts where there is none.
+    /// Returns the state at block `id`, or geth's error if it is unavailable.
     pub(crate) fn state(&self, id: BlockId) -> RpcResult<BlockState> {
         let Some(header) = self.header(id)? else {
             return Err(match id {

@@ -50,7 +50,7 @@ struct OpenConnections {
     by_id: BTreeMap<u64, Arc<Connection>>,
 }
 
-/// One connection, shared by all that serves it.
+/// The state of one connection, shared by the tasks that serve it.
 pub(crate) struct Connection {
     port: Arc<Connections>,
     id: u64,
@@ -61,7 +61,7 @@ pub(crate) struct Connection {
     request_bytes: AtomicUsize,
     /// Bytes of responses that it has not read.
     response_bytes: AtomicUsize,
-    /// When it last asked or moved bytes, milliseconds since the port was opened.
+    /// Time of the last request or I/O, in milliseconds since the port was opened.
     moved_at_ms: AtomicU64,
     has_asked: AtomicBool,
     has_subscriptions: AtomicBool,
@@ -134,12 +134,12 @@ impl Connections {
         Some(ConnectionPermit(connection))
     }
 
-    /// Ends the connection that has been idle for longest, if one is.
+    /// Closes the connection that has been idle the longest, if any.
     pub(crate) fn make_room(&self) {
         self.open.lock().make_room();
     }
 
-    /// Ends connections whose clients do not read.
+    /// Closes connections whose clients have stopped reading.
     fn cut_stalled(&self) {
         // Many may need memory at a time, and one search serves all.
         let now_ms = self.now_ms();
@@ -198,7 +198,7 @@ impl Connection {
         self.moved_at_ms.store(self.port.now_ms(), Relaxed);
     }
 
-    /// How long nothing has moved.
+    /// Returns the time since the last activity.
     pub(crate) fn idle_time(&self) -> Duration {
         Duration::from_millis(self.port.now_ms().saturating_sub(self.moved_at_ms.load(Relaxed)))
     }
@@ -224,7 +224,7 @@ impl Connection {
         CallGuard(self.clone())
     }
 
-    /// Whether more may be read for this client before it takes what it has got.
+    /// Returns whether more responses may be buffered for this client before it reads the pending ones.
     pub(crate) fn has_room(&self) -> bool {
         let is_crowded = self.port.waiting_bytes.load(Relaxed) > RPC_WAITING_BYTES_MAX / 2;
         let most = if is_crowded { CROWDED_BYTES_MAX } else { RPC_CONNECTION_BYTES_MAX };
@@ -309,7 +309,7 @@ impl MemoryReservation {
             return false;
         }
         if self.connection.bytes_of(self.part).fetch_add(bytes, Relaxed) == 0 {
-            // Its client has not had the time to take anything.
+            // Restart the stall timer, because the client has had no chance to read yet.
             self.connection.record_activity();
         }
         self.bytes += bytes;

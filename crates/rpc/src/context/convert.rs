@@ -1,4 +1,4 @@
-//! From blocks, transactions and receipts to the JSON that geth returns.
+//! Converts blocks, transactions and receipts to the JSON that geth returns.
 
 use alloy_consensus::{
     Header, ReceiptEnvelope, ReceiptWithBloom, Sealable, Sealed, Transaction as _, TxType,

@@ -12,7 +12,7 @@ tokio::task_local! {
     static GUEST: ();
 }
 
-/// The secret that test methods need. Only its hash is kept, so the time of a comparison tells nothing of it.
+/// The secret that test methods require. Only its hash is stored, so comparison timing does not leak it.
 #[derive(Clone, Copy)]
 pub struct TestKey(B256);
 
@@ -37,7 +37,7 @@ impl fmt::Debug for TestKey {
     }
 }
 
-/// Tells guests from other clients, and runs their calls.
+/// Distinguishes guests from other clients, and runs their calls.
 #[derive(Debug)]
 pub(crate) struct Guests {
     key: TestKey,

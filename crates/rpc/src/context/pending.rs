@@ -1,6 +1,6 @@
-//! The block that would follow if it were built now, and the state after it: what the tag `pending` names.
+//! The `pending` block, which would be next if it were built now, and the state after it.
 //!
-//! It is built when a request asks for it, by the leader's rules, and kept until an entry is applied or the second changes.
+//! It is built on demand by the leader's rules, and cached until an entry is applied or the clock's second changes.
 
 use crate::{
     context::api::Api,

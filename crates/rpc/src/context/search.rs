@@ -8,8 +8,8 @@ use blockraft_storage::{StateView, StorageError};
 use std::{ops::Range, sync::Arc};
 
 impl Api {
-    /// The first block whose state `holds`; `None` if the head's does not. What holds once must hold in all
-    /// later blocks.
+    /// Returns the first block whose state satisfies `holds`, or `None` if the head's state does not. The predicate must be
+    /// monotonic: once true, it is true for all later blocks.
     pub(crate) fn first_block(
         &self,
         holds: impl Fn(&StateView) -> RpcResult<bool>,

@@ -23,10 +23,10 @@ use tokio::{
 /// How long a thread works on one thing while others wait.
 const TURN: Duration = Duration::from_millis(25);
 
-/// How often a short read lets others go first before it goes to a worker thread.
+/// How often a short read yields and retries before it moves to a worker thread.
 const SHORT_READ_TRIES: usize = 4;
 
-/// Two bounded sets of threads, so that calls that run long cannot starve reads. Within a set, work takes turns.
+/// Two bounded thread pools, so that long calls cannot starve reads. Jobs within a pool are time-sliced.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
     runtime: Handle,
@@ -44,7 +44,7 @@ struct Threads {
     free: Arc<Semaphore>,
     /// Work that waits for a thread.
     waiting_count: AtomicUsize,
-    /// Work that may have begun and not ended: what waits for its next turn keeps its memory.
+    /// Limits the jobs that are started but unfinished, because a job that waits for its next time slice keeps its memory.
     may_start: Semaphore,
 }
 
@@ -61,7 +61,7 @@ struct JobControl {
     thread: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
-/// The work may go on.
+/// The job may continue.
 const CONTINUE: u8 = 0;
 /// Others wait for the thread.
 const YIELD: u8 = 1;
@@ -87,11 +87,11 @@ impl CancelToken {
 }
 
 impl JobControl {
-    /// Lets others run, and returns at the next turn.
+    /// Yields to other jobs, and returns when this job gets a thread permit again.
     fn yield_thread(&self) {
         drop(self.thread.lock().take());
         let thread = self.runtime.block_on(self.threads.wait());
-        // A semaphore that is closed has no turns: the node is stopping.
+        // A closed semaphore grants no permit, which means that the node is stopping.
         *self.thread.lock() = thread;
         let _stopped = self.signal.compare_exchange(YIELD, CONTINUE, Relaxed, Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Middleware that sends a fork's reads of the other chain's blocks to the upstream.
 //!
-//! Only the methods of [`route_of`] ever go there, and all of them read. Tags become numbers first, and nothing above the forked
-//! block is shown: the upstream has gone on since.
+//! Only the methods of [`route_of`] are forwarded, and all are read-only. Tags are resolved to numbers first. Upstream data above
+//! the fork block is never returned, because the upstream chain has advanced since.
 
 mod otterscan;
 mod ranges;
@@ -43,7 +43,7 @@ enum Route {
     ExplorerBlock,
     /// An explorer's method that names a transaction.
     ExplorerTrace,
-    /// It would have to list the upstream's state.
+    /// The method would have to enumerate the upstream's state.
     Listing,
 }
 
@@ -229,7 +229,7 @@ impl<S: Service> RpcServiceT for Fork<S> {
         self.call(as_call(notification)).map(drop)
     }
 
-    /// Only writes are grouped, and they stay here.
+    /// Passes a batch through: only writes are batched, and they are never forwarded.
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         self.inner.batch(batch)
     }

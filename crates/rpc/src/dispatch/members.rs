@@ -1,4 +1,4 @@
-//! Calls that do not come through a port: from other members, and from the program that runs the node.
+//! In-process calls from other members and from the program that runs the node.
 
 use super::Dispatcher;
 use crate::methods::filters::FORWARDED_METHODS;

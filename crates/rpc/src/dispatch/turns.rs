@@ -1,5 +1,5 @@
-//! Middleware that makes reads over a WebSocket wait for a turn. A client can send many calls without reading a response; turns
-//! bound the memory that it holds.
+//! Middleware that makes reads over a WebSocket wait for a permit. A client can send many calls without reading a response, so the
+//! permits bound the memory that it holds.
 
 use super::{Service, as_call};
 use crate::context::session::Message;
@@ -51,7 +51,7 @@ impl<S: Service> RpcServiceT for Turns<S> {
         self.call(as_call(notification)).map(drop)
     }
 
-    /// Only writes are grouped, and they need no turn.
+    /// Passes a batch through: only writes are batched, and they need no permit.
     fn batch<'a>(&self, batch: Batch<'a>) -> impl Future<Output = Vec<MethodResponse>> + Send + 'a {
         self.inner.batch(batch)
     }

@@ -81,7 +81,7 @@ fn describe(api: &Api, block: &Arc<SealedBlock>, cancel: &CancelToken) -> RpcRes
     Ok(lines)
 }
 
-/// `transfer(address,uint256) 0x… gas 51234`, and what went wrong.
+/// Formats a transaction as `transfer(address,uint256) 0x… gas 51234`, followed by its failure, if any.
 fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionResult>) -> String {
     let tx = &block.transactions[index];
     let method = match (tx.is_create(), tx.input().first_chunk::<4>()) {
@@ -100,7 +100,7 @@ fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionRes
     format!("{method} {} gas {}{failure}", tx.tx_hash(), block.gas_used_by(index))
 }
 
-/// Text from a chain without what would change the terminal or the direction of reading.
+/// Sanitizes on-chain text for a terminal by escaping control and text-direction characters.
 fn sanitize(text: &str) -> String {
     let is_harmful = |c: char| {
         c.is_control()

@@ -30,7 +30,7 @@ struct BadBlock {
 
 impl BadBlock {
     fn new(block: &Block<TxEnvelope>) -> Self {
-        // The signature may be what is wrong. geth shows the zero address as the sender then.
+        // The block may be bad because of an invalid signature. In that case geth shows the zero address as the sender.
         let signers = senders::recover(&block.body.transactions);
         let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {

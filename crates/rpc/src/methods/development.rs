@@ -1,5 +1,5 @@
-//! Methods that test suites set a scene with (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains have them. Arguments and
-//! answers are anvil's; where Hardhat's differ, both are taken.
+//! Test methods that set up chain state (`evm_…`, `anvil_…`, `hardhat_…`). Only development chains have them. Parameters and
+//! results follow anvil. Where Hardhat's differ, both forms are accepted.
 
 mod dump;
 mod fork;
@@ -303,7 +303,7 @@ impl Api {
         }
     }
 
-    /// `anvil_mine`: the interval also lies before the first block.
+    /// `anvil_mine`: mines blocks at a fixed time interval, which also applies before the first block.
     async fn mine_at_intervals(&self, (blocks, interval): MineParams) -> RpcResult<()> {
         let blocks = blocks.map_or(1, u64::from);
         let Some(interval) = interval.map(u64::from).filter(|interval| *interval > 0 && blocks > 0)
@@ -450,8 +450,8 @@ impl Param for ReorgOptions {
     }
 }
 
-/// Takes the last blocks back and makes as many others: a number of blocks, and pairs of a transaction and the new block that it
-/// goes into, counted from 0.
+/// Unwinds the last blocks and mines the same number of replacements. The parameters are the depth and a list of pairs: a
+/// transaction and the zero-based index of the new block that includes it.
 async fn reorganise(
     api: Arc<Api>,
     (options, transactions): (ReorgOptions, Option<Value>),
@@ -468,7 +468,7 @@ async fn reorganise(
     api.set(Control::Automine(false)).await?;
     let made = async {
         api.develop(Command::Rollback { depth }).await?;
-        // So that the new blocks are others, whatever they hold.
+        // Ensure that the new blocks differ from the old ones, even with identical transactions.
         api.set(Control::NextPrevRandao(head)).await?;
         for block in 0..depth {
             for (transaction, _) in pairs.iter().filter(|(_, at)| *at == block) {

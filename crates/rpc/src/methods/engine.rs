@@ -1,7 +1,7 @@
 //! The Engine API: the port at which a consensus client drives the chain.
 //!
-//! This module decodes and checks calls; what they do to the chain is the node's business, which takes
-//! them as [`EngineCall`](blockraft_api::EngineCall)s, in order. The port serves the `eth` namespace too, as the specification asks.
+//! This module decodes and validates calls, and passes them to the node in order as [`EngineCall`](blockraft_api::EngineCall)s. The
+//! port also serves the `eth` namespace, as the specification requires.
 //!
 //! **Terms**: a *payload* is a block as the consensus client names it; *forkchoice* is its word on which
 //! block is the head, and which are safe and final.

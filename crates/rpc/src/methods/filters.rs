@@ -99,7 +99,7 @@ struct ForwardedResponse {
     error: Option<RpcError>,
 }
 
-/// This member's number, as far as ids have it.
+/// Returns the low 16 bits of this member's node id, which filter ids include.
 fn own_bits(api: &Api) -> u64 {
     api.cluster.borrow().node_id & u64::from(u16::MAX)
 }
@@ -107,7 +107,7 @@ fn own_bits(api: &Api) -> u64 {
 /// The filters of this member. Locks are taken in this order: `installed`, a filter, `arrivals`.
 #[derive(Debug, Default)]
 pub(crate) struct Filters {
-    /// By id: a quantity, as in geth.
+    /// The installed filters by id. As in geth, an id is a quantity.
     installed: Mutex<BTreeMap<U128, Arc<Mutex<InstalledFilter>>>>,
     arrivals: Mutex<Arrivals>,
 }
@@ -276,8 +276,8 @@ impl Kind {
 }
 
 impl Progress {
-    /// New logs, as many as fit into a response: the next poll goes on behind them. Before them the logs of blocks that were
-    /// unwound, as removed.
+    /// Returns as many new logs as fit into a response, and the next poll continues after them. Logs of unwound blocks come first,
+    /// marked as removed.
     fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
         self.take_back(api)?;
         let head = api.store.head_number();
@@ -309,7 +309,7 @@ impl Progress {
         Ok(hashes)
     }
 
-    /// Goes back to where the chain is still the one that was reported. The logs above it become removed ones.
+    /// Rewinds the filter to the last reported block that is still in the chain. Logs reported above it are marked as removed.
     fn take_back(&mut self, api: &Api) -> RpcResult<()> {
         let store = &api.store;
         let (count, unwound_to) =

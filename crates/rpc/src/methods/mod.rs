@@ -25,7 +25,7 @@ use filters::Filters;
 use module::Module;
 use std::sync::Arc;
 
-/// The test methods that need no key: wallets and indexers ask them where a fork begins.
+/// The test methods that need no key, because wallets and indexers use them to find the fork block.
 const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
 /// Returns every method but those of the Engine API. `testing` adds the `testing` namespace.

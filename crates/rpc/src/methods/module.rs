@@ -63,7 +63,7 @@ impl<const N: usize> Names for [&'static str; N] {
 pub(crate) struct Module {
     pub(crate) api: Arc<Api>,
     pub(crate) methods: Methods,
-    /// Methods whose responses may be long. Over a WebSocket they take turns.
+    /// Methods whose responses may be large. Over a WebSocket they wait for a permit.
     pub(crate) reads: BTreeSet<&'static str>,
     /// Methods that every client may call: they read, or submit a signed transaction. Any other method is privileged: it needs
     /// the test key where there is one, and runs alone in a batch.
@@ -219,7 +219,7 @@ impl Method {
             Run::Read | Run::Scan | Run::Call => false,
         };
         if is_short {
-            // Only a worker waits while the head is replaced in several steps.
+            // Do not block here during a multi-step head change. Only a worker thread may wait for it.
             let read = || {
                 Ok(api
                     .store

@@ -1,4 +1,4 @@
-//! `ots_…`: what the explorer Otterscan asks for (API level 8), and the one `erigon_` method that it needs.
+//! The `ots_…` methods of the Otterscan explorer (API level 8), and the one `erigon_` method that it needs.
 
 use crate::{
     context::{
@@ -260,9 +260,9 @@ fn receipt(api: &Api, block: &SealedBlock, index: usize, first_log: usize) -> Rp
 struct FoundTransactions {
     txs: Vec<alloy_rpc_types_eth::Transaction>,
     receipts: Vec<Value>,
-    /// Nothing later is left out.
+    /// Whether this page includes the newest results.
     first_page: bool,
-    /// Nothing earlier is left out.
+    /// Whether this page includes the oldest results.
     last_page: bool,
 }
 
@@ -384,13 +384,13 @@ fn creates(tx: &Transaction, address: Address) -> bool {
     tx.is_create() && tx.signer().create(tx.nonce()) == address
 }
 
-/// What a transaction paid for its gas, wei.
+/// Returns the gas fee that a transaction paid, in wei.
 fn fee(block: &SealedBlock, index: usize) -> U256 {
     U256::from(block.gas_used_by(index)) * U256::from(block.effective_gas_price(index))
 }
 
-/// Whether a search ends with `count` transactions. The explorer continues from the last one of a page, so it takes a short
-/// page, but not an empty one.
+/// Returns whether a search may stop with `count` transactions. The explorer continues from the last transaction of a page, so it
+/// accepts a short page but not an empty one.
 fn is_page_complete(count: usize, enough: usize, elapsed: Duration) -> bool {
     count >= enough || (count > 0 && elapsed >= SEARCH_TIME)
 }

@@ -89,7 +89,7 @@ impl Kind {
     }
 }
 
-/// The task of a subscription. What happens from now on is not missed, even if the task begins later.
+/// Returns the task that serves a subscription. It subscribes immediately, so no event is missed if the task starts later.
 fn follow(api: Arc<Api>, subscriber: Subscriber, kind: Kind) -> BoxFuture<'static, ()> {
     let source = match kind {
         Kind::NewHeads => Source::Heads(api.heads.subscribe(), None),

@@ -1,4 +1,4 @@
-//! `testing_buildBlockV1`: a block as its caller wants it, for makers of test cases. It goes into no chain.
+//! `testing_buildBlockV1`: builds a block to the caller's specification, for test generators. The block is not added to the chain.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -17,7 +17,7 @@ use blockraft_execution::{BlockAttributes, build_block, execute_block, next_head
 use blockraft_primitives::Transaction;
 use serde_json::value::RawValue;
 
-/// Only on development nodes: every client that may call it can have blocks built.
+/// Registers the method. It is only for development nodes, because it lets any caller make the node build blocks.
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "testing_buildBlockV1", build);
 }

@@ -1,5 +1,4 @@
-//! Transactions run again, on the state that they ran on, while a tracer watches: geth's ([`geth`]), or what OpenEthereum
-//! had ([`parity`]).
+//! Re-executes transactions on their original state with a tracer: geth-style ([`geth`]) or OpenEthereum-style ([`parity`]).
 
 mod blocks;
 mod frames;
@@ -113,7 +112,7 @@ pub(crate) fn state_inside_block<'a>(
     Ok(simulation)
 }
 
-/// Runs a block's transactions again, each under a tracer of its own, and hands over what became of them.
+/// Re-executes a block's transactions, each with its own tracer, and passes on their results.
 pub(crate) fn watch_block<I>(
     api: &Api,
     block: &SealedBlock,
@@ -171,7 +170,7 @@ impl Default for TraceBudget {
     fn default() -> Self {
         Self {
             steps: RPC_TRACE_STEP_COUNT_MAX,
-            // The rest is for what stands around them.
+            // Reserve the remainder for the enclosing JSON.
             text: RPC_RESPONSE_BYTES_MAX as usize / 16 * 15,
             bytes: RPC_TRACE_BYTES_MAX,
             scripts: Scripts::default(),
@@ -185,21 +184,21 @@ impl TraceBudget {
         Self { scripts: Scripts::new(api.script_host.clone()), ..Self::default() }
     }
 
-    /// For the next tracer, which ends what it watches when it has no room left.
+    /// Returns the limits for the next tracer, which halts execution when the remaining budget is exhausted.
     fn limits(&self) -> TraceLimits {
         TraceLimits::default()
             .set_max_recorded_bytes(Some(self.bytes))
             .set_behavior(TraceLimitBehavior::Halt)
     }
 
-    /// Notes what a tracer has kept.
+    /// Deducts the bytes that a tracer has recorded from the budget.
     fn note(&mut self, tracer: &TracingInspector) {
         self.bytes = self.bytes.saturating_sub(tracer.recorded_bytes());
     }
 }
 
-/// Runs a transaction under a tracer, and returns both. Nothing is written. A tracer that keeps every step takes them
-/// off `steps`.
+/// Runs a transaction with a tracer, without committing, and returns the tracer and the result. A tracer that records every step
+/// deducts them from `steps`.
 fn watch<I>(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,
@@ -232,7 +231,7 @@ where
     Ok((tracer, ran))
 }
 
-/// Ends a run of which more steps would be kept than a response can have.
+/// An inspector that halts execution once more steps would be recorded than fit into a response.
 struct StepLimit {
     left: u64,
 }
@@ -241,7 +240,7 @@ impl<CTX> Inspector<CTX> for StepLimit {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
         self.left = self.left.saturating_sub(1);
         if self.left == 0 {
-            // The callers end in the same way.
+            // All parent frames halt in the same way.
             interpreter.halt(InstructionResult::OutOfGas);
         }
     }

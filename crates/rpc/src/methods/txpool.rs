@@ -44,8 +44,8 @@ struct TxPoolContent<T> {
 /// One half of the pool.
 type SubpoolSelector = fn(&SenderContent) -> &[Transaction];
 
-/// Transactions of a half by checksummed address and nonce, as geth writes them. Each is shown when its turn to be
-/// written comes: a whole pool takes several times the memory of a response.
+/// Serializes a subpool's transactions by checksummed address and nonce, as geth does. Each is converted only when it is written,
+/// because converting the whole pool would take several times the memory of the response.
 struct SenderMap<'a, F> {
     content: &'a BTreeMap<Address, SenderContent>,
     subpool: SubpoolSelector,

@@ -30,8 +30,8 @@ pub(crate) fn register_filling(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_fillTransaction", fill_transaction);
 }
 
-/// A request with all that it leaves open, and its bytes for a signer: as in geth, those of a transaction whose signature is
-/// zero.
+/// Fills in the missing fields of a request and returns it with its encoding for a signer. As in geth, the encoding is that of the
+/// transaction with a zero signature.
 fn fill_transaction(
     api: &Api,
     (request,): (TransactionRequest,),
@@ -43,7 +43,7 @@ fn fill_transaction(
     Ok(json!({ "raw": Bytes::from(tx.encoded_2718()), "tx": tx }))
 }
 
-/// Only where there are keys: elsewhere these methods do not exist.
+/// Registers the signing methods, which exist only on nodes that hold keys.
 pub(crate) fn register(module: &mut Module) {
     module.add_async("eth_sendTransaction", |api, (request,): (TransactionRequest,)| async move {
         api.send(request, false).await
@@ -112,7 +112,7 @@ impl Api {
     }
 }
 
-/// Signs what a client asks for; what it leaves open is chosen as a wallet would.
+/// Signs a transaction request, filling in missing fields as a wallet would.
 pub(super) async fn sign_transaction(
     api: &Arc<Api>,
     mut request: TransactionRequest,

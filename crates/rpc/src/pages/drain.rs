@@ -1,5 +1,5 @@
-//! The time between the signal to stop and the stop: `/readyz` says 503, everything else goes on, and balancers send
-//! clients elsewhere.
+//! Connection draining between the stop signal and shutdown: `/readyz` returns 503 so that load balancers send clients elsewhere,
+//! while all other requests are still served.
 
 use parking_lot::Mutex;
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Shortest drain where something asks `/readyz`: two probes of most balancers.
+/// Minimum drain time when `/readyz` is being probed. It covers two probes of most load balancers.
 const NOTICED_MIN: Duration = Duration::from_secs(1);
 /// Longest one.
 const NOTICED_MAX: Duration = Duration::from_secs(10);
@@ -17,13 +17,13 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// How late a probe may be.
 const PROBE_SLACK: Duration = Duration::from_millis(300);
 
-/// How long a node that stops says so on `/readyz` before it does.
+/// How long a stopping node reports that on `/readyz` before it shuts down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Drain {
-    /// Two probes of whatever asks `/readyz` regularly, between 1 and 10 s; no time where nothing does.
+    /// Two probe intervals, between 1 and 10 s, if `/readyz` is probed regularly. Otherwise no delay.
     #[default]
     Noticed,
-    /// This long.
+    /// A fixed duration.
     For(Duration),
 }
 
@@ -37,7 +37,8 @@ pub(crate) struct Probes {
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     at: Instant,
-    /// Time since the probe before, or a little less than an earlier, longer one: several balancers may ask.
+    /// The estimated probe interval: the time since the previous probe, or slightly less than an earlier, longer interval, because
+    /// several load balancers may probe.
     interval: Duration,
 }
 
@@ -52,7 +53,7 @@ impl Probes {
         *last = Some(Probe { at, interval });
     }
 
-    /// Makes `/readyz` return 503; returns for how long the node should go on serving.
+    /// Makes `/readyz` return 503, and returns how long the node should keep serving.
     pub(crate) fn begin_drain(&self, drain: Drain, now: Instant) -> Duration {
         self.stopping.store(true, Ordering::Relaxed);
         match drain {

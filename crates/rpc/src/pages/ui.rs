@@ -1,6 +1,6 @@
 //! The live page of the cluster: its files, which are part of the program, and the events that it follows.
 //!
-//! The page is read-only. All that it looks up goes through the methods that any client has.
+//! The page is read-only. It fetches its data through the RPC methods that are available to any client.
 
 use crate::{
     context::api::Api,

@@ -15,9 +15,9 @@ pub(crate) struct RequestText {
     held: Option<MemoryReservation>,
 }
 
-/// Why the text of a request is not read to its end.
+/// The reason why a request body could not be read completely.
 pub(crate) enum BodyError {
-    /// It is longer than it may be.
+    /// The body exceeds the size limit.
     TooLong,
     /// The client sends too slowly.
     TooSlow,
@@ -32,7 +32,7 @@ impl RequestText {
         Self { bytes: Vec::new(), held: None }
     }
 
-    /// Adds what has arrived; `false` if too much waits in memory.
+    /// Appends received bytes. Returns `false` if the limit on buffered data is exceeded.
     pub(crate) fn push(&mut self, bytes: &[u8], connection: &Arc<Connection>) -> bool {
         self.bytes.extend_from_slice(bytes);
         connection.hold_growing(&mut self.held, self.bytes.len())

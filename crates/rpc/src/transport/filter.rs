@@ -42,8 +42,8 @@ impl HttpFilter {
         self.probes.is_stopping()
     }
 
-    /// The live page and its events, which end when `closing` is cancelled. A page of another member may follow them, as it
-    /// may call.
+    /// Serves the live page and its event stream, which ends when `closing` is cancelled. Another member's page may subscribe to
+    /// the events, just as it may make calls.
     pub(crate) fn ui<B>(
         &self,
         request: &http::Request<B>,

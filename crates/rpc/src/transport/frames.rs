@@ -1,5 +1,5 @@
-//! WebSocket messages as they arrive (RFC 6455). soketto reads the headers of frames; payloads are read here, so that a
-//! frame takes memory for what has arrived, and not for what its header promises.
+//! Reads incoming WebSocket messages (RFC 6455). soketto parses the frame headers. Payloads are read here, so that memory is
+//! allocated for the bytes actually received and not for the length that a header declares.
 
 use super::body::RequestText;
 use crate::context::connections::Connection;
@@ -23,7 +23,7 @@ pub(crate) enum ClientMessage {
     Close(Option<[u8; 2]>),
 }
 
-/// Why a WebSocket cannot go on.
+/// An error that terminates a WebSocket connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error(transparent)]
@@ -102,7 +102,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Takes from the buffer what is complete.
+    /// Parses the buffered bytes and returns the next complete message, if there is one.
     fn parse(&mut self) -> Result<Option<ClientMessage>, FrameError> {
         loop {
             let Some(mut frame) = self.frame.take() else {

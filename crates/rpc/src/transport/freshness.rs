@@ -1,4 +1,4 @@
-//! Request headers that ask for a state of a certain age.
+//! Request headers with which a client demands a minimum freshness of the state.
 
 use crate::{
     context::api::Api,
@@ -43,7 +43,7 @@ impl Freshness {
         Ok(Self { min_block, linearizable })
     }
 
-    /// Completes when this member's state is new enough; the error says why it is not.
+    /// Waits until this member's state is fresh enough, or returns the reason why it is not.
     pub(crate) async fn reach(self, api: &Api) -> Result<(), String> {
         let reached = async {
             if self.linearizable {
@@ -72,7 +72,7 @@ fn number(text: &str) -> Option<u64> {
     }
 }
 
-/// The response to a request that asks for a newer state than there is here.
+/// Returns the error for a request that demands a newer state than this member has.
 pub(crate) fn stale_state_error(reason: &str) -> RpcError {
     RpcError::new(UNAVAILABLE, format!("the state is not new enough: {reason}"))
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use sha2::Sha256;
 use std::fmt;
 
-/// How far a token's `iat` may lie from now, seconds (execution-apis, authentication.md).
+/// Maximum difference between a token's `iat` and the current time, in seconds (execution-apis, authentication.md).
 const TOKEN_AGE_MAX_S: u64 = 60;
 
 /// The 256 bits that node and consensus client share.
@@ -26,7 +26,7 @@ impl JwtSecret {
         Self(bytes)
     }
 
-    /// Reads what a secret file holds: 64 hex digits, with or without `0x`, spaces around them ignored.
+    /// Parses the contents of a secret file: 64 hex digits with an optional `0x` prefix. Surrounding whitespace is ignored.
     pub fn from_hex(text: &str) -> Result<Self, JwtSecretError> {
         let bytes = hex::decode(text.trim()).map_err(|_| JwtSecretError)?;
         bytes.try_into().map(Self).map_err(|_| JwtSecretError)
@@ -37,7 +37,7 @@ impl JwtSecret {
         hex::encode_prefixed(self.0)
     }
 
-    /// A token made at `now`, seconds since 1970: what a consensus client sends as `Bearer`.
+    /// Creates the `Bearer` token that a consensus client would send at `now`, in seconds since 1970.
     pub fn token(&self, now: u64) -> String {
         let header = URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256","typ":"JWT"}"#);
         let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"iat":{now}}}"#));

@@ -55,13 +55,13 @@ pub enum RpcServerError {
     /// The port is in use.
     #[error("RPC address {addr} is already in use by another process")]
     AddressInUse {
-        /// The address asked for.
+        /// The configured listen address.
         addr: SocketAddr,
     },
     /// The address cannot be listened at.
     #[error("cannot listen for RPC at {addr}: {source}")]
     Listen {
-        /// The address asked for.
+        /// The configured listen address.
         addr: SocketAddr,
         /// The system's error.
         source: io::Error,
@@ -72,7 +72,7 @@ pub enum RpcServerError {
         /// The origin.
         origin: String,
     },
-    /// TLS was asked for with files that cannot be used.
+    /// TLS is enabled, but its files cannot be used.
     #[error("TLS at the RPC port: {0}")]
     Certificate(#[from] CertificateError),
 }
@@ -164,7 +164,7 @@ impl RpcServer {
     }
 }
 
-/// A port as it is asked for.
+/// The configuration of one port.
 struct PortConfig {
     listen: SocketAddr,
     filter: HttpFilter,
@@ -188,7 +188,7 @@ struct PortServer {
     local_addr: SocketAddr,
     calls: MemberCalls,
     method_names: BTreeSet<&'static str>,
-    /// Ends the wait of a port that holds its clients.
+    /// Notifies a port that is holding back its clients to start serving them.
     admit: Arc<Notify>,
     tasks: TaskTracker,
     stop: ShutdownTokens,
@@ -302,22 +302,22 @@ impl RunningRpc {
         self.engine.as_ref().map(|engine| &engine.method_names)
     }
 
-    /// Says on `/readyz` that the node is stopping, and returns when balancers have had the time to notice. All else
-    /// goes on until then; then WebSockets end with code 1012, on which clients connect again, elsewhere.
+    /// Reports on `/readyz` that the node is stopping, and returns once load balancers have had time to notice. Requests are served
+    /// until then. WebSockets are then closed with code 1012, which makes clients reconnect to another node.
     pub async fn drain(&self, drain: Drain) {
         tokio::time::sleep(self.probes.begin_drain(drain, Instant::now())).await;
         self.public.stop.sockets.cancel();
     }
 
-    /// Closes the Engine API's port and breaks its connections: a consensus client turns to another node when its connection
-    /// breaks, not when it gets an error, so running calls get no response.
+    /// Closes the Engine API port and drops its connections without responding to running calls. A consensus client fails over to
+    /// another node when its connection breaks, but not when it receives an error.
     pub fn stop_engine(&self) {
         if let Some(engine) = &self.engine {
             engine.stop.connections.cancel();
         }
     }
 
-    /// Completes when a port takes no more requests. Before a stop, that means that one of its tasks has failed.
+    /// Completes when a port stops accepting requests. Before shutdown, this means that one of its tasks has failed.
     pub async fn closed(&self) {
         let engine = self.engine.as_ref().unwrap_or(&self.public);
         tokio::select! {
@@ -326,7 +326,7 @@ impl RunningRpc {
         }
     }
 
-    /// Takes no more requests; running ones finish. Stopping twice changes nothing.
+    /// Stops accepting requests and lets running ones finish. This is idempotent.
     pub fn stop(&self) {
         self.stop_engine();
         self.public.stop.requests.cancel();

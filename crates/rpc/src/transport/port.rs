@@ -80,11 +80,11 @@ pub(crate) struct Port {
 /// The steps of a stop. Each includes those before it.
 #[derive(Clone, Debug)]
 pub(crate) struct ShutdownTokens {
-    /// WebSockets end, and there are no new ones.
+    /// Cancelled to close all WebSockets and refuse new ones.
     pub(crate) sockets: CancellationToken,
-    /// No more requests are taken.
+    /// Cancelled to stop accepting requests.
     pub(crate) requests: CancellationToken,
-    /// All connections end.
+    /// Cancelled to close all connections.
     pub(crate) connections: CancellationToken,
 }
 
@@ -109,7 +109,7 @@ impl ShutdownTokens {
 }
 
 impl Port {
-    /// Takes connections, without end.
+    /// Accepts connections in an endless loop.
     pub(super) async fn listen(self: Arc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {

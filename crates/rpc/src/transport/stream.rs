@@ -1,5 +1,5 @@
-//! A client's socket, with or without TLS. It notes when bytes move, gives up on a client that takes nothing for too long,
-//! and gives one that is still sending the time to read the response.
+//! A client's socket, with or without TLS. It records activity, times out a client that stops reading, and lingers on close so that
+//! a client that is still sending can read the response.
 
 use crate::context::connections::Connection;
 use std::{
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-/// How long a client may go on sending a request that already has a response.
+/// How long a client may keep sending a request after its response has been written.
 const LINGER: Duration = Duration::from_secs(10);
 /// Bytes that have to move for a client to count as one that reads or sends.
 const MOVED_BYTES: usize = 16 * 1024;
@@ -34,9 +34,9 @@ pub(crate) struct Stream {
     connection: Arc<Connection>,
     moved_bytes: usize,
     stall_time: Duration,
-    /// Runs while the client takes nothing.
+    /// Timer that runs while the client is not reading.
     stall: Option<Pin<Box<Sleep>>>,
-    /// Runs while the client sends what nothing reads.
+    /// Timer that runs while the client's remaining input is discarded.
     linger: Option<Pin<Box<Sleep>>>,
 }
 
@@ -53,7 +53,7 @@ impl Stream {
         }
     }
 
-    /// Passes a result of writing on, or the end of the client's time.
+    /// Passes on the result of a write, or fails if the client has stalled for too long.
     fn check_write<T>(
         &mut self,
         context: &mut Context<'_>,

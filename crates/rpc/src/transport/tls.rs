@@ -23,7 +23,7 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 pub struct CertificateSource(Arc<dyn Fn() -> io::Result<Certificate> + Send + Sync>);
 
 impl CertificateSource {
-    /// The certificate is what `read` returns.
+    /// Creates a source that obtains the certificate by calling `read`.
     pub fn new(read: impl Fn() -> io::Result<Certificate> + Send + Sync + 'static) -> Self {
         Self(Arc::new(read))
     }

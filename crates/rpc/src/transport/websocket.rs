@@ -27,14 +27,14 @@ use tokio::{
     time::{Instant, interval_at, sleep, timeout},
 };
 
-/// How often a client is asked whether it is there. One that is silent until the next time is gone.
+/// Interval between pings. A client that stays silent until the next ping is considered disconnected.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long running calls may delay the close frame, and how long the client may then take to close.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 /// Close code 1012: the service restarts, and the client should connect again.
 const SERVICE_RESTART: [u8; 2] = 1012_u16.to_be_bytes();
 
-/// Responds to a WebSocket handshake. The connection's task goes on with [`serve`].
+/// Responds to a WebSocket handshake. The connection's task then continues with [`serve`].
 pub(crate) fn upgrade(connection: &Connection, mut request: HttpRequest) -> HttpResponse {
     match soketto::handshake::http::Server::new().receive_request(&request) {
         Ok(response) => {
@@ -62,7 +62,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
         let may_ask = running.is_empty()
             || running.len() < RPC_SOCKET_MESSAGE_COUNT_MAX && connection.may_ask();
         let incoming = tokio::select! {
-            // The client is gone, or takes nothing.
+            // The client has disconnected or stopped reading.
             _ = &mut writing => return,
             () = port.stop.sockets.cancelled() => break SERVICE_RESTART.to_vec(),
             Some(_) = running.join_next() => continue,
@@ -111,7 +111,7 @@ pub(crate) async fn serve(port: Arc<Port>, socket: Upgraded, connection: Arc<Con
         timeout(2 * CLOSE_TIME, async { tokio::join!(writing, finish, frames.discard()) }).await;
 }
 
-/// Writes what is queued, until the last frame.
+/// Writes queued messages to the socket, up to the last frame.
 async fn write(
     mut writer: impl AsyncWrite + Unpin,
     mut queued: mpsc::Receiver<ServerMessage>,

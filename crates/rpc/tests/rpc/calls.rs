@@ -157,7 +157,7 @@ async fn estimates_are_enough_and_not_much_more() {
     let transfer = json!([{"from": from, "to": BOB, "value": "0x1"}]);
     assert_eq!(client.result("eth_estimateGas", transfer).await, "0x5208");
 
-    // What the next block takes is enough, though the last one took more.
+    // The next block's base fee is sufficient, although the last block's was higher.
     let history = client.result("eth_feeHistory", json!(["0x1", "latest", []])).await;
     let next = &history["baseFeePerGas"][1];
     let fair =

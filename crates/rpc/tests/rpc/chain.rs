@@ -1,4 +1,4 @@
-//! What needs no block: the chain, the node, the cluster.
+//! Tests the methods that need no block: chain, node and cluster information.
 
 use crate::fixture::node;
 use alloy_primitives::B256;

@@ -115,7 +115,7 @@ async fn nobody_comes_in_without_a_fresh_token() {
     // The upgrade to a WebSocket is a request like any other.
     let upgrade = "Host: localhost\r\nUpgrade: websocket\r\n";
     assert_eq!(served.client.send("GET", "/", upgrade, "").await.status, 401);
-    // A token does not open the door to every name.
+    // A valid token does not bypass the host allowlist.
     for (host, status) in [("engine.example", 200), ("evil.example", 403)] {
         let headers = format!("Host: {host}\r\n{}", bearer(NOW));
         let answer = served.post(&headers, "eth_chainId", json!([])).await;

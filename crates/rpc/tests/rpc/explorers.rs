@@ -1,4 +1,4 @@
-//! What explorers, indexers and geth's users ask for beside the specification.
+//! Tests the methods outside the specification that explorers, indexers and geth users rely on.
 
 use crate::fixture::{BOB, NOBODY, STORE, alice, call, node, node_with_history, payment, transfer};
 use alloy_consensus::{Header, Sealable};

@@ -1,4 +1,4 @@
-//! What gas costs, and which logs match.
+//! Tests the fee methods and log filtering.
 
 use crate::fixture::{NOBODY, STORE, alice, call, node, node_of, node_with, transfer};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};

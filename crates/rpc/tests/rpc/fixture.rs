@@ -77,13 +77,13 @@ pub(crate) async fn node() -> Node {
     node_with(|_| {}).await
 }
 
-/// Likewise, configured.
+/// Starts a node on the development genesis, with an RPC configuration adjusted by `configure`.
 pub(crate) async fn node_with(configure: impl FnOnce(&mut RpcConfig)) -> Node {
     let genesis = ClusterGenesis::from_json(include_str!("../../../../genesis/dev.json"));
     node_of(&genesis.expect("dev genesis"), configure).await
 }
 
-/// Likewise, of a genesis.
+/// Starts a node on `genesis`, with an RPC configuration adjusted by `configure`.
 pub(crate) async fn node_of(
     genesis: &ClusterGenesis,
     configure: impl FnOnce(&mut RpcConfig),
@@ -267,7 +267,7 @@ pub(crate) fn cluster_report() -> ClusterReport {
     ClusterReport { node_id: 1, term: 3, members: vec![member], blocks, ..Default::default() }
 }
 
-/// What every node has found.
+/// Returns the disagreement that every test node reports.
 fn disagreement() -> Disagreement {
     let answer = |node, byte: u8| DisagreementAnswer { node, outcomes: Bytes::from(vec![byte]) };
     Disagreement {
@@ -451,7 +451,7 @@ impl Node {
         let _nobody_listens = self.heads.send(HeadChange::Jumped { from, to: from + count });
     }
 
-    /// Tells that a block was taken back.
+    /// Notifies subscribers that a block was unwound.
     pub(crate) fn remove(&self, block: Arc<SealedBlock>) {
         let _nobody_listens = self.heads.send(HeadChange::Removed([block].into()));
     }

@@ -1,4 +1,4 @@
-//! What keeps a port open for all: limits for connections, requests and what waits for clients; TLS; and the steps of a stop.
+//! Tests the protections of a port: limits on connections, requests and buffered responses, TLS, and graceful shutdown.
 
 use crate::fixture::{Node, node, node_with};
 use blockraft_primitives::limits::RPC_FILTER_COUNT_MAX;
@@ -128,7 +128,7 @@ async fn a_node_that_stops_says_so_and_then_ends_websockets() {
             (ready.status, &ready.json()["reasons"]),
             (503, &json!(["this node is stopping"]))
         );
-        // All else goes on, on connections that balancers do not keep.
+        // Other requests are still served, with `connection: close` so that load balancers do not reuse the connection.
         let mut stream = connect(&node).await;
         let answer = ask(&mut stream).await;
         assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close"));

@@ -1,4 +1,4 @@
-//! What clients learn of the next block and of the pool.
+//! Tests the methods that expose the pending block and the pool.
 
 use crate::fixture::{BOB, NOBODY, NOW, STORE, call, cheap_transfer, node, payment, raw, transfer};
 use alloy_primitives::{B256, U64};

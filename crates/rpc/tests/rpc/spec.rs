@@ -1,4 +1,4 @@
-//! The OpenRPC document describes what is served.
+//! Tests that the OpenRPC document matches the served methods.
 
 use crate::fixture::node;
 use serde_json::{Value, json};

@@ -69,7 +69,7 @@ async fn logs_of_blocks_that_are_taken_back_come_again_as_removed() {
         log["removed"] = true.into();
         assert_eq!(next(&mut logs).await, log);
     }
-    // The block that was taken back is no new head.
+    // The unwound block is not announced as a new head.
     assert_eq!(next(&mut heads).await["number"], "0x2");
     assert_eq!(next(&mut heads).await["number"], "0x3");
 }

@@ -4,7 +4,7 @@ use crate::fixture::{NOBODY, Node, STORE, call, node};
 use alloy_primitives::{Address, hex};
 use serde_json::{Value, json};
 
-/// The trace of a call of `code`, which stands at [`NOBODY`] with one wei.
+/// Returns the trace of a call to `code`, which is placed at [`NOBODY`] with a balance of one wei.
 async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Value {
     let overrides = json!({NOBODY.to_string(): {"code": code, "balance": "0x1"}});
     let options = json!({"tracer": tracer, "tracerConfig": config, "stateOverrides": overrides});
@@ -14,7 +14,7 @@ async fn trace_code(node: &Node, code: &str, tracer: &str, config: Value) -> Val
 #[tokio::test]
 async fn flat_traces_hide_plain_calls_of_precompiles_and_have_geths_errors() {
     let node = node().await;
-    // Of the identity precompile: CALL with a wei, STATICCALL, DELEGATECALL. Then a revert.
+    // The code calls the identity precompile with CALL (one wei), STATICCALL and DELEGATECALL, and then reverts.
     let code = concat!("0x5f5f5f5f600160045af1", "5f5f5f5f60045afa", "5f5f5f5f60045af4", "5f5ffd");
     let top = |count: u8, error: &str| json!(["call", [], count, error]);
     let inner = |kind: &str, index: u8| json!([kind, [index], 0, null]);

@@ -228,7 +228,7 @@ async fn probes_say_why_not_and_skip_the_host_check() {
     assert_eq!((ready.status, &ready.json()["reasons"]), (503, &reasons));
     assert_eq!(probe("/livez").await.status, 200);
 
-    // What a process published before it was paused is not believed when it wakes up.
+    // A status that was published before the process was paused has expired when it resumes.
     node.cluster.send_modify(|status| {
         (status.leader, status.syncing) = (Some(1), None);
         status.valid_until = Some(Instant::now() - Duration::from_millis(1));

@@ -18,12 +18,12 @@ async fn the_page_is_served_where_it_is_wanted() {
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"), "{policy}");
     let script = node.client.get("/ui/main.js").await;
     assert_eq!(script.header("content-type"), Some("text/javascript; charset=utf-8"));
-    // What a browser has is not sent again.
+    // A page that the browser has cached is not sent again.
     let etag = page.header("etag").expect("a tag");
     let known = format!("Host: localhost\r\nIf-None-Match: {etag}\r\n");
     let again = node.client.send("GET", "/", &known, "").await;
     assert_eq!((again.status, again.body.as_str()), (304, ""));
-    // A name that may have been pointed here by somebody's web site gets what it always got.
+    // An unknown host name, which may come from DNS rebinding, gets an empty response instead of the page.
     let foreign = node.client.send("GET", "/", "Host: elsewhere.example\r\n", "").await;
     assert_eq!((foreign.status, foreign.body.as_str()), (200, ""));
     assert_eq!(node.client.result("eth_chainId", json!([])).await, "0x539");

@@ -18,7 +18,7 @@ const CONSOLE: Address = address!("000000000000000000636f6e736f6c652e6c6f67");
 /// Lines of one transaction or call.
 const LOG_LINES_MAX: usize = 1_000;
 
-/// Keeps what a transaction logs.
+/// Collects the console log lines of a transaction.
 #[derive(Debug, Default)]
 pub(crate) struct ConsoleLogs(Vec<String>);
 

@@ -1,4 +1,4 @@
-//! `anvil_getLastBlockWallTime`: when the head became the head, whatever its timestamp says.
+//! `anvil_getLastBlockWallTime`: the wall-clock time at which the head block became the head, regardless of its timestamp.
 
 use crate::{
     context::api::Api,
@@ -24,7 +24,7 @@ impl WallTime {
     pub(crate) async fn keep_current(self: Arc<Self>, api: Arc<Api>) {
         let mut heads = api.heads.subscribe();
         while self.observe(&api).is_ok() && !matches!(heads.recv().await, Err(RecvError::Closed)) {}
-        // The end of this task would close the port.
+        // Never return, because the port closes when this task ends.
         std::future::pending().await
     }
 

@@ -93,7 +93,7 @@ async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
     Ok(api.submit(raw).await?)
 }
 
-/// Fails for a transaction that was sent before. A cluster answers that with the hash, but tests of replays expect an error.
+/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests expect an error.
 pub(crate) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
     if api.pool.read().by_hash(hash).is_some() {
         return Err(RpcError::server("already known"));
@@ -164,7 +164,7 @@ pub(crate) fn complete(
         request.gas_price.get_or_insert(price);
     }
     if !matches!(request.preferred_type(), TxType::Legacy | TxType::Eip2930) {
-        // The defaults give way to the value that the request names, where anvil would refuse the pair.
+        // Adjust the defaults to the fee that the request specifies, in cases where anvil would reject the combination.
         let tip = request.max_priority_fee_per_gas;
         let with_tip = |tip: u128| tip.saturating_add(next.base_fee_per_gas.unwrap_or(0).into());
         let default = tip.filter(|tip| *tip > price).map_or(price, with_tip);

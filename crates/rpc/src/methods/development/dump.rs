@@ -49,7 +49,7 @@ impl Write for Limited {
     fn write(&mut self, json: &[u8]) -> io::Result<usize> {
         let len = self.gzip.write(json)?;
         self.json_bytes += len as u64;
-        // In a response a byte has two digits.
+        // Hex encoding doubles the size in the response.
         let response_bytes = 2 * self.gzip.get_ref().len();
         if self.json_bytes > DEVELOPMENT_DUMP_BYTES_MAX
             || response_bytes > DEVELOPMENT_MESSAGE_BYTES_MAX as usize

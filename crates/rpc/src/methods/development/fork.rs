@@ -1,4 +1,4 @@
-//! Test methods that change what a chain is a fork of.
+//! Test methods that change the origin of a fork.
 
 use crate::{
     context::api::Api,
@@ -32,7 +32,7 @@ struct Forking {
     block_number: Option<U64>,
 }
 
-/// Goes back to the start by `command`, or replaces the chain where the argument names another origin than it has.
+/// Resets the chain with `command`, or replaces the chain if `options` name a different fork origin.
 pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> RpcResult<()> {
     let (target, base) = (target_of(&options)?, api.fork());
     let is_lasting = base.as_ref().is_some_and(Base::is_lasting);

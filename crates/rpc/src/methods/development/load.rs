@@ -131,8 +131,8 @@ impl Loader {
         Ok(self)
     }
 
-    /// Brings the chain to the saved height and time. Neither goes back. Empty blocks replace those that are missing or cannot
-    /// be kept.
+    /// Advances the chain to the saved height and time, and never moves either backwards. Blocks that are missing or cannot be kept
+    /// are replaced by empty ones.
     async fn advance(mut self, height: u64, timestamp: u64) -> RpcResult<Self> {
         let api = self.api.clone();
         let (before, now) =

@@ -1,4 +1,4 @@
-//! The test methods that describe the node, and those that change nothing here.
+//! Test methods that describe the node, and those that are no-ops here.
 
 use crate::{
     context::api::Api,

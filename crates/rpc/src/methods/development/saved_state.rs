@@ -13,7 +13,7 @@ use blockraft_primitives::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-/// The block that a fork's saved changes lie on. anvil neither writes nor reads it.
+/// The fork block on which the saved changes are based. anvil neither writes nor reads this.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedFork {
     chain_id: u64,
@@ -83,7 +83,7 @@ pub(super) struct SavedOutcome {
 pub(super) struct SavedInfo {
     pub(super) transaction_index: usize,
     pub(super) from: Address,
-    /// What anvil needs and this node derives.
+    /// Fields that anvil requires. This node derives them, so they are written but not read.
     #[serde(flatten, skip_deserializing)]
     pub(super) derived: serde_json::Map<String, serde_json::Value>,
 }

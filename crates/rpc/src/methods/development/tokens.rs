@@ -86,7 +86,7 @@ impl Api {
         self.workers.call(read).await
     }
 
-    /// Sets the slot that a token's call reads to the first of `answers` that the call then returns.
+    /// Finds the storage slot behind a token's getter `call`, and sets it to the first of `answers` that the call then returns.
     async fn set_answer(
         self: &Arc<Self>,
         token: Address,
@@ -108,7 +108,7 @@ impl Api {
     }
 }
 
-/// The slot that makes a call return `answer` when it holds that.
+/// Finds the slot that, when set to `answer`, makes the call return `answer`.
 fn find_slot(
     api: &Api,
     (token, call): (Address, &Bytes),

@@ -11,8 +11,7 @@ use alloy_primitives::B256;
 use blockraft_api::EngineError;
 use blockraft_primitives::limits::ENGINE_BLOBS_COUNT_MAX;
 
-/// `engine_getBlobsV1`: in the order asked for, `null` where the pool does not hold the blob. Blobs with the
-/// proofs of before Osaka.
+/// `engine_getBlobsV1`: returns blobs with pre-Osaka proofs in request order, with `null` for each that is not in the pool.
 pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV1>>> {
     check_count(hashes)?;
     let fork = Fork::at(&api.spec(), api.store.head().timestamp);
@@ -31,12 +30,12 @@ pub(super) fn v1(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
     Ok(found)
 }
 
-/// `engine_getBlobsV2`: all that were asked for, with the proofs of their cells, or `null`.
+/// `engine_getBlobsV2`: returns all requested blobs with their cell proofs, or `null` if any is missing.
 pub(super) fn v2(api: &Api, hashes: &[B256]) -> RpcResult<Option<Vec<BlobAndProofV2>>> {
     Ok(v3(api, hashes)?.into_iter().collect())
 }
 
-/// `engine_getBlobsV3`: in the order asked for, with the proofs of their cells, `null` where the pool does not hold the blob.
+/// `engine_getBlobsV3`: returns blobs with cell proofs in request order, with `null` for each that is not in the pool.
 pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProofV2>>> {
     check_count(hashes)?;
     let mut found = vec![None; hashes.len()];
@@ -50,8 +49,8 @@ pub(super) fn v3(api: &Api, hashes: &[B256]) -> RpcResult<Vec<Option<BlobAndProo
     Ok(found)
 }
 
-/// `engine_getBlobsV4`: in the order asked for, the cells that `cells` names and their proofs, `null` where the pool does
-/// not hold the blob.
+/// `engine_getBlobsV4`: returns the cells selected by `cells` and their proofs in request order, with `null` for each blob that is
+/// not in the pool.
 pub(super) fn v4(
     api: &Api,
     hashes: &[B256],

@@ -8,7 +8,7 @@ use blockraft_api::EngineError;
 use blockraft_primitives::{SealedBlock, limits::ENGINE_BODIES_COUNT_MAX};
 use blockraft_storage::StorageError;
 
-/// `engine_getPayloadBodiesByHash`: in the order asked for, `null` where there is no such block.
+/// `engine_getPayloadBodiesByHash`: returns bodies in request order, with `null` for each unknown block.
 pub(super) fn by_hash<T>(
     api: &Api,
     hashes: &[B256],

@@ -214,8 +214,8 @@ async fn get_payload(
 }
 
 impl Engine {
-    /// Hands a call to the node and waits for its result. A call that waits too long for its turn is cancelled: the node does not
-    /// begin it any more. Once begun, a payload may take as long as its execution does.
+    /// Sends a call to the node and waits for the result. A call that is queued for too long is cancelled and never starts. Once
+    /// started, a payload's execution has no timeout.
     pub(super) async fn ask<T>(
         &self,
         call: impl FnOnce(EngineReply<T>) -> EngineCall,

@@ -60,7 +60,7 @@ pub(super) struct PayloadParam {
 /// Why a payload is invalid on any chain. No ancestor is at fault, so none is named.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PayloadError {
-    /// Not the bytes of a transaction.
+    /// A transaction cannot be decoded.
     #[error("invalid transaction {index}: {problem}")]
     Transaction {
         /// Place in the block.
@@ -68,22 +68,22 @@ pub(super) enum PayloadError {
         /// The decoder's error.
         problem: String,
     },
-    /// Not the bytes of a block access list.
+    /// The block access list cannot be decoded.
     #[error("invalid block access list: {0}")]
     AccessList(alloy_rlp::Error),
-    /// A block's RLP comes with the access list of another.
+    /// The access list that accompanies a block's RLP does not match the header's hash.
     #[error("the block access list does not have the hash in the header")]
     OtherAccessList,
     /// A block's RLP has the body of another.
     #[error("transactions, withdrawals or ommers do not have the root in the header")]
     OtherBody,
-    /// More than a header can say.
+    /// The base fee is too large for a header.
     #[error("base fee {0} does not fit 64 bits")]
     BaseFee(U256),
     /// The payload's hash is not that of its header.
     #[error("block hash mismatch: the payload says {got}, its header has {expected}")]
     BlockHash {
-        /// In the payload.
+        /// The hash given in the payload.
         got: B256,
         /// Computed from the header.
         expected: B256,
@@ -145,7 +145,7 @@ impl PayloadParam {
     }
 }
 
-/// Decodes a block access list, whatever it says.
+/// Decodes a block access list without validating its contents.
 pub(super) fn decode_access_list(
     rlp: Option<&Bytes>,
 ) -> Result<Option<BlockAccessList>, PayloadError> {

@@ -25,8 +25,8 @@ enum BlockParam {
     WithList { block: Bytes, bal: Option<Bytes> },
 }
 
-/// The block, and whether to wait for the disk and for caches. A valid block is in the log of a majority before it is called so,
-/// and no cache is locked, so there is nothing to wait for.
+/// The block, and whether to wait for persistence and for caches. Both flags are irrelevant here: a block is reported valid only
+/// once it is in a majority's log, and no cache is locked.
 type Params = (BlockParam, Option<bool>, Option<bool>);
 
 #[derive(Serialize)]
@@ -87,8 +87,8 @@ async fn new_payload(
     })
 }
 
-/// A body that is not its header's says nothing about the block of that hash, so it must not reach the engine, which would
-/// remember the hash as invalid.
+/// Checks that the body matches the header. A mismatching body must not reach the engine, which would cache the hash of a possibly
+/// valid block as invalid.
 fn check_body(Block { header, body }: &Block<TxEnvelope>) -> Result<(), PayloadError> {
     let is_own = calculate_transaction_root(&body.transactions) == header.transactions_root
         && body.calculate_withdrawals_root() == header.withdrawals_root

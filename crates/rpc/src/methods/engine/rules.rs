@@ -171,7 +171,7 @@ mod tests {
 
     const FORKS: [Fork; 6] = [Paris, Shanghai, Cancun, Prague, Osaka, Amsterdam];
 
-    /// A payload and what comes beside it, as the fork has them.
+    /// Returns a payload and its extra parameters with the fields that `fork` requires.
     fn of(fork: Fork) -> (PayloadParam, PayloadExtras) {
         let cancun = fork >= Cancun;
         let payload = PayloadParam {

@@ -17,15 +17,15 @@ use blockraft_primitives::StateReader;
 use revm::context::result::ExecutionResult;
 use revm_inspectors::access_list::AccessListInspector;
 
-/// Runs that a list may take to settle; each adds what the one before made cheaper to reach.
+/// Maximum number of runs for an access list to converge. Each run may reach further with the gas that the previous list saved.
 const ROUND_COUNT_MAX: usize = 16;
 
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Call, "eth_createAccessList", create_access_list);
 }
 
-/// Runs the call with the list that the last run came to, until the list stays the same. A call that fails
-/// has a list too; the failure is named beside it. In anvil's dialect it is an error.
+/// Reruns the call with the previous run's access list until the list converges. A failing call returns its list along with the
+/// failure, except in anvil's dialect, where it is an error.
 fn create_access_list(
     api: &Api,
     (request, block, state_overrides, block_overrides): CallParams,

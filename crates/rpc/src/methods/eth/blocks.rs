@@ -1,4 +1,4 @@
-//! Blocks and headers. What is not there is `null`, never an error.
+//! Methods for blocks and headers. An unknown block yields `null`, never an error.
 
 use crate::{
     context::{api::Api, convert},

@@ -1,4 +1,4 @@
-//! Calls that build on one another: `eth_callMany`, and what `debug_traceCallMany` shares with it.
+//! Sequences of dependent calls: `eth_callMany`, and the code that `debug_traceCallMany` shares with it.
 
 use crate::{
     context::{api::Api, workers::CancelToken},
@@ -58,7 +58,7 @@ impl<'a> Bundles<'a> {
         Ok(Self { simulation, bundles })
     }
 
-    /// One list of results for each bundle. `run` keeps what a call changes for those after it.
+    /// Runs the bundles and returns one list of results for each. `run` must commit a call's changes, so that later calls see them.
     pub(crate) fn run<T>(
         self,
         mut run: impl FnMut(&mut Simulation<'a>, TxEnv) -> RpcResult<T>,
@@ -71,7 +71,7 @@ impl<'a> Bundles<'a> {
             simulation.override_block(block_override);
             let env = simulation.env.clone();
             let mut run_one = |request: TransactionRequest| {
-                // A call that pays nothing has changed the base fee for itself.
+                // Restore the environment, because a call without a gas price sets the base fee to zero.
                 simulation.env = env.clone();
                 let tx = simulation.transaction(request)?;
                 run(&mut simulation, tx)

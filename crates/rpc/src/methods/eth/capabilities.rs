@@ -1,4 +1,4 @@
-//! `eth_capabilities`: what a router may ask this node for.
+//! `eth_capabilities`: describes the data that this node can serve, for request routers.
 
 use crate::{
     context::api::Api,

@@ -37,7 +37,7 @@ pub(crate) struct SyncProgress {
 }
 
 impl SyncProgress {
-    /// `None` where the node has what its leader has.
+    /// Returns the sync progress, or `None` if the node has caught up with its leader.
     pub(crate) fn of(api: &Api) -> Option<Self> {
         let current = api.store.head_number();
         api.cluster().syncing.map(|syncing| Self {

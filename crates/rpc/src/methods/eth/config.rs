@@ -31,10 +31,10 @@ const BY_TIME: [Fork; 10] = [
 /// The result of `eth_config`.
 #[derive(Debug, Serialize)]
 struct Config {
-    /// `None` where no fork that begins at a time has come.
+    /// The active fork, or `None` if no timestamp-based fork has activated.
     current: Option<ForkConfig>,
     next: Option<ForkConfig>,
-    /// Only where there is a next one.
+    /// The last scheduled fork. Present only if there is a next fork.
     last: Option<ForkConfig>,
 }
 

@@ -99,9 +99,9 @@ fn gas_allowance(simulation: &mut Simulation<'_>, request: &TransactionRequest) 
 
 /// The result of a run with one gas limit.
 enum Attempt {
-    /// It is enough; gas used after refunds, and at the highest.
+    /// The gas limit is sufficient. `used` is the gas used after refunds, and `peak` the highest usage.
     Ok { used: u64, peak: u64 },
-    /// It is too little.
+    /// The gas limit is too low.
     OutOfGas,
     /// No gas limit helps.
     Failed(RpcError),
@@ -130,7 +130,7 @@ impl Search<'_> {
         }
     }
 
-    /// Nothing to run at the other end.
+    /// Returns whether the transaction is a plain transfer, which executes no code.
     fn is_plain_transfer(&mut self) -> RpcResult<bool> {
         let TxKind::Call(to) = self.tx.kind else { return Ok(false) };
         if !self.tx.data.is_empty() || !self.tx.authorization_list.is_empty() {

@@ -39,7 +39,7 @@ use revm::{
     primitives::hardfork::SpecId,
 };
 
-/// The state that calls run on, with what they read cached.
+/// The state that calls run on, with a cache of their reads.
 pub(crate) type CallState = CacheDB<StateDatabase<StateView>>;
 
 /// The parameters of `eth_call` and its kin: the call, its block, and overrides of the state and of the block.
@@ -50,16 +50,16 @@ pub(crate) type CallParams =
 pub(crate) struct Simulation<'a> {
     pub(crate) state: CallState,
     pub(crate) env: EvmEnv,
-    /// Accounts that are not as they were; with where to a precompile goes that was there.
+    /// The overridden accounts, each with the address to which its precompile is moved, if any.
     pub(crate) overridden: Vec<(Address, Option<Address>)>,
-    /// In anvil's, a call has the gas that it asks for, or that of its block, and sees the base fee at any price.
+    /// The RPC dialect. In anvil's, a call gets the gas that it requests or the block's limit, and sees the base fee at any price.
     dialect: Dialect,
     cancel: &'a CancelToken,
 }
 
 /// Errors that end a run before there is a result.
 pub(crate) enum RunError {
-    /// It cannot be included in any block.
+    /// The transaction is invalid and cannot be included in any block.
     Invalid(InvalidTransaction),
     /// Anything else.
     Other(RpcError),
@@ -142,7 +142,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// Changes what calls see of their block.
+    /// Applies overrides to the block environment that calls see.
     pub(crate) fn override_block(&mut self, overrides: Option<BlockOverrides>) {
         if let Some(overrides) = overrides {
             apply_block_overrides(overrides, &mut self.state, &mut self.env.block_env);
@@ -156,7 +156,7 @@ impl<'a> Simulation<'a> {
         };
         self.overridden = overrides.iter().map(moved).collect();
         if !self.overridden.is_empty() {
-            // Only to see whether it can be done: each run has precompiles of its own.
+            // This only validates the overrides, because each run creates its own precompiles.
             let env = self.env.clone();
             let mut evm = EthEvmFactory::default().create_evm(&mut self.state, env);
             replace_precompiles(evm.precompiles_mut(), &self.overridden)?;
@@ -170,8 +170,8 @@ impl<'a> Simulation<'a> {
         if self.cancel.is_set() { Err(timeout_error()) } else { Ok(()) }
     }
 
-    /// The request as the EVM takes it. Without a gas limit it gets the cap; without a price it pays
-    /// nothing and sees a base fee of zero, as in geth.
+    /// Converts a request to an EVM transaction. As in geth, the gas limit defaults to the cap, and a request without a gas price
+    /// pays nothing and sees a base fee of zero.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
         if self.dialect.is_anvil() && request.max_fee_per_gas.is_some_and(is_tip_above) {
@@ -204,13 +204,13 @@ impl<'a> Simulation<'a> {
         Ok(tx)
     }
 
-    /// Runs a transaction; nothing is kept.
+    /// Runs a transaction without committing its state changes.
     pub(crate) fn run(&mut self, tx: TxEnv) -> Result<ExecutionResult, RunError> {
         let mut stopper = self.stopper();
         self.run_with(tx, &mut stopper).map(|ran| ran.result)
     }
 
-    /// Runs a transaction under an inspector, which must stop at a cancel. What it changes is not written.
+    /// Runs a transaction with an inspector, without committing its state changes. The inspector must stop on cancellation.
     pub(crate) fn run_with<I>(
         &mut self,
         tx: TxEnv,
@@ -276,7 +276,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    /// An inspector that ends a run when its client is gone.
+    /// Returns an inspector that aborts execution when the request is cancelled.
     pub(crate) fn stopper(&self) -> CancelInspector {
         CancelInspector { cancel: self.cancel.clone(), step_count: 0 }
     }
@@ -317,7 +317,7 @@ fn evm_error(error: EVMError<DatabaseError>) -> RpcError {
     }
 }
 
-/// Ends a run whose client is gone or whose time is up.
+/// An inspector that aborts execution when the client disconnects or the request times out.
 #[derive(Clone, Debug)]
 pub(crate) struct CancelInspector {
     cancel: CancelToken,
@@ -329,9 +329,9 @@ impl<CTX> Inspector<CTX> for CancelInspector {
         // Every 256th instruction: a look costs more than most instructions do.
         self.step_count = self.step_count.wrapping_add(1);
         if self.step_count == 0 && self.cancel.is_set() {
-            // Each frame up to the first ends in the same way; `run_with` names the real reason.
+            // All parent frames halt in the same way. `run_with` reports the real reason.
             interpreter.halt(InstructionResult::OutOfGas);
-            // So that the caller's next step looks again.
+            // Make the calling frame's next step check for cancellation again.
             self.step_count = u8::MAX;
         }
     }

@@ -21,7 +21,7 @@ const ORACLE_BLOCK_COUNT: u64 = 20;
 const ORACLE_TIPS_PER_BLOCK: usize = 3;
 /// The percentile of those tips that it suggests (geth: 60 %).
 const ORACLE_PERCENTILE: usize = 60;
-/// The suggested tip where a higher one buys nothing, wei.
+/// The suggested tip in wei when a higher tip would bring no advantage.
 const TIP_DEFAULT: u128 = 1;
 
 pub(crate) fn register(module: &mut Module) {
@@ -47,7 +47,7 @@ impl Api {
         if self.finality.is_none() {
             return Ok(TIP_DEFAULT.max(least.into()));
         }
-        // Every wallet asks before every transaction, and large blocks take long to look through.
+        // Cache the result: wallets request it before every transaction, and scanning large blocks is slow.
         let known = self.tip_at.lock().filter(|(number, _)| *number == head);
         let tip = match known {
             Some((_, tip)) => tip,
@@ -78,7 +78,7 @@ impl Api {
         Ok(tips.get(place).copied().unwrap_or(TIP_DEFAULT))
     }
 
-    /// Base fee of the block to come; `None` before London.
+    /// Returns the next block's base fee, or `None` before London.
     pub(crate) fn next_base_fee(&self) -> Option<u64> {
         let head = self.store.head();
         let wanted = self.store.development().controls.next.base_fee;
@@ -91,7 +91,7 @@ impl Api {
         self.spec().next_base_fee(&head)
     }
 
-    /// Wei a blob gas in the block to come; 0 before Cancun.
+    /// Returns the next block's blob base fee in wei, or 0 before Cancun.
     pub(crate) fn blob_base_fee(&self) -> u128 {
         let head = self.store.head();
         let params = self.spec().blob_params(head.timestamp);

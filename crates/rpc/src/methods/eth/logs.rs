@@ -138,7 +138,7 @@ impl Api {
             let Some(block) = self.store.block(number)? else { continue };
             let before = logs.len();
             logs.extend(filter.matching_logs(&block));
-            // In JSON a byte has two digits.
+            // Hex encoding doubles the size.
             data_bytes +=
                 logs[before..].iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
             // A single block is always returned whole.
@@ -160,7 +160,7 @@ impl Api {
     }
 }
 
-/// Bytes that a log takes in a response beside its data, at most.
+/// Maximum size of a log in a response, in bytes, excluding its data.
 const LOG_BYTES: usize = 900;
 
 impl Api {
@@ -195,7 +195,7 @@ impl Api {
     }
 }
 
-/// Whether a query may ask for blocks `from` to `to`.
+/// Checks that `from` to `to` is a valid block range for a query.
 pub(crate) fn check_range(from: u64, to: u64, head: u64) -> RpcResult<()> {
     if from > to {
         return Err(reversed_range());

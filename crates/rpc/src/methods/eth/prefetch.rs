@@ -1,4 +1,4 @@
-//! Fetches what transactions read of a fork's base before they are admitted, so that the builder of blocks need not wait.
+//! Prefetches the upstream state that transactions read on a fork before they are admitted, so that block building need not wait.
 
 use crate::{
     context::{api::Api, fork::TrialScope},
@@ -83,7 +83,7 @@ impl Api {
     }
 }
 
-/// The gateway says what is wrong with bytes that are no transaction.
+/// Decodes a transaction and recovers its sender. Returns `None` for invalid bytes, for which the gateway reports the error.
 fn decode(raw: &Bytes) -> Option<(Address, TxEnvelope)> {
     let tx = TxEnvelope::decode_2718_exact(raw).ok()?;
     Some((impersonated_sender(tx.signature()).or_else(|| tx.recover_signer().ok())?, tx))

@@ -29,15 +29,15 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Hands a raw transaction to the gateway and waits for its verdict. The same transaction sent again
-    /// is the same success, whether it waits in the pool or is in a block by now.
+    /// Submits a raw transaction to the gateway and waits for the verdict. Resubmitting a transaction also succeeds, whether it is
+    /// still in the pool or already in a block.
     pub(crate) async fn submit(self: &Arc<Self>, raw: Bytes) -> Verdict {
         let mut verdicts = self.submit_all(vec![raw]).await;
         verdicts.pop().unwrap_or(Err(SubmitError::ShuttingDown))
     }
 
-    /// Submits the transactions of one batch, and returns one verdict each. They go to the gateway as one and
-    /// come back as one, which costs a tenth of as many calls.
+    /// Submits a batch of transactions and returns one verdict for each. The batch makes a single round trip to the gateway, which
+    /// costs a tenth as much as separate calls.
     pub(crate) async fn submit_all(self: &Arc<Self>, raw: Vec<Bytes>) -> Vec<Verdict> {
         self.wait_for_inclusion(self.admit_all(raw).await).await
     }
@@ -132,7 +132,7 @@ fn is_impersonated(raw: &Bytes) -> bool {
     tx.is_ok_and(|tx| blockraft_primitives::impersonated_sender(tx.signature()).is_some())
 }
 
-/// EIP-7966. A change of leader does not end the wait, which only looks at blocks.
+/// Submits a transaction and waits for its receipt (EIP-7966). The wait only watches blocks, so it survives a leader change.
 async fn send_sync(
     api: Arc<Api>,
     (raw, timeout): (Bytes, Option<Quantity>),

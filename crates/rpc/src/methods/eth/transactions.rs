@@ -1,4 +1,4 @@
-//! Transactions and their receipts. What is not there is `null`, never an error.
+//! Methods for transactions and receipts. An unknown transaction yields `null`, never an error.
 
 use crate::{
     context::{api::Api, convert},
@@ -34,7 +34,7 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::Read, names, raw_at);
 }
 
-/// Whether the block of the transaction that the first argument names is short, or there is none.
+/// Returns whether the block of the transaction named by the first parameter is cheap to read, or there is no such block.
 fn is_in_short_block(api: &Api, params: &Params<'_>) -> bool {
     let location = params::first(params).and_then(|hash| Ok(api.store.transaction(&hash)?));
     location.is_ok_and(|location| location.is_none_or(|at| api.is_short(at.block.into())))
@@ -54,8 +54,8 @@ impl Api {
         Ok(Some(convert::receipt(&self.spec(), &block, index, first_log)))
     }
 
-    /// The pool is asked first: a transaction leaves it only after its block is visible, so one that moves
-    /// from pool to chain meanwhile is found in one of them.
+    /// Looks up a transaction in the pool and then in the chain. A transaction leaves the pool only after its block is visible, so
+    /// this order cannot miss one that is included concurrently.
     fn transaction_by_hash(&self, hash: &B256) -> RpcResult<Option<RpcTransaction>> {
         let pooled = self.pool.read().by_hash(hash).map(|(_, tx)| tx.clone());
         if let Some((block, index)) = self.locate(hash)? {
@@ -91,7 +91,7 @@ fn by_sender_and_nonce(
     Ok(pooled.find(|tx| tx.nonce() == nonce).map(convert::pending_transaction))
 }
 
-/// All of the pool that could go into the next block.
+/// Returns the pool's executable transactions.
 fn pending_transactions(api: &Api) -> Vec<RpcTransaction> {
     let content = api.pool.read().content();
     let executable = content.values().flat_map(|sender| &sender.executable);

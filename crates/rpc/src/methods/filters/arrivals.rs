@@ -6,7 +6,7 @@ use blockraft_primitives::{Transaction, limits::RPC_FILTER_PENDING_BYTES_MAX};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::sync::broadcast::{self, error::TryRecvError};
 
-/// Memory of a decoded transaction beside its encoded bytes.
+/// Memory overhead of a decoded transaction in addition to its encoded bytes.
 const DECODED_BYTES: usize = 512;
 
 /// The queue. A position counts the transactions that have entered it.
@@ -47,7 +47,7 @@ impl Arrivals {
         }
     }
 
-    /// Moves what the chain has published into the queue. Beyond the limit, the oldest transactions are evicted.
+    /// Moves newly published transactions into the queue, evicting the oldest ones above the limit.
     fn receive(&mut self) {
         while let Some(receiver) = &mut self.receiver {
             match receiver.try_recv() {

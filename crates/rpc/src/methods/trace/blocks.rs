@@ -1,4 +1,4 @@
-//! `debug_…` methods that run a whole block again: one that a client brings, the roots on its way, what it changed.
+//! `debug_…` methods that re-execute a whole block: to trace a supplied block, or to get intermediate roots or state changes.
 
 use super::{
     env_of,

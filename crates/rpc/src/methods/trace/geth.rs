@@ -131,7 +131,7 @@ fn trace_call(
     .0)
 }
 
-/// Each call finds what those before it left; one list of traces for each bundle.
+/// Traces calls in sequence, each on the state left by the previous ones. Returns one list of traces for each bundle.
 fn trace_call_many(
     api: &Api,
     (bundles, context, options): (
@@ -171,7 +171,7 @@ impl TxPosition {
     }
 }
 
-/// Runs a transaction under the tracer that is asked for; also returns what became of it.
+/// Runs a transaction with the requested tracer, and returns the trace and the execution result.
 fn trace(
     simulation: &mut Simulation<'_>,
     tx: TxEnv,
@@ -184,7 +184,7 @@ fn trace(
             trace_with_each(simulation, tx, position, options, room)
         }
         Some(GethDebugTracerType::JsTracer(code)) if !code.is_empty() => {
-            // JavaScript is an object, a name is none.
+            // A JavaScript tracer is an object literal, so text without a brace is an unknown tracer name.
             if !code.contains('{') {
                 return Err(RpcError::invalid_params(format!("unknown tracer: {code}")));
             }
@@ -300,7 +300,7 @@ fn trace_built_in(
     Ok((trace, ran))
 }
 
-/// Ends a run whose steps, each with a copy of the stack, take too much memory. The library's limit does not count them.
+/// An inspector that halts execution when the steps' stack copies use too much memory. The library's limit does not count them.
 struct StackLimit {
     /// `None` for a tracer that keeps no steps.
     bytes_left: Option<usize>,

@@ -174,7 +174,7 @@ pub(crate) fn call(
     Ok(trace(&mut simulation, &tx, &types, &mut TraceBudget::default())?.0)
 }
 
-/// Each call finds what those before it left.
+/// Traces calls in sequence, each on the state left by the previous ones.
 fn call_many(
     api: &Api,
     (calls, block): (Vec<(TransactionRequest, Types)>, Option<BlockId>),
@@ -184,7 +184,7 @@ fn call_many(
     let (mut traces, mut room) = (Vec::new(), TraceBudget::default());
     let env = simulation.env.clone();
     for (request, types) in calls {
-        // A call that pays nothing has changed the base fee for itself.
+        // Restore the environment, because a call without a gas price sets the base fee to zero.
         simulation.env = env.clone();
         let tx = simulation.transaction(request)?;
         let (results, changed) = trace(&mut simulation, &tx, &types, &mut room)?;
@@ -258,7 +258,7 @@ fn calls() -> Types {
     Types::from_iter([TraceType::Trace])
 }
 
-/// Runs a transaction and notes what is asked for; also returns what it changed.
+/// Runs a transaction and returns the requested trace types along with its state changes.
 fn trace(
     simulation: &mut Simulation<'_>,
     tx: &TxEnv,

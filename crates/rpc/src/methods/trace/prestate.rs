@@ -1,4 +1,4 @@
-//! geth's `prestateTracer`: accounts as they were before a transaction, or what it changed of them.
+//! geth's `prestateTracer`: returns the accounts as they were before a transaction, or the transaction's changes to them.
 
 use crate::{
     error::{RpcError, RpcResult},
@@ -20,7 +20,7 @@ pub(super) struct Options {
     diff_mode: bool,
     disable_code: bool,
     disable_storage: bool,
-    /// Accounts that were not there before are shown as well.
+    /// Whether to include accounts that did not exist before the transaction.
     include_empty: bool,
 }
 

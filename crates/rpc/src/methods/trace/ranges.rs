@@ -37,7 +37,7 @@ pub(super) fn register(module: &mut Module) {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StorageRange {
-    /// By the slots' hashes.
+    /// The slots, keyed by their hashes.
     storage: BTreeMap<B256, Slot>,
     /// The first one that did not fit.
     next_key: Option<B256>,
@@ -160,7 +160,7 @@ fn first_key(bytes: &Bytes) -> B256 {
     B256::right_padding_from(&bytes[..bytes.len().min(32)])
 }
 
-/// Writes blocks to disk until this one is there.
+/// Persists queued blocks until block `number` is on disk.
 fn persist_through(api: &Api, number: u64) -> RpcResult<u64> {
     while api.store.persisted_head() < number {
         api.store.persist()?;

@@ -1,6 +1,5 @@
-//! Tracers in JavaScript. They run in a process of their own, the *script host*: within one of its functions a script can
-//! ask for any amount of time and memory, and nothing inside the process could stop it. The host asks for the state that
-//! it needs.
+//! JavaScript tracers. They run in a separate process, the *script host*, because a script function can consume unbounded time and
+//! memory and cannot be interrupted in-process. The host requests the state that it needs from the node.
 
 mod host;
 
@@ -68,7 +67,7 @@ enum Message {
     BlockHash(u64),
     /// The script's result.
     Result(Value),
-    /// Why there is none.
+    /// The reason why there is no result.
     Failure(String),
 }
 
@@ -110,7 +109,7 @@ impl Scripts {
     }
 }
 
-/// The node's end of a script host, which ends with it.
+/// The node's handle to a script host. Dropping it kills the process.
 #[derive(Debug)]
 struct ScriptHost {
     process: Child,
@@ -232,7 +231,7 @@ fn write_line(output: &mut impl Write, message: &impl Serialize) -> std::io::Res
     output.flush()
 }
 
-/// The next line as a message; `None` at the end, and for a line that is none or too long for a response.
+/// Reads the next line as a message. Returns `None` at the end of input, or if the line is invalid or too long for a response.
 fn read_line<T: DeserializeOwned>(input: &mut impl BufRead) -> Option<T> {
     let mut line = Vec::new();
     input.take(RPC_RESPONSE_BYTES_MAX.into()).read_until(b'\n', &mut line).ok()?;

@@ -1,5 +1,5 @@
-//! geth's struct logger: every step of a run. Steps are written as text when they are made, so that a long trace takes no
-//! more memory than its response.
+//! geth's struct logger, which records every execution step. Steps are serialized immediately, so that a long trace needs no more
+//! memory than its response.
 
 use alloy_primitives::{Address, B256, Bytes, U256, hex, map::AddressMap};
 use alloy_rpc_types_trace::geth::{GethDefaultTracingOptions, StructLog};
@@ -60,7 +60,7 @@ struct Frame {
 }
 
 impl StructLogs {
-    /// For one transaction, whose steps may take this many bytes.
+    /// Creates a logger for one transaction, whose steps may occupy up to `room` bytes.
     pub(super) fn new(options: GethDefaultTracingOptions, room: usize) -> Self {
         let left = options.limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX);
         let (text, storage) = (Vec::new(), AddressMap::default());
@@ -143,7 +143,7 @@ impl<CTX> Inspector<CTX> for StructLogs {
     fn step(&mut self, interpreter: &mut Interpreter, _: &mut CTX) {
         self.step = None;
         if self.is_overfull() {
-            // The callers end in the same way.
+            // All parent frames halt in the same way.
             interpreter.halt(InstructionResult::OutOfGas);
         } else if self.left > 0 {
             self.left -= 1;
@@ -193,7 +193,7 @@ impl<CTX> Inspector<CTX> for StructLogs {
     }
 }
 
-/// geth's sentence (`core/vm/errors.go`) for a step that ends its call.
+/// Returns geth's error message (`core/vm/errors.go`) for a step that halts its call.
 fn error_text(result: InstructionResult, op: &str) -> String {
     use InstructionResult as Of;
     match result {

@@ -1,4 +1,4 @@
-//! The state of a simulated block, which notes what is loaded and changed (EIP-7928).
+//! Records the state reads and writes of a simulated block for its block access list (EIP-7928).
 
 use crate::methods::eth::evm::CallState;
 use alloy_primitives::{Address, B256, U256, map::AddressMap};
@@ -8,7 +8,7 @@ use revm::{
     state::{Account, AccountInfo, Bytecode},
 };
 
-/// A state that records what is loaded and changed. Notes nothing before Amsterdam.
+/// A state wrapper that records reads and writes. It records nothing before Amsterdam.
 #[derive(Debug)]
 pub(super) struct AccessRecorder<'a> {
     pub(super) state: &'a mut CallState,

@@ -5,8 +5,8 @@ use alloy_primitives::Address;
 use blockraft_primitives::{Account, AccountChange, AccountDiff, SlotChange, StateDiff};
 use revm::database::{AccountState, DbAccount};
 
-/// All that differs from the state below, and some that does not, sorted. Without codes: a root needs none.
-/// Before EIP-161 empty accounts stay.
+/// Returns the sorted diff against the underlying state, which may include unchanged entries. Bytecode is omitted, because the
+/// state root does not need it. Empty accounts are kept before EIP-161.
 pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
     let changed =
         |(address, account): (&Address, &DbAccount)| change(*address, account, keeps_empty);
@@ -17,7 +17,7 @@ pub(crate) fn changes(state: &CallState, keeps_empty: bool) -> StateDiff {
 
 fn change(address: Address, account: &DbAccount, keeps_empty: bool) -> Option<AccountDiff> {
     let is_gone = match account.account_state {
-        // Only read.
+        // The account was only read.
         AccountState::None => return None,
         AccountState::NotExisting => true,
         AccountState::Touched | AccountState::StorageCleared => {

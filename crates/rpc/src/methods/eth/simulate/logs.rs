@@ -14,12 +14,12 @@ const ETHER: Address = address!("eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee");
 /// `Transfer(address,address,uint256)`.
 const TRANSFER: B256 = b256!("ddf252ad1be2c89b69c2b068fc378daa952ba7f163c4a11628f55a4df523b3ef");
 
-/// The logs of a call. As in geth, those that a failure took back keep their numbers, and leave holes in `logIndex`.
+/// The logs of a call. As in geth, reverted logs still consume their indexes, which leaves gaps in `logIndex`.
 #[derive(Debug, Default)]
 pub(super) struct NumberedLogs {
     /// Each with its number in the call.
     pub(super) kept: Vec<(usize, Log)>,
-    /// All that were emitted.
+    /// Number of logs emitted, including reverted ones.
     pub(super) count: usize,
 }
 

@@ -64,8 +64,8 @@ fn number_after(last: u64, wanted: Option<U256>) -> RpcResult<u64> {
 }
 
 impl PlannedBlock {
-    /// The header as far as it is known before the block runs. What is not overridden stays as it is in the
-    /// parent; only where the rules of real blocks are asked for, the base fee follows from it.
+    /// Builds the header fields that are known before execution. The fee recipient and gas limit default to the parent's. The
+    /// base fee is derived from the parent only if `base_fee_moves` is set.
     pub(super) fn header(
         &self,
         spec: &ChainSpec,

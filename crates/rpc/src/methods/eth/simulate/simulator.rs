@@ -53,7 +53,7 @@ pub(super) struct Simulator<'a> {
     api: &'a Api,
     options: Options,
     simulation: Simulation<'a>,
-    /// Number of the block that everything stands on.
+    /// Number of the block on which the simulation is based.
     base: u64,
     parent: Sealed<Header>,
     /// Gas that the request may still use.
@@ -66,7 +66,7 @@ struct BlockResults {
     transactions: Vec<Transaction>,
     receipts: Vec<Receipt>,
     gas_used: GasUsed,
-    /// From Amsterdam on.
+    /// The block access list builder, present from Amsterdam on.
     accesses: Option<AccessListBuilder>,
     steps: u64,
     /// The result and the logs of each call, including its ether transfers.
@@ -74,7 +74,7 @@ struct BlockResults {
 }
 
 impl BlockResults {
-    /// The state for the block's next step: what comes before the calls, each of them, and what comes after.
+    /// Returns the recording state for the block's next step: the pre-execution changes, one call, or the post-execution changes.
     fn recorder<'s>(&'s mut self, state: &'s mut CallState) -> AccessRecorder<'s> {
         if let Some(accesses) = &mut self.accesses {
             accesses.begin_step(self.steps);
@@ -216,7 +216,7 @@ impl<'a> Simulator<'a> {
         Ok(())
     }
 
-    /// Runs a transaction and keeps what it changes.
+    /// Runs a transaction and commits its state changes.
     fn transact(
         &mut self,
         tx: &Transaction,
@@ -232,7 +232,7 @@ impl<'a> Simulator<'a> {
             // The EVM never takes it; without validation, as in geth, nonces begin again after it.
             env.nonce = 0;
         }
-        // A call without a price pays nothing, unless the rules of real blocks are asked for.
+        // A call without a gas price pays nothing, unless validation is requested.
         let is_free = tx.max_fee_per_gas() == 0 && tx.max_priority_fee_per_gas().unwrap_or(0) == 0;
         self.simulation.env.cfg_env.disable_base_fee = is_free && !validation;
         // From Amsterdam on the EVM itself logs them (EIP-7708).
@@ -267,7 +267,7 @@ impl<'a> Simulator<'a> {
         }
     }
 
-    /// The transaction that a call stands for, with what it leaves out, and with no signature.
+    /// Builds the unsigned transaction for a call, filling in the missing fields.
     fn transaction(
         &mut self,
         header: &Header,

@@ -25,7 +25,7 @@ use std::{
 /// The JavaScript that wraps every script.
 const GUARD: &str = include_str!("guard.js");
 
-/// Runs transactions under scripts for the node at the other end, until it is gone. The caller limits the process.
+/// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource limits of the process.
 pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     let node = Node(RefCell::new((input, output)));
     while let Some(job) = node.receive::<Job>() {
