@@ -38,7 +38,7 @@ type Fetch = Shared<BoxFuture<'static, Result<(), ForkError>>>;
 
 /// The state of another chain after one block. Clones share everything.
 ///
-/// As a [`StateReader`] it blocks until a missing value has come. A [`Trial`](crate::Trial) does not.
+/// As a [`StateReader`], it blocks until a missing value has been fetched. A [`Trial`](crate::Trial) does not block.
 #[derive(Clone)]
 pub struct Base(Arc<Inner>);
 
@@ -144,7 +144,7 @@ impl Base {
         };
         let Err(error) = fetches.await else { return Ok(()) };
         let values = self.values();
-        // A slot says more than its account.
+        // Name the last missing key in the error, because a slot is more specific than its account.
         let Some(key) = keys.iter().rev().find(|key| !values.has(key)) else { return Ok(()) };
         Err(StateError::Remote(format!(
             "cannot read {key} at block {} of the forked chain: {error}",
@@ -189,7 +189,7 @@ impl Base {
         block_in_place(|| futures::executor::block_on(self.fetch_guessed(keys)))
     }
 
-    /// Makes a call whose result cannot change, and remembers a result other than `null`. `is_final` says whether it may.
+    /// Makes a call and caches its result, if the result is not `null` and `is_final` confirms that it cannot change.
     pub async fn call_cached(&self, call: Call, is_final: impl FnOnce(&str) -> bool) -> Outcome {
         self.call_cached_with(call, Retry::Full, is_final).await
     }
@@ -323,7 +323,8 @@ impl Base {
             own.iter().for_each(|key| drop(in_flight.remove(key)));
             fetched
         };
-        // A task, because others may wait when this reader has gone. It needs the lock before it ends, so its keys are listed by then.
+        // Spawn a task, because other readers may still wait after this one is dropped. The task needs the lock before it finishes,
+        // so its keys are registered by then.
         let task = self.0.runtime.spawn(fetch);
         let stopped = ForkError::Unreachable {
             host: self.upstream().host(),
@@ -362,7 +363,7 @@ impl StateReader for Base {
         self.read(Key::Slot(address, slot), |values| values.slot(address, slot))
     }
 
-    /// JSON-RPC cannot tell, so an account without nonce and code is taken to have none.
+    /// Always returns `false`: JSON-RPC cannot report this, so an account without nonce and code is assumed to have no storage.
     fn has_storage(&self, _: Address) -> Result<bool, StateError> {
         Ok(false)
     }

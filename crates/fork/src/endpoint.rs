@@ -43,7 +43,7 @@ enum Transport {
 struct Response {
     #[serde(default)]
     id: Value,
-    /// `null` is a result; a missing one is none.
+    /// The result. `None` means that the field is absent, since `null` is a valid result.
     #[serde(default, deserialize_with = "present")]
     result: Option<Box<RawValue>>,
     error: Option<Value>,

@@ -17,7 +17,7 @@ pub struct RemoteError {
     /// The error's code.
     #[serde(default)]
     pub code: i32,
-    /// Its text, without the secrets of the URL.
+    /// The error message, with the URL's secrets redacted.
     #[serde(default)]
     pub message: String,
     /// Revert data, for example.
@@ -165,7 +165,7 @@ pub enum ForkError {
     BeyondHead {
         /// Scheme, host and port.
         host: String,
-        /// The block asked for.
+        /// The requested block number.
         number: u64,
         /// The upstream's last block.
         head: u64,

@@ -63,8 +63,8 @@ impl Fetcher {
         }
     }
 
-    /// Fetches keys concurrently, and adds what is served to `records`, also if other keys fail. Where the upstream refuses a
-    /// method or a block hash, plainer requests follow, and are used from then on if they succeed.
+    /// Fetches keys concurrently and adds the returned values to `records`, even if other keys fail. If the upstream rejects a
+    /// method or a block hash, falls back to more basic requests, and keeps using them if they succeed.
     pub(crate) async fn fetch(
         &self,
         origin: &Origin,

@@ -17,13 +17,13 @@ use tokio::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogProgress {
     pub(crate) added: u64,
-    /// Those of them whose values are all in the log.
+    /// The part of `added` whose values are all in the log.
     logged: u64,
-    /// Nothing is logged any more.
+    /// Whether logging has stopped.
     is_closed: bool,
 }
 
-/// The values that wait for the log, for the one task that puts them there. Dropping it ends all waits.
+/// The queue of fetched values that are not yet in the log, owned by the task that logs them. Dropping it releases all waiters.
 #[derive(Debug)]
 pub struct UnloggedValues {
     base: Base,
@@ -111,8 +111,8 @@ impl Base {
 }
 
 impl UnloggedValues {
-    /// Passes values to `log` as they are fetched, without end. Those that the log lacks afterwards are passed again. The second
-    /// argument of `log` must be the last value of each entry, see [`Base::owns`].
+    /// Passes values to `log` as they are fetched, and never returns. Values that are still missing from the log afterwards are
+    /// retried. The second argument of `log` must be the last value of each entry, see [`Base::owns`].
     pub async fn keep_logged<F: Future<Output = ()> + Send>(
         mut self,
         log: impl Fn(Vec<BaseValue>, BaseValue) -> F + Send + Sync,

@@ -14,7 +14,7 @@ const HEAD_LAG_MAX: u64 = 2;
 pub enum OriginBlock {
     /// This many blocks below the upstream's head.
     BelowHead(u64),
-    /// By number.
+    /// The block with this number.
     Number(u64),
 }
 
@@ -80,7 +80,7 @@ impl Origin {
         })
     }
 
-    /// Pins a block. The chain id is asked for unless it is given. Fails if an endpoint has another chain or block.
+    /// Pins a block. Queries the chain id unless it is given. Fails if an endpoint serves a different chain or block.
     pub async fn resolve(
         upstream: &Upstream,
         block: OriginBlock,

@@ -6,13 +6,13 @@ use tokio::time::Instant;
 
 /// The compute units that providers charge for a read, on average.
 const UNITS_PER_CALL: u32 = 17;
-/// The time for which the pace holds after the last rate limit.
+/// How long throttling lasts after the last rate-limit response.
 const PACE_DURATION: Duration = Duration::from_secs(10);
 
 pub(crate) struct Pace {
-    /// `None` keeps no pace.
+    /// The rate limit in compute units per second. `None` disables throttling.
     units_per_second: Option<u32>,
-    /// The time of the next request, and the end of the pace.
+    /// The earliest time of the next request, and the time at which throttling ends.
     schedule: Mutex<Option<(Instant, Instant)>>,
 }
 
@@ -21,7 +21,7 @@ impl Pace {
         Self { units_per_second, schedule: Mutex::default() }
     }
 
-    /// Starts the pace, or extends it.
+    /// Starts throttling, or extends it.
     pub(crate) fn start(&self, now: Instant) {
         *self.schedule.lock() = Some((now, now + PACE_DURATION));
     }

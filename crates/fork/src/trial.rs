@@ -65,7 +65,7 @@ impl Guesses {
         }
     }
 
-    /// Records the read of an unknown value, and returns whether the run may go on. The first guess of a run is always allowed.
+    /// Records the read of an unknown value, and returns whether the run may continue. The first guess of a run is always allowed.
     fn guess(&mut self, key: Key, cost: usize) -> bool {
         if self.guessed.contains(&key) {
             return true;
@@ -107,8 +107,8 @@ impl Trial {
         !self.guesses.lock().missing.is_empty()
     }
 
-    /// Ends a run, and returns the keys that it has guessed, for [`Base::fetch_guessed`]. Unless there are none, the result of
-    /// the run is void.
+    /// Ends a run and returns the keys whose values it guessed, for [`Base::fetch_guessed`]. The run's result is valid only if
+    /// there are none.
     pub fn take_missing(&self) -> Vec<Key> {
         self.guesses.lock().end_run()
     }

@@ -53,7 +53,7 @@ impl Call {
 /// How long a failing call is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Every transient failure is retried as the options say.
+    /// Retries every transient failure according to the options.
     Full,
     /// A broken connection or an HTTP server error is retried only once. For calls that have a fallback.
     Brief,
@@ -70,7 +70,7 @@ pub struct UpstreamOptions {
     pub retries: u32,
     /// First pause between attempts; later ones double.
     pub backoff: Duration,
-    /// The provider's compute units a second; `None` keeps no pace.
+    /// The provider's limit in compute units per second. `None` disables throttling.
     pub units_per_second: Option<u32>,
     /// Every request fails without being made.
     pub is_offline: bool,
@@ -330,7 +330,7 @@ impl Upstream {
                     is_retried[index] = true;
                     round.error = Some(error.clone());
                 }
-                // The first JSON-RPC error says more than another endpoint's failure.
+                // Keep the first JSON-RPC error, which is more informative than another endpoint's failure.
                 if turn == 0
                     || request.outcomes[index].as_ref().is_err_and(|first| first.remote().is_none())
                 {
@@ -371,7 +371,7 @@ impl Upstream {
         attempt.finish()
     }
 
-    /// Sends one request, within the limit on concurrent requests and the pace.
+    /// Sends one request, subject to the concurrency limit and throttling.
     pub(crate) async fn send_once(&self, endpoint: &Endpoint, calls: Vec<&Call>) -> Vec<Outcome> {
         let Shared { requests, pace, .. } = &*self.shared;
         let _permit = requests.acquire().await.expect("the semaphore is never closed");

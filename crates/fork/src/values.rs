@@ -31,7 +31,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// Something that the upstream has said and that cannot change.
+/// An immutable value returned by the upstream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
@@ -94,7 +94,7 @@ struct EncodedAccount {
 
 /// Encoded values are RLP.
 pub(crate) struct Values {
-    /// All values; with a log, those that it does not have yet.
+    /// All values or, if there is a log, those that are not yet in it.
     memory: B256Map<Bytes>,
     logged: Option<LoggedValues>,
     /// How the names of calls for the origin begin. Clients begin with that block, so it is kept like the state.
@@ -145,8 +145,8 @@ impl Values {
         self.memory.extend(values.into_iter().map(|value| (value.key, value.bytes)));
     }
 
-    /// Adds values of a file, which come in the order of their keys. A value that is known stays. Stops at the key of a value that
-    /// a reader would fail on.
+    /// Adds values read from a file, in key order, without overwriting known ones. Fails with the key of the first unreadable
+    /// value.
     pub(crate) fn restore(&mut self, values: Vec<BaseValue>) -> Result<(), B256> {
         for BaseValue { key, bytes } in values {
             if !self.is_readable(key, &bytes) {
@@ -249,7 +249,7 @@ impl Values {
         self.memory.entry(key).or_insert_with(|| alloy_rlp::encode(value).into());
     }
 
-    /// The log's value comes first: it is the same on every member.
+    /// Looks up a value, preferring the log's because it is identical on every member.
     fn bytes(&self, key: B256) -> Result<Option<Bytes>, StateError> {
         let logged = self.logged.as_ref().map_or(Ok(None), |logged| logged(&key))?;
         Ok(logged.or_else(|| self.memory.get(&key).cloned()))
