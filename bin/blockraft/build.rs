@@ -1,5 +1,5 @@
-//! Finds the commit that the program is built from: the variable `BLOCKRAFT_COMMIT`, or the checkout's. Without either, a
-//! source archive say, the program names its version alone.
+//! Determines the commit that the program is built from: `BLOCKRAFT_COMMIT`, or the checkout's. Without either, as in a source
+//! archive, the program reports only its version.
 #![allow(clippy::print_stdout, reason = "this is how a build script talks to cargo")]
 
 use std::{env, path::Path, process::Command};
@@ -24,7 +24,7 @@ fn main() {
 }
 
 fn commit_of_checkout() -> Option<String> {
-    // A copy of the sources may lie in somebody else's checkout.
+    // Check that git tracks this file: a copy of the sources may be inside an unrelated repository.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
     for file in ["HEAD", "logs/HEAD"] {
         let path = git(&["rev-parse", "--git-path", file])?;
@@ -35,7 +35,7 @@ fn commit_of_checkout() -> Option<String> {
     git(&["rev-parse", "HEAD"])
 }
 
-/// What git prints, if it is there and content.
+/// Runs git and returns its trimmed output, or `None` if git is missing or fails.
 fn git(arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;

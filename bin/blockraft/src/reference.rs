@@ -101,7 +101,7 @@ fn usage(arg: &Arg) -> String {
     }
 }
 
-/// The values to choose from, with what is said of each.
+/// Returns the possible values of an argument, each with its help text.
 fn choices(arg: &Arg) -> impl Iterator<Item = (String, Option<String>)> {
     let is_flag = matches!(arg.get_action(), ArgAction::SetTrue | ArgAction::Count);
     let values = if is_flag { Vec::new() } else { arg.get_possible_values() };
@@ -327,7 +327,7 @@ fn format_bytes(value: u64) -> String {
     group_digits(value)
 }
 
-/// In groups of three digits.
+/// Formats a number in groups of three digits.
 fn group_digits(value: u64) -> String {
     let digits = value.to_string();
     let groups =

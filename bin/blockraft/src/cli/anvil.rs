@@ -83,7 +83,7 @@ pub(crate) struct AnvilArgs {
     /// Base fee of the first block, wei.
     #[arg(long, visible_alias = "base-fee", value_name = "FEE")]
     pub(crate) block_base_fee_per_gas: Option<u64>,
-    /// Time of block 0, from which the clock goes on, seconds since 1970; now when absent.
+    /// Time of block 0, from which the clock continues, seconds since 1970; now when absent.
     #[arg(long)]
     pub(crate) timestamp: Option<u64>,
     /// Number of the first block.
@@ -197,11 +197,11 @@ enum Values {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// What it asks for is so here.
+    /// The node already behaves as the flag requests.
     Given,
     /// It changes nothing, for this reason.
     Without(&'static str),
-    /// The node would not be what was asked for.
+    /// The flag is unsupported and is rejected, for this reason.
     Refused(&'static str),
 }
 
@@ -280,7 +280,7 @@ impl OtherFlag {
 pub(crate) struct OtherFlags(Vec<&'static OtherFlag>);
 
 impl OtherFlags {
-    /// What to tell of flags without effect; fails where one cannot be followed.
+    /// Returns a note for each flag that has no effect. Fails if a flag is unsupported.
     pub(crate) fn check(&self) -> anyhow::Result<Vec<String>> {
         let mut notes = Vec::new();
         for flag in &self.0 {

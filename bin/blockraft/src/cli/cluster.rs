@@ -53,7 +53,7 @@ pub(crate) struct CertArgs {
     /// Node ids of the members, comma separated.
     #[arg(long, env = "BLOCKRAFT_NODE_ID", value_delimiter = ',', required = true)]
     pub(crate) node_id: Vec<NodeId>,
-    /// Make only what is missing, the authority too: for containers, which run this at every start.
+    /// Create only missing files, including the authority: for containers, which run this at every start.
     #[arg(long)]
     pub(crate) missing: bool,
     /// Days until they end.
@@ -94,7 +94,7 @@ impl RaftTlsArgs {
         }
     }
 
-    /// What they ask for; the files are read.
+    /// Reads the TLS files that these flags name and returns the security configuration.
     pub(crate) fn security(&self) -> anyhow::Result<Security> {
         let files = (&self.raft_tls_ca, &self.raft_tls_cert, &self.raft_tls_key);
         let (ca, cert, key) = match files {
@@ -176,7 +176,7 @@ pub(crate) struct RunningNodeArgs {
 /// `blockraft snapshot`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Write a running node's chain, state, history and pool to a file, or add what is new to a folder.
+    /// Write a running node's chain, state, history and pool to a file, or update a folder incrementally.
     Save {
         /// A file, which must not exist; a folder for incremental backups; or `-` for standard output.
         file: PathBuf,

@@ -68,7 +68,7 @@ pub(crate) struct RetryArgs {
 pub(crate) struct ForkArgs {
     #[command(flatten)]
     pub(crate) upstream: UpstreamArgs,
-    /// The block to go on from; the head when absent. A negative number counts back from the head.
+    /// The block to fork from; the head when absent. A negative number counts back from the head.
     #[arg(
         long,
         env = "BLOCKRAFT_FORK_BLOCK_NUMBER",
@@ -77,7 +77,7 @@ pub(crate) struct ForkArgs {
         allow_negative_numbers = true
     )]
     pub(crate) fork_block_number: Option<i64>,
-    /// Go on from the state just after this transaction. Only for `blockraft anvil`.
+    /// Fork from the state just after this transaction. Only for `blockraft anvil`.
     #[arg(long, value_name = "HASH", requires = "fork_url", conflicts_with = "fork_block_number")]
     pub(crate) fork_transaction_hash: Option<B256>,
     /// The other chain's id, so that it is not asked for.

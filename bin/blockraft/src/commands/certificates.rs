@@ -1,6 +1,6 @@
 //! `blockraft cluster ca|cert`: certificates for the connections between a cluster's members.
 //!
-//! Each cluster has an authority of its own; a certificate of it is what makes a machine a member.
+//! Each cluster has its own certificate authority. A machine is authenticated as a member by a certificate from it.
 
 use crate::{
     cli::{CaArgs, CertArgs, ClusterCommand, DEFAULT_CLUSTER_NAME},
@@ -29,7 +29,7 @@ const CA_KEY: &str = "ca.key";
 const DAY: Duration = Duration::from_secs(86_400);
 /// Clocks of machines may differ by so much.
 const CLOCK_SLACK: Duration = Duration::from_secs(3_600);
-/// Days for which an authority and certificates hold that are made without being asked for.
+/// Validity in days of authorities and certificates that are created automatically.
 pub(crate) const DAYS_LONG: u32 = 3650;
 
 /// A member's files.
@@ -201,7 +201,7 @@ fn check_authority(ca: &str) -> anyhow::Result<String> {
     Ok(name.unwrap_or("blockraft").to_owned())
 }
 
-/// Writes a file whole or not at all: a member that runs reads renewed ones by itself.
+/// Writes a file atomically, because a running member reloads renewed certificates on its own.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let temporary = path.with_extension("tmp");
     let write = || {

@@ -22,12 +22,12 @@ use std::{
 
 /// Damage was found (and, by `repair`, not healed).
 const EXIT_DAMAGED: u8 = 1;
-/// There is no telling: a node holds the directory, or what is there cannot be opened.
+/// Exit code for an inconclusive check: a node has locked the directory, or its contents cannot be opened.
 const EXIT_UNKNOWN: u8 = 2;
 /// Partitions between two reports of progress.
 const PROGRESS_PARTITIONS: usize = 32;
 
-/// Runs one of the commands. Its errors are told here: they have an exit code of their own.
+/// Runs a `db` subcommand. Errors are printed here, because they have their own exit code.
 pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
     let result = match command {
         DbCommand::Stats(args) => stats(&args, format),
@@ -48,7 +48,7 @@ pub(crate) fn run(command: DbCommand, format: OutputFormat) -> ExitCode {
 
 fn open(args: &DbArgs) -> anyhow::Result<Maintenance> {
     if let Some(threads) = args.threads {
-        // Only the first command of a process can, and there is only one.
+        // The global pool can be built only once, and a process runs only one command.
         rayon::ThreadPoolBuilder::new().num_threads(threads).build_global()?;
     }
     Maintenance::open(&args.datadir, StoreOptions::default()).map_err(with_advice)
@@ -301,7 +301,7 @@ fn damage_lines(damage: &[Damage]) -> String {
     )
 }
 
-/// Tells on standard error how far a scrub has come.
+/// Returns a callback that prints the progress of a scrub to standard error.
 fn progress() -> impl Fn(Progress) + Sync {
     let told = AtomicUsize::new(0);
     move |progress: Progress| {

@@ -86,7 +86,7 @@ fn make_secret(path: &Path) -> anyhow::Result<JwtSecret> {
     Ok(secret)
 }
 
-/// Only the owner may read it.
+/// Writes a new file that only its owner can read.
 #[cfg(unix)]
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
     use std::{io::Write, os::unix::fs::OpenOptionsExt};

@@ -75,7 +75,7 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
     }
 }
 
-/// The chain file, and how many blocks it holds, where that is quickly told.
+/// Opens the chain file, and returns its block count too if that is cheap to determine.
 fn open(path: &Path) -> anyhow::Result<(Option<u64>, Box<dyn Read + Send>)> {
     if path == Path::new("-") {
         return Ok((None, Box::new(io::stdin())));

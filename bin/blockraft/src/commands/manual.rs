@@ -1,4 +1,4 @@
-//! `blockraft completions` and `blockraft man`: what shells and `man` read, made from the command line's own definition.
+//! `blockraft completions` and `blockraft man`: generate shell completions and man pages from the command line definition.
 
 use crate::{
     cli::{Cli, CompletionsArgs, ManArgs},

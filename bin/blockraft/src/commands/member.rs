@@ -40,7 +40,7 @@ pub(crate) fn run(command: MemberCommand, format: OutputFormat) -> anyhow::Resul
     Ok(ExitCode::SUCCESS)
 }
 
-/// The members, and what to do next.
+/// Formats the member list and the suggested next step.
 fn text(command: &Command, cluster: &ClusterStatus, datadir: &Path) -> anyhow::Result<String> {
     let mut out = String::new();
     write_members(&mut out, cluster)?;

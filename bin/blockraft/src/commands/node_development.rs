@@ -1,4 +1,4 @@
-//! `blockraft node --development`: a member that is started by itself, as in Compose, and serves what a member of `devnet` serves.
+//! `blockraft node --development`: a separately started member, as in Compose, that serves the same methods as a `devnet` member.
 
 use crate::{
     accounts::{self, DERIVATION_PATH, DEV_MNEMONIC, DevAccount},

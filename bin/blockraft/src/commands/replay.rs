@@ -1,8 +1,8 @@
 //! `blockraft replay`: real blocks on their pre-states, by the serial loop and by the block engine.
 //!
-//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated in this process: each sees the parent state and its own share of the block, and
-//! its outcomes reach the leader as bytes. They run one after the other, so that each has the machine to
-//! itself; what a block takes is the slowest share and what the leader does after it.
+//! The engine runs on the members of a cluster (`cluster.rs`), or on executors that are simulated in this process. Each executor
+//! sees the parent state and its own share of the block, and sends its outcomes to the leader as bytes. Simulated executors run
+//! sequentially, so that each has the whole machine. A block's time is that of the slowest share plus the leader's subsequent work.
 
 mod blocks;
 mod chain;
@@ -45,7 +45,7 @@ use tempfile::TempDir;
 /// Stack of a thread that executes transactions.
 const STACK_BYTES: usize = 64 << 20;
 
-/// Goes with every figure.
+/// The caveat that is printed with all measurements.
 const WARM: &str =
     "The state is warm, in memory: these figures do not compare with runs on a full database.";
 

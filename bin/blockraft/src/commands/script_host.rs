@@ -7,13 +7,13 @@ use std::{io, path::PathBuf, process::ExitCode};
 /// Whether the system has `/proc`, and a limit of memory that can be relied on.
 const IS_LINUX: bool = cfg!(all(target_os = "linux", not(portable)));
 
-/// This program; on Linux also after its file was replaced.
+/// Returns the path of the running executable. On Linux it stays valid after the file is replaced.
 pub(crate) fn program() -> Option<PathBuf> {
     let running = PathBuf::from("/proc/self/exe");
     if IS_LINUX && running.exists() { Some(running) } else { std::env::current_exe().ok() }
 }
 
-/// Limits this process, then runs what comes through standard input.
+/// Sets the resource limits of this process, then runs the scripts that arrive on standard input.
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let limit = |resource, most| setrlimit(resource, most, most);
     limit(Resource::RLIMIT_CPU, SCRIPT_SECONDS_MAX)?;

@@ -1,4 +1,4 @@
-//! `blockraft settings`: what the members of a running cluster go by, and changes of that.
+//! `blockraft settings`: shows and changes the settings of a running cluster.
 
 use crate::{
     cli::SettingsCommand,
@@ -75,7 +75,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let source = if is_set { "set" } else { &otherwise };
         writeln!(out, "  {name:<20}  {value:<42}  {source}")?;
     }
-    // Those that began with the chain say nothing new.
+    // Omit the forks that are active from genesis.
     for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
         let source = if set.forks.contains_key(key) { "set" } else { genesis };
         let date = i64::try_from(*at).ok().and_then(|at| ASN1Time::from_timestamp(at).ok());

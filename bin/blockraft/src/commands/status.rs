@@ -24,7 +24,7 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
         Err(error) => {
             let advice = format!(
                 "no answer from {}: name a running node with --rpc, whose --http.api does not leave out `blockraft`",
-                // Without its path, which may be a test key.
+                // Omit the URL's path, which may be a test key.
                 args.rpc
                     .parse::<blockraft_fork::EndpointUrl>()
                     .map_or_else(|_| args.rpc.clone(), |url| url.to_string())
@@ -35,7 +35,7 @@ pub(crate) fn run(args: StatusArgs, format: OutputFormat) -> anyhow::Result<Exit
     })
 }
 
-/// Prints what the node says, and returns whether it is healthy.
+/// Prints the node's status and returns whether it is healthy.
 async fn report(args: &StatusArgs, format: OutputFormat) -> anyhow::Result<bool> {
     let mut node = Endpoint::new(&args.rpc, args.cacert.as_deref())?;
     let readiness = match args.ready {

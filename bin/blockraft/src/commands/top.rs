@@ -54,18 +54,18 @@ pub(crate) fn run(args: &TopArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// What is known of the cluster, and the node that tells it.
+/// The last known state of the cluster, and the node that reports it.
 #[derive(Debug)]
 struct WatchState {
     /// The address of `--rpc`.
     home: String,
-    /// The address that is asked.
+    /// The RPC address that is currently polled.
     rpc: String,
     cacert: Option<PathBuf>,
     report: ClusterReport,
     /// Blocks of this and earlier reports, oldest first.
     blocks: Vec<BlockReport>,
-    /// Why the last question had no answer.
+    /// The error of the last poll, if it failed.
     lost: Option<String>,
 }
 
@@ -96,7 +96,7 @@ impl WatchState {
         let surplus = self.blocks.len().saturating_sub(BLOCK_COUNT_MAX);
         self.blocks.drain(..surplus);
         if report.blocks.is_empty() {
-            // The next question asks for what comes after these.
+            // The next poll requests only the blocks after these.
             report.blocks = std::mem::take(&mut self.report.blocks);
         }
         self.report = report;
@@ -104,7 +104,7 @@ impl WatchState {
         Ok(())
     }
 
-    /// Asks again. If the node does not answer, the next question goes to another member.
+    /// Polls the node again. If it does not respond, the next poll goes to another member.
     async fn follow(&mut self) {
         let Err(error) = self.ask().await else { return };
         self.lost = Some(format!("{} does not answer: {error:#}", self.rpc));
@@ -113,7 +113,7 @@ impl WatchState {
         self.report.blocks.clear();
     }
 
-    /// The address after the one that is asked, in a circle of `--rpc` and the members. Members get the scheme of `--rpc`.
+    /// Returns the next address to poll, cycling through `--rpc` and the members. Members use the scheme of `--rpc`.
     fn next_address(&self) -> String {
         let scheme = self.home.split_once("://").map_or("http", |(scheme, _)| scheme);
         let mut addresses = vec![self.home.clone()];
@@ -128,7 +128,7 @@ impl WatchState {
     }
 }
 
-/// Draws until a key ends it.
+/// Redraws the screen until the user presses a key to quit.
 fn watch(
     terminal: &mut ratatui::DefaultTerminal,
     watched: &mut WatchState,

@@ -6,7 +6,8 @@ use tokio::sync::mpsc;
 /// Lines that wait for the terminal; more are left out.
 const QUEUE_LEN_MAX: usize = 4_096;
 
-/// Takes lines and prints them, those of `console.log` if they are wanted, on a thread of their own, so that a reader that does not read holds nothing up.
+/// Starts a thread that prints the lines sent to it, including `console.log` lines if `with_console` is set. The separate thread
+/// keeps a blocked output from stalling the node.
 pub(crate) fn printer(with_console: bool) -> Option<mpsc::Sender<String>> {
     let (lines, mut queue) = mpsc::channel::<String>(QUEUE_LEN_MAX);
     let print = move || {

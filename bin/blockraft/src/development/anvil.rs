@@ -1,4 +1,4 @@
-//! `blockraft anvil`: a development node that takes anvil's flags, and whose chain ends with it.
+//! `blockraft anvil`: a development node that accepts anvil's flags and discards its chain on exit.
 
 mod genesis;
 mod refork;
@@ -135,8 +135,8 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
             // Another process may have removed it.
             let _ = fs::remove_file(socket);
         }
-        // The chain ends with the process. An orderly stop would write it to disk, and say goodbye to WebSockets, which some
-        // launchers never answer.
+        // Skip the graceful shutdown, because the chain is discarded. It would persist the chain and send WebSocket close frames,
+        // to which some launchers never respond.
         std::mem::forget(running);
         ended
     });
@@ -157,7 +157,7 @@ fn phrase(args: &AnvilArgs) -> anyhow::Result<String> {
     Ok(mnemonic.to_phrase())
 }
 
-/// Brings the chain into the state that the flags ask for, and makes that the state of a reset.
+/// Applies the initial state that the flags specify, and makes it the state that a reset returns to.
 async fn begin(args: &AnvilArgs, calls: &MemberCalls, node: &DevNode) -> anyhow::Result<()> {
     let header = &node.genesis.header;
     if args.no_mining {
@@ -224,7 +224,7 @@ async fn serve(
     }
 }
 
-/// A data directory that is removed in the end.
+/// A temporary data directory.
 struct TemporaryChain(PathBuf);
 
 impl TemporaryChain {
@@ -265,7 +265,7 @@ fn is_running(process: i32) -> bool {
     asked != Err(nix::errno::Errno::ESRCH)
 }
 
-/// What scripts read: `--config-out` and `-o json`.
+/// Returns the node's configuration as JSON, for `--config-out` and `-o json`.
 fn config(args: &AnvilArgs, node: &DevNode) -> Value {
     let header = &node.genesis.header;
     let keys = |show: fn(&DevAccount) -> String| -> Vec<String> {
@@ -287,7 +287,7 @@ fn config(args: &AnvilArgs, node: &DevNode) -> Value {
     config
 }
 
-/// The same for people, in the places where anvil has it.
+/// Returns the node's configuration as human-readable text, in anvil's layout.
 fn text(args: &AnvilArgs, node: &DevNode, address: SocketAddr) -> String {
     let list = |show: fn(&DevAccount) -> String| {
         let lines = node.accounts.iter().enumerate();

@@ -125,7 +125,7 @@ pub(crate) struct DevNode {
     pub(crate) block_time_ms: u64,
     pub(crate) history_blocks: u64,
     pub(crate) blocks_kept: Option<u64>,
-    /// The chain ends with the process.
+    /// Whether the chain is discarded when the process exits.
     pub(crate) is_temporary: bool,
     /// Origins of pages that may call.
     pub(crate) cors_domains: Vec<String>,
@@ -142,8 +142,8 @@ pub(crate) struct DevNode {
 }
 
 impl DevNode {
-    /// Starts it and waits until it takes transactions. Also returns its address for other nodes. Clients wait until the caller
-    /// admits them: scripts begin as soon as the port answers.
+    /// Starts the node and waits until it accepts transactions. Also returns its address for other nodes. Clients are held until
+    /// the caller admits them, because scripts start as soon as the port responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
         // After a reset, the cluster id no longer follows from the genesis.
         if first_forked_block(&self.datadir).is_none()
@@ -219,7 +219,7 @@ pub(super) fn virtual_hosts(host: IpAddr) -> Vec<String> {
     if host.is_loopback() { Vec::new() } else { vec!["*".to_owned()] }
 }
 
-/// The directory asked for, or a new one under the system's temporary folder.
+/// Returns the requested directory, or creates one in the system's temporary folder.
 pub(crate) fn datadir_or_fresh(asked: Option<PathBuf>, kind: &str) -> anyhow::Result<PathBuf> {
     asked.map_or_else(|| fresh_datadir(&std::env::temp_dir(), kind), Ok)
 }

@@ -1,4 +1,4 @@
-//! Opens a fork: pins the other chain's block, and finds its rules and what is known of its state.
+//! Opens a fork: pins a block of the upstream chain, and determines that chain's rules and its known state.
 
 mod cache;
 mod genesis;

@@ -1,7 +1,7 @@
 //! How a serving process gets its memory.
 
-/// Makes the kernel use small pages. The allocator asks for huge ones, and the first access clears two megabytes: a
-/// fifth of a node's work, because its threads touch many places a little.
+/// Disables transparent huge pages. The allocator requests them, and the first access to one zeroes two megabytes. That costs a
+/// fifth of a node's work, because its threads access memory sparsely.
 pub(crate) fn use_small_pages() {
     #[cfg(all(target_os = "linux", not(portable)))]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {

@@ -16,7 +16,7 @@ use std::{
 /// How a command prints its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON document.
     Json,
@@ -74,17 +74,17 @@ pub(crate) fn styled(text: &str, style: impl FnOnce(ContentStyle) -> ContentStyl
     if is_watched { style(ContentStyle::new()).apply(text).to_string() } else { text.to_owned() }
 }
 
-/// The style of headings and of what matters less.
+/// Returns the style for headings and secondary information.
 pub(crate) fn dim(style: ContentStyle) -> ContentStyle {
     style.dim()
 }
 
-/// The style of what matters most.
+/// Returns the style for the most important information.
 pub(crate) fn bold(style: ContentStyle) -> ContentStyle {
     style.bold()
 }
 
-/// The style of what is wrong.
+/// Returns the style for errors and other problems.
 pub(crate) fn alarm(style: ContentStyle) -> ContentStyle {
     style.red()
 }
@@ -124,7 +124,7 @@ fn with_remedy(text: String) -> String {
     }
 }
 
-/// The error and its causes, each once: many say their cause themselves.
+/// Formats an error and its causes without repetition, since many errors already include their cause.
 fn reasons(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for reason in error.chain().map(ToString::to_string) {

@@ -54,7 +54,7 @@ impl Drop for OwnerGuard {
     fn drop(&mut self) {
         let restored =
             File::open(&self.datadir).and_then(|root| self.restore(&root, &self.datadir));
-        // Only root may give files away, and only root makes files of root's.
+        // Permission errors are expected: only root can change ownership, and only root creates root-owned files.
         let is_expected = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound)
         };

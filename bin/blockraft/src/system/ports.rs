@@ -1,4 +1,4 @@
-//! Ports of this machine: what they are called, and whether they are free.
+//! Local ports: their names, and checks that they are free.
 
 use anyhow::Context;
 use nix::errno::Errno;

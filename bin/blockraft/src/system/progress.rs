@@ -1,4 +1,4 @@
-//! How far a long command has come: a bar on a terminal, elsewhere a line now and then.
+//! Progress reporting for long commands: a bar on a terminal, otherwise periodic lines.
 #![expect(clippy::disallowed_methods, reason = "progress is measured against the clock")]
 
 use crate::system::output;

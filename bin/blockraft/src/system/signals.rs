@@ -70,7 +70,7 @@ pub(crate) fn stop_requested(exit_with_parent: bool) -> impl Future<Output = io:
     }
 }
 
-/// The same, also when the terminal is closed: unless `nohup` has said that the process stays.
+/// Returns a future that completes on a stop signal or on SIGHUP, unless SIGHUP is ignored, as under `nohup`.
 pub(crate) fn stop_or_hangup() -> impl Future<Output = io::Result<()>> {
     let stop = stop_requested(false);
     let hangup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup()));
@@ -92,7 +92,8 @@ fn is_hangup_ignored() -> bool {
     ignored.is_none_or(|mask| mask & 1 == 1)
 }
 
-/// Other systems tell that only to unsafe code. SIGHUP keeps its action there: it ends the process at once, unless it is ignored.
+/// Always returns `true`, because other systems need unsafe code to query this. SIGHUP then keeps its disposition: it terminates
+/// the process immediately unless it is ignored.
 #[cfg(not(all(target_os = "linux", not(portable))))]
 fn is_hangup_ignored() -> bool {
     true
@@ -104,8 +105,8 @@ pub(crate) async fn interrupted_again() -> io::Result<()> {
     Ok(())
 }
 
-/// Reads standard input on a thread of its own, which ends with the process: the runtime would wait
-/// for a read of its own at shutdown, for as long as the parent keeps the pipe open.
+/// Completes when standard input is closed. It reads on a detached thread, because the runtime would wait at shutdown for one of
+/// its own reads, for as long as the parent keeps the pipe open.
 async fn parent_gone() {
     let (gone, ended) = oneshot::channel();
     let reader = std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {

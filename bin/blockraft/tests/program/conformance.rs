@@ -1,5 +1,5 @@
-//! The public suites through `blockraft statetest` and `blocktest`, all of each pack but [`SLOW`]. Loudly
-//! skipped where the packs are not on this machine. What may fail is in `docs/conformance.md`.
+//! Runs the public suites through `blockraft statetest` and `blocktest`: every test of each pack except [`SLOW`]. The tests are
+//! skipped with a message if the packs are not on this machine. Expected failures are listed in `docs/conformance.md`.
 
 use crate::packs;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
@@ -28,7 +28,7 @@ impl Suite {
         Some(Self { name: format!("{folder} of {pack}"), folder: target })
     }
 
-    /// Runs all of it and returns what was printed; every test passes or is excused.
+    /// Runs the whole pack and returns the output. Every test must pass or be an expected failure.
     fn check(&self, command: &str, arguments: &[&str], at_least: usize) -> String {
         let output = Command::new(env!("CARGO_BIN_EXE_blockraft"))
             .arg(command)

@@ -1,5 +1,5 @@
-//! `blockraft replay`: real blocks pass with any executors and threads; what is wrong with one is named.
-//! Loudly skipped where the pack of real blocks is not on this machine.
+//! Tests `blockraft replay`: real blocks pass with any number of executors and threads, and a failure names its cause. The tests
+//! are skipped with a message if the pack of real blocks is not on this machine.
 
 use crate::packs;
 use serde_json::{Value, json};
@@ -137,7 +137,7 @@ impl Copy {
         fs::write(path, value.to_string()).unwrap();
     }
 
-    /// What is said of it, which is that it fails.
+    /// Replays the block, asserts that it fails, and returns the output.
     fn complaint(&self) -> String {
         let output = replay(&["--repeats", "1", "--executors", "2"], &[&self.folder]);
         let text = text(&output);

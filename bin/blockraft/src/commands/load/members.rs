@@ -1,4 +1,4 @@
-//! The load generator's JSON-RPC client, which takes the members in turn and avoids those that do not respond.
+//! The load generator's JSON-RPC client, which uses the members round-robin and avoids unresponsive ones.
 
 use crate::system::client::Endpoint;
 use alloy_primitives::{B256, Bytes};

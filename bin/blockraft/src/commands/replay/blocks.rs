@@ -27,7 +27,7 @@ const CODES: &str = "bytecodes.json";
 /// Beginning of the names of files with hashes of earlier blocks.
 const HASHES: &str = "block_hashes";
 
-/// A block, and what it runs on.
+/// A block together with its pre-state.
 #[derive(Debug)]
 pub(super) struct PreparedBlock {
     pub(super) header: Header,
@@ -38,7 +38,7 @@ pub(super) struct PreparedBlock {
     pub(super) witness: Option<WitnessState>,
 }
 
-/// A block by itself.
+/// A block without its pre-state.
 #[derive(Debug)]
 pub(super) struct BlockBody {
     pub(super) header: Header,
@@ -209,7 +209,7 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
             }
             of_file => of_file?,
         };
-        // What lies nearer comes first.
+        // Hashes from the file nearest to the block take precedence.
         of_file.into_iter().for_each(|(number, hash)| {
             hashes.entry(number).or_insert(hash);
         });
@@ -217,7 +217,7 @@ fn hashes_above(folder: &Path, block: u64) -> anyhow::Result<BTreeMap<u64, B256>
     Ok(hashes)
 }
 
-/// Numbers to hashes, or such maps by the number of the block that asks.
+/// Parses block hashes from a map of numbers to hashes, or from such maps keyed by the number of the block that reads them.
 fn listed_hashes(
     mut file: BTreeMap<u64, Value>,
     block: u64,
@@ -267,7 +267,7 @@ fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec
     let folder = fs::canonicalize(folder).with_context(|| folder.display().to_string())?;
     let mut files = Vec::new();
     for dir in folder.ancestors() {
-        // A folder above that may not be listed holds nothing for us.
+        // Skip a parent directory that cannot be listed.
         let Ok(entries) = fs::read_dir(dir) else { continue };
         let names = entries.flatten().map(|entry| entry.path());
         let mut fitting: Vec<PathBuf> = names
@@ -280,7 +280,7 @@ fn files_above(folder: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<Vec
     Ok(files)
 }
 
-/// Reads a JSON file. One that was saved from a node with its JSON-RPC envelope counts as its result.
+/// Reads a JSON file. If it holds a JSON-RPC response, returns the response's result.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text = match text_file::read(path) {
         Ok(text) => text,

@@ -1,7 +1,7 @@
-//! Fetches blocks and what they read from another node, and keeps them as a pack.
+//! Fetches blocks and the state that they read from another node, and saves them as a pack.
 //!
-//! Each block is executed here on what the node gives, and the reads of that run become its `pre_state.json`. So a source may
-//! have holes: they are filled by single reads.
+//! Each block is executed locally on the data that the node returns, and the reads of that run become its `pre_state.json`. A
+//! source may therefore be incomplete: missing values are fetched individually.
 
 use super::{
     blocks::{self, BLOCK, BlockBody, CHAIN, PRE_STATE, WITNESS, Witness},
@@ -147,7 +147,7 @@ impl Fetcher {
         stream::iter(numbers).map(one).buffered(CONCURRENT_BLOCKS).try_collect().await
     }
 
-    /// Fails if the last of these blocks that the pack has is not the upstream's: a development chain may have begun anew.
+    /// Fails if the last of these blocks in the pack differs from the upstream's, as happens when a development chain was reset.
     async fn check_kept_block(&self, numbers: RangeInclusive<u64>) -> anyhow::Result<()> {
         let file = |number: u64| self.pack.join(number.to_string()).join(BLOCK);
         let Some(number) = numbers.rev().find(|number| file(*number).exists()) else {

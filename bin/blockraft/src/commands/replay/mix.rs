@@ -33,7 +33,7 @@ pub(super) fn config() -> anyhow::Result<ChainConfig> {
     Ok(config)
 }
 
-/// The chain so far. The same blocks come on every run.
+/// The chain generated so far. Generation is deterministic, so every run has the same blocks.
 pub(super) struct Mix<'a> {
     spec: &'a ChainSpec,
     state: MemoryState,

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 const TAR_HEADER_BYTES: u64 = 512;
 const DAMAGED: &str = "the archive is damaged";
 
-/// Unpacks the files of an archive into a temporary folder. The first bytes tell its kind, not its name.
+/// Unpacks an archive into a temporary folder. The format is detected from the first bytes, not from the file name.
 pub(super) fn unpack(archive: &Path) -> anyhow::Result<TempDir> {
     let (mut bytes, mut start) = (decompressed(File::open(archive)?)?, Vec::new());
     bytes.by_ref().take(TAR_HEADER_BYTES).read_to_end(&mut start).context(DAMAGED)?;

@@ -96,7 +96,7 @@ impl<S: StateReader> StateReader for Recorder<S> {
     }
 }
 
-/// A state with holes that are known: what it lacks is an error to read, not nothing.
+/// A partial state with known gaps. Reading a missing value is an error and does not yield an empty value.
 #[derive(Debug)]
 pub(super) struct PreState {
     state: MemoryState,
@@ -105,8 +105,8 @@ pub(super) struct PreState {
 }
 
 impl PreState {
-    /// `code_of` looks a code up. Where accounts that are empty do not exist (since EIP-161), one that is
-    /// listed as empty was looked for and not there.
+    /// Creates the pre-state, using `code_of` to look up bytecode. Since EIP-161 empty accounts do not exist, so an account that is
+    /// listed as empty is treated as absent.
     pub(super) fn new(
         accounts: BTreeMap<Address, PreAccount>,
         block_hashes: BTreeMap<u64, B256>,
@@ -149,7 +149,7 @@ impl PreState {
         Ok(Self { state, missing })
     }
 
-    /// All but the codes that are missing.
+    /// Returns the known state, which lacks the missing bytecode.
     pub(super) fn known(&self) -> &MemoryState {
         &self.state
     }

@@ -1,4 +1,4 @@
-//! What is said of each block, and of all.
+//! The replay report: per-block results and the summary.
 
 use super::{blocks::PreparedBlock, pre_state::PreState};
 use alloy_primitives::B256;
@@ -13,11 +13,11 @@ use std::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Status {
-    /// The header says what execution gives, both ways.
+    /// Both serial and engine execution match the header.
     Passed,
     /// Something differs.
     Failed,
-    /// Its files do not hold all that it reads.
+    /// The block's files lack some of the data that its execution reads.
     Incomplete,
     /// Its files cannot be read.
     Unreadable,
@@ -33,13 +33,13 @@ pub(super) struct Difference {
     transaction_index: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_hash: Option<B256>,
-    /// Of the header, or of the transaction's receipt.
+    /// The mismatching field of the header or of the transaction's receipt.
     #[serde(skip_serializing_if = "Option::is_none")]
     field: Option<&'static str>,
     reason: String,
 }
 
-/// Seconds of one turn.
+/// Durations of one repetition, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Times {
     pub(super) plain: f64,
@@ -53,13 +53,13 @@ pub(super) struct Times {
 pub(super) struct Share {
     pub(super) executor: usize,
     pub(super) transactions: usize,
-    /// Of the last turn of a simulated executor.
+    /// Duration of a simulated executor's last repetition, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) seconds: Option<f64>,
     /// The executor's number in its cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) member: Option<u64>,
-    /// The transactions that this member ran in the last turn.
+    /// The transactions that this member ran in the last repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) indices: Option<Vec<usize>>,
 }
@@ -70,9 +70,9 @@ pub(super) struct Share {
 pub(super) struct Stages {
     /// Bringing block and state to the members, once. It is in no speed.
     pub(super) load_seconds: f64,
-    /// Planning, running the parts on the members, and gathering their outcomes; the mean of the turns.
+    /// Mean time per repetition to plan, run the parts on the members, and collect their outcomes.
     pub(super) dispatch_seconds: f64,
-    /// Committing the outcomes in block order; the mean of the turns.
+    /// Mean time per repetition to commit the outcomes in block order.
     pub(super) commit_seconds: f64,
 }
 
@@ -98,37 +98,37 @@ pub(super) struct BlockReport {
     /// The fields of the header that a cluster's result has, too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) as_in_header: Vec<&'static str>,
-    /// Outcomes that had read what an earlier transaction then changed, in one turn.
+    /// Number of outcomes per repetition that read a value which an earlier transaction then changed.
     pub(super) conflicts: usize,
-    /// Transactions that ran a second time, in one turn.
+    /// Number of transactions per repetition that were re-executed.
     pub(super) executed_again: usize,
     pub(super) shares: Vec<Share>,
 }
 
-/// Speeds by the medians of the turns.
+/// Throughput, computed from the median times of the repetitions.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Speed {
     pub(super) plain_mgas_per_second: f64,
     pub(super) serial_mgas_per_second: f64,
     pub(super) engine_mgas_per_second: f64,
-    /// Of the engine over the serial executor.
+    /// Speed-up of the engine over the serial executor.
     pub(super) speed_up: f64,
-    /// Of the engine over the plain loop.
+    /// Speed-up of the engine over the plain loop.
     pub(super) speed_up_over_plain: f64,
 }
 
-/// All blocks that passed.
+/// Totals over all blocks that passed.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Total {
     pub(super) transactions: usize,
     pub(super) gas_used: u64,
-    /// Of each turn.
+    /// Time of the plain loop in each repetition.
     plain_seconds: Vec<f64>,
-    /// Of each turn.
+    /// Time of the serial executor in each repetition.
     serial_seconds: Vec<f64>,
-    /// Of each turn.
+    /// Time of the engine in each repetition.
     engine_seconds: Vec<f64>,
     #[serde(flatten)]
     pub(super) speed: Option<Speed>,
@@ -274,7 +274,7 @@ impl BlockReport {
 }
 
 impl Speed {
-    /// `None` where there is nothing to compare: no turns, or no gas.
+    /// Computes the throughput, or returns `None` if there are no repetitions or no gas was used.
     fn of(gas: u64, times: &[Times]) -> Option<Self> {
         if gas == 0 || times.is_empty() {
             return None;

@@ -1,4 +1,4 @@
-//! One block both ways, turn by turn, and what differs.
+//! Runs one block with the serial executor and the engine alternately, and reports differences.
 
 use super::{
     blocks::PreparedBlock,
@@ -30,12 +30,12 @@ const EXECUTED_FIELDS: usize = 5;
 pub(super) struct Set {
     pub(super) spec: ChainSpec,
     pub(super) pool: rayon::ThreadPool,
-    /// Without one, executors are simulated.
+    /// The cluster that runs the engine. If `None`, executors are simulated.
     pub(super) cluster: Option<Cluster>,
     pub(super) executors: usize,
     pub(super) threads: usize,
     pub(super) repeats: usize,
-    /// Of the blocks so far, as a node has them.
+    /// Bytecode cache that is kept across blocks, as in a node.
     pub(super) codes: CodeCache,
 }
 
@@ -47,7 +47,7 @@ struct Run {
     seconds: f64,
 }
 
-/// Why the turns of a block have ended early.
+/// The reason why a block's repetitions stopped early.
 enum Stop {
     Differs(Difference),
     /// No further block can run either.
@@ -61,14 +61,14 @@ impl From<Difference> for Stop {
 }
 
 impl Set {
-    /// Runs a block: a first turn that checks and warms up, then those that count. Errors if the cluster cannot be used.
+    /// Replays a block: one run to verify and warm up, then the measured repetitions. Fails if the cluster cannot be used.
     pub(super) fn replay(
         &self,
         folder: &Path,
         block: &PreparedBlock,
     ) -> anyhow::Result<BlockReport> {
         let mut report = BlockReport::new(folder, block);
-        // Both ways on the same thread, whose pool the engine's helpers come from.
+        // Run both executors on the same thread, whose pool also provides the engine's workers.
         let result = self.pool.install(|| self.turns(block, &mut report));
         report.conflicts = report.conflicts.max(report.executed_again).div_ceil(self.repeats);
         report.executed_again = report.executed_again.div_ceil(self.repeats);
@@ -139,7 +139,7 @@ impl Set {
         Ok(())
     }
 
-    /// Notes the times of a turn. Only the first has loaded the block, and it counts for nothing else.
+    /// Records the stage times of a repetition. The first one loads the block and contributes only its load time.
     fn add_stages(&self, stages: &mut Stages, run: &ReplayTurn, load_seconds: Option<f64>) {
         match load_seconds {
             Some(seconds) => stages.load_seconds = seconds,
@@ -150,8 +150,8 @@ impl Set {
         }
     }
 
-    /// The oracle's result, and the header that it was checked against. A pre-state without the request
-    /// contracts cannot tell what they hold, so there the requests' hash is taken from execution.
+    /// Returns the reference executor's result and the header that it was checked against. If the pre-state lacks the request
+    /// contracts, the requests hash cannot be verified and is taken from execution.
     fn first_turn(&self, block: &PreparedBlock) -> Result<(Header, ExecutedBlock), Difference> {
         let mut header = block.header.clone();
         let requests =
@@ -324,8 +324,8 @@ fn serial_run(
     execute_block(spec, &block.state, header, transactions, ommers, withdrawals)
 }
 
-/// Seconds that the plain loop takes, with all that a node needs of a block after running it: receipts with
-/// their root and bloom, and the net change.
+/// Runs a block with the plain loop and returns the time in seconds. The time includes the post-processing that a node needs:
+/// receipts with their root and bloom, and the state diff.
 fn plain_run(
     input: &BlockInput<'_>,
     mut state: PlainState,
@@ -348,7 +348,7 @@ fn plain_run(
     Ok(seconds)
 }
 
-/// Writes into the header what execution says.
+/// Replaces a mismatching header field with the value from execution.
 fn adopt_result(header: &mut Header, mismatch: &HeaderMismatch) {
     match mismatch {
         HeaderMismatch::GasUsed { expected, .. } => header.gas_used = *expected,

@@ -48,7 +48,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, watched: &WatchState) {
     frame.render_widget(events(watched, blocks.height), blocks);
 }
 
-/// What a person would say of the cluster, and whether it is bad news.
+/// Returns a one-sentence summary of the cluster's health, and whether it reports a problem.
 pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
     let members = &report.members;
     let answers = |member: &&MemberReport| member.node.is_some();
@@ -98,7 +98,7 @@ pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
     }
 }
 
-/// The colours of members, which are told apart on light and dark terminals.
+/// Returns a member's colour. The colours are distinguishable on both light and dark terminals.
 fn colour(id: Option<NodeId>) -> Color {
     const COLOURS: [Color; 6] =
         [Color::Blue, Color::Yellow, Color::Green, Color::Magenta, Color::Cyan, Color::Red];
@@ -187,7 +187,7 @@ fn stage_table(report: &ClusterReport) -> Table<'static> {
     let nodes = || report.members.iter().filter_map(|member| member.node.as_ref());
     let row = |(key, name): &(&str, &'static str)| {
         let stages = nodes().flat_map(|node| &node.stages).filter(|stage| stage.stage == *key);
-        // Clients may send to any member: the busiest one tells.
+        // Clients may send to any member, so show the busiest one.
         let Some(stage) = stages.max_by_key(|stage| stage.count) else {
             return Row::new([Cell::from(*name), align_right(dash()), align_right(dash())]).dim();
         };

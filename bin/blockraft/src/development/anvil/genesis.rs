@@ -38,7 +38,7 @@ pub(super) async fn build_on(
     fork: Option<&Fork>,
 ) -> anyhow::Result<ClusterGenesis> {
     let mut built_in = built_in(args)?;
-    // Its funded accounts are those of `dev`.
+    // Remove the built-in funded accounts, which belong to `dev`.
     built_in.alloc.retain(|_, account| account.code.is_some() && fork.is_none());
     if args.disable_default_create2_deployer {
         built_in.alloc.remove(&CREATE2_DEPLOYER);

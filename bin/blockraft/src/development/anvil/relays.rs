@@ -42,7 +42,7 @@ pub(super) async fn tcp(host: IpAddr, port: SocketAddr) -> anyhow::Result<Relay>
 pub(super) fn ipc(path: &Path, port: SocketAddr) -> anyhow::Result<Relay> {
     let is_socket = fs::metadata(path).is_ok_and(|found| found.file_type().is_socket());
     if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
-        // A killed process left it. If it stays, binding says so.
+        // Remove the socket that a killed process left. If that fails, binding reports the error.
         let _ = fs::remove_file(path);
     }
     let listener = UnixListener::bind(path);

@@ -1,4 +1,4 @@
-//! The genesis of a fork: the forked block's header, over the local changes that the flags ask for.
+//! The genesis of a fork: the fork block's header, with the local state changes that the flags specify.
 
 use super::{
     Fork,
@@ -76,8 +76,8 @@ impl Fork {
 
     /// Completes the accounts of a genesis whose rules are those of `newest`.
     ///
-    /// An account that names no nonce or code keeps the other chain's. This reads them all at once, with what every block
-    /// reads, and so proves that the upstream has the forked block's state.
+    /// Fills in each account's missing nonce and code from the upstream. They are fetched together with the values that every block
+    /// reads, which also proves that the upstream has the fork block's state.
     pub(crate) async fn complete_accounts(
         &self,
         alloc: &mut BTreeMap<Address, GenesisAccount>,
@@ -112,7 +112,7 @@ impl Fork {
         if self.family == Family::Arbitrum {
             alloc.entry(ARB_SYS).or_default().code.get_or_insert(ARB_SYS_CODE);
         }
-        // So that the state root depends on the forked block's.
+        // Store the fork block's state root, so that the local state root depends on it.
         let storage = Some([(B256::ZERO, self.base.origin().state_root)].into());
         alloc.insert(
             FORK_MARKS,

@@ -20,7 +20,7 @@ pub(super) enum Family {
     Arbitrum,
     /// BNB Smart Chain, where opcode 0x44 gives the difficulty.
     Bnb,
-    /// It has precompiles of its own.
+    /// The chain has custom precompiles.
     OwnPrecompiles,
 }
 

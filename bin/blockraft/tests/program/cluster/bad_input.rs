@@ -1,4 +1,4 @@
-//! What people get wrong, and what a hostile peer may send: a clear error each, and no harm.
+//! Tests that user mistakes and malicious peer input each produce a clear error and cause no damage.
 
 use crate::cluster::harness::{
     BLOCKRAFT, Devnet, block_number, blockraft, call, eventually, free_ports, transfer,

@@ -136,7 +136,7 @@ async fn an_existing_chain_gains_no_test_methods_even_from_a_new_leader_with_the
         (status["role"] == "leader").then_some(())
     })
     .await;
-    // This entry follows all that the new leader writes on taking office.
+    // This entry comes after the entries that the new leader writes once elected.
     run(&cluster.datadir(3), &["settings", "set", "--gas-limit", "90000000"]).unwrap();
     let edit = vec![json!("0x0000000000000000000000000000000000000001"), json!("0x1")];
     for id in 1..=3 {

@@ -169,7 +169,7 @@ pub(crate) fn metric(url: &str, name: &str) -> u64 {
     line.map_or(0, |value| value.trim().parse::<f64>().unwrap() as u64)
 }
 
-/// Senders that go on until they are stopped.
+/// Background senders that run until they are stopped.
 struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,

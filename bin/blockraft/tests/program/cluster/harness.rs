@@ -76,7 +76,7 @@ fn isolated(program: &Path) -> Command {
     command
 }
 
-/// What a command says of a data directory, or why it fails.
+/// Runs a command on a data directory and returns its JSON output, or its error.
 pub(crate) fn run(datadir: &Path, args: &[&str]) -> Result<Value, String> {
     let command = blockraft(args).args(["-o", "json", "--datadir"]).arg(datadir).output();
     let output = command.expect("the binary runs");
@@ -93,12 +93,12 @@ impl Devnet {
         Self::start_with(datadir, extra, &[])
     }
 
-    /// The same with settings for every node, as environment variables.
+    /// Starts three nodes, passing `settings` to each as environment variables.
     pub(crate) fn start_with(datadir: &Path, extra: &[&str], settings: &[(&str, &str)]) -> Self {
         Self::start_many(3, datadir, extra, settings)
     }
 
-    /// The same with `count` nodes, at most five.
+    /// Starts `count` nodes, at most five.
     pub(crate) fn start_many(
         count: u16,
         datadir: &Path,
@@ -108,7 +108,7 @@ impl Devnet {
         Self::start_program(Path::new(BLOCKRAFT), count, datadir, extra, settings)
     }
 
-    /// The same with nodes of any release.
+    /// Starts `count` nodes of `program`, which may be any release.
     pub(crate) fn start_program(
         program: &Path,
         count: u16,

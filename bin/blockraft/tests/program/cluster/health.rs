@@ -1,4 +1,4 @@
-//! What members say of themselves while others are away, paused or dead.
+//! Tests the health that members report while other members are down, paused or killed.
 
 use crate::cluster::harness::{
     Devnet, Node, block_number, blockraft, call, eventually, signal, transfer,
@@ -60,7 +60,7 @@ async fn a_leader_whose_majority_is_paused_says_that_the_outcome_is_unknown() {
     let Err(ClientError::Call(error)) = answer else { panic!("answered with {answer:?}") };
     assert!(error.message().starts_with("outcome unknown"), "{error}");
     assert_eq!((error.code(), is_ready), (-32002, false));
-    // The same bytes again: the same hash, whatever became of them.
+    // Resubmitting the transaction returns its hash, whatever the outcome of the first attempt.
     let client = net.nodes[0].client();
     let again = call(&client, "eth_sendRawTransaction", vec![raw.into()]).await.unwrap();
     assert_eq!(again, hash.to_string());

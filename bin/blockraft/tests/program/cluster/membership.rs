@@ -1,4 +1,4 @@
-//! Membership of a cluster: nodes come and go while blocks are made (`blockraft member`), and one goes on alone when
+//! Tests cluster membership: nodes join and leave during block production (`blockraft member`), and one node continues alone after
 //! the others are lost (`blockraft recover`).
 
 use crate::cluster::{
@@ -75,7 +75,7 @@ async fn a_node_joins_gets_the_chain_votes_and_replaces_the_leader() {
         assert_eq!(member(&datadir, &["move-leader", "4"]).unwrap()["leader"], 4);
     }
 
-    // Of the three that are left, two are a majority: the new one is needed.
+    // A majority of the three remaining members is two, so the new member is needed for a quorum.
     let mut others = net.nodes.iter().map(|node| node.id).filter(|id| *id != 4);
     let (lost, kept) = (others.next().unwrap(), others.next().unwrap());
     net.node(lost).kill();

@@ -6,7 +6,7 @@ use blockraft_storage::{Store, read_genesis};
 use blockraft_trie::StateTrie;
 use std::{path::Path, time::Duration};
 
-/// What was run.
+/// The chain height and the number of transactions that were replayed.
 #[derive(Debug)]
 pub(crate) struct ReplayReport {
     pub(crate) height: u64,

@@ -1,4 +1,4 @@
-//! What the members of a running cluster go by (`blockraft settings`): set once, the same on all of them, for good.
+//! Tests the settings of a running cluster (`blockraft settings`): they are set once, apply to all members and persist.
 
 use crate::cluster::harness::{
     CHAIN_ID, Devnet, assert_same_chain, block_number, call, eventually, quantity, receipt, run,
@@ -145,7 +145,7 @@ async fn a_running_chain_goes_on_by_the_rules_of_a_fork_that_was_set() {
     let paid = receipt(&clients[1], send(&clients[1], paid).await).await;
     assert_eq!((&paid["status"], paid["logs"].as_array().unwrap().len()), (&json!("0x1"), 1));
 
-    // The transaction that the fork made invalid has left the pool, although it still waited, and its sender can go on.
+    // The pending transaction that the fork invalidated is evicted from the pool, so its sender is not blocked.
     for client in &clients {
         eventually("it leaves the pool", PATIENCE, async || {
             let known = call(client, "eth_getTransactionByHash", vec![json!(outdated)]).await;

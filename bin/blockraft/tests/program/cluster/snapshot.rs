@@ -1,4 +1,4 @@
-//! `blockraft snapshot`: a chain goes on from a file.
+//! Tests `blockraft snapshot`: a chain is restored from a file and continues.
 
 use crate::cluster::harness::{
     Devnet, blockraft, call, eventually, receipt, run, signal, transfer, wait,

@@ -234,7 +234,7 @@ async fn a_restored_node_never_serves_beside_another_cluster_of_its_name() {
     eventually("it takes a transaction", PATIENCE, send).await;
     receipt(&net.node(1).client(), hash).await;
 
-    // On all members: one goes on, and the others say how they join it.
+    // Restore the backup on all members: one continues the chain, and the others report how to join it.
     for node in &mut net.nodes {
         kill(node).await;
         let _ = fs::remove_dir_all(node.datadir.with_extension("old"));

@@ -36,7 +36,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Starts `blockraft` with these words in a folder, which is also its home. The error is all that it printed.
+    /// Starts `blockraft` with the arguments in `line`, using `folder` as working and home directory. The error is its full output.
     pub(super) fn try_start(folder: &TempDir, line: &str) -> Result<Self, String> {
         let port = free_ports(1);
         let log = folder.path().join(format!("{port}.out"));
@@ -187,7 +187,7 @@ pub(super) fn until<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// What the proxy does with a call and the upstream's response to it.
+/// A hook with which the proxy rewrites the upstream's response to a call.
 type Rewrite = Box<dyn Fn(&Value, &mut Value) + Send>;
 
 #[derive(Default)]

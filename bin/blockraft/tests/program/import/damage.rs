@@ -1,4 +1,4 @@
-//! What is not a chain, not this chain, or not all of it.
+//! Tests importing files that are malformed, belong to another chain, or are incomplete.
 
 use crate::import::files::{
     blocks_of, errors, every_fork, export, exported, import_command, last_line, merged,
@@ -79,7 +79,7 @@ fn a_directory_of_another_chain_takes_nothing() {
     assert_eq!(output.status.code(), Some(1));
     assert!(errors(&output).contains("belongs to the chain with genesis hash"));
 
-    // The same block 0, and a fork elsewhere.
+    // This genesis has an identical block 0 but a different fork activation time.
     let genesis = fs::read_to_string(chain.genesis()).unwrap();
     let later = dir.path().join("later.json");
     fs::write(&later, genesis.replace("\"osakaTime\": 480", "\"osakaTime\": 490")).unwrap();

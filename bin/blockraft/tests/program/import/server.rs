@@ -103,7 +103,7 @@ impl Drop for Server {
     }
 }
 
-/// What a consensus client says to a port of the Engine API.
+/// Calls an Engine API method as a consensus client would.
 pub(crate) async fn engine_call(
     port: u16,
     secret: &JwtSecret,

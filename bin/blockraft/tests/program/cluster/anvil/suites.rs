@@ -1,4 +1,4 @@
-//! What test suites do to a development node: reverts, time, intervals and saved chains.
+//! Tests the development node features that test suites use: reverts, time control, intervals and saved chains.
 
 use super::{Anvil, CODE, PAST, SLACK, STRANGER};
 use crate::cluster::harness::quantity;

@@ -264,7 +264,7 @@ impl Drop for Node {
     }
 }
 
-/// Runs a command whose last argument is `path`. Returns its JSON result, or all that it printed if it fails.
+/// Runs a command whose last argument is `path`. Returns its JSON result, or its full output if it fails.
 pub(super) fn command(args: &[&str], path: &Path) -> Result<Value, String> {
     // The `db` commands name the next step in their text.
     let format = if args[0] == "db" { "text" } else { "json" };
