@@ -20,7 +20,7 @@ use std::{
 pub(crate) const RAFT_PORT_OFFSET: u16 = 100;
 /// Pause between two looks at a node.
 const POLL: Duration = Duration::from_millis(5);
-/// A node that takes longer to say how it is counts as silent for now.
+/// Timeout of a status request. A slower node is treated as unresponsive.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a cluster may take to add a member.
 const ADDED_WITHIN: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ pub(crate) struct ClusterPlan<'a> {
     pub(crate) count: u16,
     /// RPC port of the first one.
     pub(crate) port: u16,
-    /// Where others reach the first member instead of its Raft port, if something stands between them.
+    /// The port of the first member's Raft proxy, if any. Other members connect to it instead of the Raft port.
     pub(crate) raft_proxy: Option<u16>,
     /// Additional environment of each member; may be empty.
     pub(crate) env: Vec<Environment>,
@@ -189,7 +189,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a member that may end by itself. It does not count as running, and is killed when the process is dropped.
+    /// Starts a member that may exit on its own. It does not count as running, and is killed when the returned process is dropped.
     pub(crate) fn start_unsupervised(&mut self, id: u64) -> anyhow::Result<Process> {
         self.start_member(id)?;
         Ok(self.member(id).process.take().expect("it was just started"))
@@ -388,7 +388,7 @@ impl Cluster {
     }
 }
 
-/// The program as a child that first enters what it is told to.
+/// Returns a command that joins the cgroups given by `files` and then runs `binary`.
 fn joining(files: &[PathBuf], binary: &Path) -> Command {
     if files.is_empty() {
         return Command::new(binary);

@@ -1,4 +1,5 @@
-//! `blockraft-bench compare-anvil`: one file into both, turn by turn, and the ratios. Hardhat's node takes part if it is named.
+//! `blockraft-bench compare-anvil`: sends one workload to BlockRaFT and anvil alternately and reports the ratios. Hardhat's node is
+//! included if it is given.
 
 use crate::{
     accounts::{DEV_ACCOUNT_COUNT, DEV_MNEMONIC},
@@ -24,14 +25,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Gas of a block on both sides: anvil's default of 30 million holds 1,428 transfers a block and would be what
-/// is measured.
+/// Block gas limit on both sides. anvil's default of 30 million holds only 1,428 transfers and would be the bottleneck.
 const GAS_LIMIT: u64 = 1_000_000_000;
 /// Receipts that are read after a run. anvil needs minutes for all of them.
 const RECEIPT_SAMPLE: usize = 200;
 
-/// Transactions of a block when the floors are measured: less than what a second brings, so that any
-/// workload's fit.
+/// Transactions per block when the floors are measured. It is below one second of load, so that a block of any workload fits.
 const FLOORS_BLOCK: usize = 10_000;
 
 /// How long a cluster may take to elect its first leader.
@@ -118,7 +117,7 @@ pub(crate) struct Comparison {
     pub(crate) files: Vec<Workloads>,
 }
 
-/// The runs of one file in one way of sending, in turns.
+/// The runs of one workload file with one sending mode.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Workloads {
@@ -141,7 +140,7 @@ pub(crate) struct ClusterRuns {
     included_ratio: f64,
     /// Median CPU per transaction, of all nodes, over anvil's.
     cpu_ratio: f64,
-    /// The same over the sum of the stages' floors.
+    /// Median CPU per transaction, divided by the sum of the stages' minimum costs.
     floors_ratio: f64,
 }
 
@@ -319,7 +318,7 @@ async fn run_one(
     Ok(report)
 }
 
-/// A cluster elects before it takes anything on; that is not what is measured here.
+/// Waits until the cluster has elected a leader, so that the election is not part of the measurement.
 async fn wait_for_leader(endpoints: &[Endpoint]) -> anyhow::Result<()> {
     let until = Instant::now() + LEADER_WITHIN;
     for endpoint in endpoints {

@@ -1,5 +1,5 @@
-//! What each stage of a transaction's way costs by itself, one after the other on one core: the least that a
-//! node could use.
+//! Measures each stage of transaction processing in isolation, sequentially on one core. This gives a lower bound on a node's CPU
+//! cost.
 
 use crate::{
     cpu::PROCESS_CPU,
@@ -45,9 +45,9 @@ pub(crate) struct FloorsArgs {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Floors {
-    /// From hex to a decoded transaction and its hash.
+    /// Cost of decoding a transaction from hex and hashing it.
     decode: f64,
-    /// In batches.
+    /// Cost of sender recovery, done in batches.
     recover: f64,
     /// revm over its own database in memory.
     pub(crate) execute: f64,
@@ -60,7 +60,7 @@ pub(crate) struct Floors {
 }
 
 impl Floors {
-    /// All of them.
+    /// Returns the total cost of all stages.
     pub(crate) fn sum(&self) -> f64 {
         let Self { decode, recover, execute, trie, tables, log } = self;
         decode + recover + execute + trie + tables + log

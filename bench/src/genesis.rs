@@ -14,7 +14,7 @@ pub(crate) const CHAIN_ID: u64 = 1337;
 /// Gas limit of development chains: room for a large contract test (EIP-7825 caps one transaction
 /// at 2^24 = 16.8 million, so this holds six of the largest) and for 4,761 transfers a block.
 const GAS_LIMIT_DEV: u64 = 100_000_000;
-/// Gas limit of the stress chain: 47,619 transfers, so that gas never is what limits a block.
+/// Gas limit of the stress chain. It fits 47,619 transfers, so that gas never limits a block.
 const GAS_LIMIT_STRESS: u64 = 1_000_000_000;
 /// Wei in 10,000 ETH.
 const BALANCE: u128 = 10_000 * 1_000_000_000_000_000_000;

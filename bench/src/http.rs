@@ -1,5 +1,5 @@
-//! HTTP/1.1 for JSON-RPC and nothing else. A load generator that shares the machine with what it
-//! measures must cost less than it, so a request is one write, and an answer is read in place.
+//! A minimal HTTP/1.1 client for JSON-RPC. The load generator shares the machine with the node and must cost less CPU than it, so
+//! each request is one write and responses are parsed in place.
 
 use std::{fmt, io, str::FromStr};
 use tokio::{
@@ -7,9 +7,9 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Bytes of an answer that is accepted.
+/// Maximum size of a response, in bytes.
 const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bytes of an answer's headers that are accepted.
+/// Maximum size of a response's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Bytes read at a time, at least.
 const READ_BYTES: usize = 16 * 1024;
@@ -63,21 +63,21 @@ pub(crate) struct Connection {
     head: Vec<u8>,
     /// The request being written.
     output: Vec<u8>,
-    /// What was read and belongs to the answer being read.
+    /// Bytes received so far for the current response.
     input: Vec<u8>,
-    /// A chunked answer's body, put together.
+    /// The reassembled body of a chunked response.
     unchunked: Vec<u8>,
     closing: bool,
 }
 
-/// How the length of an answer's body is given.
+/// How the length of a response body is determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Body {
     Length(usize),
     Chunked,
 }
 
-/// The needed fields of an answer's head.
+/// The fields of a response's headers that the client needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Head {
     len: usize,
@@ -92,7 +92,7 @@ impl Connection {
         Self::open_with(endpoint, "").await
     }
 
-    /// The same with more lines in the head of every request.
+    /// Opens a connection that adds the `header` lines to every request.
     pub(crate) async fn open_with(endpoint: &Endpoint, header: &str) -> io::Result<Self> {
         let stream = TcpStream::connect(endpoint.address()).await?;
         stream.set_nodelay(true)?;
@@ -110,13 +110,12 @@ impl Connection {
         })
     }
 
-    /// True when the node said that it closes the connection after the last answer.
+    /// Returns whether the node announced that it closes the connection after the last response.
     pub(crate) fn is_closing(&self) -> bool {
         self.closing
     }
 
-    /// Posts a body and returns that of the answer. An answer other than 200 is an error that holds
-    /// its text.
+    /// Posts `body` and returns the response body. A status other than 200 is an error that includes the response text.
     pub(crate) async fn post(&mut self, body: &[u8]) -> io::Result<&[u8]> {
         self.output.clear();
         self.output.extend_from_slice(&self.head);
@@ -202,7 +201,7 @@ fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// `None` until the whole head is there.
+/// Parses the response headers, or returns `None` if they are incomplete.
 fn parse_head(input: &[u8]) -> io::Result<Option<Head>> {
     let Some(len) = input.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);

@@ -87,7 +87,7 @@ pub(crate) async fn run(args: &LoadArgs, format: Format) -> anyhow::Result<bool>
     }
 }
 
-/// The next transfers of all accounts, in turns.
+/// Signs the next transfers, using the accounts round-robin.
 async fn sign(
     node: &mut AnyNode,
     signers: &[PrivateKeySigner],

@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a program may take until it answers. A first start builds the trie of the whole state.
+/// Maximum time for a started program to respond. A first start builds the trie of the whole state.
 const READY_WITHIN: Duration = Duration::from_secs(300);
-/// How long a program may take to end when it is asked to.
+/// Maximum time for a program to exit after it is asked to.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
 /// A running program. Killed when dropped: a bench leaves nothing behind.
@@ -55,19 +55,19 @@ impl Process {
         Ok(())
     }
 
-    /// SIGKILL: the program can do nothing about it. Returns when it is gone.
+    /// Sends SIGKILL and waits until the process has exited.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// SIGTERM, then waits for the end; SIGKILL when that takes too long.
+    /// Sends SIGTERM and waits for the process to exit. Sends SIGKILL after a timeout.
     pub(crate) fn terminate(mut self) -> anyhow::Result<()> {
         let pid = self.child.id().to_string();
         let asked = Command::new("kill").arg(&pid).status()?;
         ensure!(asked.success(), "cannot send SIGTERM to {pid}");
-        // A program that waits for the end of its input must not wait for this one to end.
+        // Close stdin, so that a program that waits for end of input does not block on this process.
         drop(self.child.stdin.take());
         let until = Instant::now() + END_WITHIN;
         while Instant::now() < until {
@@ -101,7 +101,7 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until it answers a call. Errors when it ends first or takes too long.
+    /// Waits until the process responds to a call. Fails if it exits first or times out.
     pub(crate) async fn wait_until_it_answers(
         &mut self,
         endpoint: &Endpoint,
@@ -142,7 +142,7 @@ pub(crate) fn child_processes(pid: u32) -> anyhow::Result<Vec<u32>> {
     Ok(children)
 }
 
-/// The `blockraft` program: as told, or the one beside this program.
+/// Returns the path of the `blockraft` program: `told` if given, otherwise the one next to this program.
 pub(crate) fn blockraft_binary(told: Option<&Path>) -> anyhow::Result<PathBuf> {
     let path = match told {
         Some(path) => path.to_owned(),

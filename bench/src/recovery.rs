@@ -19,12 +19,12 @@ const BATCHES: [(usize, bool); 5] = [(4, false), (8, false), (16, false), (64, t
 /// `blockraft-bench recovery`
 #[derive(Debug, Args)]
 pub(crate) struct RecoveryArgs {
-    /// Turns, of which the quickest counts.
+    /// Number of repetitions. The fastest one is reported.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
 }
 
-/// Measures and prints. `false` if a row is not what it must be.
+/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
     let recoverer = Recoverer::new(B256::ZERO);
     ensure!(recoverer.has_lanes(), "this processor has no AVX2: there is nothing to compare");
@@ -32,7 +32,7 @@ pub(crate) fn run(args: &RecoveryArgs, format: Format) -> anyhow::Result<bool> {
     let mut one_by_one = f64::MAX;
     let mut together = [f64::MAX; BATCHES.len()];
     for _ in 0..args.repeats {
-        // In turn, so that a busy machine holds up both alike.
+        // Alternate the two, so that a busy machine slows both equally.
         let least = cpu(1, || signed[..64].iter().for_each(|one| _ = black_box(one.recover())));
         one_by_one = one_by_one.min(least / 64.0);
         for ((len, _), best) in BATCHES.into_iter().zip(&mut together) {

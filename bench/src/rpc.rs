@@ -6,14 +6,14 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json, value::RawValue};
 use std::time::Duration;
 
-/// Longest wait for an answer. Writes wait up to ten seconds for a leader (`LEADER_WAIT_MS`).
+/// Timeout of a request. Writes wait up to ten seconds for a leader (`LEADER_WAIT_MS`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Longest wait for receipts of a block: anvil needs time in the square of its transactions, and tens
-/// of seconds for some thousand. What reads them is not being measured.
+/// Timeout for fetching a block's receipts. anvil's time is quadratic in the number of transactions, and reaches tens of seconds
+/// for a few thousand. This request is not part of the measurement.
 const RECEIPTS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// An answer with an unparsed result.
+/// A JSON-RPC response with an unparsed result.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Answer<'a> {
     /// Null when the node could not read the request.
@@ -36,7 +36,7 @@ pub(crate) struct RpcError {
     pub(crate) message: String,
 }
 
-/// Parses one answer or a batch of them, whichever the body is.
+/// Parses a body that holds a single response or a batch.
 pub(crate) fn parse_answers(body: &[u8]) -> serde_json::Result<Vec<Answer<'_>>> {
     if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)
@@ -59,7 +59,7 @@ impl Client {
         Self { endpoint, header: "", connection: None }
     }
 
-    /// Sends more lines of HTTP's head, each with its end, with every call.
+    /// Adds HTTP header lines to every call. Each line must include its line ending.
     pub(crate) fn with_header(mut self, lines: &'static str) -> Self {
         self.header = lines;
         self

@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-/// One line: a signed transaction and what a reader needs without decoding it.
+/// One line of a workload file: a signed transaction and the fields that a reader needs without decoding it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SignedTx {
     /// The EIP-2718 envelope, `0x` hex: the parameter of `eth_sendRawTransaction` as it is.
@@ -21,12 +21,12 @@ pub(crate) struct SignedTx {
     pub(crate) from: Address,
     /// Its nonce.
     pub(crate) nonce: u64,
-    /// `setup` for what must be included before the rest is sent, and is not measured.
+    /// `setup` for a transaction that must be included before the rest is sent, and that is not measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) phase: Option<Phase>,
 }
 
-/// A part of a workload that is not what is measured.
+/// A phase of a workload that is excluded from the measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Phase {
@@ -39,7 +39,7 @@ pub(crate) enum Phase {
 pub(crate) struct Workload {
     /// Sent first, and included before anything else is sent.
     pub(crate) setup: Vec<SignedTx>,
-    /// What is measured.
+    /// The transactions that are measured.
     pub(crate) measured: Vec<SignedTx>,
 }
 

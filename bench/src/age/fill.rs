@@ -26,7 +26,7 @@ pub(super) const BUSY_CALL_GAS: u64 = 5_000_000;
 pub(super) const RARE_CONTRACT: Address = Address::repeat_byte(0x71);
 const RARE_CODE: &str = "0x5f5fa000";
 
-/// As many as `gen` takes by default.
+/// Number of senders, which equals the default of `gen`.
 const SENDER_COUNT: u64 = 20;
 const TRANSFERS_PER_BLOCK: usize = 1_000;
 const CALLS_PER_BLOCK: usize = 50;

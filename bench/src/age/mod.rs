@@ -87,7 +87,7 @@ struct Chain {
 
 /// Figures of a chain with the same accounts.
 struct Aged {
-    /// One for each turn.
+    /// The costs of each repetition.
     costs: Vec<Cost>,
     /// A receipt, a page of an account's transactions, a rare log.
     read_ms: [f64; 3],
@@ -98,9 +98,9 @@ struct Aged {
 struct Grown {
     /// Chain and state, before the contract is filled.
     bytes: u64,
-    /// Of the first load after a start, which reads the lower levels of the trie.
+    /// Costs of the first load after a start, which reads the lower levels of the trie.
     first_costs: Vec<Cost>,
-    /// Of the load to new accounts that follows it.
+    /// Costs of the load that follows the first one and sends to new accounts.
     costs: Vec<Cost>,
     proof_ms: f64,
     /// After a kill, and after a stop.
@@ -183,7 +183,7 @@ pub(crate) async fn run(args: &AgeArgs, format: Format) -> anyhow::Result<bool> 
 }
 
 impl Bench<'_> {
-    /// Measures the young and the old chain. They take turns, so that a change of the machine's speed meets both.
+    /// Measures the young and the old chain alternately, so that changes in machine speed affect both.
     async fn aged(&self) -> anyhow::Result<[Aged; 2]> {
         let age = self.args.age;
         let mut chains = [self.fill_aged(age / 10).await?, self.fill_aged(age).await?];
@@ -230,7 +230,7 @@ impl Bench<'_> {
         Ok((Chain { plan, accounts: ACCOUNT_COUNT, sent: 0 }, aged))
     }
 
-    /// Measures the small and the large chain in turns. A load doubles the small one, so it is filled anew for each turn.
+    /// Measures the small and the large chain alternately. A load doubles the small chain, so it is refilled for each repetition.
     async fn grown(&self) -> anyhow::Result<[Grown; 2]> {
         let [mut small, mut large] = [Grown::default(), Grown::default()];
         let mut large_chain = self.fill_grown(self.args.accounts, &mut large).await?;
@@ -314,7 +314,7 @@ impl Bench<'_> {
         self.format.note(format_args!("turn {turn} of {}: {name}", self.args.turns));
     }
 
-    /// What an empty block takes for good. Its history of the state goes with `--history`.
+    /// Returns the bytes that an empty block occupies permanently. Its state history is pruned according to `--history`.
     fn empty_block_bytes(&self) -> anyhow::Result<f64> {
         let (plan, mut filler) = self.begin("empty-blocks")?;
         let before = stored_bytes(&plan.datadir)?.0;
@@ -334,7 +334,7 @@ impl Bench<'_> {
         Ok((plan, Filler::new(&self.genesis, self.format)))
     }
 
-    /// A chain's next load: the senders take turns, and `to` gives the number of each transfer's recipient.
+    /// Generates a chain's next load. Senders are used round-robin, and `to` gives the number of each transfer's recipient.
     fn transfers(
         &self,
         chain: &mut Chain,

@@ -1,4 +1,4 @@
-//! One node on a filled directory, and what is measured on it.
+//! Runs one node on a pre-filled data directory and measures it.
 
 use crate::{
     cluster::RAFT_PORT_OFFSET,

@@ -3,14 +3,14 @@
 use serde::Serialize;
 use std::fmt;
 
-/// What a figure must meet.
+/// The bound that a measurement must meet.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Limit {
     None,
     /// The figure of the older or larger chain.
     AtMost(f64),
-    /// That figure over the other chain's.
+    /// An upper bound on the ratio of this measurement to the other chain's.
     RatioAtMost(f64),
     RatioAtLeast(f64),
 }

@@ -13,7 +13,7 @@ const DONE_WITHIN: Duration = Duration::from_secs(120);
 pub(crate) struct BackupReport {
     /// Saves that reported success.
     pub(crate) backups_saved: u64,
-    /// Those that could be restored.
+    /// Number of backups that were restored successfully.
     pub(crate) backups_restored: u64,
     /// Saves that failed, as they may on a member that is cut off or waits for state.
     pub(crate) backups_refused: u64,

@@ -1,4 +1,5 @@
-//! Compares all members on blocks, receipts by hash, logs and past state. A member may lack only what its flags let it prune.
+//! Compares blocks, receipts by hash, logs and historical state across all members. A member may lack only data that its flags
+//! allow it to prune.
 
 use super::features::{LOGGER, Retention};
 use crate::{
@@ -21,7 +22,7 @@ const EXAMPLE_COUNT_MAX: usize = 5;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ComparisonReport {
-    /// By method, the results with content that equalled an earlier node's.
+    /// Per method, the number of non-empty results that matched an earlier node's.
     pub(crate) equal_results: BTreeMap<&'static str, u64>,
     /// Results that differed, or were missing although the node must keep them.
     pub(crate) differences: u64,

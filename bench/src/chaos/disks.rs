@@ -68,7 +68,7 @@ impl Disks {
 impl Drop for Disks {
     fn drop(&mut self) {
         for path in &self.0 {
-            // What is left is in memory, and goes with the machine at last.
+            // A mount that remains is only in memory, so it disappears at the next reboot.
             let _ = Command::new("umount").arg("-l").arg(path).status();
         }
     }

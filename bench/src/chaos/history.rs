@@ -1,4 +1,4 @@
-//! A client for each member that keeps asking for the latest block, and the history of the answers.
+//! One client per member that polls the latest block, and the history of the responses.
 
 use crate::{http::Endpoint, rpc::Client};
 use alloy_primitives::{B256, U64};
@@ -25,7 +25,7 @@ pub(crate) struct Readers {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     hashes: BTreeMap<u64, BTreeSet<B256>>,
-    /// Whether all members know the header that asks for linearizable reads.
+    /// Whether all members support the header that requests linearizable reads.
     is_linearizable: bool,
     report: ReadReport,
 }
@@ -36,7 +36,7 @@ pub(crate) struct History {
 pub(crate) struct ReadReport {
     /// Linearizable reads that were answered.
     pub(crate) reads: u64,
-    /// Those that returned an older block than any client had seen before the call.
+    /// Number of reads that returned an older block than one that a client had seen before the call.
     pub(crate) reads_went_back: u64,
     /// Heights at which clients saw more than one block, during the run or at its end.
     pub(crate) heights_with_two_hashes: usize,

@@ -54,7 +54,7 @@ impl Injector {
         }
     }
 
-    /// Begins the faults of a step one after the other, lets them last, and ends them. All must be supported.
+    /// Injects the faults of a step in order, waits for the step's duration, and then heals them. All faults must be supported.
     pub(crate) async fn run(&mut self, step: &Step) -> anyhow::Result<()> {
         let members = self.cluster.running();
         let mut ended = self.cluster.pids();

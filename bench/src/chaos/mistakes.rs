@@ -1,5 +1,6 @@
-//! Events that Raft's guarantees do not cover: reverts, a data directory that comes back older, with or without an earlier program,
-//! and a flipped bit. They follow the load, one at a time, because a lost transaction would block all later ones of its sender.
+//! Events that Raft's guarantees do not cover: reverts, a data directory restored to an older state (with or without an earlier
+//! release), and a flipped bit. They run after the load, one at a time, because a lost transaction would block all later ones of
+//! its sender.
 //!
 //! Acknowledged transactions may be lost here, and are counted. Two ready members never have two hashes at one height.
 
@@ -33,7 +34,7 @@ use std::{
 
 /// Transactions that only a bare majority gets before some of it is set back.
 const TX_COUNT: u64 = 5;
-/// How long the cluster is watched beside a member that is not to be trusted.
+/// How long the cluster is observed while a faulty member is running.
 const WATCHED_FOR: Duration = Duration::from_secs(3);
 /// Reverts in each round, on a development chain.
 const REVERT_COUNT: u64 = 3;
@@ -182,7 +183,7 @@ impl<'a> Mistakes<'a> {
         let absent = [absent, &self.replicas].concat();
         absent.iter().try_for_each(|id| self.injector.cluster.kill_member(*id))?;
         let acked = self.send(ahead[0]).await?;
-        // A stop writes all that was applied, so that these members come back with the blocks.
+        // A clean shutdown persists all applied blocks, so these members restart with them.
         for id in holders {
             self.injector.cluster.stop_member(*id).await?;
         }
@@ -253,7 +254,7 @@ impl<'a> Mistakes<'a> {
         self.settle().await.map(drop)
     }
 
-    /// Watches the cluster while a member runs that may end. Returns whether it has.
+    /// Observes the cluster while a member runs that may exit. Returns whether it has exited.
     async fn watch_beside(&mut self, id: u64) -> anyhow::Result<bool> {
         let log = self.injector.dir.join(format!("node{id}.log"));
         let panics =

@@ -16,11 +16,12 @@ const LOG_CUT_AFTER: Duration = Duration::from_secs(5);
 /// A fault. Members are named by their numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// SIGKILL to one member or to all, and a new start at the end of the step.
+    /// Sends SIGKILL to one member or to all, and restarts them at the end of the step.
     Crash(Vec<u64>),
-    /// SIGKILL, and a new start with an empty disk. The step ends when the member votes again.
+    /// Sends SIGKILL and restarts the member with an empty disk. The step ends when the member votes again.
     Wipe(u64),
-    /// SIGTERM, and a new start with the last log file cut below the persisted index. The step ends when the member votes again.
+    /// Sends SIGTERM and restarts the member with its last log file truncated below the persisted index. The step ends when the
+    /// member votes again.
     ShortLog { id: u64, kept_percent: u64 },
     /// SIGKILL to a voter or a replica, then a restart of the leader, whose successor keeps no log for that member.
     Absence(u64),
@@ -38,7 +39,7 @@ pub(crate) enum Fault {
     Partition(Vec<u64>),
     /// The first member does not reach the second; the other direction is open.
     OneWay(u64, u64),
-    /// The member dials out, and nothing passes on connections that others open to it.
+    /// The member can open connections, but traffic on its incoming connections is blocked.
     Undialable(u64),
     /// Every round trip between members takes this many milliseconds more.
     Delay(u64),
@@ -212,7 +213,8 @@ impl Fault {
         matches!(self, Self::Wipe(_) | Self::ShortLog { .. } | Self::Absence(_))
     }
 
-    /// Whether the fault waits for the end of the upgrade, because some earlier release promises nothing about it.
+    /// Returns whether the fault must wait until the upgrade is complete, because an earlier release does not guarantee to tolerate
+    /// it.
     fn needs_upgrade(&self) -> bool {
         self.comes_alone()
             || matches!(

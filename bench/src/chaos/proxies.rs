@@ -25,9 +25,9 @@ const IN_FLIGHT_COUNT_MAX: usize = 256;
 /// The faults of the network.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
-    /// Pairs of members, from and to, between which nothing passes.
+    /// Directed pairs of members, `(from, to)`, whose traffic is blocked.
     pub(crate) cut: BTreeSet<(u64, u64)>,
-    /// Members on whose incoming connections nothing passes.
+    /// Members whose incoming connections are blocked.
     pub(crate) undialable: BTreeSet<u64>,
     /// Added to every round trip, half in each direction.
     pub(crate) round_trip: Duration,
@@ -100,7 +100,7 @@ async fn connect(
     let ((from_caller, to_caller), (from_member, to_member)) =
         (caller.into_split(), member.into_split());
     let back = Link { pair: (to, node_number(id)), ..forth };
-    // Either side's end is the end of the connection.
+    // Close the connection when either direction ends.
     tokio::select! {
         ended = forward(from_caller, to_member, conditions.clone(), forth) => ended,
         ended = forward(from_member, to_caller, conditions, back) => ended,
@@ -114,7 +114,7 @@ async fn wait_for_link(conditions: &mut watch::Receiver<Conditions>, link: Link)
     conditions.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
-/// Passes bytes on after their delay. Reading goes on meanwhile, so a delay costs no bandwidth.
+/// Forwards bytes after their delay. Reading continues in the meantime, so a delay does not reduce bandwidth.
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

@@ -79,7 +79,7 @@ impl FaultReport {
 }
 
 impl Chaos {
-    /// Returns each promise, what was found, and whether it holds.
+    /// Returns one row per guarantee: its description, the observed result, and whether it holds.
     fn rows(&self) -> [(&'static str, String, bool); 15] {
         let LoadReport { sent, acked, known, rejected, lost, failed, duplicated, height, .. } =
             self.load;

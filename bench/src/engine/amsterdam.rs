@@ -16,7 +16,7 @@ use rayon::ThreadPoolBuilder;
 /// Threads of both sides.
 const THREADS: usize = 2;
 
-/// Measures both, turn by turn.
+/// Runs the building and import measurements.
 pub(super) fn measure(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let pool = ThreadPoolBuilder::new().num_threads(THREADS).build()?;
     pool.install(|| {
@@ -29,7 +29,7 @@ pub(super) fn measure(repeats: usize, report: &mut Report) -> anyhow::Result<()>
     })
 }
 
-/// The same transactions by both forks' rules.
+/// Measures block building for identical transactions under the rules of both forks.
 fn measure_building(
     world: &World,
     trie: &StateTrie,
@@ -73,7 +73,7 @@ fn building_time(workload: &Workload, trie: &StateTrie) -> anyhow::Result<f64> {
     Ok(time)
 }
 
-/// The same blocks, executed and hashed, with their access lists and without.
+/// Measures executing and hashing identical blocks with and without their access lists.
 fn measure_import(
     world: World,
     trie: &StateTrie,

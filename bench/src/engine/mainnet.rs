@@ -1,4 +1,4 @@
-//! The rows on real blocks: `blockraft replay`, which checks what it measures.
+//! Measurements on real blocks. They use `blockraft replay`, which also verifies the results.
 
 use super::{
     EngineArgs,

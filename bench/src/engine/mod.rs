@@ -1,9 +1,8 @@
 //! `blockraft-bench engine`: the block engine against a plain loop over revm, as ratios taken in one run.
 //!
-//! Both sides run the same transactions on the same state in memory, turn by turn; a ratio is that of two
-//! neighbouring turns, and a row holds by the median of its ratios, or by the least of its absolute figures. What
-//! runs on one thread is measured in CPU time of that thread, what runs on several in wall time, which needs as many
-//! quiet cores.
+//! Both sides run the same transactions on the same in-memory state, alternately. Each ratio compares two adjacent runs. A row is
+//! judged by the median of its ratios, or by the minimum of its absolute values. Single-threaded work is measured in CPU time of
+//! that thread. Multi-threaded work is measured in wall time, which requires one idle core per thread.
 
 mod amsterdam;
 mod mainnet;
@@ -22,7 +21,7 @@ use std::path::PathBuf;
 /// `blockraft-bench engine`
 #[derive(Debug, Args)]
 pub(crate) struct EngineArgs {
-    /// Turns of each comparison.
+    /// Repetitions of each comparison.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     /// Only these groups of rows; all when absent.
@@ -61,7 +60,7 @@ enum Group {
 /// Measures a group of rows, with a number of repetitions.
 type Measure = fn(usize, &mut Report) -> anyhow::Result<()>;
 
-/// As a serving node has it; both sides have it so.
+/// Disables transparent huge pages for both sides, as a serving node does.
 fn use_small_pages() -> anyhow::Result<()> {
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_thp_disable(true).context("small pages of memory")?;
@@ -77,7 +76,7 @@ pub(crate) fn made_blocks(repeats: usize) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Measures and prints. `false` if a row is not what it must be.
+/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &EngineArgs, format: Format) -> anyhow::Result<bool> {
     use_small_pages()?;
     let mut report = Report::default();

@@ -1,4 +1,4 @@
-//! The table: ratios with their spread, and what must hold.
+//! The report table: ratios with their spread and required bounds.
 
 use crate::state::Bound;
 use serde::Serialize;
@@ -8,33 +8,33 @@ use std::fmt;
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Row {
-    /// What was measured.
+    /// Name of the measurement.
     pub(crate) what: String,
-    /// Its turns.
+    /// The values over all repetitions.
     pub(crate) spread: Spread,
-    /// Of the values.
+    /// Unit of the values.
     pub(crate) unit: &'static str,
-    /// What the value comes from.
+    /// The figures from which the value was derived.
     pub(crate) detail: String,
-    /// What must hold, as it is promised.
+    /// The required bound, if any.
     must: Option<Bound>,
-    /// What would be good.
+    /// The target bound, which is desirable but not required.
     reach: Option<Bound>,
     /// Whether `must` holds of the value.
     holds: bool,
 }
 
-/// The figures of several turns.
+/// Summary statistics of several repetitions.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Spread {
     pub(crate) min: f64,
-    /// What counts.
+    /// The representative value, which is checked against the bound.
     pub(crate) value: f64,
     pub(crate) max: f64,
 }
 
 impl Spread {
-    /// The median of at least one turn.
+    /// Summarizes values by their median. There must be at least one value.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
@@ -44,8 +44,8 @@ impl Spread {
         Self { min: *min, value: values[values.len() / 2], max: *max }
     }
 
-    /// The least value, for figures that are not ratios: when other programs use the processor, whole turns take up
-    /// to twice as long, in CPU time too.
+    /// Summarizes absolute values by their minimum, because other programs on the processor can double a repetition's time, even in
+    /// CPU time.
     pub(super) fn of_absolute(values: impl IntoIterator<Item = f64>) -> Self {
         let spread = Self::of(values);
         Self { value: spread.min, ..spread }
@@ -58,7 +58,7 @@ pub(crate) struct Report {
     rows: Vec<Row>,
 }
 
-/// Nothing is promised; the figure explains another.
+/// No bounds, for a row that only explains another row.
 pub(super) const FREE: (Option<Bound>, Option<Bound>) = (None, None);
 
 impl Report {
@@ -79,7 +79,7 @@ impl Report {
         self.rows.iter().filter(|row| row.must.is_some())
     }
 
-    /// Whether every row is what it must be.
+    /// Returns whether every row meets its required bound.
     pub(super) fn holds(&self) -> bool {
         self.rows.iter().all(|row| row.holds)
     }

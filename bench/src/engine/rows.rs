@@ -73,8 +73,8 @@ impl Bench {
         Ok(time)
     }
 
-    /// The plain loop with what every node needs of a block after running it: receipts root, bloom and
-    /// net change. On the caller's pool, as the engine.
+    /// Times the plain loop plus the post-processing that every node needs: receipts root, bloom and state diff. Like the engine,
+    /// it runs on the caller's pool.
     fn plain_block(&self, clock: ClockId) -> anyhow::Result<f64> {
         let Workload { transactions, receipts: expected, header, .. } = &self.workload;
         let mut database = self.database.clone();
@@ -90,8 +90,8 @@ impl Bench {
         Ok(time)
     }
 
-    /// The plain loop twice at once, each on its half of the block and knowing nothing of the other: no way to
-    /// run a block, but what two threads of this machine come to at the very most.
+    /// Times two independent plain loops in parallel, each on half of the block. This is not a valid execution, but gives an upper
+    /// bound for two threads on this machine.
     fn plain_halves(&self) -> anyhow::Result<f64> {
         let Workload { transactions, receipts, .. } = &self.workload;
         let halves = transactions.split_at(self.workload.len() / 2);
@@ -155,8 +155,7 @@ impl Bench {
     }
 }
 
-/// A state that notes when the system calls after the transactions begin: nothing before them asks for the
-/// contract of EIP-7002.
+/// A state wrapper that records when the post-block system calls begin, which is the first read of the EIP-7002 contract.
 struct TimedState<'a> {
     state: &'a MemoryState,
     after: OnceLock<f64>,
@@ -189,7 +188,7 @@ fn pool(threads: usize) -> anyhow::Result<ThreadPool> {
 
 /// Measures one thread that records reads and writes, as an executor does, against the plain loop.
 pub(super) fn measure_tracking(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
-    // A pool of one: what its one thread does not do is in no figure.
+    // Use a single thread, because only that thread's CPU time is measured.
     pool(1)?.install(|| traced_on_one_thread(repeats, report))
 }
 
@@ -260,7 +259,7 @@ fn traced_on_one_thread(repeats: usize, report: &mut Report) -> anyhow::Result<(
     Ok(())
 }
 
-/// Wall time of the plain loop over that of the engine, turn by turn.
+/// Returns the ratio of the plain loop's wall time to the engine's, over alternating runs.
 fn speed_up(
     bench: &Bench,
     repeats: usize,
@@ -331,7 +330,7 @@ pub(super) fn threads(repeats: usize, report: &mut Report) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Executors never see what the others write, so most of what meets has to run again.
+/// Measures round-robin shares. Executors do not see each other's writes, so most conflicting transactions are re-executed.
 fn measure_round_robin(bench: &Bench, repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     let outcomes = bench.outcomes(&bench.round_robin_shares())?;
     let (spread, detail, _) = speed_up(bench, repeats, 2, &outcomes)?;
@@ -359,10 +358,10 @@ pub(super) fn hot(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a leader has to do with outcomes that hold, in two rows. Validation and merge: all of the engine's work up
-/// to the system calls after the transactions, with the memory's setting up and the receipts, less the same
-/// of an empty block. Then what follows of a block however it was run: the net change drawn up and sorted,
-/// and the memory let go; what the roots of receipts take is taken off that.
+/// Measures the leader's cost of committing valid outcomes, in two rows. The first is validation and merge: all of the engine's
+/// work up to the post-block system calls, including memory setup and receipts, minus that cost for an empty block. The second is
+/// the work that follows however the block was executed: building and sorting the state diff and freeing memory, minus the time for
+/// the receipts root.
 pub(super) fn outcomes(repeats: usize, report: &mut Report) -> anyhow::Result<()> {
     pool(1)?.install(|| outcomes_on_one_thread(repeats, report))
 }

@@ -1,5 +1,4 @@
-//! `blockraft-bench failover`: kills the leader under load, again and again, and checks that nothing
-//! which a client was told is lost.
+//! `blockraft-bench failover`: repeatedly kills the leader under load, and checks that no acknowledged transaction is lost.
 
 mod report;
 
@@ -17,10 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long any one step may take before the run is given up. Far above what is asked of a round,
-/// so that a slow round is measured and not cut off.
+/// Timeout of a single step, after which the run is aborted. It is far above the limit for a round, so that a slow round is
+/// measured and not cut off.
 const STEP_WITHIN: Duration = Duration::from_secs(60);
-/// Signed seconds of load for each round. What is not needed is not sent.
+/// Seconds of load to pre-sign for each round. Surplus transactions are not sent.
 const SIGNED_S_PER_ROUND: f64 = 12.0;
 
 /// Kills the leader of a cluster under load with SIGKILL, round after round, and checks everything.

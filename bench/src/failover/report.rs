@@ -1,4 +1,4 @@
-//! What a failover run found.
+//! The report of a failover run.
 
 use crate::scenario::{ScenarioReport, load::LoadReport};
 use serde::Serialize;
@@ -8,7 +8,7 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Round {
-    /// From 1.
+    /// The round number, starting at 1.
     pub(crate) round: u32,
     /// The leader that was killed.
     pub(crate) killed: u64,
@@ -43,14 +43,14 @@ impl fmt::Display for Round {
 pub(crate) struct Failover {
     /// Each kill.
     pub(crate) rounds: Vec<Round>,
-    /// What became of the transactions.
+    /// Outcomes of the submitted transactions.
     #[serde(flatten)]
     pub(crate) load: LoadReport,
     /// Median of [`Round::block_ms`].
     pub(crate) block_p50_ms: f64,
     /// The longest [`Round::block_ms`].
     pub(crate) block_max_ms: f64,
-    /// What a round may take at most, milliseconds.
+    /// Maximum allowed duration of a round, in milliseconds.
     pub(crate) limit_ms: f64,
 }
 

@@ -55,7 +55,7 @@ pub(crate) struct Conflicts {
 }
 
 impl Pattern {
-    /// Generates the transfers. The same pattern gives the same list.
+    /// Generates the transfers. The result is deterministic for a given pattern.
     pub(crate) fn transfers(&self) -> anyhow::Result<Vec<Transfer>> {
         let Self { count, percent, holders_max, seed, .. } = *self;
         let groups_max = holders_max / GROUP_SIZE_MIN;

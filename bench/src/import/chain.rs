@@ -150,7 +150,7 @@ fn build(
             gas_limit: parent.gas_limit,
             ..Default::default()
         };
-        // Gas limits decide what fits; what is left over waits for the next block.
+        // The gas limits determine how many transactions fit. The rest wait for the next block.
         let mut room = parent.gas_limit;
         let fits = candidates.iter().take_while(|tx| {
             let fits = tx.gas_limit() <= room;

@@ -1,7 +1,7 @@
-//! `blockraft-bench import`: chain files into data directories, beside a plain serial loop over the same blocks.
+//! `blockraft-bench import`: compares importing chain files with a plain serial loop over the same blocks.
 //!
-//! The loop runs the blocks one after the other on a state in memory, with senders known: no decoding, no
-//! recovery, no trie, no disk. An import does all of that. Both take turns; figures are medians, in wall time.
+//! The loop executes the blocks sequentially on in-memory state with known senders. Unlike an import, it does no decoding, sender
+//! recovery, trie update or disk I/O. The two run alternately, and the results are medians of wall time.
 
 mod chain;
 
@@ -34,7 +34,7 @@ pub(crate) struct ImportArgs {
     /// Gas limit of those blocks, millions.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=1000))]
     mgas: u64,
-    /// Turns of each side.
+    /// Repetitions of each side.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     /// Executors that share a block.

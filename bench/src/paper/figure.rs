@@ -61,7 +61,7 @@ pub(super) struct Series {
     pub(super) points: Vec<Measured>,
 }
 
-/// The turns of one series at one value of `x`.
+/// The repetitions of one series at one value of `x`.
 #[derive(Debug, Serialize)]
 pub(super) struct Measured {
     pub(super) x: usize,
@@ -128,7 +128,7 @@ impl Panel {
         Self { title: title.to_string(), x_label, y_label: "ms a block", cpu, ..Self::default() }
     }
 
-    /// Adds the turns of one point to a series. A point without turns is left out.
+    /// Adds the repetitions of one point to a series. A point without repetitions is omitted.
     pub(super) fn add(
         &mut self,
         (name, unit, style): (&str, &'static str, Style),

@@ -27,7 +27,7 @@ pub(crate) struct ReportArgs {
     /// Transactions of each workload.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Turns of the comparison with the plain loop over revm.
+    /// Repetitions of the comparison with the plain loop over revm.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     repeats: u32,
     #[command(flatten)]
@@ -44,7 +44,7 @@ struct Data {
     engine: EngineReport,
 }
 
-/// What the command did.
+/// Paths of the files that the command wrote.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ReportFiles {

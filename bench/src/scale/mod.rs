@@ -21,16 +21,16 @@ use nix::time::ClockId;
 use report::{Calibration, Run, Scale};
 use std::path::PathBuf;
 
-/// Hashes of the loop that tells whether the machine runs as fast as before.
+/// Number of hashes in the calibration loop, which detects changes in machine speed.
 const CALIBRATION_HASHES: u32 = 200_000;
 
 /// Measures clusters of several sizes whose nodes have the same share of a core each.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ScaleArgs {
-    /// Sizes of the clusters; the first is what the others are held against.
+    /// Sizes of the clusters. The first is the baseline.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3, 5, 7])]
     nodes: Vec<u16>,
-    /// What the transactions do.
+    /// Kinds of transactions to send.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Kind::Transfer, Kind::Erc20])]
     workloads: Vec<Kind>,
     /// Transactions of each run of the light workloads. Heavy calls are three tenths of them.
@@ -39,7 +39,7 @@ pub(crate) struct ScaleArgs {
     /// Senders; at most one for each transaction.
     #[arg(long, default_value_t = 10_000)]
     accounts: usize,
-    /// Runs of each, one after the other in turns.
+    /// Repetitions of each setup, interleaved.
     #[arg(long, default_value_t = 3)]
     repeats: u32,
     /// Percent of a core that each node has; 0 runs without quotas.
@@ -97,7 +97,7 @@ async fn measure(args: &ScaleArgs, scenario: &Scenario) -> anyhow::Result<Scale>
     Ok(Scale::of(runs, bench.calibration))
 }
 
-/// Every size with the quota for each node, then one node with what a whole cluster has.
+/// Returns the setups: each cluster size with a per-node quota, then a single node with a whole cluster's quota.
 fn setups(args: &ScaleArgs) -> Vec<Setup> {
     let mut setups = Vec::new();
     for &kind in &args.workloads {

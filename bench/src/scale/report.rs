@@ -1,10 +1,10 @@
-//! What the runs came to.
+//! The report of the scaling benchmark.
 
 use crate::{scenario::ScenarioReport, stats::median};
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt};
 
-/// A calibration that drifts further says that something else used the machine, percent.
+/// Maximum calibration drift in percent. More indicates that another program used the machine.
 const DRIFT_MAX_PERCENT: f64 = 10.0;
 
 /// One workload on one cluster.
@@ -140,14 +140,14 @@ struct Row {
     ratio: f64,
     /// Rate over that of one node with the CPU of all members; absent for a single node, and where that was not measured.
     ratio_at_equal_cpu: Option<f64>,
-    /// Of all nodes together, microseconds.
+    /// CPU time of all nodes together, in microseconds.
     cpu_us: Spread,
     leader_percent: Spread,
     log_ratio: Spread,
     wire_bytes_per_tx: Spread,
     /// Transactions whose outcome from a follower the leader kept.
     shared_percent: Spread,
-    /// The quota was what held every node back, in every run.
+    /// Whether the CPU quota was the bottleneck of every node in every run.
     throttled: bool,
     loader_throttled: bool,
 }

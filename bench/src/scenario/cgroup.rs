@@ -1,7 +1,7 @@
 //! Control groups that limit each process to a share of a core, and their removal in any case.
 //!
-//! Version 1 (a `cpu` hierarchy) and version 2 (one hierarchy with the `cpu` controller). A short period makes a
-//! small share behave like a slow processor and not like one that stands still for most of each tenth of a second.
+//! Supports cgroup v1 (a `cpu` hierarchy) and v2 (a unified hierarchy with the `cpu` controller). A short period makes a small
+//! quota behave like a slow processor, and not like one that stalls for most of every 100 ms.
 
 use anyhow::Context;
 use std::{
@@ -32,7 +32,7 @@ pub(crate) struct Groups {
     version: Version,
     /// Holds the others.
     top: PathBuf,
-    /// Where this process came from.
+    /// The cgroup that this process was in originally.
     home: PathBuf,
     made: Vec<PathBuf>,
 }
@@ -97,7 +97,7 @@ impl Groups {
 
 impl Drop for Groups {
     fn drop(&mut self) {
-        // Nothing more can be done about any of these; the next run removes what is left.
+        // Cleanup is best effort. The next run removes any leftovers.
         let _ = self.leave();
         for path in &self.made {
             let _ = remove(path);
@@ -169,7 +169,7 @@ fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Groups of runs that were killed: nothing runs in them, and their process is gone.
+/// Removes the cgroups of killed runs, which are empty and whose owning process no longer exists.
 fn remove_leftovers(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -1,4 +1,4 @@
-//! Transfers that are sent while a cluster is disturbed, and what became of them.
+//! The transfers that are sent while a cluster is disrupted, and their outcomes.
 
 use super::check_agreement;
 use crate::{
@@ -115,7 +115,7 @@ impl RunningLoad {
     }
 }
 
-/// What became of the transactions.
+/// Outcomes of the submitted transactions.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LoadReport {
@@ -125,19 +125,19 @@ pub(crate) struct LoadReport {
     pub(crate) acked: usize,
     /// Repeated, then found to be known.
     pub(crate) known: usize,
-    /// Refused for good.
+    /// Number of transactions that were rejected permanently.
     pub(crate) rejected: usize,
     /// The first refusals.
     pub(crate) refusals: Vec<String>,
     /// Requests repeated.
     pub(crate) retries: u64,
-    /// From when a transaction was due to its answer, repeats included.
+    /// Latency from a transaction's scheduled time to its response, including retries.
     pub(crate) ack: Latency,
     /// Acknowledged, without a receipt.
     pub(crate) lost: usize,
     /// Acknowledged, with a receipt of status 0.
     pub(crate) failed: usize,
-    /// With more than one receipt.
+    /// Number of transactions with more than one receipt.
     pub(crate) duplicated: usize,
     /// Last block; all members agree on hash and state root up to it.
     pub(crate) height: u64,

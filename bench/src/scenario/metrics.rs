@@ -33,7 +33,7 @@ pub(crate) async fn read(endpoint: &Endpoint) -> anyhow::Result<Metrics> {
 }
 
 impl Metrics {
-    /// All of it.
+    /// Returns the full metrics text.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// Raft settings for nodes with a small share of a core: a node that has used its share answers late and is not dead.
+/// Raft settings for nodes with a small CPU quota, so that a throttled node that responds late is not taken for dead.
 pub(crate) const SETTINGS: &str = "raft-heartbeat-ms = 250\nraft-election-ms = 2500\n";
 /// How long a cluster may take to agree on a leader, and a member to catch up.
 pub(crate) const SETTLED_WITHIN: Duration = Duration::from_secs(120);

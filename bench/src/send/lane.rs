@@ -23,9 +23,9 @@ const HOMESICK_AFTER: Duration = Duration::from_secs(3);
 /// A load that several lanes share.
 #[derive(Debug)]
 pub(crate) struct Load {
-    /// What is sent, in file order.
+    /// The transactions to send, in file order.
     pub(crate) txs: Vec<SignedTx>,
-    /// Where to.
+    /// The endpoints to send to.
     pub(crate) endpoints: Vec<Endpoint>,
     /// Transactions in one request, at most.
     pub(crate) batch: usize,
@@ -69,12 +69,12 @@ pub(crate) fn split(txs: &[SignedTx], lane_count: usize) -> Vec<Vec<usize>> {
 /// The node's answer to a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It answered with the hash.
+    /// The node returned the transaction's hash.
     Acked,
     /// Sent more than once, and the node knows it already or has included it: it got there, but this
     /// lane never saw the acknowledgement.
     Known,
-    /// Refused for good.
+    /// The node rejected the transaction permanently.
     Rejected(String),
     /// No verdict before the load ended.
     Unanswered,
@@ -89,7 +89,7 @@ pub(crate) struct SentTransaction {
     pub(crate) from_us: u64,
     /// When the verdict came, microseconds.
     pub(crate) until_us: u64,
-    /// What it was.
+    /// The verdict on the transaction.
     pub(crate) verdict: Verdict,
 }
 
@@ -139,7 +139,7 @@ impl Sender {
         }
     }
 
-    /// Sends its whole queue, or what it can until the load ends.
+    /// Sends the queued transactions until the queue is empty or the load ends.
     pub(crate) async fn run(mut self) -> SenderReport {
         let queue = std::mem::take(&mut self.queue);
         let mut rest = queue.as_slice();
@@ -206,7 +206,7 @@ impl Sender {
         Ok(nexts)
     }
 
-    /// Records what is decided and returns the rest.
+    /// Records the transactions that have a final verdict and returns the indexes of the others.
     fn settle(&mut self, pending: &[usize], nexts: Vec<NextStep>, first_us: u64) -> Vec<usize> {
         let until_us = self.load.now_us();
         let mut again = Vec::new();
@@ -266,8 +266,8 @@ fn encode(txs: &[SignedTx], pending: &[usize], body: &mut Vec<u8>) {
     }
 }
 
-/// A verdict for each expected hash. An answer that fits no call, or that the node gives to the
-/// request as a whole, counts as no answer.
+/// Returns the next step for each expected hash. A response that matches no call, or that applies to the whole request, counts as
+/// no response.
 fn read_verdicts(body: &[u8], expected: &[B256], repeated: bool) -> io::Result<Vec<NextStep>> {
     let mut nexts: Vec<NextStep> = expected.iter().map(|_| NextStep::Again).collect();
     for answer in parse_answers(body)? {
@@ -372,8 +372,8 @@ mod tests {
         }
     }
 
-    /// A node that gives each request the next of some bodies, then stops listening. Returns where
-    /// it is and, at its end, the bodies of the requests.
+    /// Starts a mock node that responds to each request with the next of `answers` and then stops listening. Returns its endpoint
+    /// and a future of the request bodies.
     async fn node(
         answers: Vec<String>,
     ) -> (Endpoint, impl Future<Output = Vec<serde_json::Value>>) {

@@ -1,4 +1,4 @@
-//! `blockraft-bench send`: a workload into one or several nodes, until every receipt is there.
+//! `blockraft-bench send`: sends a workload to one or more nodes and waits for all receipts.
 
 pub(crate) mod lane;
 pub(crate) mod report;
@@ -102,7 +102,7 @@ pub(crate) async fn drive(
     Ok(report)
 }
 
-/// A file starts at a nonce: on a chain where it ran already nothing of it can be included again.
+/// Checks the senders' first nonces against the chain. A workload that already ran there cannot be included again.
 async fn check_nonces(node: &mut AnyNode, workload: &Workload) -> anyhow::Result<()> {
     let first: Vec<_> = workload.first_nonces().into_iter().collect();
     for group in first.chunks(500) {
@@ -176,7 +176,7 @@ fn cpu_readings(pids: &[u32]) -> anyhow::Result<Vec<u64>> {
     pids.iter().map(|pid| process_cpu_ms(*pid)).collect()
 }
 
-/// Runs all lanes to their end and puts their reports together.
+/// Runs all lanes to completion and merges their reports.
 pub(crate) async fn run_lanes(load: &Arc<Load>, connections: usize) -> SenderReport {
     let mut tasks = JoinSet::new();
     for (number, queue) in split(&load.txs, connections).into_iter().enumerate() {
@@ -203,8 +203,8 @@ pub(crate) fn expected_hashes(
         .collect()
 }
 
-/// Reads receipts until none is missing or the time is up. Other people's transactions may have been
-/// counted as ours while the load ran, so the first reading can come early.
+/// Polls receipts until all are present or the timeout expires. The first poll may be too early, because unrelated transactions may
+/// have been counted as part of the load.
 async fn wait_for_receipts(
     node: &mut AnyNode,
     load: &Load,

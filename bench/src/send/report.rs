@@ -1,4 +1,4 @@
-//! What a run measured.
+//! The report of a load run.
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
@@ -62,7 +62,7 @@ pub(crate) struct Blocks {
     pub(crate) tx_max: u64,
     /// Median of the transactions in a block.
     pub(crate) tx_p50: u64,
-    /// From one of them to the next; as coarse as the poll.
+    /// Time between consecutive blocks, at the resolution of the polling interval.
     pub(crate) interval: Latency,
     /// Gas that all transactions took.
     pub(crate) gas_total: u64,
@@ -76,7 +76,7 @@ pub(crate) struct Cpu {
     pub(crate) pid: u32,
     /// User and system time of all its threads, milliseconds.
     pub(crate) ms: u64,
-    /// The same for each included transaction.
+    /// CPU time per included transaction, in milliseconds.
     pub(crate) ms_per_tx: f64,
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct Cpu {
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
-    /// What the node calls itself.
+    /// The client version that the node reports.
     pub(crate) client: String,
     /// Transactions in the file, setup not counted.
     pub(crate) count: usize,
@@ -92,9 +92,9 @@ pub(crate) struct Report {
     pub(crate) acked: usize,
     /// Repeated, then found to be known already.
     pub(crate) known: usize,
-    /// Refused for good.
+    /// Number of transactions that were rejected permanently.
     pub(crate) rejected: usize,
-    /// Without an answer when the time was up.
+    /// Number of transactions without a response at the timeout.
     pub(crate) unanswered: usize,
     /// Receipts with status 1.
     pub(crate) succeeded: u64,
@@ -102,7 +102,7 @@ pub(crate) struct Report {
     pub(crate) failed: usize,
     /// Acknowledged and without a receipt.
     pub(crate) lost: usize,
-    /// With more than one receipt.
+    /// Number of transactions with more than one receipt.
     pub(crate) duplicated: usize,
     /// The first refusals, for a reader.
     pub(crate) refusals: Vec<String>,
@@ -126,7 +126,7 @@ pub(crate) struct Report {
     pub(crate) retries: u64,
     /// The processes under test.
     pub(crate) cpu: Vec<Cpu>,
-    /// This process.
+    /// CPU usage of the load generator itself.
     pub(crate) own_cpu: Option<Cpu>,
 }
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// Heights asked for in one request.
 const HEIGHTS_PER_REQUEST: usize = 200;
-/// Transactions whose receipts are asked for in one request, more or less: some five megabytes.
+/// Approximate number of receipts to fetch per request, which is about five megabytes.
 const RECEIPTS_PER_REQUEST: u64 = 5_000;
 
 /// Receipts asked for in one request when only some are read.
@@ -34,7 +34,7 @@ pub(crate) struct SeenBlock {
     pub(crate) seen_us: u64,
 }
 
-/// Calls one of several nodes: the next one when one does not answer.
+/// A client for several nodes that fails over to the next one when a node does not respond.
 #[derive(Debug)]
 pub(crate) struct AnyNode {
     clients: Vec<Client>,
@@ -133,7 +133,7 @@ struct Contents {
 /// Receipts of every transaction in some blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Receipts {
-    /// By transaction hash; of a hash that has several, the first.
+    /// Receipts by transaction hash. For a duplicated hash, the first receipt is kept.
     pub(crate) by_hash: B256Map<Receipt>,
     /// Hashes that have more than one.
     pub(crate) duplicates: Vec<B256>,
@@ -163,8 +163,8 @@ impl Receipts {
         Ok(receipts)
     }
 
-    /// Which block names each transaction of blocks `from..=to`, and receipts of `sample` of them, evenly
-    /// spread. The others count as what the sample is: one that failed fails the reading.
+    /// Reads which of the blocks `from..=to` includes each transaction, and fetches the receipts of `sample` evenly spaced ones.
+    /// The others are assumed to match the sample, so a failed transaction in the sample is an error.
     ///
     /// anvil needs time in the square of a block's transactions for its receipts.
     pub(crate) async fn read_some(

@@ -1,4 +1,4 @@
-//! What uses the cluster beside the load. Each client goes on until something is wrong.
+//! Clients that use the cluster alongside the load. Each client runs until it detects an error.
 
 use crate::{http::Endpoint, rpc::Client};
 use alloy_primitives::{B256, U64, U128};
@@ -81,7 +81,7 @@ pub(super) async fn poll_filters(endpoint: Endpoint) -> anyhow::Result<Infallibl
     }
 }
 
-/// Reads what wallets and explorers read.
+/// Repeatedly makes the read calls that are typical of wallets and explorers.
 pub(super) async fn read(endpoint: Endpoint) -> anyhow::Result<Infallible> {
     let mut client = Client::new(endpoint);
     loop {

@@ -1,5 +1,5 @@
-//! `blockraft-bench soak`: a cluster under a light load with subscribers, filters and readers, and what its processes hold
-//! as time goes by.
+//! `blockraft-bench soak`: runs a cluster under a light load with subscribers, filters and readers, and tracks its resource usage
+//! over time.
 
 mod clients;
 mod report;
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &SoakArgs, format: Format) -> anyhow::Result<bool>
 
 async fn measure(args: &SoakArgs, dir: &Path, format: Format) -> anyhow::Result<Soak> {
     let seconds = args.minutes * 60.0;
-    // They change slots that are there from the beginning: what grows is not the state.
+    // The transactions only change existing slots, so any growth is not due to the state.
     let workload = generate(&GenArgs {
         count: (args.tps * seconds).ceil() as u64,
         accounts: 200,

@@ -1,34 +1,34 @@
-//! What the members held, and whether it grew.
+//! The soak report: the members' resource usage and its growth over the run.
 
 use crate::send::report::{Latency, Report};
 use anyhow::Context;
 use serde::Serialize;
 use std::{fmt, fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
-/// What may come to a process in the second half of a run and still count as nothing, bytes of its memory.
+/// Memory growth that is tolerated for a process in the second half of a run, in bytes.
 const GROWN_BYTES_MAX: f64 = 16.0 * MIB;
-/// The same of open files and of threads.
+/// Growth in open files, and in threads, that is tolerated in the second half of a run.
 const GROWN_COUNT_MAX: f64 = 4.0;
 const MIB: f64 = (1 << 20) as f64;
 
-/// What one process holds.
+/// Resource usage of one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ResourceUse {
-    /// Memory that no file stands behind, bytes.
+    /// Anonymous memory, in bytes.
     memory: u64,
     files: u64,
     threads: u64,
 }
 
-/// What all members hold at a time.
+/// Resource usage of all members at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Sample {
     seconds: f64,
     /// By member.
     members: Vec<ResourceUse>,
-    /// Of all data directories, bytes on disk.
+    /// Disk usage of all data directories, in bytes.
     disk: u64,
 }
 
@@ -53,7 +53,7 @@ impl Sample {
     }
 }
 
-/// Bytes that a folder takes on disk. What goes away meanwhile is not counted.
+/// Returns the disk usage of a directory in bytes. Files that are deleted during the scan are not counted.
 fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
@@ -107,7 +107,7 @@ impl Growth {
     }
 }
 
-/// What the best line through some points rises from the first to the last.
+/// Returns how much the least-squares line through `points` rises from the first point to the last.
 fn rise(points: &[(f64, f64)]) -> f64 {
     let count = points.len() as f64;
     let mean = |value: fn(&(f64, f64)) -> f64| points.iter().map(value).sum::<f64>() / count;
@@ -129,7 +129,7 @@ pub(crate) struct Soak {
     included: u64,
     clean: bool,
     ack: Latency,
-    /// Of the second half, by member.
+    /// Growth during the second half of the run, per member.
     growth: Vec<Growth>,
     /// Disk that came in the second half, bytes.
     disk_growth: u64,
@@ -153,7 +153,7 @@ impl Soak {
         }
     }
 
-    /// Nothing was lost, and the second half was flat.
+    /// Returns whether nothing was lost and resource usage was flat in the second half of the run.
     pub(super) fn holds(&self) -> bool {
         self.clean && self.growth.iter().all(Growth::is_flat)
     }

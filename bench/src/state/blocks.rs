@@ -1,4 +1,4 @@
-//! Blocks on disk: what one costs in the tables, against files that are only appended to.
+//! Compares the cost of storing a block in the tables with that of append-only files.
 
 use super::{
     FREE, Report,
@@ -150,7 +150,7 @@ fn cpu<E>(run: impl FnOnce() -> Result<(), E>) -> Result<f64, E> {
     Ok(seconds(PROCESS_CPU) - start)
 }
 
-/// Values one after the other, and a file of where each of them ends: the least that a layout of its own would do.
+/// A file of concatenated values and a file of their end offsets: the minimal custom layout.
 struct Segment {
     values: File,
     ends: File,

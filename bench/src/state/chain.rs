@@ -1,4 +1,4 @@
-//! A store with blocks that change what a bench asks for, without roots.
+//! A store whose blocks apply the state changes that a benchmark specifies, without computing roots.
 
 use alloy_consensus::{Eip658Value, Header, Sealable, Sealed};
 use alloy_primitives::{Address, B256, Log};

@@ -1,4 +1,4 @@
-//! `blockraft-bench state`: what keeping the state costs, as ratios taken in one run.
+//! `blockraft-bench state`: measures the cost of maintaining the state, as ratios within one run.
 //!
 //! Comparisons on one core are in CPU time of the thread, so that a busy machine does not distort them;
 //! comparisons of one core with two are in wall time, the best of several, and need two quiet cores.
@@ -49,17 +49,17 @@ enum Part {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
-    /// What was measured.
+    /// Name of the measurement.
     what: String,
     /// The ratio or size.
     value: f64,
-    /// Of the value.
+    /// Unit of the value.
     unit: &'static str,
-    /// What it comes from.
+    /// The figures from which the value was derived.
     detail: String,
-    /// What must hold, as it is promised.
+    /// The required bound, if any.
     must: Option<Bound>,
-    /// What would be good.
+    /// The target bound, which is desirable but not required.
     reach: Option<Bound>,
     /// Whether `must` holds.
     holds: bool,
@@ -110,7 +110,7 @@ impl Report {
         self.rows.push(Row { what, value, unit, detail, must, reach, holds });
     }
 
-    /// Whether every row is what it must be.
+    /// Returns whether every row meets its required bound.
     pub(crate) fn holds(&self) -> bool {
         self.rows.iter().all(|row| row.holds)
     }
@@ -155,7 +155,7 @@ pub(crate) const fn at_most(must: f64, reach: f64) -> (Option<Bound>, Option<Bou
 /// No bound is promised.
 const FREE: (Option<Bound>, Option<Bound>) = (None, None);
 
-/// Measures and prints. `false` if a row is not what it must be.
+/// Runs the measurements and prints the report. Returns `false` if a row misses its required bound.
 pub(crate) fn run(args: &StateArgs, format: Format) -> anyhow::Result<bool> {
     let mut report = Report::default();
     let wanted = |part| args.only.is_empty() || args.only.contains(&part);

@@ -1,4 +1,4 @@
-//! From memory to disk: what a changed key costs, against a bare table.
+//! Compares the cost of persisting a changed key with that of a write to a bare table.
 
 use super::{
     Report, at_most,
@@ -28,7 +28,7 @@ pub(super) fn measure(dir: &Path, keys: usize, report: &mut Report) -> anyhow::R
     let dir = tempfile::tempdir_in(dir)?;
     let mut chain = BenchChain::new(&dir.path().join("store"))?;
     let plain = PlainTables::open(&dir.path().join("plain"), MDBX_MAP_BYTES_MAX)?;
-    // All work in one thread: what is compared is CPU time, of the whole process.
+    // Run all work on one thread, because the comparison uses the CPU time of the whole process.
     let pool = ThreadPoolBuilder::new().num_threads(1).build()?;
     let mut rng = SmallRng::seed_from_u64(4);
     let mut batch = |picks: Vec<usize>, blocks: usize| -> anyhow::Result<(f64, f64)> {
@@ -122,7 +122,7 @@ fn diff(rng: &mut SmallRng, picks: &[usize]) -> StateDiff {
 /// Sorted accounts, and sorted slots.
 type Records = (Vec<(B256, Vec<u8>)>, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// The same keys and values as a table without history would hold them, in order.
+/// Returns the keys and values of `diffs`, sorted, as a table without history would store them.
 fn plain_records(diffs: &[StateDiff]) -> Records {
     let (mut accounts, mut slots) = (BTreeMap::new(), BTreeMap::new());
     for account in diffs.iter().flat_map(|diff| &diff.accounts) {

@@ -130,7 +130,7 @@ fn update_accounts(
     pools.0.install(|| share_out(&mut trie, &diffs, report));
     drop(trie);
 
-    // Every account through the update path in random order, from nothing.
+    // Insert every account into an empty trie through the update path, in random order.
     let mut order: Vec<usize> = (0..total).collect();
     order.shuffle(&mut rng);
     let mut grown = StateTrie::new();
@@ -173,7 +173,7 @@ fn build(flat: &[(B256, Account)]) -> Result<StateTrie, TrieError> {
     })
 }
 
-/// Best wall time of update and root on one thread over that on two, which take turns.
+/// Returns the best wall time for update and root on one thread, divided by that on two. The two run alternately.
 fn two_cores(
     trie: &mut StateTrie,
     diffs: &[StateDiff],

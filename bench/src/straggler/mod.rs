@@ -25,7 +25,7 @@ pub(crate) struct StragglerArgs {
     /// Members.
     #[arg(long, default_value_t = 3)]
     nodes: u16,
-    /// What the transactions do.
+    /// Kind of transactions to send.
     #[arg(long, value_enum, default_value_t = Kind::Heavy)]
     workload: Kind,
     /// Transactions a second, to the members that stay as they are.
@@ -34,7 +34,7 @@ pub(crate) struct StragglerArgs {
     /// Seconds of each phase.
     #[arg(long, default_value_t = 40)]
     seconds: u64,
-    /// Turns of all phases.
+    /// Repetitions of all phases.
     #[arg(long, default_value_t = 1)]
     repeats: u32,
     /// Senders.
@@ -90,7 +90,7 @@ fn phases(args: &StragglerArgs) -> anyhow::Result<Vec<(Phase, Workload)>> {
     for _ in 0..args.repeats {
         order.extend([Phase::Healthy, Phase::Slow, Phase::Healthy, Phase::Stopped]);
     }
-    // Whole rounds of the senders, so that each sender's nonces go on in the next phase.
+    // Use whole rounds of senders, so that each sender's nonces continue in the next phase.
     let rounds = (args.tps * args.seconds as f64 / args.accounts as f64).ceil() as usize;
     let each = rounds.max(1) * args.accounts;
     let all = generate(&GenArgs {

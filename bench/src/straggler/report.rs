@@ -1,4 +1,4 @@
-//! What the phases came to.
+//! The report of the straggler benchmark, by phase.
 
 use crate::{
     scenario::{ScenarioReport, metrics::Metrics},
@@ -14,13 +14,13 @@ const RATIO_MAX: f64 = 2.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Phase {
-    /// In no figure: members get to know each other's pace.
+    /// An unmeasured phase in which members learn each other's speed.
     WarmUp,
     /// Like the others.
     Healthy,
-    /// With a small part of the others' quota.
+    /// One member has a small fraction of the others' CPU quota.
     Slow,
-    /// By SIGSTOP.
+    /// One member is stopped with SIGSTOP.
     Stopped,
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct Straggler {
     phases: Vec<PhaseReport>,
     /// Block time at the 99th percentile against that of the healthy phases.
     slow: f64,
-    /// The same with the member stopped.
+    /// Block time at the 99th percentile with the member stopped, relative to the healthy phases.
     stopped: f64,
 }
 
