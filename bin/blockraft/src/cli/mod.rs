@@ -268,8 +268,7 @@ pub(crate) struct AuthRpcArgs {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) jwtsecret: Option<PathBuf>,
-    /// Host names that requests to the Engine API may name, comma separated; addresses, `localhost` and names without a dot are
-    /// always allowed, `*` allows all.
+    /// Host names that requests to the Engine API may name, comma separated, with the same rules as `--http.vhosts`.
     #[arg(
         long = "authrpc.vhosts",
         id = "authrpc.vhosts",

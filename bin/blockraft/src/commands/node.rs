@@ -9,20 +9,25 @@ use crate::{
     version,
 };
 use anyhow::Context;
+use blockraft_fork::Upstream;
 use blockraft_node::{
     BlocksOptions, Distribution, Drain, ForkOptions, Member, Node, NodeConfig, NodeError,
     RaftOptions, RpcOptions, StorageOptions, is_read_only, maintenance,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
-use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode};
+use std::{net::SocketAddr, num::NonZeroU64, path::Path, process::ExitCode, sync::Arc};
 use tokio::time::Instant;
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
-/// A node whose chain differs again so soon after it has joined anew ends instead.
+/// A node exits if its chain differs again within this time after it has rejoined.
 const REJOIN_PAUSE_MIN: std::time::Duration = std::time::Duration::from_secs(60);
 
-pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
+/// Runs the member. `continue_fork` checks the upstream of a forked chain, and returns the options that continue it.
+pub(crate) fn run(
+    args: NodeArgs,
+    continue_fork: impl AsyncFnOnce(&ClusterGenesis, Arc<Upstream>) -> anyhow::Result<ForkOptions>,
+) -> anyhow::Result<ExitCode> {
     let args = config_file::merged(args)?;
     // `main` has seen the flag alone, not the file.
     let _owner = args.datadir.as_deref().and_then(OwnerGuard::of);
@@ -35,8 +40,7 @@ pub(crate) fn run(args: NodeArgs) -> anyhow::Result<ExitCode> {
     if let Some(upstream) = config.fork.upstream.clone()
         && let Some(genesis) = blockraft_storage::read_genesis(&config.datadir)?
     {
-        config.fork =
-            runtime.block_on(crate::development::fork::options_of_stored(&genesis, upstream))?;
+        config.fork = runtime.block_on(continue_fork(&genesis, upstream))?;
     }
     runtime.block_on(serve(config, exit_with_parent))
 }

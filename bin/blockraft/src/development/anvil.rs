@@ -13,13 +13,14 @@ use crate::{
     commands::node::{runtime, start_quiet_logging},
     development::{
         activity, banner,
-        dev::{DevNode, fresh_datadir, reachable},
+        dev::{DevNode, fresh_datadir},
         fork::{self, Fork},
     },
     system::{
         memory,
         output::{self, OutputFormat},
-        ports, signals,
+        ports::{self, reachable},
+        signals,
     },
     version,
 };

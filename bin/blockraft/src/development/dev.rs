@@ -16,7 +16,8 @@ use crate::{
     system::{
         memory,
         output::{self, OutputFormat},
-        ports, signals,
+        ports::{self, reachable},
+        signals,
     },
     version,
 };
@@ -36,8 +37,6 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::mpsc;
-
-pub(super) use ports::reachable;
 
 pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
     start_logging(false);

@@ -12,13 +12,14 @@ use crate::{
     },
     development::{
         banner::{self, Banner, ClusterBanner, RunningNode},
-        dev::{datadir_or_fresh, reachable, virtual_hosts},
+        dev::{datadir_or_fresh, virtual_hosts},
         fork::LastingFork,
     },
     system::{
         client::Endpoint,
         output::{self, OutputFormat},
-        ports, signals,
+        ports::{self, reachable},
+        signals,
     },
 };
 use anyhow::Context;
@@ -128,7 +129,7 @@ impl Plan {
         .await?;
         let (fork, genesis) = (chain.summary(), chain.genesis);
         warn_of_replays(&genesis, own);
-        let test_key = args.key.parse()?.and(args.key.test_key.clone());
+        let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
         let mut variables = args.fork.upstream.variables();
         variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();

@@ -222,7 +222,8 @@ mod tests {
             assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
         }
         assert!(
-            replace(&file, |out| out.write_all(b"half").and(Err(io::Error::other("")))).is_err()
+            replace(&file, |out| out.write_all(b"half").and_then(|_| Err(io::Error::other(""))))
+                .is_err()
         );
         assert_eq!(fs::read(&file).unwrap(), b"second");
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);

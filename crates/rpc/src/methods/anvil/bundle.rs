@@ -97,7 +97,7 @@ impl Bundle {
             number: number.ok_or_else(|| RpcError::invalid_params("bundle missing blockNumber"))?,
             timestamp: self
                 .timestamp
-                .map_or(base.timestamp.saturating_add(BLOCK_SECONDS), u64::from),
+                .map_or_else(|| base.timestamp.saturating_add(BLOCK_SECONDS), u64::from),
             beneficiary: self.coinbase.unwrap_or(base.beneficiary),
             gas_limit: self.gas_limit.map_or(base.gas_limit, u64::from),
             difficulty: self.difficulty.unwrap_or(base.difficulty),

@@ -207,7 +207,7 @@ impl Index {
         }
         let Block { header } = serde_json::from_str(json)?;
         if header.parent_hash.is_zero() {
-            self.genesis_timestamp.get_or_insert(header.timestamp.to());
+            self.genesis_timestamp.get_or_insert_with(|| header.timestamp.to());
         }
         self.blocks.insert(header.number.to(), range);
         Ok(())
