@@ -1,6 +1,6 @@
 //! The interface between a node and its RPC server: the types that both use, and the traits that the node implements.
 //!
-//! **Door**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server calls it. Programs that query a node use
+//! **Public API**: the node fills an [`RpcContext`] and implements [`Backend`]; the RPC server calls it. Programs that query a node use
 //! [`BlockraftApiClient`].
 //!
 //! **Invariants**: this crate holds no logic of a node or a server, so neither depends on the other's internals. The JSON

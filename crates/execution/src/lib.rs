@@ -2,7 +2,7 @@
 //! Block-STM, transactions run speculatively and are validated by their read sets. Unlike Block-STM, each worker has a private
 //! state instead of a shared multi-version one, and a single committer re-executes stale transactions in block order.
 //!
-//! **Door**: [`execute`] runs an existing block and [`build()`] builds one from ordered candidates, both with [`ExecutionOptions`].
+//! **Public API**: [`execute`] runs an existing block and [`build()`] builds one from ordered candidates, both with [`ExecutionOptions`].
 //! [`execute_share`] runs part of a block for another member. [`execute_block`] and [`build_block`] use one thread, and
 //! [`execute_listed`] uses a block access list. [`evm_env`] and [`StateDatabase`] serve read-only calls (`eth_call`).
 //!

@@ -1,6 +1,6 @@
 //! One member of a cluster: the shell that runs everything else.
 //!
-//! **Door**: [`Node`]. The crates below contain the logic and the storage; this one owns the tasks, threads, timers and sockets.
+//! **Public API**: [`Node`]. The crates below contain the logic and the storage; this one owns the tasks, threads, timers and sockets.
 //! Each task has its own file.
 //!
 //! **Invariants**: only this crate spawns; nothing of a block is visible to a client before its entry

@@ -1,6 +1,6 @@
 //! The types shared between crates, and their encodings.
 //!
-//! **Door**: everything is re-exported here; nothing in this crate accesses a clock, a file or a socket.
+//! **Public API**: everything is re-exported here; nothing in this crate accesses a clock, a file or a socket.
 //!
 //! **Invariants**: same value, same bytes, on every node; bytes that reach a disk or a wire carry a
 //! version and are frozen by golden files in `testdata/`.

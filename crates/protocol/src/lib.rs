@@ -1,7 +1,7 @@
 //! The cluster's decisions as state machines, without a clock, a socket, a file or an EVM. They return commands and take
 //! results as events, so tests run in microseconds.
 //!
-//! **Door**: a gateway calls [`decode`] on raw transactions. Every node applies log entries to its [`Pool`], and nodes exchange
+//! **Public API**: a gateway calls [`decode`] on raw transactions. Every node applies log entries to its [`Pool`], and nodes exchange
 //! [`Request`]s and [`Response`]s. Each node's shell feeds events to a [`Leader`] and executes its commands. If a consensus client
 //! drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to the requested head. A
 //! [`JobTracker`] distributes a block's execution or hashing to other members, where a [`UnitGuard`] decides which units may run. A

@@ -1,6 +1,6 @@
 //! Raft for BlockRaFT: a facade over openraft, with its log store, its state machine adapter and the node-to-node transport.
 //!
-//! # Door
+//! # Public API
 //!
 //! [`RaftNode`] is the consensus engine of one member: it is started over a [`LogDevice`] (the log on disk), an [`Application`]
 //! (the replicated state machine) and a [`Transport`] (framed TCP to the other members), and then takes proposals, read barriers,

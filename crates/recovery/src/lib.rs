@@ -1,6 +1,6 @@
 //! Public keys and addresses from signatures over secp256k1, many at a time.
 //!
-//! **Door**: [`Recoverer`] takes slices of [`SignedHash`] and returns their [`keys`](Recoverer::keys) or
+//! **Public API**: [`Recoverer`] takes slices of [`SignedHash`] and returns their [`keys`](Recoverer::keys) or
 //! [`addresses`](Recoverer::addresses). [`SignedHash::recover`] recovers a single signature.
 //!
 //! Where the processor has AVX2, four signatures go through the same steps at once, one in each 64-bit lane, and a

@@ -1,6 +1,6 @@
 //! Ethereum JSON-RPC over HTTP and WebSocket, on one port.
 //!
-//! **Door**: [`RpcServer::start`] starts the servers for the node that is given as an [`RpcContext`](blockraft_api::RpcContext).
+//! **Public API**: [`RpcServer::start`] starts the servers for the node that is given as an [`RpcContext`](blockraft_api::RpcContext).
 //!
 //! **Invariants**: nothing here decides. Reads come from committed blocks and the replicated pool; writes go to the node's
 //! gateway as a [`Submission`](blockraft_api::Submission) and wait for its verdict. The EVM, and all but the shortest reads, run

@@ -1,6 +1,6 @@
 //! A deterministic simulator that runs a whole cluster in one thread, from one seed.
 //!
-//! **Door**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader`
+//! **Public API**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader`
 //! and `Pool`, block building and serial execution, the state trie, and the encodings of log entries, pool
 //! records and messages. Raft, disks, network, clocks and clients are simulated; the shell between
 //! (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`) mirrors the `node` crate, in minimal form.

@@ -1,6 +1,6 @@
 //! Everything BlockRaFT keeps on disk, over MDBX.
 //!
-//! **Door**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its log, and [`StateView`] is the state at
+//! **Public API**: [`init`] creates a data directory, [`Store`] is an open one, [`RaftLog`] is its log, and [`StateView`] is the state at
 //! one block. All calls are synchronous: reads take microseconds, [`RaftLog`] writes wait for the disk, and [`Store::persist`] and
 //! the calls of [`transfer`] may block for a long time. This crate starts no thread and reads no clock. Shards are written in
 //! parallel on the caller's rayon pool.

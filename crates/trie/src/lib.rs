@@ -1,6 +1,6 @@
 //! Ethereum's state trie, in memory and updated in parallel.
 //!
-//! **Door**: [`StateTrie`] applies any number of [`StateDiff`](blockraft_primitives::StateDiff)s with
+//! **Public API**: [`StateTrie`] applies any number of [`StateDiff`](blockraft_primitives::StateDiff)s with
 //! [`update`](StateTrie::update), and returns the state root from [`root`](StateTrie::root). [`prove`](StateTrie::prove) serves
 //! `eth_getProof`, and [`WitnessKeys`] serves `debug_executionWitness`. [`BuiltSubtrie::load`] and [`StateTrie::open`] create a
 //! trie over a [`TrieSource`], with only some of its nodes in memory.

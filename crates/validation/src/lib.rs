@@ -1,6 +1,6 @@
 //! Ethereum's rules for blocks that need neither state nor EVM, from Frontier to Amsterdam.
 //!
-//! **Door**: [`check_header`] compares a header with its parent, [`check_body`] a body with its
+//! **Public API**: [`check_header`] compares a header with its parent, [`check_body`] a body with its
 //! header, [`check_ommers`] ommers with the ancestors. [`recover`] recovers senders.
 //! [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's commitments.
 //!

@@ -252,7 +252,7 @@ fn engines_stay_at_home() {
             }
         }
     }
-    none("an engine is reached through its home crate's door", complaints);
+    none("an engine is reached through its home crate's public API", complaints);
 }
 
 #[test]
@@ -275,13 +275,13 @@ fn every_library_explains_itself() {
         }
         let source = read(&path);
         let doc: Vec<&str> = source.lines().take_while(|line| line.starts_with("//!")).collect();
-        for word in ["Door", "Invariants"] {
+        for word in ["Public API", "Invariants"] {
             if !doc.iter().any(|line| line.contains(word)) {
                 complaints.push(format!("{name}: no word on {word}"));
             }
         }
     }
-    none("a lib.rs says purpose, door, invariants and terms", complaints);
+    none("a lib.rs says purpose, public API, invariants and terms", complaints);
 }
 
 #[test]
