@@ -71,7 +71,7 @@ pub(crate) enum Kind {
     Erc20,
     /// Calls as heavy as a swap, in contracts and slots that no two senders share.
     Heavy,
-    /// The same calls, all into the same slots of one contract.
+    /// Heavy calls that all write the same slots of one contract.
     Hot,
     /// Transfers between the holders of a shared wallet, at a level of conflict.
     Wallet,
@@ -151,7 +151,7 @@ pub(crate) struct ConflictArgs {
 }
 
 impl GenArgs {
-    /// What the command line takes when nothing but the workload is named; `out` is empty.
+    /// Returns the defaults of the command line for a workload; `out` is empty.
     pub(crate) fn of(workload: Kind) -> Self {
         let (count, accounts, seed) = (20_000, DEV_ACCOUNT_COUNT, 1);
         let (out, conflicts) = (PathBuf::new(), ConflictArgs::default());

@@ -286,7 +286,7 @@ impl<'a> Mistakes<'a> {
         loop {
             let ready = self.compare_ready().await?;
             if 2 * ready.iter().filter(|(id, _)| self.ids.contains(id)).count() > voters {
-                majority_after.get_or_insert(start.elapsed());
+                majority_after.get_or_insert_with(|| start.elapsed());
             }
             let is_whole = |(_, status): &(u64, Status)| {
                 let voting = status.members.iter().filter(|member| member.voter).count();

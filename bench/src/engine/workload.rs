@@ -51,11 +51,11 @@ pub(super) struct Workload {
     pub(super) header: Header,
     pub(super) state: MemoryState,
     pub(super) transactions: Vec<Transaction>,
-    /// What the block comes to.
+    /// The receipts of the block.
     pub(super) receipts: Vec<Receipt>,
     /// EIP-7928; `None` before Amsterdam.
     pub(super) access_list: Option<BlockAccessList>,
-    /// What the block was built on, and how.
+    /// The header that the block was built on.
     pub(super) parent: Sealed<Header>,
     pub(super) attributes: BlockAttributes,
 }
@@ -144,13 +144,13 @@ impl World {
         Ok(world)
     }
 
-    /// The same state, whose next block is of Amsterdam.
+    /// Returns this state with Amsterdam active for its next block.
     pub(super) fn amsterdam(self) -> anyhow::Result<Self> {
         let spec = ChainSpec::new(&network("Amsterdam", CHAIN_ID)?)?;
         Ok(Self { spec, ..self })
     }
 
-    /// What all workloads run on.
+    /// Returns the state that all workloads run on.
     pub(super) fn state(&self) -> &MemoryState {
         &self.state
     }

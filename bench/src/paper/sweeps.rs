@@ -159,7 +159,10 @@ fn systems(lab: &Lab<'_>, threads: Option<usize>) -> Vec<Setup> {
 }
 
 fn cluster_size(lab: &Lab<'_>) -> String {
-    format!("the cluster has {} members", lab.hosts.map_or(MEMBERS.into(), |hosts| hosts.count()))
+    format!(
+        "the cluster has {} members",
+        lab.hosts.map_or_else(|| MEMBERS.into(), |hosts| hosts.count())
+    )
 }
 
 fn new_panels(lab: &Lab<'_>, x_label: &'static str, quota: Option<u64>) -> Vec<Panel> {

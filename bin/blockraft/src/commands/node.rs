@@ -123,7 +123,7 @@ async fn start_and_serve(config: NodeConfig, exit_with_parent: bool) -> anyhow::
     serve_started(node, signals::stop_requested(exit_with_parent)).await
 }
 
-/// The same for a node that has been started already.
+/// Runs a started node until `stop` completes or the node fails.
 pub(crate) async fn serve_started(
     mut node: Node,
     stop: impl Future<Output = std::io::Result<()>>,
@@ -169,7 +169,7 @@ pub(crate) fn start_logging(json: bool) {
     log(LOGGED, json);
 }
 
-/// The same for a node whose terminal is for its chain: warnings and errors alone.
+/// Logs only warnings and errors, for a node that prints its transactions to the terminal.
 pub(crate) fn start_quiet_logging() {
     log("warn,openraft=off,jsonrpsee-core=off", false);
 }

@@ -245,7 +245,7 @@ impl Transport {
             match timeout(config.handshake_timeout, greeted).await {
                 Ok(Err(HandshakeError::Rejected(Rejection::SameNode(id)))) => Ok(id),
                 Ok(result) => result,
-                Err(elapsed) => Err(HandshakeError::Io(elapsed.into())),
+                Err(_) => Err(HandshakeError::Io(std::io::ErrorKind::TimedOut.into())),
             }
         };
         let found = config.resolver.dial(address, config.handshake_timeout, greet).await;
