@@ -206,7 +206,8 @@ fn open(file: &Path) -> anyhow::Result<(BackupReader, &Path)> {
     Ok((BackupReader::from_stream(io::stdin(), name)?, name))
 }
 
-/// Returns the genesis in the given file, which must match the backup's, or else the backup's own.
+/// Returns the backup's genesis, with its options such as `development`. A given file must match it, and is used instead if the backup
+/// has none, or if the file leads to another cluster id.
 fn choose_genesis(
     backup: &BackupReader,
     file: Option<&Path>,
@@ -229,7 +230,9 @@ fn choose_genesis(
     for difference in own.differences(&given) {
         output::progress(&format!("warning: the backup has {difference} as in {}", file.display()));
     }
-    Ok(Some(given))
+    // New members derive the cluster id from the given file.
+    let has_same_id = init::cluster_id(own, "") == init::cluster_id(&given, "");
+    Ok(Some(if has_same_id { own.clone() } else { given }))
 }
 
 /// Describes a chain that ends at `last`, and begins at `first` if older blocks are missing.
