@@ -10,7 +10,8 @@ fn commands(page: &str) -> Vec<Vec<String>> {
     let code = code.replace("\\\n", " ");
     let lines = code.lines().map(|line| line.trim_start_matches([' ', '$']));
     let lines = lines.filter(|line| line.starts_with("blockraft "));
-    let is_shell = |word: &str| word.starts_with(['#', '&', '|', '>']) || word.starts_with("2>");
+    let is_shell =
+        |word: &str| word.starts_with(['#', '&', '|', '>', '<']) || word.starts_with("2>");
     let words = |line: String| {
         let words = line.split_whitespace().take_while(|word| !is_shell(word));
         let words = words.map(|word| word.trim_matches(['[', ']', '"', '\'']));
