@@ -536,6 +536,8 @@ impl BlockBuilder {
         self.chain.timelines.record_dispatch(header.parent_hash, dispatch);
         metrics::counter!("blockraft_execution_executed_again_txs_total")
             .increment(executed_again as u64);
+        // A released metric must exist before the first block is applied.
+        metrics::counter!("blockraft_execution_seeds_kept_total").increment(0);
     }
 
     fn learn(
