@@ -213,7 +213,7 @@ async fn probes_say_why_not_and_skip_the_host_check() {
     let ready = probe("/readyz").await;
     let expected = json!({
         "ready": true, "reasons": [], "nodeId": 1, "role": "leader", "term": 3, "leader": 1,
-        "voters": [1], "appliedLag": 0, "block": 0,
+        "voters": [1, 2, 3], "appliedLag": 0, "block": 0,
     });
     assert_eq!((ready.status, ready.json()), (200, expected));
     assert_eq!(probe("/metrics").await.body, "blockraft_up 1\n");
