@@ -77,8 +77,36 @@ struct OwnChain<'a> {
     now: ChainPoint,
     /// The point at the end of the last round of probes.
     earlier: ChainPoint,
+    head_since: HeadSince,
     /// The hash at a height; `None` as a whole on a chain that can unwind blocks.
     hash_at: Option<&'a dyn Fn(u64) -> Option<B256>>,
+}
+
+/// The first observed point at which this member had its present head, with the number of unwinds until then.
+#[derive(Clone, Copy, Debug, Default)]
+struct HeadSince {
+    point: ChainPoint,
+    unwind_count: usize,
+}
+
+impl HeadSince {
+    /// Starts again at `now` if the head has changed, or may have changed and returned.
+    fn update(&mut self, now: ChainPoint, unwind_count: usize) {
+        if (self.point.hash, self.unwind_count) != (now.hash, unwind_count) {
+            *self = Self { point: now, unwind_count };
+        }
+    }
+
+    /// Returns whether `other` has another head at a log index around which this member's head did not change.
+    ///
+    /// This also holds on a chain that can unwind, whose members seldom meet at one index. A member that has other entries
+    /// under the same log ids stays at its head, because no later block builds on it.
+    fn contradicts(&self, now: &ChainPoint, other: &ChainPoint) -> bool {
+        other.exact.is_some()
+            && self.point.index < other.index
+            && other.index < now.index
+            && other.hash != now.hash
+    }
 }
 
 impl OwnChain<'_> {
@@ -130,10 +158,15 @@ impl PeerChain {
 
     fn observe(&mut self, own: &OwnChain<'_>, point: ChainPoint) {
         let reached = self.pending.take_if(|pending| pending.index <= own.now.index);
-        if point.index > own.now.index {
+        if point.index > own.now.index && (point.exact.is_some() || own.hash_at.is_some()) {
             self.pending.get_or_insert(point);
         }
-        for point in reached.into_iter().chain([point]) {
+        let proven = self.suspect.take_if(|point| own.head_since.contradicts(&own.now, point));
+        for point in proven.into_iter().chain(reached).chain([point]) {
+            if own.hash_at.is_none() && own.head_since.contradicts(&own.now, &point) {
+                self.relation = Relation::Differs { number: point.number.min(own.now.number) };
+                continue;
+            }
             match (own.contains(&point), self.relation) {
                 (Some(false), _) if own.hash_at.is_none() && self.suspect != Some(point) => {
                     self.suspect = Some(point);
@@ -155,6 +188,7 @@ impl PeerChain {
 struct State {
     peers: BTreeMap<NodeId, PeerChain>,
     earlier: ChainPoint,
+    head_since: HeadSince,
     is_confirmed: bool,
     outvoted_rounds: u32,
 }
@@ -239,15 +273,17 @@ impl ChainComparison {
 
     /// Compares a member's head with this chain.
     pub(crate) fn observe(&self, peer: NodeId, point: ChainPoint) {
+        let can_unwind = self.can_unwind();
+        // The lock orders the readings, so that `head_since` never goes back.
+        let mut state = self.state.lock();
         let now = ChainPoint::of(&self.store);
+        state.head_since.update(now, self.store.unwind_count());
         let hash_at = |number| match number == now.number {
             true => Some(now.hash),
             false => Some(self.store.header(number).ok()??.hash()),
         };
-        let can_unwind = self.can_unwind();
-        let mut state = self.state.lock();
-        let own =
-            OwnChain { now, earlier: state.earlier, hash_at: (!can_unwind).then_some(&hash_at) };
+        let (earlier, head_since) = (state.earlier, state.head_since);
+        let own = OwnChain { now, earlier, head_since, hash_at: (!can_unwind).then_some(&hash_at) };
         state.peers.entry(peer).or_default().observe(&own, point);
         self.report(&state);
     }
@@ -365,14 +401,31 @@ mod tests {
     fn relation(can_unwind: bool, observations: &[(ChainPoint, ChainPoint)]) -> Relation {
         let hash_at = |number| Some(hash(b'a', number));
         let (mut peer, mut earlier) = (PeerChain::default(), ChainPoint::default());
+        let mut head_since = HeadSince::default();
         for (now, other) in observations.iter().copied() {
+            head_since.update(now, 0);
             peer.observe(
-                &OwnChain { now, earlier, hash_at: (!can_unwind).then_some(&hash_at) },
+                &OwnChain { now, earlier, head_since, hash_at: (!can_unwind).then_some(&hash_at) },
                 other,
             );
             earlier = now;
         }
         peer.relation
+    }
+
+    #[test]
+    fn a_member_that_leaves_all_blocks_out_notices_on_a_chain_that_can_unwind() {
+        let (own, other) = (|index| point(b'a', index, 6), |index| point(b'b', index, index));
+        for lead in [0, 2] {
+            let observations = [10, 20, 30].map(|index| (own(index), other(index + lead)));
+            assert_eq!(relation(true, &observations), Relation::Differs { number: 6 }, "{lead}");
+        }
+        let mut head_since = HeadSince::default();
+        head_since.update(own(10), 0);
+        assert!(head_since.contradicts(&own(20), &other(15)));
+        assert!(!head_since.contradicts(&own(20), &other(20)), "it may be within entry 21");
+        head_since.update(own(20), 1);
+        assert!(!head_since.contradicts(&own(20), &other(15)), "block 15 may have been reverted");
     }
 
     #[test]
