@@ -4,10 +4,9 @@ use crate::HandlerError;
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
 
-/// The replicated state machine. `apply` and `install_snapshot` are called on one worker thread, one after the other; the others at
-/// any time, also while `apply` runs. All but `applied` and `persisted` may block.
+/// The replicated state machine. `apply` and [`crate::PulledState::install`] are called on one worker thread, one after the other; the
+/// other methods at any time, also while `apply` runs. All but `applied` and `persisted` may block.
 pub trait Application: Send + Sync + 'static {
     /// The position up to which entries are applied. After a restart it is that of the state on disk, and the entries after it are
     /// applied again. The application keeps [`AppliedPosition::membership`]: the bytes of the last [`Payload::Membership`], or
@@ -34,14 +33,6 @@ pub trait Application: Send + Sync + 'static {
 
     /// Responds to another member's [`crate::pull`].
     fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError>;
-
-    /// The path for a snapshot file of this length, which a leader of an earlier release sends. It may be the same each time, because
-    /// one file comes in at a time. An error refuses the snapshot and is not fatal.
-    fn receive_snapshot_path(&self, bytes: u64) -> Result<PathBuf, ApplicationError>;
-
-    /// Replaces the whole state by such a file, durably. Its bytes are complete and match the sender's hash. The caller does not
-    /// touch the file again.
-    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError>;
 }
 
 /// A committed entry for the state machine.

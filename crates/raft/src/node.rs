@@ -15,7 +15,7 @@ use crate::{
     Application, Handler, LogDevice, Member, MembershipChangeError, RaftConfig, RaftError,
     RaftStatus, Spawner, StateRelation, StateTransfer, Transport,
     log::LogStore,
-    network::{Contact, NetworkFactory, Probes, RaftHandler, Receiver, SnapshotHandler},
+    network::{Contact, NetworkFactory, Probes, RaftHandler, SnapshotHandler},
     quarantine::{Quarantine, Review},
     runtime,
     state_machine::StateMachine,
@@ -152,12 +152,10 @@ impl RaftNode {
             spawner: spawner.clone(),
         };
         spawner.spawn_critical("quarantine task", review.run());
-        let files = Receiver::new(Arc::clone(&application), spawner.clone());
         let snapshots = Arc::new(SnapshotHandler {
             application,
             transfer,
             holds,
-            files,
             quarantine: Arc::clone(&quarantine),
             spawner: spawner.clone(),
         });

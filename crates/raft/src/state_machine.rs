@@ -23,8 +23,8 @@ use openraft::{
     OptionalSend,
     storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine},
 };
-use std::{fmt, io, ops::ControlFlow, path::PathBuf, sync::Arc};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use std::{fmt, io, ops::ControlFlow, sync::Arc};
+use tokio::sync::{mpsc, oneshot};
 
 /// The data of an openraft snapshot.
 #[derive(Debug)]
@@ -33,8 +33,6 @@ pub(crate) enum SnapshotData {
     Position { members: Vec<(NodeId, String)> },
     /// State that this member has pulled.
     Pulled(PulledState),
-    /// A file from a leader of an earlier release. The permit keeps the next file from being written to the same path.
-    File(PathBuf, OwnedSemaphorePermit),
 }
 
 /// The state machine as openraft sees it.
@@ -124,7 +122,6 @@ impl Worker {
     fn install(&self, snapshot: SnapshotData) -> io::Result<AppliedPosition> {
         let installed = match snapshot {
             SnapshotData::Pulled(state) => (state.install)().map(|()| state.applied),
-            SnapshotData::File(path, _permit) => self.application.install_snapshot(&path),
             SnapshotData::Position { .. } => {
                 Err(ApplicationError::new("install a snapshot", "it is a position without state"))
             }

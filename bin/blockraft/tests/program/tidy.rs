@@ -56,10 +56,8 @@ const PURE: [&str; 8] =
 /// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];
 
-/// Files outside the storage crate that open one: certificates are renewed while a member runs, and the snapshot that a leader of
-/// an earlier release sends is streamed to a path that storage names.
-const FILE_OPENERS: [&str; 2] =
-    ["crates/raft/src/transport/credentials.rs", "crates/raft/src/network/snapshot.rs"];
+/// Files outside the storage crate that open one: certificates are renewed while a member runs.
+const FILE_OPENERS: [&str; 1] = ["crates/raft/src/transport/credentials.rs"];
 
 /// A Rust file longer than this has more than one subject, or is listed below.
 const LINES_MAX: usize = 700;

@@ -16,11 +16,7 @@ use blockraft_raft::{
 };
 use blockraft_storage::transfer::Staged;
 use bytes::Bytes;
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -37,8 +33,6 @@ pub(crate) struct ChainApplication {
     pub(crate) persistence: Arc<Persistence>,
     pub(crate) donor: DonorService,
     pub(crate) gap: Gap,
-    /// The path for a snapshot file from a leader of an earlier release.
-    pub(crate) incoming: PathBuf,
     /// Index of the last applied entry, for tasks that wait for it.
     pub(crate) progress: watch::Sender<u64>,
 }
@@ -194,21 +188,5 @@ impl Application for ChainApplication {
 
     fn serve_transfer(&self, peer: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         self.donor.serve(peer, request)
-    }
-
-    fn receive_snapshot_path(&self, bytes: u64) -> Result<PathBuf, ApplicationError> {
-        let room = self.chain.store.check_room_for_snapshot(bytes);
-        room.map_err(|e| ApplicationError::new("receive a snapshot", e))?;
-        Ok(self.incoming.clone())
-    }
-
-    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
-        let staged = self.chain.store.stage_backup(file, &mut |_| {});
-        let staged = staged.map_err(|e| ApplicationError::new("install a snapshot", e))?;
-        if let Err(error) = std::fs::remove_file(file) {
-            tracing::warn!(%error, "could not remove the snapshot file");
-        }
-        self.install(staged)?;
-        Ok(self.applied())
     }
 }

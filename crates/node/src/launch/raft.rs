@@ -57,7 +57,6 @@ impl Consensus {
             persistence: persistence.clone(),
             donor: DonorService::new(chain.store.clone()),
             gap: Gap::new(&chain.store)?,
-            incoming: config.datadir.join("incoming.snapshot"),
             progress: applied,
         });
         let transport = Transport::new(identity, transport_config(config), spawner.clone());

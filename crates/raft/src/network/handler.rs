@@ -2,11 +2,7 @@
 
 use super::{
     Contact, Probes,
-    message::{
-        APPEND, COMPARE, HOLD, OFFER, PRE_VOTE, PROBE, PULL, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK,
-        SNAPSHOT_END, SNAPSHOT_PING, TRANSFER, VOTE, decode_append, decode_chunk,
-    },
-    snapshot::Receiver,
+    message::{APPEND, COMPARE, HOLD, OFFER, PRE_VOTE, PROBE, PULL, TRANSFER, VOTE, decode_append},
     wire::Wire,
 };
 use crate::{
@@ -124,7 +120,6 @@ pub(crate) struct SnapshotHandler {
     pub(crate) application: Arc<dyn Application>,
     pub(crate) transfer: StateTransfer,
     pub(crate) holds: Arc<Holds>,
-    pub(crate) files: Receiver,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) spawner: Spawner,
 }
@@ -152,16 +147,6 @@ impl SnapshotHandler {
                 let application = Arc::clone(&self.application);
                 let serve = move || application.serve_transfer(peer, &payload);
                 runtime::run_blocking(&self.spawner.tasks, serve).await.map_err(refused)?
-            }
-            SNAPSHOT_BEGIN => answer(self.files.begin(decode(&payload).map_err(refused)?).await),
-            SNAPSHOT_CHUNK => {
-                answer(self.files.chunk(decode_chunk(payload).map_err(refused)?).await)
-            }
-            SNAPSHOT_PING if payload.is_empty() => Ok(Bytes::new()),
-            SNAPSHOT_END => {
-                let (vote, snapshot) = self.files.end().await.map_err(refused)?;
-                self.admit(&vote, &snapshot.meta)?;
-                answer(raft.install_full_snapshot(vote, snapshot).await)
             }
             unknown => Err(HandlerError(format!("unknown snapshot message {unknown}"))),
         }

@@ -2,9 +2,8 @@
 
 use crate::{
     codec::{CodecError, decode, decode_entry, encode, put_entry},
-    types::{LogId, SnapshotMeta, TypeConfig, Vote},
+    types::{LogId, TypeConfig, Vote},
 };
-use alloy_primitives::B256;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
@@ -19,21 +18,13 @@ pub(super) const PROBE: u8 = 16;
 /// Ids of committed entries; the response is a [`LogMatch`](crate::quarantine::LogMatch). Earlier releases refuse it.
 pub(crate) const COMPARE: u8 = 17;
 
-/// Kinds on the snapshot plane. The first four come from leaders of earlier releases.
-pub(crate) const SNAPSHOT_BEGIN: u8 = 1;
-pub(crate) const SNAPSHOT_CHUNK: u8 = 2;
-pub(crate) const SNAPSHOT_END: u8 = 3;
-/// Only tests the connection.
-pub(super) const SNAPSHOT_PING: u8 = 4;
+// Kinds on the snapshot plane. 1 to 4 are reserved: releases 850412d and 86d84a7 sent snapshot files with them.
 /// An [`Offer`](crate::state_transfer::offer::Offer).
 pub(crate) const OFFER: u8 = 5;
 /// The position behind which the sender wants the log kept.
 pub(crate) const HOLD: u8 = 6;
 /// A request for the application's state.
 pub(crate) const PULL: u8 = 7;
-
-/// Bytes before a chunk's data: the snapshot's hash and the offset.
-const CHUNK_HEADER_BYTES: usize = 40;
 
 /// An append request without its entries, which follow as `length u32, record`. Their indices count on from
 /// `prev_log_id`.
@@ -42,22 +33,6 @@ struct AppendHeader {
     vote: Vote,
     prev_log_id: Option<LogId>,
     leader_commit: Option<LogId>,
-}
-
-/// Starts a snapshot transfer. The response is the offset to resume from, as a u64.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotBegin {
-    pub(crate) vote: Vote,
-    pub(crate) meta: SnapshotMeta,
-    pub(crate) bytes: u64,
-    pub(crate) hash: [u8; 32],
-}
-
-/// A piece of the file.
-pub(super) struct SnapshotChunk {
-    pub(super) hash: B256,
-    pub(super) offset: u64,
-    pub(super) data: Bytes,
 }
 
 pub(crate) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
@@ -108,25 +83,6 @@ fn take_piece(bytes: &mut Bytes) -> Result<Bytes, CodecError> {
 }
 
 #[cfg(test)]
-pub(crate) fn encode_chunk(hash: &B256, offset: u64, data: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(CHUNK_HEADER_BYTES + data.len());
-    out.put_slice(hash.as_slice());
-    out.put_u64(offset);
-    out.put_slice(data);
-    out.freeze()
-}
-
-pub(super) fn decode_chunk(mut bytes: Bytes) -> Result<SnapshotChunk, CodecError> {
-    let got = bytes.len();
-    if got < CHUNK_HEADER_BYTES {
-        return Err(CodecError::Short { got });
-    }
-    let hash = B256::from_slice(&bytes.split_to(32));
-    let offset = bytes.get_u64();
-    Ok(SnapshotChunk { hash, offset, data: bytes })
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use crate::types::{CommittedLeaderId, Entry, EntryData, EntryPayload};
@@ -172,13 +128,5 @@ mod tests {
         let mut inflated = bytes.to_vec();
         inflated[14] = 0xff;
         assert!(decode_append(inflated.into()).is_err());
-    }
-
-    #[test]
-    fn chunk_reads_back() {
-        let hash = B256::repeat_byte(7);
-        let chunk = decode_chunk(encode_chunk(&hash, 9, b"data")).unwrap();
-        assert_eq!((chunk.hash, chunk.offset, &chunk.data[..]), (hash, 9, &b"data"[..]));
-        assert!(decode_chunk(Bytes::from_static(&[0; 39])).is_err());
     }
 }

@@ -4,7 +4,6 @@ use crate::{
     Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, LogDevice, Payload,
     PulledState,
 };
-use alloy_primitives::{B256, keccak256};
 use blockraft_primitives::{AppliedPosition, NodeId};
 use blockraft_storage::{LogBounds, LogRecord, StorageError};
 use bytes::Bytes;
@@ -12,13 +11,11 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use std::{
     ops::Range,
-    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
-use tempfile::TempDir;
 
 /// How many entries are applied in memory before they reach the "disk".
 const WRITE_BEHIND: u64 = 7;
@@ -34,7 +31,6 @@ pub(super) struct State {
 pub(super) struct MemoryApplication {
     live: Mutex<State>,
     disk: Arc<Mutex<State>>,
-    dir: Arc<TempDir>,
     /// States installed since the start.
     pub(super) installed: AtomicU64,
     /// The next apply fails.
@@ -45,23 +41,22 @@ pub(super) struct MemoryApplication {
 
 impl MemoryApplication {
     pub(super) fn new() -> Self {
-        let dir = Arc::new(tempfile::tempdir().unwrap());
-        Self::over(Arc::default(), dir)
+        Self::over(Arc::default())
     }
 
     pub(super) fn with_gaps() -> Self {
         Self { gaps: true, ..Self::new() }
     }
 
-    fn over(disk: Arc<Mutex<State>>, dir: Arc<TempDir>) -> Self {
+    fn over(disk: Arc<Mutex<State>>) -> Self {
         let live = Mutex::new(disk.lock().clone());
         let (installed, broken) = Default::default();
-        Self { live, disk, dir, installed, broken, gaps: false }
+        Self { live, disk, installed, broken, gaps: false }
     }
 
     /// Returns the application as it restarts from the same disk after a crash.
     pub(super) fn restarted(&self) -> Self {
-        Self::over(Arc::clone(&self.disk), Arc::clone(&self.dir))
+        Self::over(Arc::clone(&self.disk))
     }
 
     pub(super) fn items(&self) -> Vec<Bytes> {
@@ -132,18 +127,6 @@ impl Application for MemoryApplication {
             return Err(HandlerError("the only request is the empty one".to_owned()));
         }
         Ok(postcard::to_stdvec(&self.state()).unwrap().into())
-    }
-
-    fn receive_snapshot_path(&self, _bytes: u64) -> Result<PathBuf, ApplicationError> {
-        Ok(self.dir.path().join("incoming"))
-    }
-
-    fn install_snapshot(&self, file: &Path) -> Result<AppliedPosition, ApplicationError> {
-        let bytes = std::fs::read(file).unwrap();
-        let (body, hash) = bytes.split_at(bytes.len() - 32);
-        assert_eq!(keccak256(body), B256::from_slice(hash), "the file is whole");
-        self.install(postcard::from_bytes(body).unwrap());
-        Ok(self.applied())
     }
 }
 

@@ -14,10 +14,7 @@ use blockraft_primitives::{AppliedPosition, NodeId};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 /// Items of one response.
 const RANGE_LEN: usize = 8;
@@ -158,13 +155,5 @@ impl Application for Ledger {
             }
             Pull::Items(from) => return Err(HandlerError(format!("item {from} is not there"))),
         })
-    }
-
-    fn receive_snapshot_path(&self, _bytes: u64) -> Result<PathBuf, ApplicationError> {
-        unreachable!("no simulated member runs an earlier release")
-    }
-
-    fn install_snapshot(&self, _file: &Path) -> Result<AppliedPosition, ApplicationError> {
-        unreachable!("no simulated member runs an earlier release")
     }
 }
