@@ -21,6 +21,8 @@ from uniswap import ETHER, SUMMER_SLOT_COUNT, Markets, send
 SEED_COUNT = 6
 STEP_COUNT = 6
 MAINNET_BLOCK = 19_923_400
+# A block of Muir Glacier and one of Cancun. Both have a transaction that reads `BLOCKHASH`.
+FORKED_AT_TRANSACTION = [11_114_732, MAINNET_BLOCK]
 FLAGS = ["--no-storage-caching", "--no-rate-limit", "--fork-retry-backoff", "50", "--hardfork", "cancun"]
 ANVIL, BLOCKRAFT = [sys.argv[1]], [sys.argv[2], "anvil"]
 
@@ -128,6 +130,22 @@ def check_mainnet(pack: Path) -> None:
     require(0 < 2 * own <= anvils, "more than half of anvil's round trips")
 
 
+def check_fork_at_transaction(pack: Path, number: int) -> None:
+    """Forks at the last transaction of a mainnet block, whose header then gives the expected results."""
+    mainnet = Mainnet(pack, number)
+    with ExitStack() as stack:
+        proxy = Proxy(mainnet.respond, Faults(), 0)
+        stack.callback(proxy.stop)
+        last = mainnet.block["transactions"][-1]["hash"]
+        node = Node([*BLOCKRAFT, "--fork-url", proxy.url, "--no-storage-caching", "--no-rate-limit", "--fork-transaction-hash", last])
+        stack.callback(node.stop)
+        wait_for(node.is_up, "a fork to start")
+        block = node.result("eth_getBlockByNumber", hex(number), False)
+    for key in ("gasUsed", "receiptsRoot", "logsBloom"):
+        require(block[key] == mainnet.block[key], f"block {number}: {key} is {block[key]}, not {mainnet.block[key]}")
+    print(f"a fork at the last transaction of block {number} has the block's receipts")
+
+
 def run_seed(backend: Backend, markets: Markets, seed: int) -> int:
     """Returns the number of steps that were compared before anvil failed."""
     random, compared = Random(seed), 0
@@ -164,6 +182,8 @@ def main() -> None:
         check_cold_requests(backend, markets)
         if pack := os.environ.get("BLOCKRAFT_FIXTURES"):
             check_mainnet(Path(pack) / PACK)
+            for number in FORKED_AT_TRANSACTION:
+                check_fork_at_transaction(Path(pack) / PACK, number)
         else:
             print("**** BLOCKRAFT_FIXTURES is not set: mainnet transactions are not tested ****", file=sys.stderr)
         compared = sum(run_seed(backend, markets, seed) for seed in range(first, first + count))
