@@ -1,6 +1,6 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
-use crate::{BlobLimits, ClusterOptions, Dialect, GenesisError, SettingsChange};
+use crate::{BlobLimits, ChainRules, ClusterOptions, GenesisError, SettingsChange};
 use alloy_consensus::Header;
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
 use alloy_evm::eth::spec::EthExecutorSpec;
@@ -77,24 +77,13 @@ pub struct ChainSpec {
     config: ChainConfig,
     forks: Vec<(EthereumHardfork, ForkCondition)>,
     blobs: BlobScheduleBlobParams,
-    exemptions: Exemptions,
+    rules: ChainRules,
     /// Limits of code size, each with its first block, in ascending order.
     code_size_limits: Vec<(u64, u64)>,
     /// Blocks that install the missing system contracts.
     contract_installs: Vec<u64>,
     /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
     first_block: u64,
-}
-
-/// Transaction rules that a development chain waives.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Exemptions {
-    /// Contracts may send transactions (EIP-3607), and accounts without a signature.
-    pub any_sender: bool,
-    /// A transaction may ask for all gas of a block (EIP-7825).
-    pub any_gas_limit: bool,
-    /// The compatibility dialect. anvil's lifts the pool's limits and has its own base fee rule.
-    pub dialect: Dialect,
 }
 
 impl ChainSpec {
@@ -108,7 +97,7 @@ impl ChainSpec {
             config: config.clone(),
             forks,
             blobs: blob_schedule(config),
-            exemptions: Exemptions::default(),
+            rules: ChainRules::default(),
             code_size_limits: Vec::new(),
             contract_installs: Vec::new(),
             first_block: 0,
@@ -120,12 +109,9 @@ impl ChainSpec {
         Self { first_block, ..self }
     }
 
-    /// Returns these rules with the exemptions that the chain's options grant.
-    pub(crate) fn with_exemptions(&self, options: &ClusterOptions) -> Self {
-        let any_gas_limit = options.development && !options.tx_gas_cap;
-        let dialect = if options.development { options.dialect } else { Dialect::Geth };
-        let exemptions = Exemptions { any_sender: options.development, any_gas_limit, dialect };
-        Self { exemptions, ..self.clone() }
+    /// Returns this specification with the rules that follow from the chain's options.
+    pub(crate) fn with_rules(self, options: &ClusterOptions) -> Self {
+        Self { rules: ChainRules::of(options), ..self }
     }
 
     /// Returns these rules with the settings that change how blocks execute: the genesis' limit of code size, and operators'
@@ -161,21 +147,15 @@ impl ChainSpec {
         self.contract_installs.contains(&block)
     }
 
-    /// The rules that transactions need not keep.
-    pub fn exemptions(&self) -> Exemptions {
-        self.exemptions
+    /// Returns the rules that do not depend on the fork.
+    pub fn rules(&self) -> ChainRules {
+        self.rules
     }
 
-    /// Returns the program that the chain follows where geth and anvil differ.
-    pub fn dialect(&self) -> Dialect {
-        self.exemptions.dialect
-    }
-
-    /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none. In anvil's dialect the
-    /// second block has that of the first, and zero stays zero.
+    /// Returns the base fee of the block after `parent` (EIP-1559); `None` if the parent has none.
     pub fn next_base_fee(&self, parent: &Header) -> Option<u64> {
         let stays = parent.number == self.first_block || parent.base_fee_per_gas == Some(0);
-        match stays && self.dialect().is_anvil() {
+        match stays && self.rules.holds_initial_base_fee {
             true => parent.base_fee_per_gas,
             false => parent.next_block_base_fee(BaseFeeParams::ethereum()),
         }

@@ -7,16 +7,14 @@
 //! part of the next block's changes, so that state roots stay true.
 
 mod controls;
-mod dialect;
 mod edits;
 
 pub use controls::{Control, Controls, NextBlock, OwedBlocks};
-pub use dialect::{AnvilOptions, Dialect};
 pub use edits::{StateEdits, keep_empty_accounts};
 
 use crate::{
-    Account, AccountChange, AccountDiff, ClusterGenesis, EntryError, SlotChange, StateDiff,
-    StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
+    Account, AccountChange, AccountDiff, ChainRules, ClusterGenesis, EntryError, SlotChange,
+    StateDiff, StateError, StateReader, Transaction, decode_diff, decode_transactions, encode_diff,
     encode_transactions, limits::DEVELOPMENT_SNAPSHOT_COUNT_MAX,
 };
 use alloy_consensus::Header;
@@ -81,11 +79,11 @@ pub enum DevelopmentCommand {
     DropTransaction(B256),
     /// Take a sender's transactions out of the pool; all if absent.
     DropTransactions(Option<Address>),
-    /// Change the chain id. Only in anvil's dialect.
+    /// Change the chain id. Only `blockraft anvil` proposes it.
     SetChainId(u64),
-    /// Append blocks of a saved state, without running them. Only in anvil's dialect.
+    /// Append blocks of a saved state, without running them. Only `blockraft anvil` proposes it.
     Restore(Vec<RestoredBlock>),
-    /// Replace a temporary chain by the one of this genesis file. Only in anvil's dialect.
+    /// Replace a temporary chain by the one of this genesis file. Only `blockraft anvil` proposes it.
     Restart(String),
 }
 
@@ -292,7 +290,7 @@ impl Development {
         index: u64,
         now_ms: u64,
         (id, moment): (u64, &ChainMoment),
-        dialect: Dialect,
+        rules: ChainRules,
     ) -> Self {
         let mut development = self.after_unwind(index, moment.block.0);
         let earlier = self.edits.iter().filter(|(number, _)| *number < moment.block.0);
@@ -301,7 +299,7 @@ impl Development {
         development.moments =
             Arc::new(self.moments.range(..id).map(|(id, m)| (*id, m.clone())).collect());
         development.controls = self.controls.after_revert(&moment.controls, moment.time_ms, now_ms);
-        if dialect.is_anvil() {
+        if rules.revert_restores_gas_limit {
             development.controls.gas_limit = moment.controls.gas_limit;
         }
         development
@@ -531,7 +529,7 @@ mod tests {
         assert_eq!((id, later), (0, 1));
         let on = apply(&apply(&second, 4, 4, &[balance(6)]), 5, 7, &[balance(7)]);
         let moment = on.moment(id).unwrap().clone();
-        let back = on.after_revert(6, 60_000, (id, &moment), Dialect::Geth);
+        let back = on.after_revert(6, 60_000, (id, &moment), ChainRules::default());
         assert_eq!(back.edits_on(4), edited.edits_on(4));
         assert_eq!(back.edits_on(7), None);
         assert_eq!((back.moment(0), back.moment(1)), (None, None));

@@ -77,7 +77,7 @@ pub struct ClusterOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tx_gas_cap: bool,
     /// The program that a development chain follows where geth and anvil differ.
-    #[serde(skip_serializing_if = "Dialect::is_geth")]
+    #[serde(skip_serializing_if = "Dialect::is_default")]
     pub dialect: Dialect,
     /// Bytes of code that a new contract may have; the fork's limit when absent.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -25,6 +25,7 @@ mod partition_set;
 mod payload_entry;
 mod pool_record;
 mod proof;
+mod rules;
 mod settings;
 mod state;
 mod text;
@@ -35,11 +36,11 @@ pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, bloom_of, receipts_root, transactions_root,
     without_sidecar,
 };
-pub use chain_spec::{ChainSpec, Exemptions, fork_keys, runs_fork};
+pub use chain_spec::{ChainSpec, fork_keys, runs_fork};
 pub use development::{
-    AccountEdit, AnvilOptions, ChainMoment, Control, Controls, Development, DevelopmentCommand,
-    DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, Dialect, NextBlock, OwedBlocks,
-    RestoredBlock, StateEdits, changes_of, keep_empty_accounts,
+    AccountEdit, ChainMoment, Control, Controls, Development, DevelopmentCommand, DevelopmentEntry,
+    DevelopmentOutcome, DevelopmentReply, NextBlock, OwedBlocks, RestoredBlock, StateEdits,
+    changes_of, keep_empty_accounts,
 };
 pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
@@ -61,6 +62,7 @@ pub use payload_entry::{
 };
 pub use pool_record::{PoolChange, PoolRecord};
 pub use proof::{AccountProof, SlotProof};
+pub use rules::{AnvilOptions, ChainRules, Dialect, TxOrder};
 pub use settings::{
     BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
     SettingsRecord,

@@ -222,11 +222,11 @@ pub const DEVELOPMENT_MINED_BLOCK_COUNT_MAX: u64 = 1_000_000;
 pub const DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX: usize = 32;
 /// JSON of a state in `anvil_dumpState` and `anvil_loadState`, bytes; a state file has no limit. Refuses.
 pub const DEVELOPMENT_DUMP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// A request or a response in anvil's dialect, bytes. Refuses.
+/// A request or a response of `blockraft anvil`, bytes. Refuses.
 pub const DEVELOPMENT_MESSAGE_BYTES_MAX: u32 = 128 * 1024 * 1024;
-/// Gas of a call in anvil's dialect. It pays for less than 1 GiB of memory. Clamps.
+/// Gas of a call on `blockraft anvil`. It pays for less than 1 GiB of memory. Clamps.
 pub const DEVELOPMENT_CALL_GAS_MAX: u64 = 1 << 40;
-/// Blobs that a node in anvil's dialect keeps, bytes; the oldest go first. Evicts.
+/// Blobs that `blockraft anvil` keeps, bytes; the oldest go first. Evicts.
 pub const DEVELOPMENT_BLOB_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Blocks below the head whose empty blocks a saved state includes. Clamps.
 pub const DEVELOPMENT_SAVED_EMPTY_BLOCK_COUNT_MAX: u64 = 10_000;

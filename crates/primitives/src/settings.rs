@@ -278,7 +278,7 @@ impl Settings {
         };
         let chain_id = record.changes.iter().rev().find_map(|change| change.chain_id);
         let spec = spec.with_chain_id(chain_id.unwrap_or(spec.chain_id));
-        let spec = Arc::new(spec.with_exemptions(&base).with_settings(&base, &record.changes));
+        let spec = Arc::new(spec.with_rules(&base).with_settings(&base, &record.changes));
         Ok(Self { record, base, genesis_spec, spec })
     }
 
@@ -292,9 +292,10 @@ impl Settings {
         self.record.version
     }
 
-    /// Returns whether the members have agreed that this is a development chain.
+    /// Returns whether the members have agreed that this is a development chain. Until the log has their genesis options, the
+    /// rules are those of the local genesis file, on which no replicated outcome may depend.
     pub fn is_for_development(&self) -> bool {
-        self.record.genesis.as_ref().is_some_and(|agreed| agreed.development)
+        self.record.genesis.is_some() && self.spec.rules().is_development
     }
 
     /// The rules of all blocks, with the forks that were set.

@@ -28,7 +28,7 @@ use alloy_eips::{
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
-    ChainSpec, ClusterOptions, ClusterVersion, Exemptions, Transaction, impersonated_sender, limits,
+    ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Transaction, impersonated_sender, limits,
 };
 use std::sync::Arc;
 
@@ -53,8 +53,8 @@ pub struct AdmissionRules {
     /// The next block's base fee in wei per gas, if transactions that offer less are rejected
     /// immediately. If `None`, they wait in the pool.
     pub base_fee: Option<u64>,
-    /// The rules that a development chain waives.
-    pub exemptions: Exemptions,
+    /// The rules that do not depend on the fork.
+    pub chain: ChainRules,
     /// The version of the pool's rules: the latest, until the caller sets the cluster's.
     pub version: ClusterVersion,
     /// Whether blocks have a base fee, which is never zero.
@@ -111,7 +111,7 @@ impl AdmissionRules {
             submission: SubmissionRules::default(),
             min_priority_fee: options.min_priority_fee.into(),
             base_fee: None,
-            exemptions: spec.exemptions(),
+            chain: spec.rules(),
             version: ClusterVersion::LATEST,
             has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
             code_size_limit: spec.code_size_limit(number),
@@ -152,7 +152,7 @@ pub fn decode(raw: &[u8], rules: &AdmissionRules) -> Result<Transaction, PoolErr
 
 /// Decodes a raw transaction and checks all but its signature and its blobs.
 pub fn parse(raw: &[u8], rules: &AdmissionRules) -> Result<TxEnvelope, PoolError> {
-    let tx = match decode_envelope(raw, rules.exemptions.dialect.tx_size_max()) {
+    let tx = match decode_envelope(raw, rules.chain.tx_size_max) {
         Ok(tx) => tx,
         Err(error) => return Err(wide::refusal(raw, rules).unwrap_or(error)),
     };
@@ -189,7 +189,7 @@ pub fn recover(tx: TxEnvelope, rules: &AdmissionRules) -> Result<Transaction, Po
 
 /// Returns the sender of an impersonated transaction, if the chain accepts such transactions.
 pub fn unsigned_sender(tx: &TxEnvelope, rules: &AdmissionRules) -> Option<Address> {
-    rules.exemptions.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
+    rules.chain.any_sender.then(|| impersonated_sender(tx.signature())).flatten()
 }
 
 /// Performs the steps of [`recover`] that follow signature recovery, for a sender that is already
@@ -203,7 +203,7 @@ pub fn with_sender(
         check_amsterdam_gas(&tx, recipient_of(&tx, sender))?;
     }
     let may_lack_blobs =
-        rules.exemptions.dialect.is_anvil() && unsigned_sender(&tx, rules).is_some();
+        rules.chain.allows_impersonation_without_blobs && unsigned_sender(&tx, rules).is_some();
     let tx = match tx {
         // Rollup tests impersonate a batch poster without having its blobs.
         TxEnvelope::Eip4844(signed) if may_lack_blobs && signed.tx().sidecar().is_none() => {
@@ -360,7 +360,7 @@ fn check_limits(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError
 
 fn check_gas(tx: &TxEnvelope, rules: &AdmissionRules) -> Result<(), PoolError> {
     let (gas, forks) = (tx.gas_limit(), &rules.forks);
-    let has_cap = forks.osaka && !forks.amsterdam && !rules.exemptions.any_gas_limit;
+    let has_cap = forks.osaka && !forks.amsterdam && !rules.chain.any_gas_limit;
     if has_cap && gas > MAX_TX_GAS_LIMIT_OSAKA {
         return Err(PoolError::GasCap { cap: MAX_TX_GAS_LIMIT_OSAKA, gas });
     }

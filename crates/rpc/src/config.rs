@@ -50,8 +50,6 @@ pub struct RpcConfig {
     /// Keys that the node signs with for its clients: those of a development chain's accounts. Without keys there are
     /// no signing methods.
     pub signers: Vec<PrivateKeySigner>,
-    /// Whether to serve `testing_buildBlockV1`, which builds blocks for any client.
-    pub testing: bool,
     /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`: for tracers in
@@ -99,7 +97,6 @@ impl RpcConfig {
             ui: false,
             finality: None,
             signers: Vec::new(),
-            testing: false,
             test_key: None,
             script_host: None,
             activity: None,

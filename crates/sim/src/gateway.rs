@@ -40,7 +40,7 @@ impl Node {
     pub(crate) fn on_raw_transactions(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
         let mut rules = self.chain.rules();
         // The workload's signatures name their senders.
-        rules.exemptions.any_sender = true;
+        rules.chain.any_sender = true;
         let mut transactions = Vec::new();
         for raw in raws {
             match decode(raw, &rules) {

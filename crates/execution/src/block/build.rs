@@ -206,8 +206,7 @@ pub(crate) fn check_attributes(
     parent: &Header,
     attributes: &BlockAttributes,
 ) -> Result<(), ExecutionError> {
-    // In anvil's dialect a test may set the clock back.
-    if attributes.timestamp < parent.timestamp && spec.dialect().is_geth() {
+    if attributes.timestamp < parent.timestamp && !spec.rules().allows_past_timestamps {
         return Err(ExecutionError::Timestamp {
             got: attributes.timestamp,
             parent: parent.timestamp,

@@ -52,10 +52,10 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
         constantinople::set_prices(&mut env.cfg_env);
     }
     env.cfg_env.limit_contract_code_size = spec.code_size_limit(header.number);
-    let exemptions = spec.exemptions();
-    env.cfg_env.disable_eip3607 = exemptions.any_sender;
+    let rules = spec.rules();
+    env.cfg_env.disable_eip3607 = rules.any_sender;
     // From Amsterdam on the cap bounds execution alone, and not the gas limit.
-    if exemptions.any_gas_limit && env.cfg_env.spec < SpecId::AMSTERDAM {
+    if rules.any_gas_limit && env.cfg_env.spec < SpecId::AMSTERDAM {
         env.cfg_env.tx_gas_limit_cap = Some(u64::MAX);
     }
     env

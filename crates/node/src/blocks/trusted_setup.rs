@@ -10,10 +10,9 @@ const QUIET: Duration = Duration::from_secs(3);
 /// Number of such periods after which a busy node loads the setup anyway.
 const PERIOD_COUNT_MAX: usize = 20;
 
-/// Loads the setup at the first quiet moment, on a chain that has blobs or will have them. In anvil's dialect the first blob loads
-/// it: test suites start many nodes, and few of them send a blob.
+/// Loads the setup at the first quiet moment, on a chain that has blobs or will have them.
 pub(crate) async fn preload(chain: Arc<Chain>) {
-    if chain.store.settings().spec().dialect().is_anvil() {
+    if !chain.store.settings().spec().rules().preloads_trusted_setup {
         return;
     }
     for _ in 0..PERIOD_COUNT_MAX {

@@ -324,7 +324,7 @@ impl BlockBuilder {
         let source = (developed.is_plain() && base.is_none()).then_some(&source as _);
         let state = RingBuffers::new(state_after(view, unapplied), base.as_ref().map(|_| &input));
         let mut built = self.run_candidates(&input, source, order.time_max, &state)?;
-        if settings.spec().dialect().is_anvil() {
+        if settings.spec().rules().keeps_empty_accounts {
             blockraft_primitives::keep_empty_accounts(&mut built.diff, &state)?;
         }
         built.diff = self.chain.stored_changes(developed.changes(built.diff), &state)?;
@@ -612,7 +612,7 @@ impl BlockBuilder {
     /// blocks, so a chain that produces no empty blocks would keep it waiting forever, as anvil does.
     fn helps_waiting(&self, plan: &Plan, header: &Header) -> bool {
         let spec = plan.settings.spec();
-        if spec.dialect().is_anvil() {
+        if !spec.rules().mines_for_waiting {
             return false;
         }
         let parent = Sealed::new_unchecked(header.clone(), B256::ZERO);

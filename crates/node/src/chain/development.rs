@@ -38,7 +38,7 @@ impl Chain {
     /// Returns the next block's base fee if transactions offering less are rejected immediately, as on a development chain.
     pub(crate) fn least_fee(&self) -> Option<u64> {
         let (settings, head) = (self.store.settings(), self.store.head());
-        if !settings.spec().exemptions().any_sender {
+        if !settings.spec().rules().is_development {
             return None;
         }
         let next = self.store.development().controls.next.base_fee;
@@ -100,7 +100,7 @@ impl Chain {
         oldest: u64,
     ) -> Result<DevelopmentOutcome, NodeError> {
         let (head, before) = (self.store.head(), self.store.development());
-        let dialect = self.store.settings().spec().dialect();
+        let rules = self.store.settings().spec().rules();
         let start = self.store.genesis().header.number;
         let control = |controls: Controls| {
             self.move_to(applied.clone(), before.with_controls(index, controls), Vec::new());
@@ -126,7 +126,7 @@ impl Chain {
                 });
             }
             DevelopmentCommand::Set(change) => {
-                match before.controls.with(&change, &head, now_ms, dialect) {
+                match before.controls.with(&change, &head, now_ms, rules) {
                     Ok(controls) => control(controls),
                     Err(reason) => return Ok(self.refuse(applied, reason)),
                 }
@@ -155,7 +155,7 @@ impl Chain {
                     self.apply_blank(applied);
                     return Ok(DevelopmentOutcome::NoSnapshot);
                 };
-                let after = before.after_revert(index, now_ms, (id, &moment), dialect);
+                let after = before.after_revert(index, now_ms, (id, &moment), rules);
                 return go_back(moment.block.0, after, &moment.transactions);
             }
             DevelopmentCommand::Rollback { depth } => {
@@ -165,9 +165,9 @@ impl Chain {
                     return Ok(self.refuse(applied, reason));
                 };
                 let mut after = before.after_unwind(index, to);
-                if let Some(target) = self.store.header(to)?.filter(|_| dialect.is_anvil()) {
+                if let Some(target) = self.store.header(to)?.filter(|_| rules.clock_follows_head) {
                     let time = Control::Time(target.timestamp);
-                    let controls = after.controls.with(&time, &target, now_ms, dialect);
+                    let controls = after.controls.with(&time, &target, now_ms, rules);
                     after.controls = controls.expect("the clock can always be set");
                 }
                 return go_back(to, after, &[]);

@@ -360,7 +360,7 @@ impl Chain {
         // If the code cannot be read here, the sender is checked at execution instead.
         let rules = self.rules();
         let is_contract = |account: &Account| {
-            !rules.exemptions.any_sender
+            !rules.chain.any_sender
                 && view.code(account.code_hash).is_ok_and(|code| !is_delegation(&code))
         };
         let prechecked = self.pool.read().precheck(transactions, account_of, is_contract, &rules);

@@ -54,7 +54,6 @@ pub(super) async fn start(
         ui: config.rpc.ui,
         signers: config.rpc.signers.clone(),
         test_key: config.rpc.test_key,
-        testing: config.development.is_some(),
         script_host: config.rpc.script_host.clone(),
         activity: development.activity.clone(),
         holds_clients: config.development.is_some(),

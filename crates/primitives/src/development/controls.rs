@@ -1,6 +1,6 @@
 //! How a development chain's next blocks are made, and which accounts may send transactions.
 
-use crate::{ClusterOptions, Dialect};
+use crate::{ChainRules, ClusterOptions};
 use alloy_consensus::Header;
 use alloy_primitives::{Address, B256};
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub enum Control {
     ImpersonateAll(bool),
     /// Whether the highest tip goes first into a block, instead of the oldest transaction.
     OrderByTip(bool),
-    /// The suggested price before London, wei a gas. In anvil's dialect alone.
+    /// The suggested price before London, wei a gas. Only `blockraft anvil` sets it.
     GasPrice(u64),
 }
 
@@ -65,7 +65,7 @@ pub struct Controls {
     /// The highest tip goes first into a block, instead of the oldest transaction.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orders_by_tip: bool,
-    /// The suggested price before London, wei a gas; the dialect's if absent.
+    /// The suggested price before London, wei a gas; that of the genesis options if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gas_price: Option<u64>,
     /// Overrides for the next block only.
@@ -130,7 +130,7 @@ impl Controls {
         control: &Control,
         head: &Header,
         now_ms: u64,
-        dialect: Dialect,
+        rules: ChainRules,
     ) -> Result<Self, String> {
         let mut new = self.clone();
         let last = self.next.parent_timestamp.unwrap_or(head.timestamp);
@@ -146,7 +146,7 @@ impl Controls {
             Control::Time(seconds) => {
                 new.set_clock(seconds, now_ms);
                 new.next.timestamp = None;
-                new.next.parent_timestamp = dialect.is_anvil().then_some(seconds);
+                new.next.parent_timestamp = rules.allows_past_timestamps.then_some(seconds);
             }
             Control::NextTimestamp(timestamp) => {
                 if timestamp < last {
@@ -161,7 +161,7 @@ impl Controls {
                 new.timestamp_interval = interval;
                 // Intervals may have taken the blocks ahead of the clock: their time would stand still.
                 let is_behind = self.time_ms(now_ms) < clock_ms(last.saturating_mul(1000));
-                if dialect.is_anvil() && interval.is_none() && is_behind {
+                if rules.clock_follows_head && interval.is_none() && is_behind {
                     new.set_clock(last.saturating_add(1), now_ms);
                 }
             }
@@ -295,17 +295,17 @@ mod tests {
     }
 
     fn with(controls: &[Control]) -> Controls {
-        with_in(Dialect::Geth, controls)
+        with_in(ChainRules::default(), controls)
     }
 
-    fn with_in(dialect: Dialect, controls: &[Control]) -> Controls {
+    fn with_in(rules: ChainRules, controls: &[Control]) -> Controls {
         let set =
-            |before: Controls, control| before.with(control, &head(900), NOW_MS, dialect).unwrap();
+            |before: Controls, control| before.with(control, &head(900), NOW_MS, rules).unwrap();
         controls.iter().fold(Controls::default(), set)
     }
 
     #[test]
-    fn in_anvils_dialect_the_clock_goes_back() {
+    fn the_clock_goes_back_where_the_rules_allow_it() {
         let rows: [(&[Control], _); 3] = [
             (&[Control::IncreaseTime(60)], [65, 66]),
             (&[Control::NextTimestamp(20)], [20, 21]),
@@ -313,7 +313,12 @@ mod tests {
         ];
         for (later, expected) in rows {
             let controls = [&[Control::Time(5)], later].concat();
-            let controls = with_in(Dialect::Anvil(Default::default()), &controls);
+            let rules = ChainRules {
+                allows_past_timestamps: true,
+                clock_follows_head: true,
+                ..Default::default()
+            };
+            let controls = with_in(rules, &controls);
             assert_eq!(times(controls, 900, 2), expected, "{later:?}");
         }
     }
@@ -341,7 +346,8 @@ mod tests {
         for (controls, expected) in rows {
             assert_eq!(times(controls.clone(), 900, 3), expected, "{controls:?}");
         }
-        let late = with(&[]).with(&Control::NextTimestamp(899), &head(900), NOW_MS, Dialect::Geth);
+        let late =
+            with(&[]).with(&Control::NextTimestamp(899), &head(900), NOW_MS, ChainRules::default());
         let text = "timestamp 899 is lower than previous block's timestamp 900";
         assert_eq!(late, Err(text.to_owned()));
         // No number is too large.

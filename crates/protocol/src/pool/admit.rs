@@ -293,7 +293,7 @@ fn check_against_pooled(
 
 /// Returns whether `tx` pays enough to replace `old`.
 fn outbids_pooled(tx: &Transaction, old: &Transaction, rules: &AdmissionRules) -> bool {
-    if rules.exemptions.dialect.is_anvil() {
+    if !rules.chain.requires_price_bump {
         return tx.max_fee_per_gas() > old.max_fee_per_gas();
     }
     let blobs = tx.is_eip4844();

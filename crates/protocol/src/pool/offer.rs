@@ -11,7 +11,7 @@ use alloy_primitives::{
     Address,
     map::{AddressMap, AddressSet},
 };
-use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction};
+use blockraft_primitives::{AdmissionId, ChainSpec, Controls, Transaction, TxOrder};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, btree_map},
@@ -62,11 +62,11 @@ pub enum Priority {
 impl Priority {
     /// Returns the order of a chain with these rules and these controls of a development chain.
     pub fn of(spec: &ChainSpec, controls: &Controls) -> Self {
-        match (controls.orders_by_tip, spec.dialect().is_anvil()) {
-            (false, false) => Self::Age,
-            (true, false) => Self::Tip,
-            (false, true) => Self::Readiness,
-            (true, true) => Self::FeeCap,
+        match (spec.rules().tx_order, controls.orders_by_tip) {
+            (TxOrder::AgeOrTip, false) => Self::Age,
+            (TxOrder::AgeOrTip, true) => Self::Tip,
+            (TxOrder::ReadinessOrFeeCap, false) => Self::Readiness,
+            (TxOrder::ReadinessOrFeeCap, true) => Self::FeeCap,
         }
     }
 }

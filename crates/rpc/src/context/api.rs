@@ -49,11 +49,17 @@ impl Deref for Api {
 }
 
 impl Api {
+    /// Returns the dialect of the responses.
+    pub(crate) fn dialect(&self) -> blockraft_primitives::Dialect {
+        let options = self.store.settings().at(0);
+        if options.development { options.dialect } else { Default::default() }
+    }
+
     /// Blocking work will run on the current runtime's blocking threads.
     pub(crate) fn new(config: &RpcConfig, node: RpcContext) -> Self {
         let (reads, calls) = (config.read_worker_count, config.call_worker_count);
         let mut workers = Workers::new(Handle::current(), reads, calls);
-        workers.has_long_calls = node.store.settings().spec().dialect().is_anvil();
+        workers.has_long_calls = node.store.settings().spec().rules().safe_depth.is_some();
         Self {
             node,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),

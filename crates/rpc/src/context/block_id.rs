@@ -43,7 +43,7 @@ impl Api {
     /// The number of a block that a consensus client named; one that no block has before it named any. In anvil's dialect it is
     /// `epochs` behind the head.
     fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
-        if let Dialect::Anvil(options) = self.spec().dialect() {
+        if let Dialect::Anvil(options) = self.dialect() {
             let number = head.saturating_sub(options.slots_in_an_epoch.saturating_mul(epochs));
             return number.max(self.store.genesis().header.number);
         }
@@ -100,7 +100,7 @@ impl Api {
             return Err(match id {
                 BlockId::Hash(_) => RpcError::server("header for hash not found"),
                 BlockId::Number(BlockNumberOrTag::Number(number))
-                    if self.spec().dialect().is_anvil() =>
+                    if self.dialect().ne(&blockraft_primitives::Dialect::Geth) =>
                 {
                     RpcError::block_out_of_range(self.store.head_number(), number)
                 }

@@ -28,7 +28,10 @@ impl<S: Service> RpcServiceT for Normalize<S> {
         &self,
         mut request: Request<'a>,
     ) -> impl Future<Output = MethodResponse> + Send + 'a {
-        let params = request.params.as_deref().filter(|_| self.dialect.is_anvil());
+        let params = request
+            .params
+            .as_deref()
+            .filter(|_| self.dialect.ne(&blockraft_primitives::Dialect::Geth));
         if let Some(params) = params.and_then(|params| anvil::normalize(&request.method, params)) {
             request.params = Some(Cow::Owned(params));
         }

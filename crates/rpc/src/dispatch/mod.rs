@@ -61,7 +61,7 @@ impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads, public } = module;
         let public = Arc::new(public);
-        let dialect = api.spec().dialect();
+        let dialect = api.dialect();
         let inner = Turns::new(
             Fork::new(
                 MethodService::new(

@@ -130,7 +130,7 @@ impl RpcServiceT for MethodService {
             let are_sends = batch.iter().all(|entry| method(entry) == SEND_RAW);
             // anvil's dialect has a method of its own for them.
             if are_sends
-                && service.api.spec().dialect().is_geth()
+                && service.api.dialect().eq(&blockraft_primitives::Dialect::Geth)
                 && service.methods.method(SEND_RAW).is_some()
             {
                 return service.send_all(batch).await;

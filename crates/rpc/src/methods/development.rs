@@ -229,7 +229,7 @@ fn register_time(module: &mut Module) {
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
         let (before, last) = (api.chain_seconds()?, api.store.head().timestamp);
-        if time < last && api.spec().dialect().is_geth() {
+        if time < last && api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
             let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
             return Err(RpcError::invalid_params(text));
         }
@@ -311,7 +311,7 @@ impl Api {
             return self.mine(blocks, None).await.map(drop);
         };
         let has_fixed_steps = self.store.development().controls.timestamp_interval.is_some();
-        if has_fixed_steps && self.spec().dialect().is_anvil() {
+        if has_fixed_steps && self.dialect().ne(&blockraft_primitives::Dialect::Geth) {
             // There the fixed steps decide, and only the clock moves.
             self.set(Control::IncreaseTime(interval.saturating_mul(blocks))).await?;
             return self.mine(blocks, None).await.map(drop);

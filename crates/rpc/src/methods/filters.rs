@@ -206,7 +206,7 @@ impl Filters {
         let filter = self.filter(id)?;
         let filter = filter.lock();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-        match api.spec().dialect() {
+        match api.dialect() {
             Dialect::Geth => raw_json(&api.logs(wanted, cancel)?),
             Dialect::Anvil(_) => raw_json(&anvil::logs(api, wanted, cancel)?),
         }
@@ -271,7 +271,9 @@ impl Kind {
     fn first_block(&self, api: &Api) -> Option<u64> {
         let Self::Logs(wanted) = self else { return None };
         let from = wanted.blocks().get_from_block()?.as_number()?;
-        api.spec().dialect().is_anvil().then(|| from.max(api.store.genesis().header.number))
+        api.dialect()
+            .ne(&blockraft_primitives::Dialect::Geth)
+            .then(|| from.max(api.store.genesis().header.number))
     }
 }
 

@@ -28,15 +28,17 @@ use std::sync::Arc;
 /// The test methods that need no key, because wallets and indexers use them to find the fork block.
 const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
-/// Returns every method but those of the Engine API. `testing` adds the `testing` namespace.
-pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>, testing: bool) -> Module {
+/// Returns every method but those of the Engine API.
+pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>) -> Module {
     let is_for_development = api.development.is_some();
     let has_keys = !api.wallet.addresses().is_empty() || is_for_development;
+    // A development chain that is read-only or follows a consensus client has no other test methods.
+    let builds_test_blocks = is_for_development || api.spec().rules().is_development;
     let mut module = Module::new(api);
     if has_keys {
         wallet::register(&mut module);
     }
-    if testing {
+    if builds_test_blocks {
         testing::register(&mut module);
     }
     if is_for_development {

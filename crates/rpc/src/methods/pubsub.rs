@@ -163,7 +163,9 @@ async fn notify_head(
 ) -> Result<(), EndReason> {
     match (logs, change) {
         // anvil sends the block, with the hashes of its transactions.
-        (None, HeadChange::Added(block)) if api.spec().dialect().is_anvil() => {
+        (None, HeadChange::Added(block))
+            if api.dialect().ne(&blockraft_primitives::Dialect::Geth) =>
+        {
             let whole = || {
                 let mut whole = convert::block(block, false);
                 let is_merged = whole.header.difficulty.is_zero();

@@ -98,7 +98,7 @@ impl Api {
     ) -> RpcResult<B256> {
         let turn = self.wallet.turn.lock().await;
         let tx = sign_transaction(self, request, unsigned).await?;
-        if self.spec().dialect().is_anvil() {
+        if self.dialect().ne(&blockraft_primitives::Dialect::Geth) {
             anvil::refuse_known(self, tx.tx_hash())?;
         }
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
@@ -134,7 +134,7 @@ pub(super) async fn sign_transaction(
                     signer => Some(signer?),
                 },
             };
-            let request = match signing.spec().dialect() {
+            let request = match signing.dialect() {
                 Dialect::Geth => complete(&signing, request, cancel)?,
                 Dialect::Anvil(options) => anvil::complete(&signing, request, options, cancel)?,
             };

@@ -92,10 +92,9 @@ impl RpcServer {
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
         let api = Arc::new(Api::new(&config, context));
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
-        let testing = config.testing || api.store.genesis().options.development;
-        let mut module = methods::register(api.clone(), &filters, testing);
+        let mut module = methods::register(api.clone(), &filters);
         let (mut recorders, mut bytes_min) = (None, 0);
-        if let Dialect::Anvil(options) = api.spec().dialect() {
+        if let Dialect::Anvil(options) = api.dialect() {
             module = anvil::over(
                 &module,
                 options,

@@ -3,7 +3,7 @@
 use crate::store::database::Database;
 use alloy_eips::eip2935;
 use alloy_primitives::{Address, B256, Bytes, U256};
-use blockraft_primitives::{Account, DiffIndex, ForkedState, StateError, StateReader};
+use blockraft_primitives::{Account, ChainRules, DiffIndex, ForkedState, StateError, StateReader};
 use std::{fmt, sync::Arc};
 
 /// A view of the state at one block, which stays consistent while other blocks are applied, persisted or installed. It holds no
@@ -19,7 +19,7 @@ pub struct StateView {
     edits: Option<Arc<DiffIndex>>,
     /// The state of the chain that a fork continues.
     base: Option<Arc<dyn StateReader>>,
-    /// Whether `has_storage` is always false. In anvil's dialect, storage does not prevent a deployment (EIP-7610).
+    /// Whether `has_storage` is always false. If so, storage does not prevent a deployment (EIP-7610).
     allows_creation_over_storage: bool,
 }
 
@@ -32,12 +32,12 @@ impl StateView {
         let unwinds = database.unwinds.count();
         database.check_height(number)?;
         let base = database.base.get().map(|base| base.0.clone());
-        let options = &database.genesis.options;
-        let allows_creation_over_storage = options.development && options.dialect.is_anvil();
+        let ChainRules { allows_creation_over_storage, .. } =
+            ChainRules::of(&database.genesis.options);
         Ok(Self { database, number, unwinds, edits, base, allows_creation_over_storage })
     }
 
-    /// Returns the same view for applying the edits of test methods, which must see an account's storage in every dialect.
+    /// Returns the same view for applying the edits of test methods, which must see an account's storage under all rules.
     pub fn for_edits(self) -> Self {
         Self { allows_creation_over_storage: false, ..self }
     }

@@ -51,8 +51,9 @@ impl<S: Service> Fork<S> {
 
     /// In anvil's dialect a filter's first poll also has the past logs, so the upstream's are put in front.
     async fn first_poll(&self, base: &Base, call: Call) -> Routed {
-        let is_first =
-            |filter: &OldFilter| !filter.is_polled && self.api.spec().dialect().is_anvil();
+        let is_first = |filter: &OldFilter| {
+            !filter.is_polled && self.api.dialect().ne(&blockraft_primitives::Dialect::Geth)
+        };
         let Some(OldFilter { id, mut criteria, .. }) =
             self.old_filter(&call.params[0]).filter(is_first)
         else {

@@ -113,7 +113,7 @@ fn fill_transaction(
     (mut request,): (TransactionRequest,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let Dialect::Anvil(options) = api.spec().dialect() else { unreachable!("a method of anvil's") };
+    let Dialect::Anvil(options) = api.dialect() else { unreachable!("a method of anvil's") };
     if request.gas.is_none() {
         request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
     }
@@ -142,7 +142,7 @@ pub(crate) fn complete(
         // Unlike its `eth_estimateGas`, anvil does not look at the pool here.
         let params = (request.clone(), Some(BlockId::latest()), None, None);
         let estimate = estimate_gas(api, params, cancel);
-        let cap = match spec.exemptions().any_gas_limit
+        let cap = match spec.rules().any_gas_limit
             || !spec.is_osaka_active_at_timestamp(next.timestamp)
         {
             true => u64::MAX,

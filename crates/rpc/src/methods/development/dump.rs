@@ -137,7 +137,8 @@ fn for_each_block(
     let unwound = || io::Error::other("blocks were unwound while the state was read");
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
-    let first = if api.spec().dialect().is_anvil() { genesis } else { head.number };
+    let first =
+        if api.dialect().ne(&blockraft_primitives::Dialect::Geth) { genesis } else { head.number };
     let mut parent = None;
     for number in first..=head.number {
         let block = api.store.block(number).map_err(read_error)?.ok_or_else(unwound)?;

@@ -62,7 +62,7 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
 }
 
 async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
-    if api.fork().is_none() && api.spec().dialect().is_anvil() {
+    if api.fork().is_none() && api.dialect().ne(&blockraft_primitives::Dialect::Geth) {
         // Without a fork the URL is not used, as on anvil.
         return Ok(());
     }

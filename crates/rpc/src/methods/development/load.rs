@@ -114,7 +114,7 @@ impl Loader {
     /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
         let (store, index) = (&self.api.store, &mut self.state.index);
-        if self.api.spec().dialect().is_geth() {
+        if self.api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
             index.blocks.clear();
             return Ok(self);
         }

@@ -36,7 +36,7 @@ pub(super) fn register(module: &mut Module) {
 fn node_info(api: &Api) -> RpcResult<NodeInfo> {
     let (head, spec) = (api.store.head(), api.spec());
     let base_fee = api.next_base_fee().unwrap_or(0).into();
-    let gas_price = match spec.dialect() {
+    let gas_price = match api.dialect() {
         Dialect::Geth => base_fee + api.suggested_tip()?,
         Dialect::Anvil(options) => anvil::gas_price(api, options)?,
     };

@@ -53,7 +53,7 @@ fn create_access_list(
         let list = inspector.0.into_access_list();
         rounds += 1;
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {
-            return match (&result, api.spec().dialect().is_anvil()) {
+            return match (&result, api.dialect().ne(&blockraft_primitives::Dialect::Geth)) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
                 (ExecutionResult::Halt { reason, .. }, true) => {
                     Err(RpcError::server(halt_text(reason)))

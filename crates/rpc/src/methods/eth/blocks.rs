@@ -137,7 +137,7 @@ fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
     let base_fee = block.header.base_fee_per_gas;
     let mut value = json(&convert::block(block, false))?;
     if let Some(fields) = value.as_object_mut() {
-        if api.spec().dialect().is_anvil() {
+        if api.dialect().ne(&blockraft_primitives::Dialect::Geth) {
             fields.insert("hash".to_owned(), json(&block.header.inner().hash_slow())?);
         } else {
             fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));

@@ -39,7 +39,7 @@ pub(crate) fn estimate_gas(
     let overrides = (state_overrides, block_overrides);
     let mut simulation = match block.unwrap_or_default() {
         id if !id.is_latest() => Simulation::at(api, id, overrides, cancel)?,
-        _ if api.spec().dialect().is_anvil() => {
+        _ if api.dialect().ne(&blockraft_primitives::Dialect::Geth) => {
             Simulation::at(api, BlockId::pending(), overrides, cancel)?
         }
         latest => {
@@ -64,8 +64,7 @@ pub(crate) fn estimate_gas(
     if amsterdam {
         // A transaction's gas beyond the cap is for state gas alone (EIP-8037), as in a block.
         simulation.env.cfg_env.tx_gas_limit_cap = None;
-    } else if simulation.env.cfg_env.spec >= SpecId::OSAKA && !api.spec().exemptions().any_gas_limit
-    {
+    } else if simulation.env.cfg_env.spec >= SpecId::OSAKA && !api.spec().rules().any_gas_limit {
         high = high.min(MAX_TX_GAS_LIMIT_OSAKA);
     }
     high = high.min(gas_allowance(&mut simulation, &request)?).min(simulation.gas_cap());

@@ -98,7 +98,8 @@ impl<'a> Simulation<'a> {
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut simulation = Self::new(api, view, header, cancel);
-        simulation.env.cfg_env.disable_base_fee = simulation.dialect.is_anvil();
+        simulation.env.cfg_env.disable_base_fee =
+            simulation.dialect.ne(&blockraft_primitives::Dialect::Geth);
         simulation.relax_checks();
         simulation.override_block(block_overrides);
         simulation.override_state(state_overrides.unwrap_or_default())?;
@@ -114,7 +115,7 @@ impl<'a> Simulation<'a> {
     ) -> Self {
         let env = evm_env(&api.spec(), header);
         let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
-        Self { state, env, overridden: Vec::new(), dialect: api.spec().dialect(), cancel }
+        Self { state, env, overridden: Vec::new(), dialect: api.dialect(), cancel }
     }
 
     /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
@@ -131,12 +132,18 @@ impl<'a> Simulation<'a> {
 
     /// Returns the most gas that one request may execute, be it a call, an estimate or a simulation.
     pub(crate) fn execution_gas_cap(&self) -> u64 {
-        if self.dialect.is_anvil() { DEVELOPMENT_CALL_GAS_MAX } else { RPC_GAS_CAP }
+        if self.dialect.ne(&blockraft_primitives::Dialect::Geth) {
+            DEVELOPMENT_CALL_GAS_MAX
+        } else {
+            RPC_GAS_CAP
+        }
     }
 
     /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
-        match self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.dialect.is_geth() {
+        match self.env.cfg_env.spec >= SpecId::AMSTERDAM
+            && self.dialect.eq(&blockraft_primitives::Dialect::Geth)
+        {
             true => self.env.block_env.gas_limit.max(self.execution_gas_cap()),
             false => self.execution_gas_cap(),
         }
@@ -174,14 +181,22 @@ impl<'a> Simulation<'a> {
     /// pays nothing and sees a base fee of zero.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
-        if self.dialect.is_anvil() && request.max_fee_per_gas.is_some_and(is_tip_above) {
+        if self.dialect.ne(&blockraft_primitives::Dialect::Geth)
+            && request.max_fee_per_gas.is_some_and(is_tip_above)
+        {
             let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
             return Err(RpcError::invalid_params(text));
         }
-        let default = if self.dialect.is_anvil() { self.env.block_env.gas_limit } else { u64::MAX };
+        let default = if self.dialect.ne(&blockraft_primitives::Dialect::Geth) {
+            self.env.block_env.gas_limit
+        } else {
+            u64::MAX
+        };
         let gas = request.gas.unwrap_or(default).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
-        if self.dialect.is_anvil() && request.max_fee_per_gas.is_some() {
+        if self.dialect.ne(&blockraft_primitives::Dialect::Geth)
+            && request.max_fee_per_gas.is_some()
+        {
             // geth refuses both prices; anvil ignores this one.
             request.gas_price = None;
         }
@@ -195,10 +210,10 @@ impl<'a> Simulation<'a> {
             .map_err(|error| RpcError::server(error.to_string()))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
         // anvil's sender must afford the fee cap, whatever the gas costs.
-        if let Some(cap) = cap.filter(|_| self.dialect.is_anvil()) {
+        if let Some(cap) = cap.filter(|_| self.dialect.ne(&blockraft_primitives::Dialect::Geth)) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
         }
-        if tx.gas_price == 0 && self.dialect.is_geth() {
+        if tx.gas_price == 0 && self.dialect.eq(&blockraft_primitives::Dialect::Geth) {
             self.env.block_env.basefee = 0;
         }
         Ok(tx)

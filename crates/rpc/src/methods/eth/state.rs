@@ -96,7 +96,7 @@ fn get_account(
     if state.view.account(address)?.is_none() {
         let (storage_root, code_hash) = (EMPTY_ROOT_HASH, KECCAK256_EMPTY);
         let empty = TrieAccount { nonce: U64::ZERO, balance: U256::ZERO, storage_root, code_hash };
-        return Ok(api.spec().dialect().is_anvil().then_some(empty));
+        return Ok(api.dialect().ne(&blockraft_primitives::Dialect::Geth).then_some(empty));
     }
     let AccountProof { account, storage_root, .. } =
         api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;

@@ -1,0 +1,167 @@
+//! The rules in which chains differ apart from their forks.
+//!
+//! [`ChainRules::of`] derives them from a chain's options. Other code asks which rule holds, and never which program the chain
+//! imitates.
+
+use crate::{
+    ClusterOptions,
+    limits::{BLOB_TX_SIZE_MAX, TX_SIZE_MAX},
+};
+use serde::{Deserialize, Serialize};
+
+/// The rules that follow from a chain's options. The default is a production chain's.
+///
+/// Most of them decide replicated outcomes, so the rules of an existing set of options must never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChainRules {
+    /// The chain is for development: test methods may change accounts, time and block production.
+    pub is_development: bool,
+    /// Contracts may send transactions (EIP-3607), and so may accounts without a signature.
+    pub any_sender: bool,
+    /// A transaction may use all gas of a block (EIP-7825).
+    pub any_gas_limit: bool,
+    /// The largest raw transaction without blobs, in bytes.
+    pub tx_size_max: usize,
+    /// The order in which transactions are selected for a block.
+    pub tx_order: TxOrder,
+    /// A replacement must raise each fee by a percentage. Otherwise any higher fee cap is enough.
+    pub requires_price_bump: bool,
+    /// A blob transaction of an impersonated sender is admitted without its blobs.
+    pub allows_impersonation_without_blobs: bool,
+    /// The KZG trusted setup is loaded in advance. Otherwise the first blob loads it, which suits short-lived nodes.
+    pub preloads_trusted_setup: bool,
+    /// The leader builds empty blocks while they bring a waiting transaction closer to inclusion.
+    pub mines_for_waiting: bool,
+    /// The second block has the base fee of the first, and a base fee of zero stays zero.
+    pub holds_initial_base_fee: bool,
+    /// Empty accounts stay in the state when a block touches them (EIP-161).
+    pub keeps_empty_accounts: bool,
+    /// A contract may be created at an address that has storage (EIP-7610).
+    pub allows_creation_over_storage: bool,
+    /// A block may be older than its parent, because a test may set the clock back.
+    pub allows_past_timestamps: bool,
+    /// The clock follows the head: back after a rollback, and forward when a fixed timestamp interval is removed.
+    pub clock_follows_head: bool,
+    /// Reverting to a snapshot restores the block gas limit too.
+    pub revert_restores_gas_limit: bool,
+    /// If set, `safe` is this many blocks behind the head, and `finalized` twice as many.
+    pub safe_depth: Option<u64>,
+}
+
+/// The order in which executable transactions are selected for a block. A test method chooses between the two orders of a variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxOrder {
+    /// By time of admission, or by effective tip.
+    AgeOrTip,
+    /// By the time at which they became executable, or by fee cap.
+    ReadinessOrFeeCap,
+}
+
+impl ChainRules {
+    /// Returns the rules of a chain with these options.
+    pub fn of(options: &ClusterOptions) -> Self {
+        if !options.development {
+            return Self::default();
+        }
+        let development = Self {
+            is_development: true,
+            any_sender: true,
+            any_gas_limit: !options.tx_gas_cap,
+            ..Self::default()
+        };
+        match options.dialect {
+            Dialect::Geth => development,
+            Dialect::Anvil(anvil) => Self {
+                // As much as fits into a log entry.
+                tx_size_max: BLOB_TX_SIZE_MAX,
+                tx_order: TxOrder::ReadinessOrFeeCap,
+                requires_price_bump: false,
+                allows_impersonation_without_blobs: true,
+                preloads_trusted_setup: false,
+                mines_for_waiting: false,
+                holds_initial_base_fee: true,
+                keeps_empty_accounts: true,
+                allows_creation_over_storage: true,
+                allows_past_timestamps: true,
+                clock_follows_head: true,
+                revert_restores_gas_limit: true,
+                safe_depth: Some(anvil.slots_in_an_epoch),
+                ..development
+            },
+        }
+    }
+}
+
+impl Default for ChainRules {
+    fn default() -> Self {
+        Self {
+            is_development: false,
+            any_sender: false,
+            any_gas_limit: false,
+            tx_size_max: TX_SIZE_MAX,
+            tx_order: TxOrder::AgeOrTip,
+            requires_price_bump: true,
+            allows_impersonation_without_blobs: false,
+            preloads_trusted_setup: true,
+            mines_for_waiting: true,
+            holds_initial_base_fee: false,
+            keeps_empty_accounts: false,
+            allows_creation_over_storage: false,
+            allows_past_timestamps: false,
+            clock_follows_head: false,
+            revert_restores_gas_limit: false,
+            safe_depth: None,
+        }
+    }
+}
+
+/// Selects whether a chain uses geth's or anvil's rules, limits and responses. It is part of the genesis and applies only to
+/// development chains.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Dialect {
+    /// geth's.
+    #[default]
+    Geth,
+    /// anvil's.
+    Anvil(AnvilOptions),
+}
+
+/// The flags of anvil that change its responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct AnvilOptions {
+    /// Blocks between `latest` and `safe`, and between `safe` and `finalized`.
+    pub slots_in_an_epoch: u64,
+    /// The suggested price before London, wei a gas.
+    pub gas_price: u64,
+    /// Whether the suggested price includes a tip.
+    pub price_has_tip: bool,
+}
+
+impl Default for AnvilOptions {
+    fn default() -> Self {
+        Self { slots_in_an_epoch: 32, gas_price: 1_875_000_000, price_has_tip: true }
+    }
+}
+
+impl Dialect {
+    /// Returns whether a genesis file leaves this dialect out.
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_development_chain_has_other_rules() {
+        let dialect = Dialect::Anvil(AnvilOptions::default());
+        let options = ClusterOptions { dialect, ..Default::default() };
+        assert_eq!(ChainRules::of(&options), ChainRules::default());
+        let rules = ChainRules::of(&ClusterOptions { development: true, ..options });
+        assert!(rules.is_development && rules.any_sender && rules.allows_past_timestamps);
+    }
+}
