@@ -103,5 +103,17 @@ assert.deepEqual(values, [21n, 22n, 23n]);
 for (let i = 1; i < heads.length; i++) assert.equal(heads[i], heads[i - 1] + 1);
 await socket.destroy();
 
+console.log("ethers: Otterscan's address searches");
+// Otterscan reads these with a formatter that is derived from the one of ethers.
+const network = await last.getNetwork();
+for (const method of ["ots_searchTransactionsBefore", "ots_searchTransactionsAfter"]) {
+  const page = await last.send(method, [wallet.address, 0, 25]);
+  assert.ok(page.txs.length >= 25 && page.receipts.length === page.txs.length, method);
+  for (const [at, tx] of page.txs.entries()) {
+    assert.deepEqual(last._wrapTransactionResponse(tx, network).toJSON(), (await last.getTransaction(tx.hash)).toJSON());
+    assert.deepEqual(last._wrapTransactionReceipt(page.receipts[at], network).toJSON(), (await last.getTransactionReceipt(tx.hash)).toJSON());
+  }
+}
+
 console.log("ethers: passed");
 process.exit(0);
