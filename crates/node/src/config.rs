@@ -168,8 +168,8 @@ pub struct BlocksOptions {
     pub threads: Option<usize>,
     /// Whether other members execute parts of a block.
     pub distribution: Distribution,
-    /// Whether other members hash parts of the state (decision 0014).
-    pub root_sharing: Distribution,
+    /// Whether `--root-sharing` was given. It has no effect, and the node logs a warning.
+    pub root_sharing: bool,
     /// Which member recovers the senders of transactions that arrive here.
     pub recover_at: RecoveryPolicy,
     /// This node's requirements for transactions beyond the chain's rules.
@@ -184,7 +184,7 @@ impl Default for BlocksOptions {
             fee_recipient: None,
             threads: None,
             distribution: Distribution::Off,
-            root_sharing: Distribution::Off,
+            root_sharing: false,
             recover_at: RecoveryPolicy::Gateway,
             submission: SubmissionRules::default(),
         }

@@ -110,16 +110,6 @@ pub enum NodeError {
         /// The state root in the header.
         expected: B256,
     },
-    /// A subtrie root differs from the block's: this node must not serve or lead.
-    #[error(
-        "subtrie {partition:#04x} is not what block {number} says: this node's state is wrong, it stops"
-    )]
-    WrongSubtrie {
-        /// Block height.
-        number: u64,
-        /// First byte of the subtrie's keys.
-        partition: u8,
-    },
     /// A fork has begun whose rules this release does not have.
     #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
     MissingFork {
@@ -215,7 +205,6 @@ impl NodeError {
         matches!(
             self,
             Self::WrongRoot { .. }
-                | Self::WrongSubtrie { .. }
                 | Self::TrieLost
                 | Self::Diverged(_)
                 | Self::Trie(TrieError::FlatStateDiffers { .. } | TrieError::LeafOrder { .. })

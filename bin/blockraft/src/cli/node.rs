@@ -147,7 +147,7 @@ pub(crate) struct NodeArgs {
     /// Whether other members execute parts of the blocks that this node builds.
     #[arg(long, env = "BLOCKRAFT_DISTRIBUTION", ignore_case = true)]
     pub(crate) distribution: Option<DistributionArg>,
-    /// Whether other members hash parts of the state for the blocks that this node builds.
+    /// Has no effect: the leader always computes the state root.
     #[arg(long, env = "BLOCKRAFT_ROOT_SHARING", ignore_case = true)]
     pub(crate) root_sharing: Option<DistributionArg>,
     /// The member that recovers the senders of transactions sent to this node.

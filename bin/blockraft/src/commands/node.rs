@@ -11,8 +11,8 @@ use crate::{
 use anyhow::Context;
 use blockraft_fork::Upstream;
 use blockraft_node::{
-    BlocksOptions, Distribution, Drain, ForkOptions, Member, Node, NodeConfig, NodeError,
-    RaftOptions, RpcOptions, StorageOptions, is_read_only, maintenance,
+    BlocksOptions, Drain, ForkOptions, Member, Node, NodeConfig, NodeError, RaftOptions,
+    RpcOptions, StorageOptions, is_read_only, maintenance,
 };
 use blockraft_primitives::{ClusterGenesis, node_number};
 use blockraft_storage::StoreOptions;
@@ -296,7 +296,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             fee_recipient: args.fee_recipient,
             threads: Some(processors::threads(args.threads.map(usize::from))),
             distribution: args.distribution.unwrap_or_default().into(),
-            root_sharing: args.root_sharing.map_or(Distribution::Off, Distribution::from),
+            root_sharing: args.root_sharing.is_some(),
             recover_at: args.recover_at.unwrap_or_default().into(),
             submission,
         },

@@ -6,7 +6,7 @@ use blockraft_primitives::{
     limits::{UNIT_PARENT_WAIT_MS, UNIT_QUEUE_LEN_MAX},
 };
 use blockraft_protocol::{
-    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply, UnitWork,
+    Response, Unit, UnitAnswer, UnitDecision, UnitGuard, UnitRefusal, UnitRefusalReply,
 };
 use blockraft_raft::{RaftStatus, Spawner};
 use parking_lot::Mutex;
@@ -147,18 +147,10 @@ impl Executor {
 /// Does a unit on a worker thread.
 fn do_work(builder: &BlockBuilder, unit: &Unit, executor: NodeId) -> Result<Response, UnitRefusal> {
     let stopwatch = Stopwatch::start();
-    let answer = |result, stage| {
-        let run_us = stopwatch.elapsed_ns() / 1000;
-        stopwatch.record_stage(stage);
-        UnitAnswer { echo: unit.id, executor, run_us, result }
-    };
-    if let UnitWork::Subtries(work) = &unit.work {
-        let answer = answer(builder.chain.hash_subtries(&unit.id.fence, work)?, "root_unit");
-        metrics::counter!("blockraft_root_units_hashed_total").increment(1);
-        SharedWorkTotals::add(&builder.chain.shared_work.subtries, work.partitions.len());
-        return Ok(Response::Hashed(answer));
-    }
-    let answer = answer(builder.run_unit(unit)?.into(), "unit");
+    let result = builder.run_unit(unit)?.into();
+    let answer =
+        UnitAnswer { echo: unit.id, executor, run_us: stopwatch.elapsed_ns() / 1000, result };
+    stopwatch.record_stage("unit");
     // A probe's outcomes are discarded, so it is not work for another member.
     let is_probe = unit.id.job.is_probe();
     let count = if is_probe { 0 } else { unit.work.transaction_count() };

@@ -6,17 +6,13 @@ use super::{
     development::DevelopedBlock,
     gas_ratio::GasRatio,
     replay::StagedBlock,
-    shared_root::RootPosition,
     unapplied::{UnappliedBlock, above_head, state_after},
 };
 use crate::{
     clock::Stopwatch,
     error::NodeError,
     observe::{dispatch::Dispatch, timeline::BuildStages},
-    sharing::{
-        distributor::{CostSamples, Distributor},
-        root_distributor::RootDistributor,
-    },
+    sharing::distributor::{CostSamples, Distributor},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_eips::{eip1559::MIN_PROTOCOL_BASE_FEE, eip4895::Withdrawal};
@@ -79,8 +75,6 @@ pub(crate) struct BlockBuilder {
     pub(super) staged: Mutex<Option<Arc<StagedBlock>>>,
     /// Set once the node can reach other members.
     distributor: OnceLock<Distributor>,
-    /// Set together with `distributor`.
-    pub(super) root_distributor: OnceLock<RootDistributor>,
 }
 
 impl fmt::Debug for BlockBuilder {
@@ -204,7 +198,6 @@ impl BlockBuilder {
             watchdog: Watchdog::new(TX_RUN_SECONDS_MAX),
             staged: Mutex::default(),
             distributor: OnceLock::new(),
-            root_distributor: OnceLock::new(),
         }
     }
 
@@ -222,11 +215,10 @@ impl BlockBuilder {
         }
     }
 
-    /// Lets other members run and hash parts of the blocks that this node makes from now on.
-    pub(crate) fn share_out(&self, distributor: Distributor, roots: RootDistributor) {
+    /// Lets other members execute parts of the blocks that this node makes from now on.
+    pub(crate) fn share_out(&self, distributor: Distributor) {
         // The node calls this once.
         let _ = self.distributor.set(distributor);
-        let _ = self.root_distributor.set(roots);
     }
 
     /// Returns the recorded disagreements between other members' results.
@@ -579,10 +571,7 @@ impl BlockBuilder {
             ..
         } = built;
         let mut trie = self.chain.trie.lease(&order.unapplied, order.parent)?;
-        let position =
-            RootPosition { term: order.term, height: header.number, parent: order.parent };
-        let root = self.state_root(&mut trie, position, &diff)?;
-        header.state_root = root.state_root;
+        header.state_root = trie.update(&diff)?;
         stages.rooted = self.chain.timelines.now();
         let hash = header.hash_slow();
         let diff = Arc::new(diff);
@@ -596,12 +585,12 @@ impl BlockBuilder {
             receipts,
             diff: diff.clone(),
             pool_index,
-            subtrie_roots: root.encoded_subtries(),
+            subtrie_roots: Bytes::new(),
             access_list,
         });
         let entry = content.encode_entry();
         stages.encoded = self.chain.timelines.now();
-        trie.keep(hash, root.changes(diff.clone()));
+        trie.keep(hash, diff.clone());
         let header = Sealed::new_unchecked(content.header.clone(), hash);
         let dropped = dropped.iter().map(|(i, _)| candidates[*i].clone()).collect();
         let block = Arc::new(UnappliedBlock::new(header, transactions, dropped, diff));

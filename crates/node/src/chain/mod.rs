@@ -41,7 +41,6 @@ pub(crate) use unapplied::UnappliedBlock;
 
 use divergence::{Divergence, FailedEntry};
 use read_ahead::ReadAhead;
-use shared_root::roots_in_entry;
 use trie::TrieUpdate;
 
 /// Applies log entries to state, trie and pool.
@@ -80,7 +79,7 @@ pub(crate) struct Chain {
 pub(crate) fn open(
     store: Store,
     options: BlockOptions,
-    trie_memory_bytes: Option<usize>,
+    trie_memory_bytes: usize,
 ) -> Result<(Arc<Chain>, Arc<BlockBuilder>), NodeError> {
     contracts::warn_of_missing(&store)?;
     let workers = Arc::new(build::workers(options.threads)?);
@@ -275,9 +274,8 @@ impl Chain {
         self.read_ahead.diff(&entry.diff);
         let committed = self.timelines.committed(index, &entry.diff);
         let hash = entry.header.hash_slow();
-        let roots = roots_in_entry(&entry.subtrie_roots, entry.header.state_root);
         let (header, diff) = (&entry.header, &entry.diff);
-        let mut trie = match self.trie.apply(TrieUpdate { hash, header, diff, roots }) {
+        let trie = match self.trie.apply(TrieUpdate { hash, header, diff }) {
             // The parent's state is right here, so every member with a right state refuses this block. Its builder has applied
             // it, and is healed once the members have compared their chains.
             Err(error @ NodeError::WrongRoot { number, .. }) if number == header.number => {
@@ -293,7 +291,6 @@ impl Chain {
         let included = pool.include(index, &entry)?;
         // A cluster's own blocks have none; the list is there where the fork has one.
         let withdrawals = entry.header.withdrawals_root.map(|_| Withdrawals::default());
-        let diff = entry.diff;
         let block = Arc::new(SealedBlock {
             header: Sealed::new_unchecked(entry.header, hash),
             transactions: included.transactions,
@@ -305,7 +302,7 @@ impl Chain {
             applied,
             block: Some(CommittedBlock {
                 block: block.clone(),
-                diff: diff.clone(),
+                diff: entry.diff,
                 access_list: entry.access_list,
             }),
             pool: included.changes,
@@ -313,7 +310,6 @@ impl Chain {
             development: development.after_block().map(Arc::new),
         });
         drop(pool);
-        trie.block_stored(diff);
         drop(trie);
         self.timelines.applied(&block, committed);
         record_block(&block);
@@ -512,7 +508,6 @@ mod payload;
 mod read_ahead;
 mod replay;
 mod settings;
-mod shared_root;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unapplied;

@@ -51,7 +51,7 @@ impl Chain {
         let committed = self.timelines.committed(index, &entry.diff);
         let (header, diff) = (&entry.header, &entry.diff);
         self.read_ahead.diff(diff);
-        let trie = self.trie.apply(TrieUpdate { hash, header, diff, roots: None })?;
+        let trie = self.trie.apply(TrieUpdate { hash, header, diff })?;
         // Held until the block is visible: at every moment a transaction is in the pool or the chain.
         let mut pool = self.pool.write();
         let changes = pool.apply_diff(index, &entry.diff);
@@ -252,7 +252,7 @@ impl HeadTrie {
         seal: impl FnOnce(B256) -> B256,
     ) -> Result<B256, NodeError> {
         let mut slot = self.lock();
-        self.take_back(&mut slot)?;
+        self.revert_pending(&mut slot)?;
         let head = self.store.head();
         if branch.payloads.is_empty() && branch.ancestor.1 == head.hash() {
             let trie = slot.trie()?;

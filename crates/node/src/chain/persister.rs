@@ -58,8 +58,8 @@ struct Gathering {
 }
 
 impl Gathering {
-    fn new(trie_memory_bytes: Option<usize>) -> Self {
-        let keys = trie_memory_bytes.unwrap_or(usize::MAX) / TRIE_BYTES_PER_KEY;
+    fn new(trie_memory_bytes: usize) -> Self {
+        let keys = trie_memory_bytes / TRIE_BYTES_PER_KEY;
         Self { key_count_max: keys.max(GATHER_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
     }
 
@@ -77,11 +77,7 @@ impl Gathering {
 impl Persistence {
     /// Persists every half second (less often under load), or when hurried, until stopped; then once more. A full disk stops
     /// persisting, and with it applying, until there is room.
-    pub(crate) fn run(
-        &self,
-        store: &Store,
-        trie_memory_bytes: Option<usize>,
-    ) -> Result<(), NodeError> {
+    pub(crate) fn run(&self, store: &Store, trie_memory_bytes: usize) -> Result<(), NodeError> {
         // Use a dedicated pool, so that disk waits never block threads that execute blocks.
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(usize::from(store.genesis().options.shards).min(WRITER_COUNT_MAX))
@@ -177,7 +173,7 @@ mod tests {
 
     /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up to `block_count` blocks.
     fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
-        let mut gathering = Gathering::new(Some(trie_mib << 20));
+        let mut gathering = Gathering::new(trie_mib << 20);
         gathering.note_write(Duration::from_millis(write_ms));
         let mut is_written = |round: &u32| {
             let blocks = block_count.min(*round as usize);

@@ -19,7 +19,6 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 mod development;
 mod long_blocks;
 mod refused;
-mod shared_roots;
 mod witness;
 
 const BLOCK_COUNT: u64 = 200;
@@ -104,10 +103,10 @@ fn bystander(n: u64) -> Address {
 }
 
 pub(crate) fn open(path: &Path) -> Arc<Chain> {
-    open_within(path, Some(usize::MAX)).0
+    open_within(path, usize::MAX).0
 }
 
-fn open_within(path: &Path, memory_bytes_max: Option<usize>) -> (Arc<Chain>, Arc<BlockBuilder>) {
+fn open_within(path: &Path, memory_bytes_max: usize) -> (Arc<Chain>, Arc<BlockBuilder>) {
     let store = Store::open(path).unwrap();
     let options = BlockOptions {
         fee_recipient: Some(Address::repeat_byte(0xfe)),
@@ -119,7 +118,7 @@ fn open_within(path: &Path, memory_bytes_max: Option<usize>) -> (Arc<Chain>, Arc
 
 impl World {
     pub(crate) fn new(path: &Path, forks: &[(&str, u64)], seed: u64) -> Self {
-        Self::with_crowd(path, forks, seed, 0, None)
+        Self::with_crowd(path, forks, seed, 0, usize::MAX)
     }
 
     fn with_crowd(
@@ -127,7 +126,7 @@ impl World {
         forks: &[(&str, u64)],
         seed: u64,
         crowd: u64,
-        trie_memory_bytes: Option<usize>,
+        trie_memory_bytes: usize,
     ) -> Self {
         let keys: Vec<_> = (1..=6u8)
             .map(|i| PrivateKeySigner::from_bytes(&B256::repeat_byte(i)).unwrap())
@@ -377,7 +376,7 @@ fn a_trie_without_memory_to_spare_follows_the_chain() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     // With a limit of one byte, everything evictable is evicted after every block.
-    let world = World::with_crowd(&path, &[("shanghai", 0)], 4, 8_000, Some(1));
+    let world = World::with_crowd(&path, &[("shanghai", 0)], 4, 8_000, 1);
     run_random_blocks(world, 60, &path);
 }
 

@@ -1,16 +1,12 @@
-//! Work that this member does for others: it runs and hashes parts of their blocks on its own state and pool.
+//! Work that this member does for others: it executes parts of their blocks on its own state and pool.
 
 use super::{BlockBuilder, Chain, replay::REPLAY_HEIGHT};
-use crate::error::NodeError;
 use alloy_consensus::{Header, Sealed};
-use alloy_primitives::Bytes;
 use blockraft_execution::{
     BlockAttributes, BlockInput, encode_outcomes, execute_share, next_header,
 };
-use blockraft_primitives::{ChainSpec, Settings, StateReader, Transaction, decode_diff};
-use blockraft_protocol::{
-    ExecutorPosition, Fence, PoolWork, SubtrieWork, Unit, UnitRefusal, UnitWork,
-};
+use blockraft_primitives::{ChainSpec, Settings, StateReader, Transaction};
+use blockraft_protocol::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, UnitWork};
 use blockraft_raft::RaftStatus;
 
 impl Chain {
@@ -26,28 +22,6 @@ impl Chain {
             height: head.number,
             head: head.hash(),
             applied,
-        }
-    }
-
-    /// Hashes subtries for another member's block on top of the head. Returns the encoded roots in the order of the partitions.
-    pub(crate) fn hash_subtries(
-        &self,
-        fence: &Fence,
-        work: &SubtrieWork,
-    ) -> Result<Bytes, UnitRefusal> {
-        let failed = |error: &dyn std::fmt::Display| {
-            let height = fence.height;
-            tracing::error!(%error, height, "a unit of hashing could not be done");
-            UnitRefusal::Failed
-        };
-        let diff = decode_diff(&work.changes).map_err(|e| failed(&e))?;
-        let written = self
-            .trie
-            .write_unit(fence.parent, diff, &work.partitions)
-            .inspect_err(|error: &NodeError| self.divergence.check(error, None));
-        match written.map_err(|e| failed(&e))? {
-            Some(roots) => Ok(alloy_rlp::encode(roots).into()),
-            None => Err(UnitRefusal::Parent { got: self.store.head().hash() }),
         }
     }
 }
@@ -92,7 +66,7 @@ impl BlockBuilder {
             UnitWork::Payload(work) => {
                 run(&view, &self.payload_spec(), &work.header, &work.transactions)
             }
-            UnitWork::Subtries(_) => unreachable!("`hash_subtries` does these"),
+            UnitWork::Subtries(_) => Err(UnitRefusal::Failed),
         }
     }
 

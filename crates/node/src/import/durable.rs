@@ -12,7 +12,7 @@ use super::{
     shares::Workers,
     verify::{VerifiedBlock, check_state, execute, needs_trie, trie_error},
 };
-use crate::chain::trie::{self, TrieUpkeep, values_at};
+use crate::chain::trie::{self, TrieMaintenance, values_at};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;
@@ -34,7 +34,7 @@ pub struct StoredChain {
     head: Tip,
     /// The head's trie. `None` after a rejected block, which may have left changes in it.
     trie: Option<StateTrie>,
-    upkeep: TrieUpkeep,
+    maintenance: TrieMaintenance,
     trie_memory_bytes: usize,
     side: SideBlocks,
     /// The trie at the tip of the most recently extended side branch. It is dropped when the head
@@ -82,7 +82,7 @@ impl StoredChain {
         }
         let rules = ChainRules::new(genesis)?;
         let trie_memory_bytes = trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes);
-        let (trie, upkeep) = trie::open(&store, Some(trie_memory_bytes)).map_err(Box::new)?;
+        let (trie, maintenance) = trie::open(&store, trie_memory_bytes).map_err(Box::new)?;
         let number = store.head().number;
         let total_difficulty = total_difficulty(&store, &rules, number)?;
         let head = tip_at(&store, &rules, number, total_difficulty)?;
@@ -93,7 +93,7 @@ impl StoredChain {
             workers,
             head,
             trie: Some(trie),
-            upkeep,
+            maintenance,
             trie_memory_bytes,
             side,
             branch: None,
@@ -288,9 +288,9 @@ impl StoredChain {
             Some(trie) => Ok(trie),
             None => {
                 self.flush()?;
-                let opened = trie::open(&self.store, Some(self.trie_memory_bytes));
-                let (trie, upkeep) = opened.map_err(Box::new)?;
-                (self.upkeep, self.branch) = (upkeep, None);
+                let opened = trie::open(&self.store, self.trie_memory_bytes);
+                let (trie, maintenance) = opened.map_err(Box::new)?;
+                (self.maintenance, self.branch) = (maintenance, None);
                 Ok(trie)
             }
         }
@@ -300,7 +300,7 @@ impl StoredChain {
     fn put_trie(&mut self, mut trie: StateTrie) -> Result<(), ImportError> {
         self.branch = None;
         let block = (self.head.header.number, self.head.header.hash());
-        self.upkeep.run(&mut trie, &self.store, block).map_err(Box::new)?;
+        self.maintenance.run(&mut trie, &self.store, block).map_err(Box::new)?;
         self.trie = Some(trie);
         Ok(())
     }
@@ -308,7 +308,7 @@ impl StoredChain {
     /// Writes the trie's table for the next start. All blocks must be on disk.
     pub(super) fn flush_trie(&mut self) -> Result<(), ImportError> {
         let Some(trie) = &mut self.trie else { return Ok(()) };
-        Ok(self.upkeep.finish(trie, &self.store).map_err(Box::new)?)
+        Ok(self.maintenance.finish(trie, &self.store).map_err(Box::new)?)
     }
 
     fn trie_of(&mut self, branch: &Branch) -> Result<StateTrie, ImportError> {

@@ -9,7 +9,6 @@ use crate::{
     error::NodeError,
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
-use blockraft_protocol::Distribution;
 use blockraft_raft::Spawner;
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
@@ -46,6 +45,11 @@ pub(super) async fn open(
             let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
             return Err(NodeError::ShortHistory { got, expected });
         }
+        if config.blocks.root_sharing {
+            tracing::warn!(
+                "--root-sharing has no effect: the leader always computes the state root"
+            );
+        }
         if config.storage.trie_checkpoint {
             tracing::warn!(
                 "--trie-checkpoint has no effect: the state trie is always kept on disk"
@@ -78,11 +82,9 @@ pub(super) async fn open(
     opening.await.map_err(|_| OPENING_ENDED)?
 }
 
-/// The limit of the state trie. Members that share hashing out keep it whole unless they are told otherwise.
-fn trie_memory_bytes(config: &NodeConfig) -> Option<usize> {
-    let is_whole = config.blocks.root_sharing != Distribution::Off;
-    let default = || (!is_whole).then(trie::default_memory_bytes);
-    config.storage.trie_memory_bytes.or_else(default)
+/// Returns the memory limit of the state trie.
+fn trie_memory_bytes(config: &NodeConfig) -> usize {
+    config.storage.trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes)
 }
 
 /// Opens the store, once no other process uses the directory any more.

@@ -39,10 +39,7 @@ use crate::{
     error::NodeError,
     maintenance::blocks::BlockKeeper,
     peers::Peers,
-    sharing::{
-        distributor::Distributor, root_distributor::RootDistributor, senders::Recovery,
-        watcher::ClusterWatcher,
-    },
+    sharing::{distributor::Distributor, senders::Recovery, watcher::ClusterWatcher},
 };
 use blockraft_api::{ClusterStatus, Submission};
 use blockraft_execution::Watchdog;
@@ -342,22 +339,19 @@ impl Launcher<'_> {
         handle
     }
 
-    /// Lets other members execute and hash parts of the blocks that this node builds.
+    /// Lets other members execute parts of the blocks that this node builds.
     fn start_work_sharing(&self) {
         let (options, spawner) = (&self.config.blocks, self.spawner);
         let (transport, threads) = (&self.peers.transport, self.builder.threads());
-        let watcher = || ClusterWatcher {
+        let watcher = ClusterWatcher {
             raft: self.peers.raft.status(),
             heads: self.chain.heads.subscribe(),
             store: self.chain.store.clone(),
         };
         let distributor =
             Distributor::new(transport.clone(), spawner.clone(), threads, options.distribution);
-        spawner.spawn_critical("distributor", distributor.clone().follow(watcher()));
-        let roots =
-            RootDistributor::new(transport.clone(), spawner.clone(), threads, options.root_sharing);
-        spawner.spawn_critical("root distributor", roots.clone().follow(watcher()));
-        self.builder.share_out(distributor, roots);
+        spawner.spawn_critical("distributor", distributor.clone().follow(watcher));
+        self.builder.share_out(distributor);
     }
 
     /// Starts the task that admits transactions and builds blocks while this node leads.

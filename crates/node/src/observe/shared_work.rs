@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct SharedWorkTotals {
     pub(crate) transactions: AtomicU64,
     pub(crate) senders: AtomicU64,
-    pub(crate) subtries: AtomicU64,
 }
 
 impl SharedWorkTotals {
@@ -23,7 +22,7 @@ impl SharedWorkTotals {
         HelpReport {
             transactions: read(&self.transactions),
             senders: read(&self.senders),
-            subtries: read(&self.subtries),
+            subtries: 0,
         }
     }
 }

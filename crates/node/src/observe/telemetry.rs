@@ -74,12 +74,12 @@ blockraft_raft_wal_append_entries Log entries in one durable write.
 blockraft_raft_wal_bytes_total Bytes written to the Raft log.
 blockraft_raft_wal_fsync_duration_seconds Time of one durable write of the Raft log.
 blockraft_ready 1 while `/readyz` answers 200.
-blockraft_root_catch_ups_total Times that subtries of other owners were brought up to date.
-blockraft_root_decisions_total Blocks by what was decided about sharing the hashing of their root out, and why.
-blockraft_root_partition_map_epoch Version of the map from partitions to members for hashing.
-blockraft_root_units_hashed_total Parts of the state that this member hashed for others.
-blockraft_root_units_refused_total Answers of other members to parts of the state that did not count, by reason.
-blockraft_root_units_total Parts of the state given to other members to hash, by what became of them.
+blockraft_root_catch_ups_total Always 0: the leader computes the state root alone.
+blockraft_root_decisions_total Always 0: the leader computes the state root alone.
+blockraft_root_partition_map_epoch Always 0: the leader computes the state root alone.
+blockraft_root_units_hashed_total Always 0: the leader computes the state root alone.
+blockraft_root_units_refused_total Always 0: the leader computes the state root alone.
+blockraft_root_units_total Always 0: the leader computes the state root alone.
 blockraft_rpc_server_call_duration_seconds Time to answer one call, by method.
 blockraft_rpc_server_calls_failed_total Calls answered with an error, by method.
 blockraft_rpc_server_calls_started_total Calls taken, by method.
@@ -136,7 +136,18 @@ pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
         metrics::describe_gauge!(name, help);
     }
     metrics::gauge!("blockraft_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    register_retired();
     Ok(HANDLE.get().cloned().unwrap_or(handle))
+}
+
+/// Registers the metrics of root sharing at zero, so that dashboards and alerts of earlier releases still find them.
+fn register_retired() {
+    metrics::counter!("blockraft_root_catch_ups_total").increment(0);
+    metrics::counter!("blockraft_root_decisions_total").increment(0);
+    metrics::counter!("blockraft_root_units_hashed_total").increment(0);
+    metrics::counter!("blockraft_root_units_refused_total").increment(0);
+    metrics::counter!("blockraft_root_units_total").increment(0);
+    metrics::gauge!("blockraft_root_partition_map_epoch").set(0.0);
 }
 
 /// Adds samples up for as long as it is polled. Without it only a reader of the page would.

@@ -234,7 +234,7 @@ fn a_logged_command_below_the_leaders_history_is_refused_whatever_a_member_has_p
     drop(World::new(&path, &[("shanghai", 0)], 34));
     let options = StoreOptions { history_blocks: 2, blocks_kept: 2, ..StoreOptions::default() };
     let store = Store::open_with(&path, options).unwrap();
-    cluster.follower = crate::chain::open(store.clone(), Default::default(), None).unwrap().0;
+    cluster.follower = crate::chain::open(store.clone(), Default::default(), usize::MAX).unwrap().0;
     cluster.agree_on_development();
     while store.head_number() < 290 {
         let entry = cluster.world.build().entry;

@@ -79,6 +79,18 @@ fn a_block_whose_changes_do_not_give_its_root_is_refused() {
 }
 
 #[test]
+fn subtrie_roots_in_an_entry_are_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
+    world.admit_some();
+    let mut block = BlockEntry::clone(&world.build().content);
+    world.chain.trie.abandon(block.header.hash_slow()).unwrap();
+    block.subtrie_roots = Bytes::from_static(b"written by an earlier release");
+    world.apply_block(&block.encode_entry());
+    assert_eq!(world.chain.store.head().hash(), block.header.hash_slow());
+}
+
+#[test]
 fn an_entry_of_a_newer_release_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);

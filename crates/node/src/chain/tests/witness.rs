@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 #[test]
 fn a_witness_suffices_to_execute_its_block_and_to_compute_the_root() {
-    for (seed, crowd, trie_memory_bytes) in [(1, 0, None), (2, 200, None), (3, 8_000, Some(1))] {
+    for (seed, crowd, trie_memory_bytes) in
+        [(1, 0, usize::MAX), (2, 200, usize::MAX), (3, 8_000, 1)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let (path, forks) = (dir.path().join("data"), [("shanghai", 0)]);
         let mut world = World::with_crowd(&path, &forks, seed, crowd, trie_memory_bytes);

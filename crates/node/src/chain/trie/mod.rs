@@ -2,16 +2,16 @@
 
 mod check;
 mod head;
-mod lag;
+mod maintenance;
 mod open;
 mod past;
 mod proofs;
 mod source;
 #[cfg(test)]
 mod tests;
-mod upkeep;
+mod undo;
 
-pub(crate) use head::{HeadTrie, TrieLease, TrieUpdate, values_at};
-pub(crate) use lag::{BlockChanges, SubtrieRoots};
+pub(crate) use head::{HeadTrie, TrieUpdate};
+pub(crate) use maintenance::TrieMaintenance;
 pub(crate) use open::{build_table, default_memory_bytes, open};
-pub(crate) use upkeep::TrieUpkeep;
+pub(crate) use undo::values_at;

@@ -2,8 +2,8 @@
 //! table are built from the flat state.
 
 use super::{
+    maintenance::TrieMaintenance,
     source::{RecordWriter, StoredSource},
-    upkeep::TrieUpkeep,
 };
 use crate::{clock::Stopwatch, error::NodeError};
 use alloy_consensus::{Header, Sealed};
@@ -32,21 +32,21 @@ pub(crate) fn default_memory_bytes() -> usize {
 }
 
 /// Opens the trie of the store's head, which must be on disk, on the rayon pool of the caller. Brings the table to that block and
-/// checks the root. Without a limit the whole trie is built in memory.
+/// checks the root.
 pub(crate) fn open(
     store: &Store,
-    memory_bytes_max: Option<usize>,
-) -> Result<(StateTrie, TrieUpkeep), NodeError> {
+    memory_bytes_max: usize,
+) -> Result<(StateTrie, TrieMaintenance), NodeError> {
     let (disk, head) = (store.trie(), store.head());
     let table = disk.lock();
     table.clear_queue();
-    let budget_bytes = memory_bytes_max.map_or(usize::MAX, |bytes| bytes / 2);
-    let mut distrusted = memory_bytes_max.map_or(PartitionSet::ALL, |_| PartitionSet::NONE);
+    let budget_bytes = memory_bytes_max / 2;
+    let mut distrusted = PartitionSet::NONE;
     loop {
         let mut trie = load(&disk, &table, &head, budget_bytes, &distrusted)?;
         let (number, got, expected) = (head.number, trie.root(), head.state_root);
         if got == expected {
-            return Ok((trie, TrieUpkeep::new(disk.clone(), number, memory_bytes_max)));
+            return Ok((trie, TrieMaintenance::new(disk.clone(), number, memory_bytes_max)));
         }
         if distrusted == PartitionSet::ALL {
             return Err(NodeError::WrongRoot { number, got, expected });
@@ -65,7 +65,7 @@ pub(crate) fn open(
 /// Verifies the state root of a newly filled store and writes its trie table. Uses almost no
 /// memory, because the node's own trie may be at its limit.
 pub(crate) fn build_table(store: &Store) -> Result<(), NodeError> {
-    open(store, Some(0)).map(drop)
+    open(store, 0).map(drop)
 }
 
 fn load(

@@ -1,8 +1,9 @@
 //! Proofs at the head and at earlier blocks, and state roots of simulated blocks.
 
 use super::{
-    head::{HeadTrie, loses_unnamed_storage, values_at},
+    head::HeadTrie,
     past::IsCancelled,
+    undo::{loses_unnamed_storage, values_at},
 };
 use crate::error::NodeError;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
@@ -79,7 +80,7 @@ impl HeadTrie {
         let head = self.store.head().number;
         // This drops unapplied blocks from the trie. If one is committed, its changes are written again, as on any other
         // member.
-        self.take_back(&mut slot)?;
+        self.revert_pending(&mut slot)?;
         let back = match number == head {
             true => Ok(StateDiff::default()),
             false => self.store.changes_since(number, RPC_PROOF_REWIND_KEY_COUNT_MAX),
@@ -100,7 +101,7 @@ impl HeadTrie {
             slot.invalidate();
         } else {
             kept.into_iter().for_each(|subtrie| trie.replace_subtrie(subtrie));
-            self.run_upkeep(&mut slot)?;
+            self.run_maintenance(&mut slot)?;
         }
         Ok(Some(result??))
     }

@@ -55,7 +55,7 @@ impl Fixture {
         let store = Store::open_with(self.dir.path(), self.options).unwrap();
         self.wholes.truncate(store.head_number() as usize + 1);
         let workers = Arc::new(rayon::ThreadPoolBuilder::new().num_threads(2).build().unwrap());
-        self.head = Some(HeadTrie::open(store, workers, Some(self.memory_bytes_max)).unwrap());
+        self.head = Some(HeadTrie::open(store, workers, self.memory_bytes_max).unwrap());
         self.store().trie().read_count()
     }
 
@@ -81,7 +81,7 @@ impl Fixture {
         let header = Header { number, parent_hash, state_root: whole.root(), ..parent.unseal() };
         let header = header.seal_slow();
         self.wholes.push(whole);
-        let update = TrieUpdate { hash: header.hash(), header: &header, diff: &diff, roots: None };
+        let update = TrieUpdate { hash: header.hash(), header: &header, diff: &diff };
         let slot = self.head().apply(update).unwrap();
         let (transactions, receipts, ommers) = Default::default();
         let block =

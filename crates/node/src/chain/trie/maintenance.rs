@@ -27,10 +27,10 @@ const MEASURE_KEY_COUNT_MAX: u64 = 65_536;
 
 /// The bookkeeping of one trie's flushes and evictions.
 #[derive(Debug)]
-pub(crate) struct TrieUpkeep {
+pub(crate) struct TrieMaintenance {
     disk: TrieStore,
-    /// The memory limit; `None` if the whole trie stays in memory.
-    memory_bytes_max: Option<usize>,
+    /// The memory limit.
+    memory_bytes_max: usize,
     /// The recorded moments whose blocks were not on disk yet, oldest first.
     moments: VecDeque<Moment>,
     /// The flat state has all changes up to this tick.
@@ -53,9 +53,9 @@ struct Moment {
     hash: B256,
 }
 
-impl TrieUpkeep {
+impl TrieMaintenance {
     /// Starts with a trie that was just opened at block `number`.
-    pub(super) fn new(disk: TrieStore, number: u64, memory_bytes_max: Option<usize>) -> Self {
+    pub(super) fn new(disk: TrieStore, number: u64, memory_bytes_max: usize) -> Self {
         Self {
             disk,
             memory_bytes_max,
@@ -92,9 +92,9 @@ impl TrieUpkeep {
             self.next_flush = self.next_flush.wrapping_add(1);
             self.flushed_at = (keys, block.0);
         }
-        if let Some(bytes_max) = self.memory_bytes_max.filter(|_| self.is_measuring_due(keys)) {
+        if self.is_measuring_due(keys) {
             self.measured_keys = Some(keys);
-            self.shrink(trie, store, now, bytes_max)?;
+            self.shrink(trie, store, now)?;
         }
         Ok(())
     }
@@ -125,9 +125,8 @@ impl TrieUpkeep {
     }
 
     fn is_measuring_due(&self, keys: u64) -> bool {
-        let Some(bytes_max) = self.memory_bytes_max else { return false };
-        let interval =
-            (bytes_max as u64 / MEASURE_DIVISOR / KEY_BYTES).clamp(1, MEASURE_KEY_COUNT_MAX);
+        let interval = (self.memory_bytes_max as u64 / MEASURE_DIVISOR / KEY_BYTES)
+            .clamp(1, MEASURE_KEY_COUNT_MAX);
         self.measured_keys.is_none_or(|measured| keys.abs_diff(measured) >= interval)
     }
 
@@ -135,17 +134,15 @@ impl TrieUpkeep {
     fn flushes_due(&self, keys: u64, number: u64) -> u64 {
         let (keys_then, number_then) = self.flushed_at;
         let work = keys.abs_diff(keys_then) + number.saturating_sub(number_then) * BLOCK_KEY_COUNT;
-        // Without a memory limit, subtries may lag and a flush forces them to catch up, so flush rarely and all partitions at once.
-        let least = if self.memory_bytes_max.is_some() { FLUSH_PARTITION_COUNT_MIN } else { 256 };
-        Some(work / FLUSH_KEY_COUNT).filter(|due| *due >= least).map_or(0, |due| due.min(256))
+        Some(work / FLUSH_KEY_COUNT)
+            .filter(|due| *due >= FLUSH_PARTITION_COUNT_MIN)
+            .map_or(0, |due| due.min(256))
     }
 
     fn note_moment(&mut self, trie: &mut StateTrie, (number, hash): (u64, B256)) -> Moment {
         let now = Moment { tick: trie.tick(), number, hash };
-        if self.memory_bytes_max.is_some() {
-            self.moments.retain(|moment| moment.number < number);
-            self.moments.push_back(now);
-        }
+        self.moments.retain(|moment| moment.number < number);
+        self.moments.push_back(now);
         now
     }
 
@@ -183,8 +180,8 @@ impl TrieUpkeep {
         trie: &mut StateTrie,
         store: &Store,
         now: Moment,
-        bytes_max: usize,
     ) -> Result<(), NodeError> {
+        let bytes_max = self.memory_bytes_max;
         let goal = bytes_max - bytes_max / 8;
         self.note_persisted(store)?;
         let mut bytes = self.evict(trie, now, trie.memory_bytes(), goal);
@@ -205,15 +202,15 @@ impl TrieUpkeep {
     }
 
     /// Evicts partitions round-robin until the trie uses at most `goal` bytes or every partition was visited. Each is
-    /// also flushed, so that its heavy branches can be evicted in the next round. Returns the remaining bytes.
+    /// also flushed, so that its heavy branches can be evicted in the next round. Revisited the remaining bytes.
     fn evict(&self, trie: &mut StateTrie, now: Moment, mut bytes: usize, goal: usize) -> usize {
-        let (flushed, mut turns) = (self.flushed(), 0);
+        let (flushed, mut visited) = (self.flushed(), 0);
         // The first partition may be half done.
-        while bytes > goal && turns <= 256 {
+        while bytes > goal && visited <= 256 {
             let step = trie.evict(self.persisted, &flushed);
             bytes = bytes.saturating_sub(step.freed_bytes);
             if let Some(prefix) = step.finished {
-                turns += 1;
+                visited += 1;
                 if flushed[usize::from(prefix)] < now.tick {
                     self.flush_unless_queued(trie, prefix, now);
                 }
