@@ -2,65 +2,14 @@
 
 use crate::{
     cli::FixtureArgs,
-    conformance::fixtures::{self, Alloc, Job, Number, TestAccesses, TestConfig, Verdict},
+    conformance::fixtures::{self, Alloc, BlockTest, Job, Number, TestBlock, Verdict},
 };
-use alloy_eips::eip7928::BlockAccessList;
 use alloy_genesis::Genesis;
-use alloy_primitives::{Address, B64, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
+use alloy_primitives::{B256, KECCAK256_EMPTY, U256, keccak256};
 use anyhow::{Context, bail, ensure};
 use blockraft_node::import::{ImportError, MemoryChain, Workers};
 use blockraft_primitives::{Account, ClusterGenesis, MemoryState};
-use serde::{Deserialize, de::IgnoredAny};
 use std::{collections::BTreeMap, fs, path::Path, process::ExitCode};
-
-/// A blockchain test.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct BlockTest {
-    network: String,
-    #[serde(default)]
-    config: TestConfig,
-    genesis_block_header: TestHeader,
-    pre: Alloc,
-    blocks: Vec<TestBlock>,
-    lastblockhash: B256,
-    post_state: Option<Alloc>,
-    post_state_hash: Option<B256>,
-}
-
-/// The genesis block.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct TestHeader {
-    hash: B256,
-    parent_hash: B256,
-    coinbase: Address,
-    difficulty: Number,
-    gas_limit: Number,
-    timestamp: Number,
-    extra_data: Bytes,
-    mix_hash: B256,
-    nonce: B64,
-    base_fee_per_gas: Option<Number>,
-    blob_gas_used: Option<Number>,
-    excess_blob_gas: Option<Number>,
-    slot_number: Option<Number>,
-}
-
-/// A test block and, if it is invalid, the expected exception.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct TestBlock {
-    rlp: Bytes,
-    expect_exception: Option<String>,
-    /// The expected exception, under the key that older suites use.
-    #[serde(rename = "expectExceptionALL")]
-    expect_exception_in_all_forks: Option<String>,
-    /// The decoded header, which only valid blocks have. In some older suites its absence is the only sign of an invalid block.
-    block_header: Option<IgnoredAny>,
-    /// The block access list, from Amsterdam on.
-    block_access_list: Option<Vec<TestAccesses>>,
-}
 
 pub(crate) fn run(args: FixtureArgs) -> anyhow::Result<ExitCode> {
     let executors = args.executors;
@@ -100,11 +49,6 @@ fn check(test: &BlockTest, executors: usize) -> anyhow::Result<()> {
 }
 
 impl TestBlock {
-    fn access_list(&self) -> Option<BlockAccessList> {
-        let list = self.block_access_list.as_ref()?;
-        Some(list.iter().map(TestAccesses::to_changes).collect())
-    }
-
     /// Checks that the block was accepted or rejected as the test expects.
     fn check(&self, index: usize, result: Result<B256, ImportError>) -> anyhow::Result<()> {
         let rule = self.expect_exception.as_ref().or(self.expect_exception_in_all_forks.as_ref());

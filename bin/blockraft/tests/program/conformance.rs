@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 /// Files that each take longer than most packs: loops and rounds that burn billions of gas. They pass, see
 /// `docs/conformance.md`.
-const SLOW: [&str; 3] = ["*/CALLBlake2f_MaxRounds.json", "*/loopExp.json", "*/loopMul.json"];
+const SLOW: [&str; 3] = ["/CALLBlake2f_MaxRounds.json", "/loopExp.json", "/loopMul.json"];
 
 /// A folder of a pack, unpacked.
 struct Suite {
@@ -18,13 +18,11 @@ struct Suite {
 impl Suite {
     /// `None` where the pack is not on this machine.
     fn unpack(pack: &str, folder: &str) -> Option<Self> {
-        let file = packs::find(pack)?;
-        let target = tempfile::tempdir().unwrap();
-        let mut tar = Command::new("tar");
-        tar.args(["--zstd", "--wildcards"]);
-        tar.args(SLOW.map(|name| format!("--exclude={name}")));
-        tar.arg("-xf").arg(&file).arg("-C").arg(target.path()).arg(format!("*/{folder}/*.json"));
-        assert!(tar.status().unwrap().success(), "cannot unpack {}", file.display());
+        let (target, within) = (tempfile::tempdir().unwrap(), format!("/{folder}/"));
+        let is_slow = |name: &str| SLOW.iter().any(|slow| name.ends_with(slow));
+        let is_wanted =
+            |name: &str| name.contains(&within) && name.ends_with(".json") && !is_slow(name);
+        packs::unpack(pack, target.path(), is_wanted)?;
         Some(Self { name: format!("{folder} of {pack}"), folder: target })
     }
 

@@ -31,11 +31,9 @@ fn text(output: &Output) -> String {
 
 /// Unpacks parts of the pack; `None` where it is not on this machine.
 fn unpack(parts: &[&str]) -> Option<TempDir> {
-    let pack = packs::find("mainnet-blocks.tar.zst")?;
     let target = tempfile::tempdir().unwrap();
-    let mut tar = Command::new("tar");
-    tar.args(["--zstd", "-xf"]).arg(&pack).arg("-C").arg(target.path()).args(parts);
-    assert!(tar.status().unwrap().success(), "cannot unpack {}", pack.display());
+    let is_wanted = |name: &str| parts.iter().any(|part| Path::new(name).starts_with(part));
+    packs::unpack("mainnet-blocks.tar.zst", target.path(), is_wanted)?;
     Some(target)
 }
 

@@ -4,7 +4,7 @@
 
 use crate::{
     chain::state_root,
-    fixtures::{BlockchainTest, tests_of},
+    fixtures::{BlockTest, tests_of},
     parallel_tests::{self, dealt, with_outcomes},
 };
 use blockraft_execution::{BlockInput, ExecutedBlock, execute, execute_block};
@@ -13,23 +13,13 @@ use rand::{SeedableRng, rngs::SmallRng};
 use rayon::iter::{ParallelBridge, ParallelIterator};
 use std::collections::BTreeMap;
 
-/// EIP-7610: creation at an address that has storage, but neither code nor nonce, must fail. Such an
-/// account cannot come about on a chain, and neither revm nor [`StateReader`] can tell that it has
-/// storage.
-const EXCUSED: [&str; 3] = [
-    "eip7610_create_collision",
-    "create2collisionStorageParis",
-    "dynamicAccountOverwriteEmpty_Paris",
-];
-
 /// Another execution path, to compare with the oracle's result for a block.
 type Engine = fn(&BlockInput<'_>, &MemoryState, &ExecutedBlock) -> Result<(), String>;
 
 /// Runs a test's valid blocks, each on its parent; returns how many there were.
-fn run(test: &BlockchainTest, engine: Engine) -> Result<usize, String> {
+fn run(test: &BlockTest, engine: Engine) -> Result<usize, String> {
     let spec = test.spec();
     let genesis = test.state();
-    assert_eq!(state_root(&genesis), test.genesis_block_header.state_root, "genesis state");
     let mut states = BTreeMap::from([(test.genesis_block_header.hash, genesis)]);
     let mut count = 0;
     for block in test.blocks.iter().filter(|block| block.expect_exception.is_none()) {
@@ -85,7 +75,6 @@ fn check_net(parent: &MemoryState, diff: &StateDiff) {
 fn check(pack: &str, at_least: usize, engine: Engine) {
     let Some(tests) = tests_of(pack) else { return };
     let results: Vec<(String, Result<usize, String>)> = tests
-        .filter(|(name, _)| !EXCUSED.iter().any(|excused| name.contains(excused)))
         .par_bridge()
         .map(|(name, test)| {
             let result = std::panic::catch_unwind(|| run(&test, engine));

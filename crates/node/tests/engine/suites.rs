@@ -17,7 +17,10 @@ use alloy_rlp::Decodable;
 use blockraft_primitives::{ClusterGenesis, network};
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
-use std::{collections::BTreeMap, path::PathBuf, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 use tempfile::TempDir;
 
 /// Unpacks the files of a pack whose name fits, in order of their names.
@@ -35,20 +38,16 @@ fn sample_json(
 }
 
 fn sample(pack: &str, fits: impl Fn(&str) -> bool, step: usize) -> Option<(TempDir, Vec<PathBuf>)> {
-    let pack = packs::find(pack)?;
-    let tar = |arguments: &[&str]| {
-        let output = Command::new("tar").arg("--zstd").args(arguments).output().unwrap();
-        assert!(output.status.success(), "tar {arguments:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let pack = pack.to_str().unwrap();
-    let list = tar(&["-tf", pack]);
-    let mut names: Vec<&str> = list.lines().filter(|name| fits(name)).collect();
-    names.sort_unstable();
-    let names: Vec<&str> = names.into_iter().skip(step / 2).step_by(step).collect();
     let target = TempDir::new().unwrap();
-    tar(&[&["-xf", pack, "-C", target.path().to_str().unwrap()], &names[..]].concat());
-    let paths = names.iter().map(|name| target.path().join(name)).collect();
+    // The first pass only lists the names.
+    let mut names = Vec::new();
+    packs::unpack(pack, target.path(), |name| {
+        names.extend(fits(name).then(|| name.to_owned()));
+        false
+    })?;
+    names.sort_unstable();
+    let names: BTreeSet<String> = names.into_iter().skip(step / 2).step_by(step).collect();
+    let paths = packs::unpack(pack, target.path(), |name| names.contains(name))?;
     Some((target, paths))
 }
 

@@ -6,24 +6,7 @@ use crate::packs;
 use alloy_primitives::{B256, Bytes, hex, keccak256};
 use blockraft_trie::{RawTrie, plain_root};
 use serde_json::Value;
-use std::{collections::BTreeMap, io::Read};
-
-/// Files under `folder/` of a packed suite; prints a message and returns `None` if the suites are missing.
-fn fixture_files(pack: &str, folder: &str) -> Option<Vec<(String, Vec<u8>)>> {
-    let file = std::fs::File::open(packs::find(pack)?).unwrap();
-    let mut archive = tar::Archive::new(zstd::Decoder::new(file).unwrap());
-    let mut files = Vec::new();
-    for entry in archive.entries().unwrap() {
-        let mut entry = entry.unwrap();
-        let name = entry.path().unwrap().display().to_string();
-        if name.contains(folder) && name.ends_with(".json") {
-            let mut content = Vec::new();
-            entry.read_to_end(&mut content).unwrap();
-            files.push((name, content));
-        }
-    }
-    Some(files)
-}
+use std::collections::BTreeMap;
 
 fn bytes(value: &Value) -> Vec<u8> {
     match value.as_str() {
@@ -59,7 +42,9 @@ fn arena_root(writes: &[(Vec<u8>, Vec<u8>)], every: usize) -> B256 {
 
 #[test]
 fn public_trie_tests_give_their_roots() {
-    let Some(files) = fixture_files("ethereum-tests.tar.zst", "/TrieTests/") else { return };
+    let is_test = |name: &str| name.contains("/TrieTests/") && name.ends_with(".json");
+    let Some(files) = packs::files("ethereum-tests.tar.zst", is_test) else { return };
+    let files: Vec<_> = files.collect();
     assert!(!files.is_empty(), "the pack has TrieTests");
     let (mut by_definition, mut through_arena) = (0, 0);
     for (name, content) in files {

@@ -8,7 +8,7 @@ use alloy_primitives::B256;
 use blockraft_node::import::{MemoryChain, StoredChain, Workers};
 use blockraft_primitives::{ClusterGenesis, StateReader};
 use blockraft_storage::{Identity, Store};
-use std::{collections::BTreeMap, path::Path, process::Command};
+use std::{collections::BTreeMap, path::Path};
 
 /// The sample of tests: the interval, and the first one.
 const STEP: usize = 19;
@@ -17,7 +17,7 @@ const SEED: usize = 4;
 #[test]
 fn a_data_directory_follows_the_same_branch_as_a_chain_in_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(tests) = block_tests(dir.path()) else { return };
+    let Some(tests) = block_tests() else { return };
     // Select every test with competing branches, because those are the most error-prone.
     let chosen = tests.iter().enumerate().filter(|(index, (_, test))| {
         index % STEP == SEED || (test.blocks.len() < 60 && has_branches(test))
@@ -32,32 +32,11 @@ fn a_data_directory_follows_the_same_branch_as_a_chain_in_memory() {
 }
 
 /// All block tests of the older suite, by name.
-fn block_tests(target: &Path) -> Option<BTreeMap<String, BlockTest>> {
-    let pack = packs::find("ethereum-tests.tar.zst")?;
-    let unpacked = Command::new("tar")
-        .args(["--zstd", "--wildcards", "-xf"])
-        .arg(&pack)
-        .arg("-C")
-        .arg(target)
-        .arg("*/BlockchainTests/*.json")
-        .status();
-    assert!(unpacked.unwrap().success(), "cannot unpack {}", pack.display());
-    let mut tests = BTreeMap::new();
-    collect(target, &mut tests);
-    Some(tests)
-}
-
-fn collect(path: &Path, tests: &mut BTreeMap<String, BlockTest>) {
-    if path.is_dir() {
-        for entry in std::fs::read_dir(path).unwrap() {
-            collect(&entry.unwrap().path(), tests);
-        }
-        return;
-    }
-    let text = std::fs::read(path).unwrap();
-    if let Ok(found) = serde_json::from_slice::<BTreeMap<String, BlockTest>>(&text) {
-        tests.extend(found);
-    }
+fn block_tests() -> Option<BTreeMap<String, BlockTest>> {
+    let is_test = |name: &str| name.contains("/BlockchainTests/") && name.ends_with(".json");
+    let files = packs::files("ethereum-tests.tar.zst", is_test)?;
+    let parse = |(_, text): packs::PackedFile| serde_json::from_slice::<BTreeMap<_, _>>(&text).ok();
+    Some(files.filter_map(parse).flatten().collect())
 }
 
 /// Whether a block does not follow the one before it in the file.

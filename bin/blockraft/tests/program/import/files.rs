@@ -34,11 +34,7 @@ pub(crate) fn merged(target: &Path) -> Option<Chain> {
 
 /// A folder of a pack, unpacked. Loudly nothing where the packs are not on this machine.
 fn unpack(pack: &str, folder: &str, target: &Path) -> Option<PathBuf> {
-    let pack = packs::find(pack)?;
-    let mut tar = Command::new("tar");
-    tar.args(["--zstd", "-xf"]).arg(&pack).arg("-C").arg(target).arg(folder);
-    let status = tar.status();
-    assert!(status.unwrap().success(), "cannot unpack {}", pack.display());
+    packs::unpack(pack, target, |name| Path::new(name).starts_with(folder))?;
     Some(target.join(folder))
 }
 

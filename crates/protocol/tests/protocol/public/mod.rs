@@ -11,7 +11,6 @@ mod transactions;
 
 use crate::packs;
 use serde_json::{Map, Value};
-use std::{fs::File, io::Read};
 
 /// The tests by name in those files of `ethereum-tests` whose path contains `folder`; prints a
 /// message and returns `None` if the fixtures are missing.
@@ -26,17 +25,7 @@ fn tests_in(folder: &str) -> Option<Map<String, Value>> {
 
 /// Paths and texts of those files of a pack whose path contains `folder` and ends so.
 fn files_in(pack: &str, folder: &str, ending: &str) -> Option<Vec<(String, String)>> {
-    let pack = packs::find(pack)?;
-    let stream = zstd::Decoder::new(File::open(&pack).unwrap()).unwrap();
-    let mut files = Vec::new();
-    for entry in tar::Archive::new(stream).entries().unwrap() {
-        let mut entry = entry.unwrap();
-        let path = entry.path().unwrap().to_string_lossy().into_owned();
-        if path.contains(folder) && path.ends_with(ending) {
-            let mut text = String::new();
-            entry.read_to_string(&mut text).unwrap();
-            files.push((path, text));
-        }
-    }
-    Some(files)
+    let (folder, ending) = (folder.to_owned(), ending.to_owned());
+    let files = packs::files(pack, move |path| path.contains(&folder) && path.ends_with(&ending))?;
+    Some(files.map(|(path, bytes)| (path, String::from_utf8(bytes).unwrap())).collect())
 }
