@@ -30,10 +30,10 @@ mod store;
 mod tables;
 mod types;
 
+pub use chain::maintenance::Sealing;
 pub use chain::record::BlockRecord;
 pub use chain::repair::{BlockScrub, BlockSource};
 pub use chain::search::{BlockSearch, Order};
-pub use chain::upkeep::Sealing;
 pub use damage::Damage;
 pub use datadir::disk::{DiskSpace, disk_space};
 pub use datadir::machine::{free_disk_bytes, memory_limit_bytes, page_read_count};

@@ -4,21 +4,21 @@
 //! the shards are rebuilt from another member, a backup or the genesis, and the blocks of the log ([`locate`], [`repair`]), and
 //! compared record by record to locate the damage.
 
-mod anew;
 pub(crate) mod blocks;
 mod fetch;
 mod heal;
 mod rebuild;
+mod reset;
 mod restore;
 mod scrub;
 mod survivor;
 
-pub use anew::reset_to_genesis;
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
 pub use blocks::repair_blocks;
 pub use fetch::{SnapshotPeer, repair_from_peer};
 pub use heal::heal;
 pub use rebuild::{RepairReport, Source, locate, repair, repair_by_replay};
+pub use reset::reset_to_genesis;
 pub use restore::restore;
 pub use scrub::{Progress, ScrubReport, scrub};
 pub use survivor::{Survivor, accept_log_loss, found_cluster, has_lost_log, survey};

@@ -8,10 +8,10 @@ use super::{
     format3,
     index::{Index, IndexRun},
     keys::{self, Key},
+    maintenance::MaintenanceState,
     record::{self, BlockRecord, Part, Values},
     run::Posting,
     segment::SegmentReader,
-    upkeep::Upkeep,
 };
 use crate::{
     StorageError, TransactionLocation,
@@ -52,7 +52,7 @@ pub(crate) struct Blocks {
     pub(super) segments: SegmentReader,
     pub(super) index: Index,
     /// Held by everything that lists or deletes a file, and taken before the environment's write transaction.
-    pub(super) upkeep: Mutex<Upkeep>,
+    pub(super) maintenance: Mutex<MaintenanceState>,
     /// Blocks that a read or a scrub has found damaged.
     pub(super) damaged: Mutex<BTreeSet<u64>>,
     /// Counts unwinds: a block that was read before one may not be the chain's any more.
@@ -86,7 +86,7 @@ impl Blocks {
             env,
             segments: SegmentReader::new(&folder),
             index: Index::default(),
-            upkeep: Mutex::new(Upkeep::new(extent.next_file)),
+            maintenance: Mutex::new(MaintenanceState::new(extent.next_file)),
             damaged: Mutex::default(),
             are_older_unavailable: AtomicBool::new(false),
             unwinds: AtomicU64::new(0),
@@ -234,7 +234,7 @@ impl Blocks {
         head: u64,
         also: impl FnOnce(&WriteTx<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let (mut upkeep, end) = (self.upkeep.lock(), head + 1);
+        let (mut state, end) = (self.maintenance.lock(), head + 1);
         let (before, segments) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, catalog::segments(&tx, end)?)
@@ -260,9 +260,9 @@ impl Blocks {
         }
         set_head(&tx, head, &header)?;
         if end < before.sealed {
-            upkeep.abandon_merge();
+            state.abandon_merge();
         }
-        self.commit(&upkeep, tx, runs, &gone, |extent| {
+        self.commit(&state, tx, runs, &gone, |extent| {
             for bound in [&mut extent.first, &mut extent.sealed, &mut extent.table] {
                 *bound = end.min(*bound);
             }

@@ -13,7 +13,7 @@ impl Blocks {
     ///
     /// Unlisted files are left out: both generations may write a file of that name later.
     pub(crate) fn link_files(&self, to: &Path) -> Result<ReadTx<'_>, StorageError> {
-        let _upkeep = self.upkeep.lock();
+        let _guard = self.maintenance.lock();
         let tx = self.env.read()?;
         let folder = to.join(self.segments.folder().file_name().unwrap_or_default());
         fs::create_dir_all(&folder).map_err(|error| StorageError::io(&folder, error))?;

@@ -1,7 +1,7 @@
 //! The chain environment: blocks, their index, the pool, and the applied position.
 //!
 //! New blocks are written to a table, in the MDBX transaction that advances the position. A background task seals them into
-//! segments and runs (`upkeep.rs`), and `blocks.rs` reads them from either location.
+//! segments and runs (`maintenance.rs`), and `blocks.rs` reads them from either location.
 
 mod base_values;
 pub(crate) mod blocks;
@@ -14,6 +14,7 @@ mod format3;
 mod index;
 mod keys;
 mod link;
+pub(crate) mod maintenance;
 mod merge;
 pub(crate) mod recent;
 pub(crate) mod record;
@@ -21,7 +22,6 @@ pub(crate) mod repair;
 mod run;
 pub(crate) mod search;
 mod segment;
-pub(crate) mod upkeep;
 
 use crate::{
     BlockRecord, StorageError, StoreOptions,

@@ -6,9 +6,9 @@ use super::{
     format3,
     index::IndexRun,
     keys::UNINDEXED,
+    maintenance::put_access_lists,
     record::{self, BlockRecord, Part},
     segment::SegmentReader,
-    upkeep::put_access_lists,
 };
 use crate::{
     Damage, StorageError, TableSizes,
@@ -191,7 +191,7 @@ impl Blocks {
                     bytes += record.size_bytes();
                     // An unwind holds the lock until it is counted.
                     let is_settled = || {
-                        let _upkeep = self.upkeep.lock();
+                        let _guard = self.maintenance.lock();
                         self.unwinds.load(Ordering::Acquire) == unwinds
                     };
                     if parent.is_some_and(|parent| parent != record.parent_hash()) && is_settled() {
@@ -249,13 +249,13 @@ impl Blocks {
         source: &mut BlockSource<'_>,
     ) -> Result<bool, StorageError> {
         let unwinds = self.unwinds.load(Ordering::Acquire);
-        let Some(records) = self.gather(blocks.clone(), source) else { return Ok(false) };
+        let Some(records) = self.collect_records(blocks.clone(), source) else { return Ok(false) };
         let last = match self.header(blocks.end) {
             Ok(Some(child)) => Some(child.parent_hash),
             _ => self.hash(blocks.end - 1)?,
         };
         BlockRecord::check_chain(&records, last.unwrap_or_default())?;
-        self.with_upkeep(|upkeep| {
+        self.with_maintenance_lock(|state| {
             let has_moved = self.unwinds.load(Ordering::Acquire) != unwinds
                 || self.rewritten_with(blocks.start)?.as_ref() != Some(&blocks);
             if has_moved {
@@ -264,14 +264,14 @@ impl Blocks {
             let extent = Extent::read(&self.env.read()?)?;
             let (mut runs, mut gone) = (self.index.runs(), None);
             let is_sealed = (extent.first..extent.sealed).contains(&blocks.start);
-            let segment = is_sealed.then(|| self.write_segment(upkeep, &records)).transpose()?;
+            let segment = is_sealed.then(|| self.write_segment(state, &records)).transpose()?;
             if is_sealed {
                 gone = self.segment_around(blocks.start)?.1;
                 // A run that was made without these blocks is made again.
                 runs.retain(|run| {
                     run.damage().is_none() && !run.unindexed().any(|at| blocks.contains(&at))
                 });
-                upkeep.abandon_merge();
+                state.abandon_merge();
             }
             let (tx, number, values) = (self.env.write()?, blocks.start, &records[0].values);
             if let Some(segment) = segment {
@@ -284,13 +284,17 @@ impl Blocks {
                 self.index.remove(&[(UNINDEXED, number)]);
             }
             put_access_lists(&tx, &records, extent.end)?;
-            self.commit(upkeep, tx, runs, gone.as_slice(), |_| {})?;
+            self.commit(state, tx, runs, gone.as_slice(), |_| {})?;
             Ok(true)
         })
     }
 
     /// Returns the records of a range: the own ones that are intact, the others from `source`.
-    fn gather(&self, blocks: Range<u64>, source: &mut BlockSource<'_>) -> Option<Vec<BlockRecord>> {
+    fn collect_records(
+        &self,
+        blocks: Range<u64>,
+        source: &mut BlockSource<'_>,
+    ) -> Option<Vec<BlockRecord>> {
         let reader = SegmentReader::new(self.segments.folder());
         let mut fetched = VecDeque::<BlockRecord>::new();
         let record = |number| {

@@ -91,7 +91,7 @@ impl HistoryIndex {
             || self.lens[..full].iter().any(|len| *len != 1)
             || !is_last(full + 1)
         {
-            return Err(corrupt("does not end with the change that is taken back"));
+            return Err(corrupt("does not end with the change that is unwound"));
         }
         let mut lists = Vec::new();
         for list in 0..full {

@@ -85,7 +85,7 @@ impl Overlay {
     }
 
     /// Removes the changes of an unwound block. `kept` is the last block that remains.
-    pub(crate) fn take_back(&self, kept: u64, diff: &StateDiff) {
+    pub(crate) fn unwind(&self, kept: u64, diff: &StateDiff) {
         for account in &diff.accounts {
             let mut part = self.part(&account.address).write();
             let Some(versions) = part.get_mut(&account.address) else { continue };

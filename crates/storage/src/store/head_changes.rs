@@ -11,8 +11,8 @@ const READS_MAX: usize = 4;
 /// Hides the steps of a change of the head from readers.
 #[derive(Debug, Default)]
 pub(crate) struct HeadChanges {
-    /// Changes that began or ended.
-    turns: AtomicU64,
+    /// Incremented when a change begins and when it ends, as in a seqlock.
+    sequence: AtomicU64,
     /// Height of the head before the change that is under way.
     before: Mutex<Option<u64>>,
     ended: Condvar,
@@ -25,7 +25,7 @@ pub struct HeadChangeGuard<'a>(&'a HeadChanges);
 impl Drop for HeadChangeGuard<'_> {
     fn drop(&mut self) {
         *self.0.before.lock() = None;
-        self.0.turns.fetch_add(1, Ordering::AcqRel);
+        self.0.sequence.fetch_add(1, Ordering::AcqRel);
         self.0.ended.notify_all();
     }
 }
@@ -33,12 +33,12 @@ impl Drop for HeadChangeGuard<'_> {
 impl HeadChanges {
     pub(crate) fn begin(&self, head: u64) -> HeadChangeGuard<'_> {
         *self.before.lock() = Some(head);
-        self.turns.fetch_add(1, Ordering::AcqRel);
+        self.sequence.fetch_add(1, Ordering::AcqRel);
         HeadChangeGuard(self)
     }
 
     pub(crate) fn head_before(&self) -> Option<u64> {
-        match self.turns.load(Ordering::Acquire) % 2 {
+        match self.sequence.load(Ordering::Acquire) % 2 {
             0 => None,
             _ => *self.before.lock(),
         }
@@ -56,12 +56,12 @@ impl HeadChanges {
     }
 
     pub(crate) fn try_read_stable<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        let turns = self.turns.load(Ordering::Acquire);
-        if turns % 2 == 1 {
+        let sequence = self.sequence.load(Ordering::Acquire);
+        if sequence % 2 == 1 {
             return None;
         }
         let result = read();
-        (self.turns.load(Ordering::Acquire) == turns).then_some(result)
+        (self.sequence.load(Ordering::Acquire) == sequence).then_some(result)
     }
 }
 

@@ -114,9 +114,9 @@ impl Database {
         let (number, hash) = head;
         // Keep the history that is needed to unwind to the persisted head.
         let window = number.saturating_sub(self.options.history_blocks).min(durable_head);
-        let pace = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
+        let step_limit = oldest + diffs.len() as u64 + PRUNE_BLOCKS_EXTRA;
         if self.history_holds.load(Ordering::Acquire) == 0 {
-            oldest = oldest.max(window.min(pace));
+            oldest = oldest.max(window.min(step_limit));
         }
         let hashed = HashedDiffs::new(diffs.to_vec());
         let work = hashed.divide(self.shards.len());

@@ -145,7 +145,7 @@ impl Database {
         live.queue.push_back(Arc::new(merged));
         drop(live);
         self.recent.write().truncate(to);
-        blocks().for_each(|block| self.overlay.take_back(to, &block.diff));
+        blocks().for_each(|block| self.overlay.unwind(to, &block.diff));
         Ok(())
     }
 

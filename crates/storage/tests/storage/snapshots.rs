@@ -165,14 +165,14 @@ fn a_download_goes_on_after_restarts_with_any_donor_while_the_chain_grows() {
     let (target, store) = empty_store(&chain);
     drop(store.begin_download(plan).unwrap());
     drop(store);
-    let (mut served, mut turns) = (Vec::new(), donors.iter().cycle());
+    let (mut served, mut rotation) = (Vec::new(), donors.iter().cycle());
     let store = loop {
         extend(&mut chain);
         let store = Store::open_with(target.path(), options(30)).unwrap();
         assert_eq!(store.head().number, 0, "nothing counts before the end");
         let mut download = store.resume_download().unwrap().unwrap();
         let mut source =
-            Failing { donor: turns.next().unwrap(), ranges_left: 9, served: &mut served };
+            Failing { donor: rotation.next().unwrap(), ranges_left: 9, served: &mut served };
         if let Ok(position) = download.pull(&mut source, &mut |_| {}) {
             store.install(download.finish(&position).unwrap()).unwrap();
             break store;

@@ -10,7 +10,7 @@ use rand::Rng;
 const HISTORY: u64 = 20;
 
 /// Unwinds the reference chain to block `to`, and returns the changes that restore the pool's records.
-fn take_back(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
+fn unwind_model(chain: &mut Chain, to: u64) -> Vec<PoolChange> {
     let kept = chain.pools[to as usize].clone();
     let gone = chain.pool.keys().filter(|id| kept.iter().all(|record| record.id != **id));
     let mut changes: Vec<PoolChange> = gone.map(|id| PoolChange::Remove(*id)).collect();
@@ -53,7 +53,7 @@ fn the_chain_reads_as_if_the_blocks_had_never_been() {
         let to = chain.rng.random_range(deepest..=head);
         let (stays, goes) = (store.view(to).unwrap(), store.view(head).unwrap());
         let gone: Vec<_> = chain.blocks[to as usize + 1..].to_vec();
-        let pool = take_back(&mut chain, to);
+        let pool = unwind_model(&mut chain, to);
         let applied = position(&chain, 1000 + round);
         store.unwind(to, AppliedStep { pool, ..AppliedStep::blank(applied) }).unwrap();
         chain.check_state(&stays, to);

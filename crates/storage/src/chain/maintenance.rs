@@ -37,14 +37,14 @@ pub enum Sealing {
 
 /// The state of the background work.
 #[derive(Debug)]
-pub(super) struct Upkeep {
+pub(super) struct MaintenanceState {
     next_file: u64,
     merge: Option<Merge>,
     /// Whether the folder holds no unlisted file beside the merge's.
     is_swept: bool,
 }
 
-impl Upkeep {
+impl MaintenanceState {
     pub(super) fn new(next_file: u64) -> Self {
         Self { next_file, merge: None, is_swept: false }
     }
@@ -65,16 +65,16 @@ impl Upkeep {
 impl Blocks {
     /// Does one step of background work; blocks below `keep_from` may be deleted. Returns whether there was any to do.
     pub(crate) fn maintain(&self, sealing: Sealing, keep_from: u64) -> Result<bool, StorageError> {
-        self.with_upkeep(|upkeep| {
-            if !upkeep.is_swept {
-                self.sweep(upkeep)?;
+        self.with_maintenance_lock(|state| {
+            if !state.is_swept {
+                self.sweep(state)?;
             }
-            Ok(self.prune(upkeep, keep_from)?
-                || self.drop_damaged_runs(upkeep)?
-                || self.reindex(upkeep)?
-                || self.seal(upkeep, sealing)?
+            Ok(self.prune(state, keep_from)?
+                || self.drop_damaged_runs(state)?
+                || self.reindex(state)?
+                || self.seal(state, sealing)?
                 || self.clear_format_3()?
-                || self.merge(upkeep)?)
+                || self.merge(state)?)
         })
     }
 
@@ -83,15 +83,15 @@ impl Blocks {
         let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(()) };
         BlockRecord::check_chain(records, last.hash())?;
         let end = self.range()?.end;
-        let begins_anew = end == self.genesis()? + 1 && first.number() > end;
+        let skips_blocks = end == self.genesis()? + 1 && first.number() > end;
         let parent = end.checked_sub(1).map(|parent| self.hash(parent)).transpose()?.flatten();
         let follows =
             parent.is_none_or(|hash| first.number() == end && hash == first.parent_hash());
-        if !begins_anew && !follows {
+        if !skips_blocks && !follows {
             let problem = format!("it does not follow the {end} blocks that are stored");
             return Err(StorageError::corrupt(format!("block {}", first.number()), problem));
         }
-        self.with_upkeep(|upkeep| {
+        self.with_maintenance_lock(|state| {
             let tx = self.env.write()?;
             set_genesis_if_empty(&tx, first.number())?;
             for record in records {
@@ -99,12 +99,12 @@ impl Blocks {
                 self.put(&tx, record.number(), &record.values, &keys, record.access_list.as_ref())?;
             }
             set_head(&tx, last.number(), &last.values[0])?;
-            self.commit(upkeep, tx, self.index.runs(), &[], |extent| {
-                if begins_anew {
+            self.commit(state, tx, self.index.runs(), &[], |extent| {
+                if skips_blocks {
                     extent.begin_at(first.number());
                 }
             })?;
-            while self.seal(upkeep, Sealing::Full)? || self.merge(upkeep)? {}
+            while self.seal(state, Sealing::Full)? || self.merge(state)? {}
             Ok(())
         })
     }
@@ -112,34 +112,34 @@ impl Blocks {
     /// See [`crate::Store::write_older_blocks`].
     pub(crate) fn prepend(&self, records: &[BlockRecord]) -> Result<(), StorageError> {
         let Some(start) = records.first().map(BlockRecord::number) else { return Ok(()) };
-        self.with_upkeep(|upkeep| {
+        self.with_maintenance_lock(|state| {
             let Range { start: first, end } = self.range()?;
             let is_missing = start > self.genesis()?;
             let child = self.header(first)?.filter(|_| is_missing);
             let child = child.ok_or_else(|| StorageError::corrupt("blocks", "none is missing"))?;
             BlockRecord::check_chain(records, child.parent_hash)?;
-            let segment = self.write_segment(upkeep, records)?;
+            let segment = self.write_segment(state, records)?;
             let mut runs = self.index.runs();
-            runs.insert(0, self.write_run(upkeep, start..first, postings_of(records))?);
+            runs.insert(0, self.write_run(state, start..first, postings_of(records))?);
             let tx = self.env.write()?;
             catalog::list_segment(&tx, &segment)?;
             put_access_lists(&tx, records, end)?;
-            self.commit(upkeep, tx, runs, &[], |extent| extent.first = start)
+            self.commit(state, tx, runs, &[], |extent| extent.first = start)
         })
     }
 
     /// Runs work that writes files. After a failure it deletes what was written: the disk may be full.
-    pub(super) fn with_upkeep<T>(
+    pub(super) fn with_maintenance_lock<T>(
         &self,
-        work: impl FnOnce(&mut Upkeep) -> Result<T, StorageError>,
+        work: impl FnOnce(&mut MaintenanceState) -> Result<T, StorageError>,
     ) -> Result<T, StorageError> {
-        let mut upkeep = self.upkeep.lock();
-        work(&mut upkeep).inspect_err(|error| {
-            upkeep.abandon_merge();
-            upkeep.is_swept = false;
+        let mut state = self.maintenance.lock();
+        work(&mut state).inspect_err(|error| {
+            state.abandon_merge();
+            state.is_swept = false;
             if error.is_full() {
                 // The next step tries again.
-                let _ = self.sweep(&mut upkeep);
+                let _ = self.sweep(&mut state);
             }
         })
     }
@@ -148,14 +148,14 @@ impl Blocks {
     /// that are not listed any more.
     pub(super) fn commit(
         &self,
-        upkeep: &Upkeep,
+        state: &MaintenanceState,
         tx: WriteTx<'_>,
         mut runs: Vec<IndexRun>,
         gone: &[Listed],
         change: impl FnOnce(&mut Extent),
     ) -> Result<(), StorageError> {
         let extent = Extent::update(&tx, |extent| {
-            extent.next_file = upkeep.next_file;
+            extent.next_file = state.next_file;
             change(extent);
         })?;
         for run in &mut runs {
@@ -185,11 +185,11 @@ impl Blocks {
     /// Writes a segment of consecutive records, of which there is at least one.
     pub(super) fn write_segment(
         &self,
-        upkeep: &mut Upkeep,
+        state: &mut MaintenanceState,
         records: &[BlockRecord],
     ) -> Result<Listed, StorageError> {
         self.require_room(records.iter().map(|record| record.size_bytes() as u64).sum())?;
-        let id = upkeep.file_id();
+        let id = state.file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
         records.iter().try_for_each(|record| writer.push(record.number(), &record.values))?;
         let blocks = records[0].number()..records[0].number() + records.len() as u64;
@@ -198,7 +198,7 @@ impl Blocks {
 
     /// Moves the oldest blocks of the tables into a segment, and their postings into a run. Damaged values move as they
     /// are, with their wrong checksums.
-    fn seal(&self, upkeep: &mut Upkeep, sealing: Sealing) -> Result<bool, StorageError> {
+    fn seal(&self, state: &mut MaintenanceState, sealing: Sealing) -> Result<bool, StorageError> {
         let (extent, table_bytes) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
@@ -216,7 +216,7 @@ impl Blocks {
             return Ok(false);
         }
         self.require_room(SEGMENT_BYTES)?;
-        let id = upkeep.file_id();
+        let id = state.file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
         let (mut end, mut bytes, mut postings) = (start, 0, Vec::new());
         while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < SEGMENT_BYTES {
@@ -238,14 +238,14 @@ impl Blocks {
         let segment = Listed { id, blocks: start..end, bytes: writer.finish()?, postings: 0 };
         postings.sort_unstable();
         let mut runs = self.index.runs();
-        runs.push(self.write_run(upkeep, start..end, postings.clone())?);
+        runs.push(self.write_run(state, start..end, postings.clone())?);
 
         let tx = self.env.write()?;
         catalog::list_segment(&tx, &segment)?;
         for table in [BLOCKS].into_iter().chain(format3::BLOCK_TABLES) {
             catalog::delete_rows(&tx, table, start..end)?;
         }
-        self.commit(upkeep, tx, runs, &[], |extent| {
+        self.commit(state, tx, runs, &[], |extent| {
             (extent.sealed, extent.table) = (end, extent.table.max(end));
         })?;
         self.index.remove(&postings);
@@ -259,7 +259,7 @@ impl Blocks {
     }
 
     /// Deletes the first segment if all its blocks are below `keep_from`.
-    fn prune(&self, upkeep: &mut Upkeep, keep_from: u64) -> Result<bool, StorageError> {
+    fn prune(&self, state: &mut MaintenanceState, keep_from: u64) -> Result<bool, StorageError> {
         let extent = Extent::read(&self.env.read()?)?;
         if extent.first >= extent.sealed.min(keep_from) {
             return Ok(false);
@@ -273,7 +273,7 @@ impl Blocks {
         catalog::delete_rows(&tx, SEGMENTS, 0..end)?;
         catalog::delete_rows(&tx, ACCESS_LISTS, 0..end)?;
         let runs = self.index.runs();
-        self.commit(upkeep, tx, runs, segment.1.as_slice(), |extent| extent.first = end)?;
+        self.commit(state, tx, runs, segment.1.as_slice(), |extent| extent.first = end)?;
         Ok(true)
     }
 
@@ -293,7 +293,7 @@ impl Blocks {
         Ok((start..above.first().map_or(extent.sealed, |segment| segment.blocks.start), None))
     }
 
-    fn drop_damaged_runs(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+    fn drop_damaged_runs(&self, state: &mut MaintenanceState) -> Result<bool, StorageError> {
         let (damaged, intact): (Vec<_>, Vec<_>) =
             self.index.runs().into_iter().partition(|run| run.damage().is_some());
         if damaged.is_empty() {
@@ -302,13 +302,13 @@ impl Blocks {
         for damage in damaged.iter().filter_map(IndexRun::damage) {
             tracing::warn!(%damage, "a part of the index is damaged and is made again");
         }
-        upkeep.abandon_merge();
-        self.commit(upkeep, self.env.write()?, intact, &[], |_| {})?;
+        state.abandon_merge();
+        self.commit(state, self.env.write()?, intact, &[], |_| {})?;
         Ok(true)
     }
 
     /// Makes a run for the newest segment that has none.
-    fn reindex(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+    fn reindex(&self, state: &mut MaintenanceState) -> Result<bool, StorageError> {
         let Some(missing) = self.index.missing() else { return Ok(false) };
         let blocks = self.segment_around(missing.end - 1)?.0.start.max(missing.start)..missing.end;
         let mut postings = Vec::new();
@@ -320,32 +320,32 @@ impl Blocks {
             postings.extend(keys.into_iter().map(|key| (key, number)));
         }
         let mut runs = self.index.runs();
-        runs.push(self.write_run(upkeep, blocks, postings)?);
-        self.commit(upkeep, self.env.write()?, runs, &[], |_| {})?;
+        runs.push(self.write_run(state, blocks, postings)?);
+        self.commit(state, self.env.write()?, runs, &[], |_| {})?;
         Ok(true)
     }
 
-    fn merge(&self, upkeep: &mut Upkeep) -> Result<bool, StorageError> {
+    fn merge(&self, state: &mut MaintenanceState) -> Result<bool, StorageError> {
         let mut runs = self.index.runs();
-        let Some(merge) = &mut upkeep.merge else {
+        let Some(merge) = &mut state.merge else {
             let listed: Vec<&Listed> = runs.iter().map(|run| &run.listed).collect();
             let Some(group) = merge::choose(&listed) else { return Ok(false) };
             self.require_room(listed[group.clone()].iter().map(|run| run.bytes).sum())?;
-            let id = upkeep.file_id();
-            upkeep.merge = Some(Merge::begin(id, self.run_path(id), &runs[group])?);
+            let id = state.file_id();
+            state.merge = Some(Merge::begin(id, self.run_path(id), &runs[group])?);
             return Ok(true);
         };
         match merge.step() {
             Ok(false) => {}
             Ok(true) => {
-                let merged = upkeep.merge.take().expect("it has just made a step").finish()?;
+                let merged = state.merge.take().expect("it has just made a step").finish()?;
                 runs.retain(|run| !merged.blocks.contains(&run.listed.blocks.start));
                 let path = self.run_path(merged.id);
                 runs.push(IndexRun::open(merged, path));
-                self.commit(upkeep, self.env.write()?, runs, &[], |_| {})?;
+                self.commit(state, self.env.write()?, runs, &[], |_| {})?;
             }
             // The next step drops the damaged run.
-            Err(StorageError::IndexIncomplete) => upkeep.abandon_merge(),
+            Err(StorageError::IndexIncomplete) => state.abandon_merge(),
             Err(error) => return Err(error),
         }
         Ok(true)
@@ -353,12 +353,12 @@ impl Blocks {
 
     fn write_run(
         &self,
-        upkeep: &mut Upkeep,
+        state: &mut MaintenanceState,
         blocks: Range<u64>,
         mut postings: Vec<Posting>,
     ) -> Result<IndexRun, StorageError> {
         postings.sort_unstable();
-        let id = upkeep.file_id();
+        let id = state.file_id();
         let mut writer = RunWriter::create(self.run_path(id), blocks.start)?;
         postings.into_iter().try_for_each(|posting| writer.push(posting))?;
         let (postings, bytes) = writer.finish()?;
@@ -366,8 +366,8 @@ impl Blocks {
     }
 
     /// Deletes the files that are not listed. Spares all segments while the list lacks one: its row may be damaged.
-    fn sweep(&self, upkeep: &mut Upkeep) -> Result<(), StorageError> {
-        upkeep.abandon_merge();
+    fn sweep(&self, state: &mut MaintenanceState) -> Result<(), StorageError> {
+        state.abandon_merge();
         let (extent, segments, runs) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, catalog::segments(&tx, 0)?, catalog::runs(&tx)?)
@@ -381,7 +381,7 @@ impl Blocks {
                 |path: &Path| path.extension().is_some_and(|e| e == "blocks" || e == "index");
             // A segment with an id that was never issued may belong to a newer copy of the environment. If a crash has left it
             // instead, the next file with that id overwrites it.
-            let first_unissued = self.segments.path(upkeep.next_file);
+            let first_unissued = self.segments.path(state.next_file);
             let is_spared = |path: &Path| {
                 path.extension() == first_unissued.extension() && *path >= *first_unissued
             };
@@ -391,7 +391,7 @@ impl Blocks {
                 }
             }
         }
-        upkeep.is_swept = true;
+        state.is_swept = true;
         Ok(())
     }
 
