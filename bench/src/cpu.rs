@@ -48,7 +48,14 @@ mod tests {
     }
 
     #[test]
-    fn own_process_has_a_reading() {
-        process_cpu_ms(std::process::id()).unwrap();
+    fn the_reading_of_a_process_agrees_with_its_cpu_clock() {
+        let pid = std::process::id();
+        let clock_ms = || precise_cpu_ms(pid).unwrap() as u64;
+        while clock_ms() < 10 * TICK_MS {}
+        let (before, reading, after) = (clock_ms(), process_cpu_ms(pid).unwrap(), clock_ms());
+        // User time and system time are each rounded down to a tick, and either source may lag by a scheduler tick.
+        let expected = before - 5 * TICK_MS..=after + 5 * TICK_MS;
+        assert!(expected.contains(&reading), "{reading} ms, expected {expected:?}");
+        assert!(process_cpu_ms(u32::MAX).is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! Kills a process at each fail point, then opens the directory twice and resumes. The final state must equal that of an
 //! uninterrupted run.
 //!
-//! The dying is real: this test binary starts itself as a child, which aborts inside the store.
+//! Each test runs itself again in a child process, which aborts inside the store.
 
 use crate::common::{Chain, options};
 use blockraft_primitives::AppliedPosition;
@@ -57,10 +57,9 @@ fn run(datadir: &Path, snapshot: &Path) {
     }
 }
 
-/// Not a test of its own: what the tests below start.
-#[test]
-fn child() {
-    let Ok(datadir) = env::var(DIR) else { return };
+/// Runs the node and returns `true` in a process that [`spawn`] has started.
+fn run_if_child() -> bool {
+    let Ok(datadir) = env::var(DIR) else { return false };
     if let Ok(point) = env::var(POINT) {
         let hit: usize = env::var(HIT).unwrap().parse().unwrap();
         let hits = AtomicUsize::new(0);
@@ -72,13 +71,14 @@ fn child() {
         fail::cfg_callback(point, die).unwrap();
     }
     run(Path::new(&datadir), Path::new(&env::var(SNAPSHOT).unwrap()));
+    true
 }
 
-/// Runs a node in a process of its own; says whether it lived.
+/// Runs the calling test in a child process, where it acts as a node. Returns whether the child survived.
 fn spawn(datadir: &Path, snapshot: &Path, crash: Option<(&str, usize)>) -> bool {
     let mut command = Command::new(env::current_exe().unwrap());
     command
-        .args(["--exact", "crash::child", "--nocapture"])
+        .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
         .env(DIR, datadir)
         .env(SNAPSHOT, snapshot);
     if let Some((point, hit)) = crash {
@@ -128,6 +128,9 @@ fn check_whole(chain: &Chain, datadir: &Path) -> AppliedPosition {
 
 /// Dies at the first few passes of a point, each in a directory of its own.
 fn check(point: &str, hits: &[usize]) {
+    if run_if_child() {
+        std::process::exit(0);
+    }
     let elsewhere = TempDir::new().unwrap();
     let snapshot = snapshot_from_elsewhere(&elsewhere);
     let chain = chain();

@@ -103,19 +103,31 @@ fn an_import_that_was_killed_goes_on_to_the_same_end() {
     let dir = tempfile::tempdir().unwrap();
     let Some(chain) = merged(dir.path()) else { return };
     let datadir = dir.path().join("data");
-    // Blocks come through a pipe that stays open, so that the import dies within the file, whenever it does.
-    let blocks = blocks_of(&chain.bytes());
-    for (count, after_ms) in [(150, 0), (151, 40), (300, 80), (400, 160), (401, 2500)] {
-        let mut command = import_command(&chain.genesis(), "-".as_ref(), &datadir);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-        let mut pipe = child.stdin.take().unwrap();
-        pipe.write_all(&blocks[..count].concat()).unwrap();
-        std::thread::sleep(Duration::from_millis(after_ms));
-        child.kill().unwrap();
-        child.wait().unwrap();
+    let (bytes, mut stored) = (chain.bytes(), 0);
+    let blocks = blocks_of(&bytes);
+    // The pipe stays open, so the import is always killed within the file. Each attempt lives four times as long as the one
+    // before it, until one has persisted new blocks.
+    for count in [300, 550] {
+        let (before, mut lifetime) = (stored, Duration::from_millis(40));
+        while stored == before {
+            assert!(lifetime < Duration::from_secs(60), "no block after {before} was persisted");
+            let mut command = import_command(&chain.genesis(), "-".as_ref(), &datadir);
+            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+            let mut pipe = child.stdin.take().unwrap();
+            pipe.write_all(&blocks[..count].concat()).unwrap();
+            std::thread::sleep(lifetime);
+            child.kill().unwrap();
+            child.wait().unwrap();
+            lifetime *= 4;
+            // The export fails, and prints nothing, if the directory has no block yet.
+            let kept = export(&datadir, &[]).stdout;
+            stored = blocks_of(&kept).len();
+            assert!(stored >= before && bytes.starts_with(&kept), "{stored} after {before} blocks");
+        }
     }
     let output = chain.import(&chain.file(), &datadir, &[]);
     assert!(output.status.success(), "{}", errors(&output));
-    assert!(last_line(&output).contains(chain.head));
-    assert!(exported(&datadir) == chain.bytes());
+    let resumed = format!("imported {} blocks head {}", blocks.len() - stored, chain.head);
+    assert!(last_line(&output).starts_with(&resumed), "{output:?}, expected {resumed}");
+    assert!(exported(&datadir) == bytes);
 }
