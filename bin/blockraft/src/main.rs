@@ -30,6 +30,9 @@ fn main() -> ExitCode {
     {
         system::signals::exit_during_start();
     }
+    if let Command::Db(_) | Command::Snapshot(_) | Command::Recover(_) = cli.command {
+        commands::node::start_migration_logging();
+    }
     let result = match cli.command {
         Command::Dev(args) => development::dev::run(*args, cli.output),
         Command::Anvil(args) => development::anvil::run(*args, cli.output),

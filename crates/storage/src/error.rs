@@ -3,7 +3,7 @@
 use alloy_primitives::B256;
 use blockraft_primitives::{GenesisError, NodeId, StateError};
 use std::{
-    io,
+    fmt, io,
     path::{Path, PathBuf},
 };
 
@@ -56,6 +56,18 @@ pub enum StorageError {
         /// Bytes that are free.
         free: u64,
         /// Bytes that are needed.
+        needed: u64,
+    },
+    /// The disk is too full to finish the migration of a directory from an earlier format. No data is lost.
+    #[error(
+        "{cause}. The data directory is being migrated from disk format 3, which takes up to {} MiB more: free some space and \
+         run the command again to continue",
+        needed.div_ceil(1 << 20)
+    )]
+    MigrationNoRoom {
+        /// The error of the write, or of the check before it.
+        cause: Box<Self>,
+        /// An estimate of the space that the rest of the step takes, in bytes.
         needed: u64,
     },
     /// Another process has the directory open.
@@ -257,7 +269,13 @@ pub enum StorageError {
 impl StorageError {
     /// Whether space would heal this: the call may be repeated once there is some.
     pub fn is_full(&self) -> bool {
-        matches!(self, Self::MapFull { .. } | Self::DiskFull { .. } | Self::NoRoom { .. })
+        matches!(
+            self,
+            Self::MapFull { .. }
+                | Self::DiskFull { .. }
+                | Self::NoRoom { .. }
+                | Self::MigrationNoRoom { .. }
+        )
     }
 
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
@@ -324,5 +342,25 @@ impl From<StorageError> for StateError {
             StorageError::Corrupt { place, problem } => Self::Corrupt { place, problem },
             other => Self::Database(other.to_string()),
         }
+    }
+}
+
+/// Returns the error for a damaged file of a backup, with the operator's next step.
+pub(crate) fn damaged(path: &Path, problem: impl fmt::Display) -> StorageError {
+    let advice = "Put an intact copy in its place, or use another backup";
+    StorageError::corrupt(format!("backup {}", path.display()), format!("{problem}. {advice}"))
+}
+
+/// Returns the error for a file of a backup that cannot be opened or read.
+pub(crate) fn unreadable(path: &Path, error: &io::Error) -> StorageError {
+    StorageError::BackupUnreadable { path: path.to_owned(), reason: error.to_string() }
+}
+
+/// Attributes malformed content to the file that it came from. Other errors pass unchanged.
+pub(crate) fn blame(path: &Path, error: StorageError) -> StorageError {
+    match error {
+        StorageError::Corrupt { place, problem } if place.is_empty() => damaged(path, problem),
+        StorageError::Corrupt { place, problem } => damaged(path, format!("{place}: {problem}")),
+        error => error,
     }
 }

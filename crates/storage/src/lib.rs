@@ -25,6 +25,7 @@ mod datadir;
 mod error;
 mod log;
 mod mdbx;
+mod migrate;
 mod state;
 mod store;
 mod tables;

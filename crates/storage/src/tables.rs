@@ -45,7 +45,7 @@ pub(crate) const LOG_META: Table = Table { name: "meta", slot: 1 };
 /// Tables of the log environment.
 pub(crate) const LOG_TABLES: &[Table] = &[LOG_ENTRIES, LOG_META];
 
-// The chain. The first six tables are those of format 3, and empty once their blocks are sealed: see `chain/format3.rs`.
+// The chain. The first six tables are those of format 3, which only `migrate/` reads and then empties.
 
 /// `block (8)` -> `hash (32), header RLP`.
 pub(crate) const HEADERS: Table = Table { name: "headers", slot: 0 };
@@ -67,8 +67,7 @@ pub(crate) const POOL: Table = Table { name: "pool", slot: 6 };
 /// `development` -> the development state (`Development`); absent on a production chain.
 pub(crate) const CHAIN_META: Table = Table { name: "meta", slot: 7 };
 
-/// `block (8)` -> block access list, RLP, for recent blocks from Amsterdam on. A snapshot includes this table last, and only if it
-/// is not empty, because members of earlier releases do not know it.
+/// `block (8)` -> block access list, RLP, for recent blocks from Amsterdam on.
 pub(crate) const ACCESS_LISTS: Table = Table { name: "access_lists", slot: 8 };
 
 /// `block (8), part (1)` -> `bytes, crc32c of key and bytes (4)`. Block 0 and the blocks that are not sealed yet. Parts:
@@ -102,9 +101,6 @@ pub(crate) const CHAIN_TABLES: &[Table] = &[
     BLOCK_META,
     BASE_VALUES,
 ];
-
-/// The tables that a snapshot begins with.
-pub(crate) const SNAPSHOT_CHAIN_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
 
 // A state shard.
 

@@ -174,6 +174,11 @@ pub(crate) fn start_quiet_logging() {
     log("warn,openraft=off,jsonrpsee-core=off", false);
 }
 
+/// Logs only the progress of a data directory's migration, for commands that run no node.
+pub(crate) fn start_migration_logging() {
+    log("off,blockraft_storage::migrate=info", false);
+}
+
 fn log(default: &str, json: bool) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);

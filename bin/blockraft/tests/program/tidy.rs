@@ -144,7 +144,7 @@ fn crates_depend_on_lower_ones_only() {
 /// import all, and all may import them.
 const FOLDERS: [(&str, &[&str]); 5] = [
     ("crates/execution", &["rules", "rwset", "evm", "state", "parallel", "block"]),
-    ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "store"]),
+    ("crates/storage", &["datadir", "mdbx", "log", "state", "chain", "migrate", "store"]),
     ("crates/rpc", &["context", "methods", "dispatch", "pages", "transport"]),
     (
         "crates/node",

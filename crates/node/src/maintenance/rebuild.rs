@@ -158,7 +158,7 @@ pub(super) fn repair_with(
 }
 
 /// Builds shards and brings them to the chain's head.
-pub(super) fn rebuild(
+fn rebuild(
     maintenance: &mut Maintenance,
     shards: &[usize],
     from: Option<&Path>,

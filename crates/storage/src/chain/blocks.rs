@@ -5,7 +5,6 @@
 use super::{
     cache::Cache,
     catalog::{self, Extent, HEAD},
-    format3,
     index::{Index, IndexRun},
     keys::{self, Key},
     maintenance::MaintenanceState,
@@ -69,18 +68,16 @@ pub(super) enum Place {
     Table,
     /// The id and the size of a file.
     Segment(u64, u64),
-    Format3,
 }
 
 impl Blocks {
-    /// Opens the blocks of a chain whose last block is `head`, and takes over the tables of format 3.
-    pub(super) fn open(env: Arc<Env>, head: Option<u64>) -> Result<Self, StorageError> {
+    /// Opens the blocks of a chain environment, and loads their index.
+    pub(super) fn open(env: Arc<Env>) -> Result<Self, StorageError> {
         let folder = env.path().join(FOLDER);
         if !folder.exists() {
             fs::create_dir(&folder).map_err(|error| StorageError::io(&folder, error))?;
             sync_dir(env.path())?;
         }
-        head.map_or(Ok(()), |head| format3::adopt(&env, head))?;
         let extent = Extent::read(&env.read()?)?;
         let blocks = Self {
             env,
@@ -184,12 +181,8 @@ impl Blocks {
             let found = unless_pruned(self.hash(number))?;
             Ok::<_, StorageError>((found == Some(*hash)).then_some(number))
         };
-        // The tables of format 3 come first: they are cleared after the index has taken over.
-        let listed = format3::number_of(&self.env.read()?, hash)?;
-        for number in listed.into_iter().chain([self.genesis()?]) {
-            if let Some(number) = check(number)? {
-                return Ok(Some(number));
-            }
+        if let Some(genesis) = check(self.genesis()?)? {
+            return Ok(Some(genesis));
         }
         self.index.lookup(keys::block_hash(hash), check)
     }
@@ -203,11 +196,7 @@ impl Blocks {
             let index = block.transactions.iter().position(|tx| tx.tx_hash() == hash);
             Ok::<_, StorageError>(index.map(|index| TransactionLocation { block: number, index }))
         };
-        let listed = format3::block_of_transaction(&self.env.read()?, hash)?;
-        match listed.map(check).transpose()?.flatten() {
-            Some(location) => Ok(Some(location)),
-            None => self.index.lookup(keys::transaction(hash), check),
-        }
+        self.index.lookup(keys::transaction(hash), check)
     }
 
     /// Writes blocks that follow the last one.
@@ -251,7 +240,7 @@ impl Blocks {
 
         let tx = self.env.write()?;
         also(&tx)?;
-        for table in [BLOCKS, ACCESS_LISTS, SEGMENTS].into_iter().chain(format3::BLOCK_TABLES) {
+        for table in [BLOCKS, ACCESS_LISTS, SEGMENTS] {
             catalog::delete_rows(&tx, table, end..u64::MAX)?;
         }
         for mut segment in cut {
@@ -313,9 +302,6 @@ impl Blocks {
         place: Place,
         number: u64,
     ) -> Result<Values, StorageError> {
-        if place == Place::Format3 {
-            return format3::values(tx, number);
-        }
         let [header, body, receipts] =
             Part::STORED.map(|part| self.value(tx, segments, place, number, part));
         Ok([header?, body?, receipts?])
@@ -383,8 +369,6 @@ impl Blocks {
             Place::Segment(id, bytes) => {
                 segments.check(id, bytes).and_then(|()| segments.value(id, number, part))
             }
-            Place::Format3 if part == Part::Header => format3::header(tx, number),
-            Place::Format3 => Ok(format3::values(tx, number)?[part as usize].clone()),
         }
     }
 
@@ -418,10 +402,8 @@ pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, Stora
     let extent = Extent::read(tx)?;
     if number >= extent.end || number < extent.genesis {
         Ok(None)
-    } else if number == extent.genesis || number >= extent.table {
+    } else if number == extent.genesis || number >= extent.sealed {
         Ok(Some(Place::Table))
-    } else if number >= extent.sealed {
-        Ok(Some(Place::Format3))
     } else if number >= extent.first {
         let segment = catalog::segment_of(tx, number)?;
         Ok(Some(Place::Segment(segment.id, segment.bytes)))
@@ -430,7 +412,7 @@ pub(super) fn place(tx: &ReadTx<'_>, number: u64) -> Result<Option<Place>, Stora
     }
 }
 
-pub(super) fn put_values(
+pub(crate) fn put_values(
     tx: &WriteTx<'_>,
     number: u64,
     values: &Values,
@@ -454,7 +436,7 @@ pub(super) fn set_genesis_if_empty(tx: &WriteTx<'_>, number: u64) -> Result<(), 
 }
 
 /// Records the last block.
-pub(super) fn set_head(tx: &WriteTx<'_>, number: u64, header: &[u8]) -> Result<(), StorageError> {
+pub(crate) fn set_head(tx: &WriteTx<'_>, number: u64, header: &[u8]) -> Result<(), StorageError> {
     Extent::update(tx, |extent| extent.end = number + 1)?;
     tx.put(BLOCK_META, HEAD, header)
 }

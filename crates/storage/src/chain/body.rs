@@ -16,7 +16,7 @@ pub(crate) struct Body {
     pub(crate) withdrawals: Option<Withdrawals>,
 }
 
-/// Value of `BODIES`.
+/// Encodes the body of a block.
 pub(crate) fn encode_body(block: &SealedBlock) -> Vec<u8> {
     let mut out = encode_transactions(&block.transactions);
     block.ommers.encode(&mut out);

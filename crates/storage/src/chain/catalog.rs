@@ -17,15 +17,16 @@ pub(super) const HEAD: &[u8] = b"head";
 /// The ranges of stored blocks, by location. The genesis block always stays in the table.
 ///
 /// ```text
-/// genesis | pruned | first .. segments | sealed .. tables of format 3 | table .. table of blocks | end
+/// genesis | pruned | first .. segments | sealed .. table of blocks | end
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Extent {
-    pub(super) genesis: u64,
+pub(crate) struct Extent {
+    pub(crate) genesis: u64,
     pub(super) first: u64,
-    pub(super) sealed: u64,
-    pub(super) table: u64,
-    pub(super) end: u64,
+    pub(crate) sealed: u64,
+    /// The first block in the table after the genesis block. It equals `sealed` once `migrate/blocks.rs` has run.
+    pub(crate) table: u64,
+    pub(crate) end: u64,
     /// No listed file has this id or a higher one.
     pub(super) next_file: u64,
 }
@@ -45,17 +46,17 @@ impl Extent {
     pub(super) const EMPTY: Self =
         Self { genesis: 0, first: 1, sealed: 1, table: 1, end: 0, next_file: 0 };
 
-    pub(super) fn read(tx: &ReadTx<'_>) -> Result<Self, StorageError> {
+    pub(crate) fn read(tx: &ReadTx<'_>) -> Result<Self, StorageError> {
         Self::decode(tx.get(BLOCK_META, EXTENT)?)
     }
 
     /// Makes the blocks behind the genesis block begin at `first`.
-    pub(super) fn begin_at(&mut self, first: u64) {
+    pub(crate) fn begin_at(&mut self, first: u64) {
         [self.first, self.sealed, self.table] = [first; 3];
     }
 
     /// Changes the row and returns its new value.
-    pub(super) fn update(
+    pub(crate) fn update(
         tx: &WriteTx<'_>,
         change: impl FnOnce(&mut Self),
     ) -> Result<Self, StorageError> {

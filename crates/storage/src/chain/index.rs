@@ -94,8 +94,6 @@ enum Source {
     Run(IndexRun),
     /// The run was damaged and has not been made again yet.
     Missing,
-    /// Blocks of format 3 have no postings until they are sealed.
-    Format3,
     Memory,
 }
 
@@ -125,8 +123,7 @@ impl Index {
             spans.push((blocks, Source::Run(run)));
         }
         spans.push((next..extent.sealed, Source::Missing));
-        spans.push((extent.sealed..extent.table, Source::Format3));
-        spans.push((extent.table..u64::MAX, Source::Memory));
+        spans.push((extent.sealed..u64::MAX, Source::Memory));
         spans.retain(|(blocks, _)| !blocks.is_empty());
         self.state.write().spans = spans.into();
     }
@@ -144,13 +141,6 @@ impl Index {
         let state = self.state.read();
         let span = state.spans.iter().rfind(|(_, source)| matches!(source, Source::Missing));
         span.map(|(blocks, _)| blocks.clone())
-    }
-
-    pub(super) fn is_format_3(&self, number: u64) -> bool {
-        let holds = |(blocks, source): &(Range<u64>, Source)| {
-            matches!(source, Source::Format3) && blocks.contains(&number)
-        };
-        self.state.read().spans.iter().any(holds)
     }
 
     /// Replaces the postings in memory.
@@ -171,7 +161,7 @@ impl Index {
         }
     }
 
-    /// Calls `check` for the blocks with a key, newest first, until it returns something. Leaves out blocks of format 3.
+    /// Calls `check` for the blocks with a key, newest first, until it returns something.
     ///
     /// # Errors
     /// Nothing was found, and a part of the index, a block with the key or an unindexed block cannot be read.
@@ -183,10 +173,7 @@ impl Index {
         let (spans, memory) = self.view(key, &(0..u64::MAX), Order::Descending);
         let mut failure = None;
         for (blocks, source) in spans.iter().rev() {
-            let found = match source {
-                Source::Format3 => continue,
-                source => source.find(key, blocks, Order::Descending, &memory),
-            };
+            let found = source.find(key, blocks, Order::Descending, &memory);
             for number in found.map_err(|error| failure = Some(error)).unwrap_or_default() {
                 match check(number) {
                     Ok(None) => {}
@@ -263,7 +250,6 @@ impl Source {
         match self {
             Self::Run(run) => run.read(|run| run.find(key, blocks, order)),
             Self::Missing => Err(StorageError::IndexIncomplete),
-            Self::Format3 => Ok(order.take(blocks.clone(), BATCH_BLOCKS)),
             Self::Memory => Ok(memory.to_vec()),
         }
     }

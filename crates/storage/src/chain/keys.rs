@@ -9,7 +9,7 @@ use alloy_primitives::{Address, B256, TxKind};
 use blockraft_primitives::{SealedBlock, StateDiff};
 
 /// A fingerprint of something that a block holds.
-pub(super) type Key = u64;
+pub(crate) type Key = u64;
 
 /// Lists the blocks that were unreadable when they were indexed. Every search includes them, and no fingerprint has this value.
 pub(super) const UNINDEXED: Key = 0;

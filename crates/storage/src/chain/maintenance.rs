@@ -7,11 +7,10 @@
 use super::{
     blocks::{Blocks, Place, set_genesis_if_empty, set_head},
     catalog::{self, Extent, Listed},
-    format3,
     index::IndexRun,
-    keys::UNINDEXED,
+    keys::{Key, UNINDEXED},
     merge::{self, Merge},
-    record::{self, BlockRecord},
+    record::{self, BlockRecord, Values},
     run::{Posting, RunWriter},
     segment::SegmentWriter,
 };
@@ -73,7 +72,6 @@ impl Blocks {
                 || self.drop_damaged_runs(state)?
                 || self.reindex(state)?
                 || self.seal(state, sealing)?
-                || self.clear_format_3()?
                 || self.merge(state)?)
         })
     }
@@ -128,7 +126,7 @@ impl Blocks {
         })
     }
 
-    /// Runs work that writes files. After a failure it deletes what was written: the disk may be full.
+    /// Runs work that writes files. Its files are deleted after a failure, because the disk may be full.
     pub(super) fn with_maintenance_lock<T>(
         &self,
         work: impl FnOnce(&mut MaintenanceState) -> Result<T, StorageError>,
@@ -196,37 +194,57 @@ impl Blocks {
         Ok(Listed { id, blocks, bytes: writer.finish()?, postings: 0 })
     }
 
-    /// Moves the oldest blocks of the tables into a segment, and their postings into a run. Damaged values move as they
-    /// are, with their wrong checksums.
+    /// Seals one segment of blocks that are not in the table, from the first unsealed block to at most `limit`, and merges the
+    /// runs. Returns the next block. The caller checks for disk space.
+    pub(crate) fn seal_from(
+        &self,
+        limit: u64,
+        read: impl Fn(u64) -> Result<Values, StorageError>,
+    ) -> Result<u64, StorageError> {
+        self.with_maintenance_lock(|state| {
+            let end = self.seal_range(state, self.sealed_end()?..limit, |number| {
+                read(number).map(|values| (record::derive_keys(number, &values), values))
+            })?;
+            while self.drop_damaged_runs(state)? || self.reindex(state)? || self.merge(state)? {}
+            Ok(end)
+        })
+    }
+
+    /// Seals the oldest blocks of the table, if that is due.
     fn seal(&self, state: &mut MaintenanceState, sealing: Sealing) -> Result<bool, StorageError> {
-        let (extent, table_bytes) = {
+        let (Extent { sealed, end, .. }, table_bytes) = {
             let tx = self.env.read()?;
             (Extent::read(&tx)?, tx.table_size(BLOCKS)?.bytes)
         };
-        let start = extent.sealed;
-        let (place, limit) = match start < extent.table {
-            true => (Place::Format3, extent.table),
-            false => (Place::Table, extent.end),
-        };
-        let is_due = place == Place::Format3
-            || sealing == Sealing::All
+        let is_due = sealing == Sealing::All
             || table_bytes >= SEGMENT_BYTES
-            || limit >= start + SEGMENT_BLOCK_COUNT_MAX;
-        if start >= limit || !is_due {
+            || end >= sealed + SEGMENT_BLOCK_COUNT_MAX;
+        if sealed >= end || !is_due {
             return Ok(false);
         }
         self.require_room(SEGMENT_BYTES)?;
+        self.seal_range(state, sealed..end, |number| {
+            let tx = self.env.read()?;
+            let values = self.values(&tx, &self.segments, Place::Table, number)?;
+            Ok((self.keys_in_table(&tx, number)?, values))
+        })?;
+        Ok(true)
+    }
+
+    /// Moves the first blocks of a range into a segment, and their postings into a run. Returns the next block.
+    ///
+    /// Both files are read back before they are listed. Damaged values move as they are, with their wrong checksums.
+    fn seal_range(
+        &self,
+        state: &mut MaintenanceState,
+        Range { start, end: limit }: Range<u64>,
+        read: impl Fn(u64) -> Result<(Vec<Key>, Values), StorageError>,
+    ) -> Result<u64, StorageError> {
         let id = state.file_id();
         let mut writer = SegmentWriter::create(self.segments.path(id))?;
         let (mut end, mut bytes, mut postings) = (start, 0, Vec::new());
         while end < limit.min(start + SEGMENT_BLOCK_COUNT_MAX) && bytes < SEGMENT_BYTES {
-            let tx = self.env.read()?;
-            let values = self.values(&tx, &self.segments, place, end)?;
-            let keys = match place {
-                Place::Table => self.keys_in_table(&tx, end)?,
-                _ => record::derive_keys(end, &values),
-            };
-            drop(tx);
+            let (keys, values) = read(end)?;
             if keys == [UNINDEXED] {
                 self.note_damage(end);
             }
@@ -236,26 +254,22 @@ impl Blocks {
             end += 1;
         }
         let segment = Listed { id, blocks: start..end, bytes: writer.finish()?, postings: 0 };
+        self.segments.verify(id)?;
         postings.sort_unstable();
+        let run = self.write_run(state, start..end, postings.clone())?;
+        run.read(|run| (0..run.pages()).try_for_each(|page| run.page(page).map(drop)))?;
         let mut runs = self.index.runs();
-        runs.push(self.write_run(state, start..end, postings.clone())?);
+        runs.push(run);
 
         let tx = self.env.write()?;
         catalog::list_segment(&tx, &segment)?;
-        for table in [BLOCKS].into_iter().chain(format3::BLOCK_TABLES) {
-            catalog::delete_rows(&tx, table, start..end)?;
-        }
+        catalog::delete_rows(&tx, BLOCKS, start..end)?;
         self.commit(state, tx, runs, &[], |extent| {
             (extent.sealed, extent.table) = (end, extent.table.max(end));
         })?;
         self.index.remove(&postings);
         tracing::debug!(first = start, last = end - 1, bytes = segment.bytes, "sealed blocks");
-        Ok(true)
-    }
-
-    fn clear_format_3(&self) -> Result<bool, StorageError> {
-        let extent = Extent::read(&self.env.read()?)?;
-        Ok(extent.sealed == extent.table && format3::clear(&self.env)?)
+        Ok(end)
     }
 
     /// Deletes the first segment if all its blocks are below `keep_from`.

@@ -7,10 +7,9 @@ mod base_values;
 pub(crate) mod blocks;
 pub(crate) mod body;
 mod cache;
-mod catalog;
+pub(crate) mod catalog;
 mod checksum;
 mod file;
-mod format3;
 mod index;
 mod keys;
 mod link;
@@ -73,7 +72,7 @@ impl Chain {
         let env = Env::open(path, CHAIN_TABLES, sync, options.map_bytes_max);
         let env = Arc::new(env.map_err(StorageError::of_unrepairable_env)?);
         let finality = read_finality(&env)?;
-        let blocks = Blocks::open(env.clone(), read_meta(&env)?.map(|meta| meta.head.0))?;
+        let blocks = Blocks::open(env.clone())?;
         Ok(Self { env, blocks: Arc::new(blocks), finality: Mutex::new(finality) })
     }
 
@@ -83,10 +82,12 @@ impl Chain {
 
     /// The position of the chain; `None` if it was never written.
     pub(crate) fn meta(&self) -> Result<Option<ChainMeta>, StorageError> {
-        read_meta(&self.env)
+        let tx = self.env.read()?;
+        let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
+        ChainMeta::decode(&bytes, &format!("{} meta", self.env.path().display())).map(Some)
     }
 
-    /// The settings from the log; none in a directory of an earlier release.
+    /// Reads the settings from the log. Returns the default if none are stored.
     pub(crate) fn settings(&self) -> Result<SettingsRecord, StorageError> {
         let tx = self.env.read()?;
         let Some(bytes) = tx.get(CHAIN_META, SETTINGS)? else {
@@ -184,14 +185,7 @@ impl Chain {
     }
 }
 
-fn read_meta(env: &Env) -> Result<Option<ChainMeta>, StorageError> {
-    let tx = env.read()?;
-    let Some(bytes) = tx.get(CHAIN_META, STATE)? else { return Ok(None) };
-    ChainMeta::decode(&bytes, &format!("{} meta", env.path().display())).map(Some)
-}
-
-/// Reads the safe and finalized blocks that a consensus client last set. Returns the default if none are stored, as in a directory
-/// of an earlier release.
+/// Reads the safe and finalized blocks that a consensus client last set. Returns the default if none are stored.
 fn read_finality(env: &Env) -> Result<Finality, StorageError> {
     let tx = env.read()?;
     let Some(bytes) = tx.get(CHAIN_META, FINALITY)? else { return Ok(Finality::default()) };

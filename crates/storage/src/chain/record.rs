@@ -17,7 +17,7 @@ const RECORDS_VERSION: u8 = 1;
 
 /// A value of a stored block. See `tables::BLOCKS` for the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(crate) enum Part {
     Header,
     Body,
     Receipts,
@@ -26,7 +26,7 @@ pub(super) enum Part {
 }
 
 /// Header, body and receipts with their checksums, which have not been verified.
-pub(super) type Values = [Bytes; 3];
+pub(crate) type Values = [Bytes; 3];
 
 /// An intact block as members store and exchange it, with its access list where that is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,15 +48,15 @@ struct WireRecord {
 
 impl Part {
     /// The parts of [`Values`], in order.
-    pub(super) const STORED: [Self; 3] = [Self::Header, Self::Body, Self::Receipts];
+    pub(crate) const STORED: [Self; 3] = [Self::Header, Self::Body, Self::Receipts];
 
-    pub(super) fn key(self, number: u64) -> [u8; 9] {
+    pub(crate) fn key(self, number: u64) -> [u8; 9] {
         let mut key = [self as u8; 9];
         key[..8].copy_from_slice(&number.to_be_bytes());
         key
     }
 
-    pub(super) fn with_checksum(self, number: u64, bytes: Vec<u8>) -> Bytes {
+    pub(crate) fn with_checksum(self, number: u64, bytes: Vec<u8>) -> Bytes {
         checksum::append(&self.key(number), bytes).into()
     }
 
@@ -176,7 +176,7 @@ pub(super) fn encode(block: &SealedBlock, diff: &StateDiff) -> (Values, Vec<Key>
 }
 
 /// Verifies and decodes a block. Also returns the keys of the accounts that it touched.
-pub(super) fn decode(
+pub(crate) fn decode(
     number: u64,
     values: &Values,
 ) -> Result<(SealedBlock, Vec<Key>), StorageError> {
@@ -208,7 +208,7 @@ pub(super) fn decode_hash(number: u64, value: &[u8]) -> Result<B256, StorageErro
 }
 
 /// Derives the index keys of a stored block; [`keys::UNINDEXED`] if it is damaged.
-pub(super) fn derive_keys(number: u64, values: &Values) -> Vec<Key> {
+pub(crate) fn derive_keys(number: u64, values: &Values) -> Vec<Key> {
     match decode(number, values) {
         Ok((block, touched)) => keys::of_block(&block, &touched),
         Err(_) => vec![keys::UNINDEXED],

@@ -3,7 +3,6 @@
 use super::{
     blocks::{self, Blocks, Place},
     catalog::{self, Extent},
-    format3,
     index::IndexRun,
     keys::UNINDEXED,
     maintenance::put_access_lists,
@@ -78,7 +77,7 @@ impl Blocks {
         let extent = Extent::read(&self.env.read()?)?;
         let mut damage = Vec::new();
         let reader = SegmentReader::new(self.segments.folder());
-        let mut next = extent.table.min(extent.end.saturating_sub(STEP_BLOCKS)).max(extent.first);
+        let mut next = extent.sealed.min(extent.end.saturating_sub(STEP_BLOCKS)).max(extent.first);
         for segment in catalog::segments(&self.env.read()?, 0)? {
             if let Err(error) = reader.check(segment.id, segment.bytes) {
                 self.note_damage(segment.blocks.start);
@@ -209,8 +208,7 @@ impl Blocks {
                 }
                 Ok(None) | Err(StorageError::BlockPruned { .. }) => {}
                 Err(error) => {
-                    let is_table = matches!(place, Some(Place::Table | Place::Format3));
-                    let table = if is_table { BLOCKS } else { SEGMENTS };
+                    let table = if place == Some(Place::Table) { BLOCKS } else { SEGMENTS };
                     // A damaged frame or file fails for each of its blocks.
                     let problem = error.to_string();
                     if previous.as_ref() != Some(&problem) {
@@ -277,8 +275,6 @@ impl Blocks {
             if let Some(segment) = segment {
                 catalog::delete_rows(&tx, SEGMENTS, blocks.clone())?;
                 catalog::list_segment(&tx, &segment)?;
-            } else if (extent.sealed..extent.table).contains(&number) {
-                format3::put(&tx, number, values)?;
             } else {
                 self.put(&tx, number, values, &record::derive_keys(number, values), None)?;
                 self.index.remove(&[(UNINDEXED, number)]);

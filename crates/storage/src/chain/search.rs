@@ -6,7 +6,7 @@ use super::{
     keys::{self, Key},
 };
 use crate::{LogQuery, StorageError};
-use alloy_primitives::{Address, Bloom, BloomInput};
+use alloy_primitives::Address;
 use blockraft_primitives::CommittedBlock;
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -43,8 +43,8 @@ pub(crate) enum Wanted<'a> {
 pub struct BlockSearch {
     blocks: Arc<Blocks>,
     constraints: Vec<Vec<Key>>,
-    /// The log query, for matching blocks of format 3, which have only their header blooms.
-    logs: Option<LogQuery>,
+    /// Whether the constraints name only the keys of logs.
+    is_for_logs: bool,
     order: Order,
     stored: Search,
     /// The blocks of the range that were not on disk when the search began, in ascending order.
@@ -59,29 +59,20 @@ impl BlockSearch {
         order: Order,
         mut queued: VecDeque<CommittedBlock>,
     ) -> Self {
-        let (constraints, logs) = match wanted {
-            Wanted::Logs(query) => (keys::of_logs(query), Some(query.clone())),
-            Wanted::Account(address) => (keys::of_account(&address), None),
-            Wanted::Sender(address) => (keys::of_sender(&address), None),
+        let constraints = match wanted {
+            Wanted::Logs(query) => keys::of_logs(query),
+            Wanted::Account(address) => keys::of_account(&address),
+            Wanted::Sender(address) => keys::of_sender(&address),
         };
         queued.retain(|queued| range.contains(&queued.block.number()));
         let end = queued.front().map_or(range.end, |queued| queued.block.number());
         let stored = Search::new(&constraints, range.start..end, order);
-        Self { blocks, constraints, logs, order, stored, queued }
+        let is_for_logs = matches!(wanted, Wanted::Logs(_));
+        Self { blocks, constraints, is_for_logs, order, stored, queued }
     }
 
-    fn next_stored(&mut self) -> Result<Option<u64>, StorageError> {
-        while let Some(number) = self.stored.next(&self.blocks.index)? {
-            let is_ruled_out = self.blocks.index.is_format_3(number)
-                && self.blocks.header(number)?.is_some_and(|header| match &self.logs {
-                    Some(query) => !may_have_logs(&header.logs_bloom, query),
-                    None => header.transaction_root_is_empty(),
-                });
-            if !is_ruled_out {
-                return Ok(Some(number));
-            }
-        }
-        Ok(None)
+    fn next_stored(&mut self) -> Option<Result<u64, StorageError>> {
+        self.stored.next(&self.blocks.index).transpose()
     }
 
     fn next_queued(&mut self) -> Option<u64> {
@@ -90,9 +81,9 @@ impl BlockSearch {
                 Order::Ascending => self.queued.pop_front()?,
                 Order::Descending => self.queued.pop_back()?,
             };
-            let keys = match self.logs {
-                Some(_) => keys::of_logs_in(&block),
-                None => keys::of_block(&block, &keys::touched(&block, &diff)),
+            let keys = match self.is_for_logs {
+                true => keys::of_logs_in(&block),
+                false => keys::of_block(&block, &keys::touched(&block, &diff)),
             };
             let has_one = |of: &Vec<Key>| of.iter().any(|key| keys.binary_search(key).is_ok());
             if self.constraints.iter().all(has_one) {
@@ -107,19 +98,8 @@ impl Iterator for BlockSearch {
 
     fn next(&mut self) -> Option<Self::Item> {
         match self.order {
-            Order::Ascending => {
-                self.next_stored().transpose().or_else(|| self.next_queued().map(Ok))
-            }
-            Order::Descending => {
-                self.next_queued().map(Ok).or_else(|| self.next_stored().transpose())
-            }
+            Order::Ascending => self.next_stored().or_else(|| self.next_queued().map(Ok)),
+            Order::Descending => self.next_queued().map(Ok).or_else(|| self.next_stored()),
         }
     }
-}
-
-fn may_have_logs(bloom: &Bloom, query: &LogQuery) -> bool {
-    let has = |value: &[u8]| bloom.contains_input(BloomInput::Raw(value));
-    !bloom.is_zero()
-        && (query.addresses.is_empty() || query.addresses.iter().any(|a| has(a.as_slice())))
-        && query.topics.iter().all(|of| of.is_empty() || of.iter().any(|t| has(t.as_slice())))
 }

@@ -166,6 +166,13 @@ impl SegmentReader {
         self.open(id)?.file.check_size(bytes).inspect_err(|_| self.close_files())
     }
 
+    /// Reads every frame of a file, bypassing the caches.
+    pub(super) fn verify(&self, id: u64) -> Result<(), StorageError> {
+        let (file, frames) = FileReader::open(self.path(id), FORMAT)?;
+        let segment = Segment { file, frames };
+        segment.frames.iter().try_for_each(|frame| segment.read(frame).map(drop))
+    }
+
     fn open(&self, id: u64) -> Result<Arc<Segment>, StorageError> {
         if let Some(segment) = self.files.get(&id) {
             return Ok(segment);

@@ -1,8 +1,8 @@
 //! Generations of chain and state: their paths, the choice of the current one, and the removal of the others.
 
 use super::{
-    DATA_FILE, DOWNLOAD, DataDir, TEMPORARY, absence, list, read_if_there, remove_dir, sync_dir,
-    volumes, write_file,
+    DATA_FILE, DOWNLOAD, DataDir, absence, list, read_if_there, remove_dir, sync_dir, volumes,
+    write_file,
 };
 use crate::StorageError;
 use std::{
@@ -13,8 +13,6 @@ use std::{
 
 const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "generation-";
-/// An obsolete file of disk format 3.
-const TRIE_CHECKPOINT: &str = "trie.checkpoint";
 
 /// The paths of one generation of chain and state.
 #[derive(Clone, Debug)]
@@ -90,7 +88,6 @@ impl DataDir {
     /// Removes what interrupted work left behind: other generations and half-written files. `current` must have been opened.
     pub(crate) fn remove_leftovers(&self, current: &Generation) -> Result<(), StorageError> {
         remove_dir(self.init().root())?;
-        remove_dir(&self.root.join(TRIE_CHECKPOINT))?;
         if current.number > 0 {
             remove_dir(&current.root.join(DOWNLOAD))?;
         }
@@ -100,13 +97,6 @@ impl DataDir {
                 other.number == current.number + 1 && other.root.join(DOWNLOAD).exists();
             if other.number != current.number && !is_download {
                 other.remove()?;
-            }
-        }
-        if self.snapshots().exists() {
-            for path in list(&self.snapshots())? {
-                if path.extension().is_some_and(|extension| extension == &TEMPORARY[1..]) {
-                    remove_dir(&path)?;
-                }
             }
         }
         Ok(())

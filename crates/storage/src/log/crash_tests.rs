@@ -1,14 +1,9 @@
-//! The log after interrupted writes, damage, and an interrupted migration.
+//! The log after interrupted writes and damage.
 
 use super::{
-    tests::{record, records, small_files, state, try_open},
+    tests::{record, records, small_files, try_open},
     *,
 };
-use crate::{
-    mdbx::env::Env,
-    tables::{LOG_ENTRIES, LOG_META, LOG_TABLES},
-};
-use signet_libmdbx::SyncMode;
 use std::{
     env,
     os::unix::process::ExitStatusExt,
@@ -16,13 +11,6 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 use tempfile::TempDir;
-
-const OPTIONS: StoreOptions = StoreOptions {
-    history_blocks: 0,
-    blocks_kept: u64::MAX,
-    map_bytes_max: 1 << 28,
-    is_durable: true,
-};
 
 fn one_file(dir: &TempDir) -> Folder {
     Folder { file_bytes: FILE_BYTES, ..small_files(dir.path()) }
@@ -128,59 +116,11 @@ fn a_lost_or_shortened_file_is_named() {
     assert_eq!(entries(&folder), Ok(records(0..20)));
 }
 
-/// The entries of the log of format 3: enough for three batches of the migration.
-fn old_entries() -> Vec<LogRecord> {
-    (5..15).map(|index| LogRecord { index, bytes: vec![index as u8; 1 << 20].into() }).collect()
-}
-
-fn old_env(dir: &Path) -> Env {
-    Env::open(&dir.join("log"), LOG_TABLES, SyncMode::Durable, OPTIONS.map_bytes_max).unwrap()
-}
-
-fn write_old_log(dir: &Path, version: u32, entries: &[LogRecord]) {
-    let env = old_env(dir);
-    let tx = env.write().unwrap();
-    for LogRecord { index, bytes } in entries {
-        let value = [&entry_checksum(*index, bytes).to_be_bytes(), &bytes[..]].concat();
-        tx.put(LOG_ENTRIES, &index.to_be_bytes(), &value).unwrap();
-    }
-    tx.put(LOG_META, b"version", &version.to_be_bytes()).unwrap();
-    tx.put(LOG_META, b"vote", b"v").unwrap();
-    tx.put(LOG_META, b"committed", b"c").unwrap();
-    tx.put(LOG_META, b"purged", b"\0\0\0\0\0\0\0\x04p").unwrap();
-    tx.put(LOG_META, b"needed", &9_u64.to_be_bytes()).unwrap();
-    tx.commit().unwrap();
-}
-
-/// The format and the number of entries, as an earlier release reads them.
-fn seen_by_an_earlier_release(dir: &Path) -> (u8, u64) {
-    let env = old_env(dir);
-    let tx = env.read().unwrap();
-    let version = tx.get(LOG_META, b"version").unwrap().unwrap()[3];
-    (version, tx.table_size(LOG_ENTRIES).unwrap().entries)
-}
-
-fn open_in(dir: &Path) -> Result<RaftLog, StorageError> {
-    RaftLog::open(&dir.join("log"), OPTIONS, Arc::new(DirLock::take(dir).unwrap()))
-}
-
-#[track_caller]
-fn check_migrated(dir: &Path, expected: &[LogRecord]) {
-    let log = open_in(dir).unwrap();
-    let (_, entries, marks) = state(&log);
-    assert!(entries == expected);
-    assert_eq!((marks, log.read_needed()), ([b"v", b"c", b"p"].map(|m| Some(m.to_vec())), Some(9)));
-    assert_eq!(log.inner.index.read().next_index(), Some(5 + expected.len() as u64));
-    assert_eq!(seen_by_an_earlier_release(dir), (4, 0));
-    assert!(!dir.join("log/format.tmp").exists());
-}
-
 const CRASH: &str = "BLOCKRAFT_LOG_CRASH";
 
-/// The process that [`kill_at`] starts: opens a log and appends to small files, until it dies.
-#[test]
-fn child() {
-    let Ok(crash) = env::var(CRASH) else { return };
+/// In a process that [`kill_at`] has started, arms the crash point and returns the directory to work in. `None` in any other.
+pub(crate) fn crashing_child() -> Option<PathBuf> {
+    let crash = env::var(CRASH).ok()?;
     let [point, hit, dir] = crash.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{crash}") };
     let left = AtomicUsize::new(hit.parse().unwrap());
     let die = move || {
@@ -189,20 +129,23 @@ fn child() {
         }
     };
     fail::cfg_callback(point, die).unwrap();
-    drop(open_in(Path::new(dir)).unwrap());
-    let log = try_open(&small_files(Path::new(dir))).unwrap();
-    (0..20).for_each(|index| log.append(&[record(index)]).unwrap());
+    Some(dir.into())
 }
 
-fn kill_at(point: &str, hit: usize, dir: &Path) {
+/// Runs the calling test in a child process, which must abort when it reaches `point` for the `hit`-th time.
+pub(crate) fn kill_at(point: &str, hit: usize, dir: &Path) {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "log::crash_tests::child"]);
+    command.args(["--exact", std::thread::current().name().unwrap()]);
     let output = command.env(CRASH, format!("{point} {hit} {}", dir.display())).output().unwrap();
     assert_eq!(output.status.signal(), Some(6), "{point} {hit}: {output:?}");
 }
 
 #[test]
 fn a_kill_between_two_files_loses_nothing() {
+    if let Some(dir) = crashing_child() {
+        let log = try_open(&small_files(&dir)).unwrap();
+        return (0..20).for_each(|index| log.append(&[record(index)]).unwrap());
+    }
     for point in ["log-next-file-created", "log-file-sealed"] {
         let dir = TempDir::new().unwrap();
         kill_at(point, 2, dir.path());
@@ -213,35 +156,5 @@ fn a_kill_between_two_files_loses_nothing() {
         (count..20).for_each(|index| log.append(&[record(index)]).unwrap());
         drop(log);
         assert_eq!(entries(&folder), Ok(records(0..20)), "{point}");
-    }
-}
-
-#[test]
-fn a_migration_survives_a_kill_at_any_point() {
-    let dir = TempDir::new().unwrap();
-    write_old_log(dir.path(), 3, &old_entries());
-    let copied = "log-migration-batch-copied";
-    for (point, hit) in [(copied, 1), (copied, 3), ("log-format-built", 1)] {
-        kill_at(point, hit, dir.path());
-        assert_eq!(seen_by_an_earlier_release(dir.path()), (3, 10), "{point} {hit}");
-    }
-    kill_at("log-format-replaced", 1, dir.path());
-    check_migrated(dir.path(), &old_entries());
-}
-
-#[test]
-fn an_old_log_without_entries_keeps_its_marks() {
-    let dir = TempDir::new().unwrap();
-    write_old_log(dir.path(), 3, &[]);
-    check_migrated(dir.path(), &[]);
-}
-
-#[test]
-fn other_formats_are_refused() {
-    for version in [2, 5] {
-        let dir = TempDir::new().unwrap();
-        write_old_log(dir.path(), version, &[]);
-        let error = open_in(dir.path()).unwrap_err().to_string();
-        assert!(error.contains(&format!("has format version {version}, expected 4")), "{error}");
     }
 }

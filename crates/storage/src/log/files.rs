@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The number of a new log's first file.
-pub(super) const FIRST_FILE: u32 = 1;
+pub(crate) const FIRST_FILE: u32 = 1;
 /// A file of this length takes no further frame.
 pub(super) const FILE_BYTES: u64 = 16 << 20;
 /// Zeros written ahead of small frames. A flush within them changes neither the file's length nor its blocks, so it does
@@ -28,7 +28,7 @@ const EXTENSION: &str = "wal";
 
 /// The folder of the log.
 #[derive(Clone, Debug)]
-pub(super) struct Folder {
+pub(crate) struct Folder {
     pub(super) path: PathBuf,
     /// Whether writes are flushed to disk.
     pub(super) is_durable: bool,
@@ -38,7 +38,7 @@ pub(super) struct Folder {
 
 /// The writer of the last file.
 #[derive(Debug)]
-pub(super) struct Appender {
+pub(crate) struct Appender {
     folder: Folder,
     file: File,
     /// The place of the next frame.
@@ -51,7 +51,7 @@ pub(super) struct Appender {
 }
 
 impl Folder {
-    pub(super) fn file(&self, number: u32) -> PathBuf {
+    pub(crate) fn file(&self, number: u32) -> PathBuf {
         self.path.join(format!("{number:010}.{EXTENSION}"))
     }
 
@@ -65,7 +65,7 @@ impl Folder {
     }
 
     /// Deletes the files with a number below `first`, oldest first.
-    pub(super) fn remove_below(&self, first: u32) -> Result<(), StorageError> {
+    pub(crate) fn remove_below(&self, first: u32) -> Result<(), StorageError> {
         let mut below = self.numbers()?.into_iter().take_while(|number| *number < first);
         below.try_for_each(|number| datadir::remove_dir(&self.file(number)))
     }
@@ -90,7 +90,7 @@ impl Folder {
 impl Appender {
     /// Opens the log for appending at `end`, which is followed by zeros or, if `is_torn`, by a partial write. The file is flushed
     /// first, because a killed process may leave frames that are only in the page cache.
-    pub(super) fn open(folder: Folder, end: Place, is_torn: bool) -> Result<Self, StorageError> {
+    pub(crate) fn open(folder: Folder, end: Place, is_torn: bool) -> Result<Self, StorageError> {
         let file = folder.open(end.file)?;
         let path = folder.file(end.file);
         let room_end = file.metadata().map_err(|error| StorageError::io(&path, error))?.len();
@@ -106,7 +106,7 @@ impl Appender {
 
     /// Writes and flushes a frame, and returns the place of its first entry. After an error the log is as it was, and the call
     /// may be repeated.
-    pub(super) fn append<'e>(
+    pub(crate) fn append<'e>(
         &mut self,
         frame: &Frame,
         entries: impl Iterator<Item = &'e [u8]>,

@@ -18,15 +18,15 @@ pub(super) const HEADER_BYTES: usize = 12;
 
 /// One write, without the bytes of its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Frame {
-    pub(super) action: Action,
-    pub(super) marks: Marks,
-    pub(super) entries: Vec<EntryInfo>,
+pub(crate) struct Frame {
+    pub(crate) action: Action,
+    pub(crate) marks: Marks,
+    pub(crate) entries: Vec<EntryInfo>,
 }
 
 /// The effect of a frame on the entries before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// Only the marks change.
     #[default]
     Keep,
@@ -38,28 +38,28 @@ pub(super) enum Action {
 
 /// The metadata that the log stores along with its entries. The raft crate defines the encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Marks {
-    pub(super) vote: Option<Bytes>,
-    pub(super) committed: Option<Bytes>,
+pub(crate) struct Marks {
+    pub(crate) vote: Option<Bytes>,
+    pub(crate) committed: Option<Bytes>,
     /// Index and id of the last purged entry.
-    pub(super) purged: Option<(u64, Bytes)>,
-    pub(super) needed: Option<u64>,
+    pub(crate) purged: Option<(u64, Bytes)>,
+    pub(crate) needed: Option<u64>,
     /// Files with a lower number hold only purged entries.
-    pub(super) first_file: u32,
+    pub(crate) first_file: u32,
 }
 
 /// Length and checksum of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EntryInfo {
-    pub(super) length: u32,
-    pub(super) checksum: u32,
+pub(crate) struct EntryInfo {
+    pub(crate) length: u32,
+    pub(crate) checksum: u32,
 }
 
 /// A place in the log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) file: u32,
-    pub(super) offset: u64,
+pub(crate) struct Place {
+    pub(crate) file: u32,
+    pub(crate) offset: u64,
 }
 
 /// The first bytes of a frame, parsed.
@@ -105,7 +105,7 @@ impl Header {
 }
 
 /// The checksum of an entry. It covers the index, so that an entry in the wrong place is found as well.
-pub(super) fn entry_checksum(index: u64, entry: &[u8]) -> u32 {
+pub(crate) fn entry_checksum(index: u64, entry: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.to_be_bytes()), entry)
 }
 

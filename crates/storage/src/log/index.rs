@@ -6,7 +6,7 @@ use std::{collections::VecDeque, ops::Range};
 
 /// The effect of all frames so far.
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(crate) struct Index {
     pub(super) marks: Marks,
     /// The index of the first of `entries`.
     first: u64,

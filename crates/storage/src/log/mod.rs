@@ -1,13 +1,13 @@
 //! The Raft log, appended to numbered files (decision 0017). An acknowledgement rests on it, so every write is on disk when
 //! it returns.
 
-mod files;
-mod format;
-mod frame;
+pub(crate) mod files;
+pub(crate) mod format;
+pub(crate) mod frame;
 mod index;
 mod markers;
 mod pending;
-mod recovery;
+pub(crate) mod recovery;
 
 use crate::{
     LogBounds, LogRecord, StorageError, StoreOptions,
@@ -75,7 +75,7 @@ impl RaftLog {
         format::prepare(&folder(path, options), options.map_bytes_max)
     }
 
-    /// Opens the log, or makes an empty one. A log of format 3 is migrated.
+    /// Opens the log, or creates an empty one.
     pub(crate) fn open(
         path: &Path,
         options: StoreOptions,
@@ -381,11 +381,12 @@ impl Reader<'_> {
     }
 }
 
-fn folder(path: &Path, options: StoreOptions) -> Folder {
+/// Describes the log's folder at `path`.
+pub(crate) fn folder(path: &Path, options: StoreOptions) -> Folder {
     Folder { path: path.to_owned(), is_durable: options.is_durable, file_bytes: FILE_BYTES }
 }
 
 #[cfg(test)]
-mod crash_tests;
+pub(crate) mod crash_tests;
 #[cfg(test)]
 mod tests;

@@ -21,7 +21,7 @@ use std::{
 const SECTOR_BYTES: u64 = 512;
 
 /// Reads the log in `folder`, and removes a torn last write and purged files.
-pub(super) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError> {
+pub(crate) fn recover(folder: &Folder) -> Result<(Index, Appender), StorageError> {
     let numbers = folder.numbers()?;
     // Deletions are not flushed, so a purged file may be back beyond a gap.
     let run = numbers.chunk_by(|number, next| number + 1 == *next).next_back().unwrap_or_default();

@@ -12,12 +12,12 @@ use crate::{
     chain::{Chain, ChainMeta},
     datadir::{self, DATA_FILE, DataDir, DirLock, Generation, volumes},
     mdbx::env::Env,
+    migrate::{self, snapshot},
     state::shard::{Shard, shard_of},
     store::{
         database::open_shard,
         genesis,
         opening::check_is_newest,
-        snapshot,
         transfer::{backup::Backup, download::write_diffs},
     },
     tables::{ALL_SHARD_TABLES, CHAIN_TABLES, LOG_ENTRIES, Table, TableSizes},
@@ -28,15 +28,12 @@ use blockraft_primitives::{Account, AppliedPosition, ClusterGenesis, StateDiff};
 use serde::Serialize;
 use std::{
     fs,
-    io::{Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 /// The folder of the data directory in which shards are rebuilt.
 const REBUILT: &str = "repair.tmp";
-/// A snapshot from a peer, within the data directory.
-const FETCHED: &str = "fetched.snapshot.tmp";
 
 /// Bytes of log entries that a check holds at a time.
 const LOG_BYTES_CHECKED: usize = 4 << 20;
@@ -101,8 +98,7 @@ impl Maintenance {
         let identity = dir.read_identity()?;
         let generation = dir.current()?;
         datadir::remove_dir(&dir.root().join(REBUILT))?;
-        datadir::remove_dir(&dir.root().join(FETCHED))?;
-        let log = RaftLog::open(&dir.log(), options, lock.clone())?;
+        let log = migrate::log::open(&dir.log(), options, &lock)?;
         let chain = Chain::open(&generation.chain(), options)?;
         let place = || generation.chain_file().display().to_string();
         let meta = chain
@@ -112,6 +108,8 @@ impl Maintenance {
             return Err(dir.wrong_genesis(genesis.hash(), meta.genesis));
         }
         check_is_newest(&dir, &generation, &chain, &log, options)?;
+        migrate::blocks::adopt(&chain)?;
+        migrate::blocks::convert(&chain)?;
         let head = chain.header(meta.head.0)?.filter(|header| header.hash() == meta.head.1);
         let head =
             head.ok_or_else(|| StorageError::beyond_repair(place(), "the head block is missing"))?;
@@ -289,24 +287,9 @@ impl Maintenance {
 
     /// The snapshots that an earlier release left in this directory, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, StorageError> {
-        let mut paths = snapshot::list_finished(&self.dir)?;
+        let mut paths = snapshot::list(&self.dir)?;
         paths.reverse();
         Ok(paths)
-    }
-
-    /// Writes a chunk of a snapshot received from a peer. Offset 0 starts a new file. Returns the path of the file, which is
-    /// deleted when the directory is next opened.
-    pub fn keep_fetched(&self, offset: u64, bytes: &[u8]) -> Result<PathBuf, StorageError> {
-        let path = self.dir.root().join(FETCHED);
-        let write = || {
-            let mut options = fs::File::options();
-            options.write(true).create(true).truncate(offset == 0);
-            let mut file = options.open(&path)?;
-            file.seek(SeekFrom::Start(offset))?;
-            file.write_all(bytes)
-        };
-        write().map_err(|error| StorageError::io(&path, error))?;
-        Ok(path)
     }
 
     /// Rebuilds `shards` next to the old ones, from the backup `from` or, without one, from the genesis. Returns a position from
@@ -327,7 +310,7 @@ impl Maintenance {
         let position = match from {
             Some(file) => {
                 let expected = (self.genesis.hash(), self.meta.shards);
-                let meta = snapshot::load_shards(file, &folder, expected, shards, self.options)?;
+                let meta = snapshot::load(file, None, &folder, expected, shards, self.options)?;
                 let known = self.chain.hash(meta.head.0)?;
                 if known.is_some_and(|known| known != meta.head.1) {
                     let problem = format!("its block {} is not the chain's", meta.head.0);

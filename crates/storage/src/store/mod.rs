@@ -11,7 +11,6 @@ pub(crate) mod head_changes;
 pub(crate) mod maintenance;
 mod opening;
 pub(crate) mod persist;
-pub(crate) mod snapshot;
 pub(crate) mod staging;
 pub mod transfer;
 pub(crate) mod trie;
@@ -26,6 +25,7 @@ use crate::{
         disk::{DiskSpace, disk_space},
         machine::free_disk_bytes,
     },
+    migrate,
     state::shard::{hash_address, shard_of},
     store::{
         database::Database,
@@ -78,7 +78,8 @@ pub fn init(
     if built.read_rules(genesis.header.state_root)?.hash() != genesis.hash() {
         return Err(StorageError::corrupt("genesis.json", "does not read back as it was given"));
     }
-    RaftLog::prepare(&dir.log(), StoreOptions::default())?;
+    let (log, options) = (dir.log(), StoreOptions::default());
+    migrate::log::with_migration(&log, options, || RaftLog::prepare(&log, options))?;
     fail::fail_point!("init-built", |_| Err(StorageError::Injected { point: "init-built" }));
     dir.adopt_init()
 }
@@ -154,8 +155,9 @@ impl Store {
         let current = dir.current()?;
         let chain = open_chain(&dir, &current, options)?;
         let genesis = Arc::new(stored_rules(&dir, &chain)?);
-        let log = RaftLog::open(&dir.log(), options, lock.clone())?;
+        let log = migrate::log::open(&dir.log(), options, &lock)?;
         check_is_newest(&dir, &current, &chain, &log, options)?;
+        migrate::blocks::convert(&chain)?;
         drop(chain);
         let database = Database::open(current, genesis.clone(), options, lock.clone())?;
         let genesis = with_merge_block(genesis, &database)?;
@@ -163,6 +165,7 @@ impl Store {
         let development = RwLock::new(stored_development(&database)?);
         // Remove leftovers only after the current generation has opened successfully.
         dir.remove_leftovers(&database.generation)?;
+        migrate::remove_obsolete_files(&dir)?;
         let database = RwLock::new(Arc::new(database));
         let inner = Inner {
             dir,
@@ -222,6 +225,11 @@ impl Store {
     /// The Raft log.
     pub fn raft_log(&self) -> RaftLog {
         self.inner.log.clone()
+    }
+
+    /// Deletes the snapshot files that an earlier release left in the directory, once the log no longer continues them.
+    pub fn remove_outdated_snapshots(&self) -> Result<(), StorageError> {
+        migrate::snapshot::remove_outdated(self.dir(), self.inner.log.bounds()?.first.unwrap_or(0))
     }
 
     /// The position of the state machine in memory.

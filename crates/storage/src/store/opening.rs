@@ -4,6 +4,7 @@ use crate::{
     RaftLog, StorageError, StoreOptions,
     chain::Chain,
     datadir::{DATA_FILE, DataDir, Generation, absence, disk},
+    migrate,
     state::shard::Shard,
 };
 use blockraft_primitives::{ClusterGenesis, limits::START_DISK_BYTES_MIN};
@@ -17,7 +18,9 @@ pub(super) fn open_chain(
     for place in [dir.root().to_owned(), dir.log(), current.chain()].iter().filter(|p| p.exists()) {
         disk::require(place, START_DISK_BYTES_MIN)?;
     }
-    Chain::open(&current.chain(), options).map_err(StorageError::at_opening)
+    let chain = Chain::open(&current.chain(), options).map_err(StorageError::at_opening)?;
+    migrate::blocks::adopt(&chain)?;
+    Ok(chain)
 }
 
 /// Reads the genesis. Its accounts are skipped if the chain has the genesis block, and so their root.

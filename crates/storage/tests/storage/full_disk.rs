@@ -211,6 +211,39 @@ fn a_disk_that_fills_while_a_large_transaction_writes_pages_early_counts_as_full
     assert!(records.iter().all(|(key, value)| tables.read(key).unwrap().unwrap() == value));
 }
 
+#[test]
+fn a_migration_on_a_full_disk_names_the_next_step_and_continues_with_room() {
+    let Some(disk) = SmallDisk::mount(160) else {
+        return skip(MOUNTING, None);
+    };
+    let archive =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat/850412d/dev-clean.tar.zst");
+    let unpacked =
+        Command::new("tar").args(["--zstd", "-xf", archive, "-C"]).arg(disk.path()).status();
+    assert!(unpacked.unwrap().success());
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    let filler = fs::File::options().write(true).open(filler).unwrap();
+    let release = |bytes| filler.set_len(filler.metadata().unwrap().len() - bytes).unwrap();
+    release(blockraft_primitives::limits::START_DISK_BYTES_MIN);
+
+    let mut messages = Vec::new();
+    let store = loop {
+        match Store::open(&disk.path().join("data")) {
+            Ok(store) => break store,
+            Err(error) => {
+                assert!(error.is_full(), "{error}");
+                messages.push(error.to_string());
+                release(16 << 10);
+            }
+        }
+    };
+    let advice = "free some space and run the command again";
+    assert!(messages.iter().any(|message| message.contains(advice)), "{messages:?}");
+    assert_eq!(store.head_number(), 8);
+    assert!((0..=8).all(|number| store.block(number).unwrap().is_some()));
+}
+
 /// Writes until not even one byte more fits.
 fn fill(path: &Path) {
     use std::io::Write;

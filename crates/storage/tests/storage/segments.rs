@@ -1,4 +1,4 @@
-//! Blocks in segments against a model: sealing, unwinding, pruning, damage, crashes and format 3.
+//! Blocks in segments against a model: sealing, unwinding, pruning, damage and crashes.
 
 use crate::common::{Chain, addresses, options, passes_in_own_process};
 use alloy_consensus::Transaction as _;

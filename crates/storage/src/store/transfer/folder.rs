@@ -9,11 +9,12 @@ use super::{
     backup::{
         Backup, BackupSource, Copier, Meter, Saved, Sink, check_rules, read_genesis, verify_files,
     },
-    part_file::{Format, PartReader, PartWriter, damaged, unreadable},
+    part_file::{Format, PartReader, PartWriter},
 };
 use crate::{
     BlockRecord, PendingFile, StorageError,
     datadir::{self, DirLock, write_file},
+    error::{damaged, unreadable},
 };
 use alloy_primitives::{B256, hex};
 use blockraft_primitives::{ClusterGenesis, limits::ENGINE_REORG_BLOCK_COUNT_MAX as REORG_MAX};

@@ -6,10 +6,13 @@
 //! 0 (4)                                                     from version 2 on
 //! length (4), part                                          for each part
 //! ```
-//! Version 0 is the snapshot file of `snapshot.rs`. Files without a genesis are written in version 1.
+//! Version 0 is the snapshot file of `migrate/snapshot.rs`. Files without a genesis are written in version 1.
 
 use super::Part;
-use crate::StorageError;
+use crate::{
+    StorageError,
+    error::{blame, damaged, unreadable},
+};
 use blockraft_primitives::ClusterGenesis;
 use std::{
     fmt,
@@ -265,26 +268,6 @@ impl Read for GenesisReader<'_> {
             }
         }
         self.piece.read(buffer)
-    }
-}
-
-/// Returns the error for a damaged file of a backup, with the operator's next step.
-pub(crate) fn damaged(path: &Path, problem: impl fmt::Display) -> StorageError {
-    let advice = "Put an intact copy in its place, or use another backup";
-    StorageError::corrupt(format!("backup {}", path.display()), format!("{problem}. {advice}"))
-}
-
-/// Returns the error for a file of a backup that cannot be opened or read.
-pub(crate) fn unreadable(path: &Path, error: &io::Error) -> StorageError {
-    StorageError::BackupUnreadable { path: path.to_owned(), reason: error.to_string() }
-}
-
-/// Attributes malformed content to the file that it came from. Other errors pass unchanged.
-pub(crate) fn blame(path: &Path, error: StorageError) -> StorageError {
-    match error {
-        StorageError::Corrupt { place, problem } if place.is_empty() => damaged(path, problem),
-        StorageError::Corrupt { place, problem } => damaged(path, format!("{place}: {problem}")),
-        error => error,
     }
 }
 

@@ -6,13 +6,12 @@ use super::{
 };
 use crate::{
     PendingFile, StorageError, Store,
-    store::{
-        snapshot,
-        transfer::{
-            Part, Plan, Progress, Staged, TransferError,
-            folder::{self, FileList},
-            part_file::{Format, Input, PartReader, blame, damaged},
-        },
+    error::{blame, damaged},
+    migrate::snapshot,
+    store::transfer::{
+        Part, Plan, Progress, Staged, TransferError,
+        folder::{self, FileList},
+        part_file::{Format, Input, PartReader},
     },
 };
 use blockraft_primitives::ClusterGenesis;
@@ -186,6 +185,15 @@ fn next_part(
 }
 
 impl Store {
+    /// Fails unless there is enough disk space to receive and install a snapshot file of `bytes`.
+    pub fn check_room_for_snapshot(&self, bytes: u64) -> Result<(), StorageError> {
+        let reserve = blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
+        crate::datadir::disk::require(
+            self.dir().root(),
+            bytes.saturating_mul(3).saturating_add(reserve),
+        )
+    }
+
     /// Builds a generation from the backup at `path`, see [`Self::stage_from`].
     pub fn stage_backup(
         &self,
@@ -206,15 +214,24 @@ impl Store {
     ) -> Result<Staged, StorageError> {
         match backup.content {
             Content::Parts(parts) => self.stage_parts(*parts, progress),
-            Content::Snapshot(_) if backup.path.is_file() => snapshot::stage(self, &backup.path),
+            Content::Snapshot(_) if backup.path.is_file() => self.stage_snapshot(&backup.path),
             Content::Snapshot(mut input) => {
                 // The reader of this format needs the length of the file.
                 let mut copy = PendingFile::create(&self.dir().root().join("input.snapshot"))?;
                 io::copy(&mut input, &mut copy)
                     .map_err(|error| StorageError::io(copy.temporary_path(), error))?;
-                snapshot::stage(self, copy.temporary_path())
+                self.stage_snapshot(copy.temporary_path())
             }
         }
+    }
+
+    fn stage_snapshot(&self, file: &Path) -> Result<Staged, StorageError> {
+        let (old, generation) = (self.database(), self.next_generation());
+        self.discard_download()?;
+        generation.create()?;
+        let expected = (old.genesis.hash(), old.genesis.options.shards);
+        snapshot::restore(file, &generation, expected, old.options)?;
+        self.stage(generation)
     }
 
     fn stage_parts(

@@ -4,7 +4,7 @@
 
 use super::{Cursor, Download, Staged};
 use crate::{
-    Sealing, StorageError, Store,
+    StorageError, Store,
     datadir::{self, disk},
     store::{
         compact::{copy_tables, table_bytes},
@@ -98,8 +98,6 @@ impl Store {
             download.chain.truncate(&[], None, &download.meta(kept, AppliedPosition::default()))?;
         }
         download.unwind_shards(kept)?;
-        // Seal the blocks in the format 3 tables first, because opening would treat them as the end of the chain.
-        while download.chain.blocks.maintain(Sealing::Full, 0)? {}
         download.save_cursor()?;
         datadir::sync_dir(self.dir().root())?;
         Ok(download)

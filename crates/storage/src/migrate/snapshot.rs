@@ -8,25 +8,18 @@
 //! the table of block access lists, if it holds any
 //! keccak256 of all of the above (32)
 //! ```
-//! Users keep them as backups, and a leader of such a release sends one to a member that is far behind. They are read in key order,
-//! so that tables are built by appending.
+//! Users keep them as backups. They are read in key order, so that tables are built by appending.
 
+use super::blocks;
 use crate::{
-    StorageError, Store, StoreOptions,
-    chain::ChainMeta,
-    datadir::{self, DataDir, Generation, disk},
+    StorageError, StoreOptions,
+    chain::{Chain, ChainMeta},
+    datadir::{self, DataDir, Generation},
+    error::{blame, damaged, unreadable},
     mdbx::env::Env,
-    store::{
-        database::Database,
-        transfer::{
-            Staged,
-            part_file::{blame, damaged, unreadable},
-        },
-    },
-    tables::{ACCESS_LISTS, CHAIN_TABLES, SHARD_TABLES, SNAPSHOT_CHAIN_TABLES, Table},
+    tables::{ACCESS_LISTS, CHAIN_TABLES, SHARD_TABLES, Table},
 };
 use alloy_primitives::{B256, Keccak256};
-use blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
 use signet_libmdbx::SyncMode;
 use std::{
     fs::File,
@@ -37,48 +30,32 @@ use std::{
 const MAGIC: [u8; 8] = *b"BRSNAP\0\0";
 const EXTENSION: &str = "snapshot";
 const BUFFER_BYTES: usize = 1 << 20;
-/// A longer header is no header.
+/// Maximum length of the header.
 const HEADER_BYTES_MAX: u32 = 1 << 20;
-/// A longer key or value is not one of ours: see `env.rs`.
+/// Maximum length of a key or value, as in `mdbx/env.rs`.
 const FIELD_BYTES_MAX: u32 = 1 << 30;
 /// Bytes of records put in one MDBX transaction while loading.
 const LOAD_BYTES: usize = 64 << 20;
 const HASH_BYTES: u64 = 32;
+/// The tables of the chain that a snapshot begins with.
+const FIRST_TABLES: &[Table] = CHAIN_TABLES.split_at(8).0;
 
-impl Store {
-    /// Fails unless there is enough disk space to receive and install a snapshot file of `bytes`.
-    ///
-    /// # Errors
-    /// [`StorageError::NoRoom`] if not.
-    pub fn check_room_for_snapshot(&self, bytes: u64) -> Result<(), StorageError> {
-        // The file, and environments with pages that are not all full.
-        let needed = bytes.saturating_mul(3).saturating_add(LEADER_DISK_BYTES_MIN);
-        disk::require(self.dir().root(), needed)
-    }
-
-    /// Deletes the snapshots that an earlier release left in the directory, once the log does not continue them: until then a
-    /// repair can begin with one.
-    pub fn remove_outdated_snapshots(&self) -> Result<(), StorageError> {
-        let first = self.raft_log().bounds()?.first.unwrap_or(0);
-        for path in list_finished(self.dir())? {
-            let index = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            if index.is_some_and(|index| index.saturating_add(1) < first) {
-                datadir::remove_dir(&path)?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Builds a generation from a snapshot file.
-pub(crate) fn stage(store: &Store, file: &Path) -> Result<Staged, StorageError> {
-    let old = store.database();
-    // The next one may belong to a download.
-    let generation = store.dir().generation(old.generation.number + 2);
-    generation.remove()?;
-    generation.create()?;
-    load(file, &generation, &old, old.options)?;
-    store.stage(generation)
+/// Builds a whole generation in the current format from a snapshot file. Its environments are synced and closed when this returns.
+/// `expected` are the genesis hash and the number of shards.
+pub(crate) fn restore(
+    file: &Path,
+    generation: &Generation,
+    expected: (B256, u8),
+    options: StoreOptions,
+) -> Result<(), StorageError> {
+    let env = open_env(&generation.chain(), CHAIN_TABLES, options)?;
+    let shards: Vec<usize> = (0..expected.1.into()).collect();
+    load(file, Some(&env), generation, expected, &shards, options)?;
+    env.sync()?;
+    drop(env);
+    let chain = Chain::open(&generation.chain(), options)?;
+    blocks::adopt(&chain)?;
+    blocks::convert(&chain)
 }
 
 /// Checks the hash at the end of a snapshot, and returns its header. `path` names the input in errors.
@@ -111,46 +88,12 @@ pub(crate) fn verify(mut input: impl Read, path: &Path) -> Result<ChainMeta, Sto
     Ok(meta)
 }
 
-/// Reads a snapshot into new environments, synced and closed when this returns.
-fn load(
+/// Reads the `wanted` shards of a snapshot into new environments of `generation`, and its chain into `chain` if that is given.
+/// Skips the rest, but checks the hash of the whole file. `expected` are the genesis hash and the number of shards.
+pub(crate) fn load(
     file: &Path,
+    chain: Option<&Env>,
     generation: &Generation,
-    old: &Database,
-    options: StoreOptions,
-) -> Result<ChainMeta, StorageError> {
-    let mut input = HashingReader::open(file)?;
-    let meta = input.header()?;
-    let expected = old.genesis.hash();
-    if meta.genesis != expected {
-        return Err(StorageError::AnotherSnapshotGenesis { got: meta.genesis, expected });
-    }
-    if usize::from(meta.shards) != old.shards.len() {
-        let problem = format!("{} state shards, expected {}", meta.shards, old.shards.len());
-        return Err(input.corrupt(&problem));
-    }
-    let open =
-        |path: &Path, tables| Env::open(path, tables, SyncMode::SafeNoSync, options.map_bytes_max);
-    let chain = open(&generation.chain(), CHAIN_TABLES)?;
-    input.tables(&chain, SNAPSHOT_CHAIN_TABLES)?;
-    let mut envs = vec![chain];
-    for shard in 0..old.shards.len() {
-        let env = open(&generation.shard(shard), SHARD_TABLES)?;
-        input.tables(&env, SHARD_TABLES)?;
-        envs.push(env);
-    }
-    if input.has_more()? {
-        input.tables(&envs[0], &[ACCESS_LISTS])?;
-    }
-    input.finish()?;
-    envs.iter().try_for_each(Env::sync)?;
-    Ok(meta)
-}
-
-/// Reads some shards of a snapshot into new environments and passes the rest over; the hash over all is
-/// checked. `expected` are the genesis hash and the number of shards.
-pub(crate) fn load_shards(
-    file: &Path,
-    folder: &Generation,
     expected: (B256, u8),
     wanted: &[usize],
     options: StoreOptions,
@@ -167,32 +110,50 @@ pub(crate) fn load_shards(
         let problem = format!("{} state shards, expected {}", meta.shards, expected.1);
         return Err(input.corrupt(&problem));
     }
-    SNAPSHOT_CHAIN_TABLES.iter().try_for_each(|_| input.skip_table())?;
+    input.tables(chain, FIRST_TABLES)?;
     for shard in 0..usize::from(meta.shards) {
-        if !wanted.contains(&shard) {
-            SHARD_TABLES.iter().try_for_each(|_| input.skip_table())?;
-            continue;
-        }
-        let path = folder.shard(shard);
-        let env = Env::open(&path, SHARD_TABLES, SyncMode::SafeNoSync, options.map_bytes_max)?;
-        input.tables(&env, SHARD_TABLES)?;
+        let open = || open_env(&generation.shard(shard), SHARD_TABLES, options);
+        let env = wanted.contains(&shard).then(open).transpose()?;
+        input.tables(env.as_ref(), SHARD_TABLES)?;
+        env.as_ref().map_or(Ok(()), Env::sync)?;
     }
     if input.has_more()? {
-        input.skip_table()?;
+        input.tables(chain, &[ACCESS_LISTS])?;
     }
     input.finish()?;
     Ok(meta)
 }
 
-/// The snapshots that an earlier release left in the directory, oldest first: names sort by log index.
-pub(crate) fn list_finished(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
-    let folder = dir.snapshots();
-    if !folder.exists() {
-        return Ok(Vec::new());
+/// Returns the snapshots that an earlier release left in the directory, oldest first. Their names are log indices.
+pub(crate) fn list(dir: &DataDir) -> Result<Vec<PathBuf>, StorageError> {
+    list_with_extension(dir, EXTENSION)
+}
+
+/// Deletes the snapshots in the directory that a log beginning at `first_index` does not continue. A repair can start from the
+/// others.
+pub(crate) fn remove_outdated(dir: &DataDir, first_index: u64) -> Result<(), StorageError> {
+    for path in list(dir)? {
+        let index = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+        if index.is_some_and(|index| index.saturating_add(1) < first_index) {
+            datadir::remove_dir(&path)?;
+        }
     }
-    let mut paths = datadir::list(&folder)?;
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
+    Ok(())
+}
+
+/// Returns the files in the directory's folder of snapshots that have an extension, sorted by name.
+pub(super) fn list_with_extension(
+    dir: &DataDir,
+    wanted: &str,
+) -> Result<Vec<PathBuf>, StorageError> {
+    let folder = dir.snapshots();
+    let mut paths = if folder.exists() { datadir::list(&folder)? } else { Vec::new() };
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted));
     Ok(paths)
+}
+
+fn open_env(path: &Path, tables: &[Table], options: StoreOptions) -> Result<Env, StorageError> {
+    Env::open(path, tables, SyncMode::SafeNoSync, options.map_bytes_max)
 }
 
 struct HashingReader<'a> {
@@ -251,8 +212,15 @@ impl<'a> HashingReader<'a> {
         ChainMeta::decode(&bytes, &format!("snapshot {}", self.path.display()))
     }
 
-    fn tables(&mut self, env: &Env, tables: &[Table]) -> Result<(), StorageError> {
-        tables.iter().try_for_each(|table| while_true(|| self.records(env, *table)))
+    /// Reads tables into `env`, or skips them if there is none.
+    fn tables(&mut self, env: Option<&Env>, tables: &[Table]) -> Result<(), StorageError> {
+        for &table in tables {
+            match env {
+                Some(env) => while self.records(env, table)? {},
+                None => self.skip_table()?,
+            }
+        }
+        Ok(())
     }
 
     /// Reads a table without keeping it.
@@ -319,9 +287,4 @@ impl<'a> HashingReader<'a> {
             Err(error) => Err(self.read_error(error)),
         }
     }
-}
-
-fn while_true(mut step: impl FnMut() -> Result<bool, StorageError>) -> Result<(), StorageError> {
-    while step()? {}
-    Ok(())
 }

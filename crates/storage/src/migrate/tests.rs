@@ -1,0 +1,310 @@
+//! Directories of format 3, also half converted, damaged or killed during their migration.
+
+use super::{blocks, log};
+use crate::{
+    BlockScrub, Identity, LogQuery, LogRecord, Maintenance, RaftLog, StorageError, Store,
+    StoreOptions,
+    chain::{Chain, ChainMeta, body::encode_body},
+    datadir::{DataDir, DirLock},
+    log::{
+        crash_tests::{crashing_child, kill_at},
+        frame::entry_checksum,
+    },
+    mdbx::env::Env,
+    state::shard::{Marker, Shard},
+    tables::*,
+};
+use alloy_consensus::{
+    Header, Sealable, SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered,
+};
+use alloy_primitives::{Address, B256, Log, Signature};
+use blockraft_primitives::{
+    ClusterGenesis, CommittedBlock, Receipt, SealedBlock, bloom_of, encode_receipts, receipts_root,
+    transactions_root,
+};
+use signet_libmdbx::SyncMode;
+use std::{fs, path::Path, sync::Arc};
+use tempfile::TempDir;
+
+const OPTIONS: StoreOptions = StoreOptions {
+    history_blocks: 0,
+    blocks_kept: u64::MAX,
+    map_bytes_max: 1 << 28,
+    is_durable: true,
+};
+const IDENTITY: Identity = Identity { cluster_id: B256::ZERO, node_id: 1 };
+/// The last block in the tables of format 3.
+const OLD_HEAD: usize = 5;
+
+/// The entries of the log of format 3: enough for three batches of the migration.
+fn old_entries() -> Vec<LogRecord> {
+    (5..15).map(|index| LogRecord { index, bytes: vec![index as u8; 1 << 20].into() }).collect()
+}
+
+fn old_env(dir: &Path) -> Env {
+    Env::open(&dir.join("log"), LOG_TABLES, SyncMode::Durable, OPTIONS.map_bytes_max).unwrap()
+}
+
+fn write_old_log(dir: &Path, version: u32, entries: &[LogRecord]) {
+    let env = old_env(dir);
+    let tx = env.write().unwrap();
+    for LogRecord { index, bytes } in entries {
+        let value = [&entry_checksum(*index, bytes).to_be_bytes(), &bytes[..]].concat();
+        tx.put(LOG_ENTRIES, &index.to_be_bytes(), &value).unwrap();
+    }
+    tx.put(LOG_META, b"version", &version.to_be_bytes()).unwrap();
+    tx.put(LOG_META, b"vote", b"v").unwrap();
+    tx.put(LOG_META, b"committed", b"c").unwrap();
+    tx.put(LOG_META, b"purged", b"\0\0\0\0\0\0\0\x04p").unwrap();
+    tx.put(LOG_META, b"needed", &9_u64.to_be_bytes()).unwrap();
+    tx.commit().unwrap();
+}
+
+/// The format and the number of entries, as an earlier release reads them.
+fn seen_by_an_earlier_release(dir: &Path) -> (u8, u64) {
+    let env = old_env(dir);
+    let tx = env.read().unwrap();
+    let version = tx.get(LOG_META, b"version").unwrap().unwrap()[3];
+    (version, tx.table_size(LOG_ENTRIES).unwrap().entries)
+}
+
+fn open_in(dir: &Path) -> Result<RaftLog, StorageError> {
+    log::open(&dir.join("log"), OPTIONS, &Arc::new(DirLock::take(dir).unwrap()))
+}
+
+#[track_caller]
+fn check_migrated(dir: &Path, expected: &[LogRecord]) {
+    let log = open_in(dir).unwrap();
+    assert!(log.read(0..u64::MAX, usize::MAX).unwrap() == expected);
+    let marks = [log.read_vote(), log.read_committed(), log.purged()];
+    assert_eq!((marks, log.read_needed()), ([b"v", b"c", b"p"].map(|m| Some(m.to_vec())), Some(9)));
+    let gap = log.append(&[LogRecord { index: 0, bytes: Default::default() }]).unwrap_err();
+    let next = 5 + expected.len() as u64;
+    assert!(matches!(gap, StorageError::LogGap { expected, .. } if expected == next), "{gap}");
+    assert_eq!(seen_by_an_earlier_release(dir), (4, 0));
+    assert!(!dir.join("log/format.tmp").exists());
+}
+
+#[test]
+fn the_migration_of_the_log_survives_a_kill_at_any_point() {
+    if let Some(dir) = crashing_child() {
+        return drop(open_in(&dir).unwrap());
+    }
+    let dir = TempDir::new().unwrap();
+    write_old_log(dir.path(), 3, &old_entries());
+    let copied = "log-migration-batch-copied";
+    for (point, hit) in [(copied, 1), (copied, 3), ("log-format-built", 1)] {
+        kill_at(point, hit, dir.path());
+        assert_eq!(seen_by_an_earlier_release(dir.path()), (3, 10), "{point} {hit}");
+    }
+    kill_at("log-format-replaced", 1, dir.path());
+    check_migrated(dir.path(), &old_entries());
+}
+
+#[test]
+fn an_old_log_without_entries_keeps_its_marks() {
+    let dir = TempDir::new().unwrap();
+    write_old_log(dir.path(), 3, &[]);
+    check_migrated(dir.path(), &[]);
+}
+
+#[test]
+fn other_formats_are_refused() {
+    for version in [2, 5] {
+        let dir = TempDir::new().unwrap();
+        write_old_log(dir.path(), version, &[]);
+        let error = open_in(dir.path()).unwrap_err().to_string();
+        assert!(error.contains(&format!("has format version {version}, expected 4")), "{error}");
+    }
+}
+
+fn genesis(gas_limit: u64) -> ClusterGenesis {
+    let json = format!(r#"{{"config":{{"chainId":7}},"gasLimit":"{gas_limit:#x}","alloc":{{}}}}"#);
+    ClusterGenesis::from_stored_json(json.as_bytes()).unwrap()
+}
+
+/// Returns the genesis block and seven more. Each of these has a transaction, and a log of the address that repeats its number.
+fn model() -> Vec<SealedBlock> {
+    let block = |header, transactions, receipts| SealedBlock {
+        header,
+        transactions,
+        receipts,
+        ommers: vec![],
+        withdrawals: None,
+    };
+    let mut blocks = vec![block(genesis(1 << 20).header, vec![], vec![])];
+    for number in 1..8 {
+        let unsigned = TxEip1559 { nonce: number, ..Default::default() };
+        let signed: TxEnvelope = unsigned.into_signed(Signature::test_signature()).into();
+        let transactions = vec![Arc::new(Recovered::new_unchecked(signed, Address::ZERO))];
+        let log = Log { address: Address::repeat_byte(number as u8), ..Default::default() };
+        let receipts = vec![Receipt { logs: vec![log], ..Default::default() }];
+        let header = Header {
+            number,
+            parent_hash: blocks.last().unwrap().hash(),
+            transactions_root: transactions_root(&transactions),
+            receipts_root: receipts_root(&transactions, &receipts),
+            logs_bloom: bloom_of(&receipts),
+            ..Default::default()
+        };
+        blocks.push(block(header.seal_slow(), transactions, receipts));
+    }
+    blocks
+}
+
+fn open_chain(dir: &Path) -> Chain {
+    Chain::open(&dir.join("chain"), OPTIONS).unwrap()
+}
+
+/// Moves the shards to `head`, and returns the position for the chain.
+fn set_head(dir: &Path, head: &SealedBlock) -> ChainMeta {
+    let (genesis, (number, hash)) = (genesis(1 << 20), (head.number(), head.hash()));
+    let shards = genesis.options.shards;
+    for index in 0..shards.into() {
+        let path = DataDir::new(dir).generation(0).shard(index);
+        let shard = Shard::open(&path, index, shards.into(), OPTIONS).unwrap();
+        shard.write(&[], &[], Marker { number, hash, oldest: number }).unwrap();
+    }
+    ChainMeta { genesis: genesis.hash(), shards, head: (number, hash), applied: Default::default() }
+}
+
+/// Creates a directory of format 3 with the blocks of [`model`] up to [`OLD_HEAD`].
+fn old_directory() -> TempDir {
+    let (dir, blocks) = (TempDir::new().unwrap(), model());
+    crate::init(dir.path(), &genesis(1 << 20), &IDENTITY).unwrap();
+    fs::remove_dir_all(dir.path().join("chain")).unwrap();
+    let log = old_env(dir.path());
+    let tx = log.write().unwrap();
+    tx.put(LOG_META, b"version", &3_u32.to_be_bytes()).unwrap();
+    tx.commit().unwrap();
+    let chain = open_chain(dir.path());
+    let tx = chain.env().write().unwrap();
+    for block in &blocks[..=OLD_HEAD] {
+        let (key, rlp) = (block.number().to_be_bytes(), alloy_rlp::encode(block.header.inner()));
+        tx.put(HEADERS, &key, &[&block.hash()[..], &rlp].concat()).unwrap();
+        tx.put(BODIES, &key, &encode_body(block)).unwrap();
+        tx.put(RECEIPTS, &key, &encode_receipts(&block.receipts)).unwrap();
+        tx.put(BLOCK_HASHES, &block.hash()[..], &key).unwrap();
+        for sent in &block.transactions {
+            tx.put(TRANSACTIONS, &sent.tx_hash()[..], &[&key[..], &[0; 4]].concat()).unwrap();
+        }
+    }
+    tx.put(CHAIN_META, b"state", &set_head(dir.path(), &blocks[OLD_HEAD]).encode()).unwrap();
+    tx.commit().unwrap();
+    dir
+}
+
+/// Returns the number of rows in each table of format 3.
+fn old_rows(dir: &Path) -> [u64; 6] {
+    let chain = open_chain(dir);
+    let tx = chain.env().read().unwrap();
+    blocks::TABLES.map(|table| tx.table_size(table).unwrap().entries)
+}
+
+/// Opens a directory, and checks that it has `expected` with a complete index, and no old row.
+#[track_caller]
+fn check_converted(dir: &Path, expected: &[SealedBlock]) {
+    let store = Store::open_with(dir, OPTIONS).unwrap();
+    assert_eq!(store.head(), expected.last().unwrap().header);
+    for (number, block) in (0..).zip(expected) {
+        assert_eq!(*store.block(number).unwrap().unwrap(), *block);
+        assert_eq!(store.number_of(&block.hash()).unwrap(), Some(number));
+        for sent in &block.transactions {
+            assert_eq!(store.transaction(sent.tx_hash()).unwrap().map(|at| at.block), Some(number));
+            let addresses = vec![Address::repeat_byte(number as u8)];
+            let query = LogQuery { addresses, from: 0, to: 9, ..Default::default() };
+            let found = store.blocks_with_logs(&query).unwrap();
+            assert_eq!(found.map(Result::unwrap).collect::<Vec<_>>(), [number]);
+        }
+    }
+    let (mut at, mut damage) = (BlockScrub::default(), Vec::new());
+    while store.scrub_blocks(&mut at, &mut damage).unwrap() {}
+    assert!(damage.is_empty(), "{damage:?}");
+    drop(store);
+    assert_eq!(old_rows(dir), [0; 6]);
+}
+
+#[test]
+fn the_migration_of_blocks_survives_a_kill_at_any_point() {
+    if let Some(dir) = crashing_child() {
+        return drop(Store::open_with(&dir, OPTIONS).unwrap());
+    }
+    // Each row has the format that an earlier release sees, and the rows that are left of the headers and of the transactions.
+    for (point, hit, expected) in [
+        ("log-format-built", 1, (3, 6, 5)),
+        ("blocks-files-written", 1, (4, 6, 5)),
+        ("blocks-migration-sealed", 1, (4, 6, 5)),
+        ("blocks-migration-rows-deleted", 1, (4, 0, 5)),
+        ("blocks-migration-rows-deleted", 5, (4, 0, 0)),
+    ] {
+        let dir = old_directory();
+        kill_at(point, hit, dir.path());
+        let (format, rows) = (seen_by_an_earlier_release(dir.path()).0, old_rows(dir.path()));
+        assert_eq!((format, rows[0], rows[4]), expected, "{point} {hit}");
+        check_converted(dir.path(), &model()[..=OLD_HEAD]);
+    }
+}
+
+#[test]
+fn a_half_converted_directory_with_newer_blocks_is_completed() {
+    for sealed in [1, 3, 6] {
+        let (dir, model) = (old_directory(), model());
+        let chain = open_chain(dir.path());
+        blocks::adopt(&chain).unwrap();
+        let newer = model[OLD_HEAD + 1..].iter().map(|block| CommittedBlock {
+            block: Arc::new(block.clone()),
+            diff: Arc::default(),
+            access_list: None,
+        });
+        let (newer, meta) = (newer.collect::<Vec<_>>(), set_head(dir.path(), &model[7]));
+        chain.write(&newer.iter().collect::<Vec<_>>(), &[], (None, None), &meta).unwrap();
+        if sealed > 1 {
+            let read = |number| blocks::values(&chain.env().read()?, number);
+            assert_eq!(chain.blocks.seal_from(sealed, read).unwrap(), sealed);
+        }
+        // The previous release deleted the rows of each segment as it sealed it.
+        let tx = chain.env().write().unwrap();
+        for number in 1..sealed {
+            for table in [HEADERS, BODIES, RECEIPTS] {
+                assert!(tx.delete(table, &number.to_be_bytes()).unwrap());
+            }
+        }
+        tx.commit().unwrap();
+        drop(chain);
+        check_converted(dir.path(), &model);
+    }
+}
+
+#[test]
+fn another_genesis_is_refused_before_any_irreversible_change() {
+    let dir = old_directory();
+    let refused = crate::init(dir.path(), &genesis(1 << 21), &IDENTITY).unwrap_err();
+    assert!(matches!(refused, StorageError::AnotherGenesis { .. }), "{refused}");
+    assert_eq!(seen_by_an_earlier_release(dir.path()).0, 3);
+    assert_eq!(old_rows(dir.path()), [6, 6, 6, 6, 5, 0]);
+}
+
+#[test]
+fn an_old_row_that_does_not_match_its_header_is_reported_and_healed() {
+    let intact = old_directory();
+    let donor = Store::open_with(intact.path(), OPTIONS).unwrap();
+    for table in [HEADERS, BODIES, RECEIPTS] {
+        let dir = old_directory();
+        let chain = open_chain(dir.path());
+        let tx = chain.env().write().unwrap();
+        let mut row = tx.get(table, &3u64.to_be_bytes()).unwrap().unwrap().to_vec();
+        let at = row.len() - 5;
+        row[at] ^= 1;
+        tx.put(table, &3u64.to_be_bytes(), &row).unwrap();
+        tx.commit().unwrap();
+        drop(chain);
+
+        let maintenance = Maintenance::open(dir.path(), OPTIONS).unwrap();
+        let damage = maintenance.scrub_blocks(|_| {}).unwrap();
+        assert_eq!(damage.iter().map(|d| d.block).collect::<Vec<_>>(), [Some(3)], "{}", table.name);
+        let healed = maintenance.repair_blocks(&mut |range| donor.block_records(range, 0).unwrap());
+        assert_eq!(healed.unwrap(), 1);
+        drop(maintenance);
+        check_converted(dir.path(), &model()[..=OLD_HEAD]);
+    }
+}
