@@ -269,7 +269,7 @@ async fn the_forks_that_are_in_force_and_that_are_to_come_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_harness_sends_blocks_as_rlp() {
+async fn a_harness_sends_blocks_as_rlp_or_execution_data() {
     let genesis = genesis();
     let (source, target) = (World::start(&genesis, 1).await, World::start(&genesis, 1).await);
     let (from, to) = (source.client(1), target.client(1));
@@ -281,14 +281,20 @@ async fn a_harness_sends_blocks_as_rlp() {
 
     let bytes: Bytes = serde_json::from_value(rlp.clone()).unwrap();
     let mut emptied: Block<TxEnvelope> = alloy_rlp::decode_exact(bytes).unwrap();
+    let (payload, sidecar) = alloy_rpc_types_engine::ExecutionPayload::from_block_slow(&emptied);
+    let data = json!(alloy_rpc_types_engine::ExecutionData { payload, sidecar });
+    let mut changed = data.clone();
+    changed["payload"]["transactions"] = json!([]);
     emptied.body.transactions.clear();
-    for wrong in
-        [json!(Bytes::from(alloy_rlp::encode(emptied))), json!({ "block": rlp, "bal": "0xc0" })]
-    {
+    for wrong in [
+        json!(Bytes::from(alloy_rlp::encode(emptied))),
+        json!({ "block": rlp, "bal": "0xc0" }),
+        changed,
+    ] {
         assert_eq!(to.result("reth_newPayload", json!([wrong])).await["status"], "INVALID");
     }
     assert_eq!(to.code("reth_newPayload", json!(["0x01"])).await, -32602);
-    for params in [json!([rlp, true, null]), json!([{ "block": rlp }])] {
+    for params in [json!([data]), json!([rlp, true, null]), json!([{ "block": rlp }])] {
         let status = to.result("reth_newPayload", params).await;
         assert_eq!(
             (&status["status"], &status["latestValidHash"]),

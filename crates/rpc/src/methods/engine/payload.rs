@@ -100,6 +100,17 @@ impl PayloadParam {
         self,
         beside: PayloadExtras,
     ) -> Result<(B256, Block<TxEnvelope>), PayloadError> {
+        let requests_hash = beside.requests.map(|list| Requests::new(list).requests_hash());
+        self.into_block_with(beside.versioned_hashes, beside.beacon_root, requests_hash)
+    }
+
+    /// Converts the payload like [`Self::into_block`], for a caller that may have only the hash of the requests.
+    pub(super) fn into_block_with(
+        self,
+        versioned_hashes: Option<Vec<B256>>,
+        parent_beacon_block_root: Option<B256>,
+        requests_hash: Option<B256>,
+    ) -> Result<(B256, Block<TxEnvelope>), PayloadError> {
         let transactions = decode_transactions(&self.transactions)?;
         let header = Header {
             parent_hash: self.parent_hash,
@@ -122,8 +133,8 @@ impl PayloadParam {
             withdrawals_root: self.withdrawals.as_deref().map(calculate_withdrawals_root),
             blob_gas_used: self.blob_gas_used,
             excess_blob_gas: self.excess_blob_gas,
-            parent_beacon_block_root: beside.beacon_root,
-            requests_hash: beside.requests.map(|list| Requests::new(list).requests_hash()),
+            parent_beacon_block_root,
+            requests_hash,
             block_access_list_hash: self.block_access_list.map(keccak256),
             slot_number: self.slot_number,
             ..Header::default()
@@ -133,7 +144,7 @@ impl PayloadParam {
             let (got, expected) = (self.block_hash, hash);
             return Err(PayloadError::BlockHash { got, expected });
         }
-        if let Some(expected) = beside.versioned_hashes {
+        if let Some(expected) = versioned_hashes {
             let hashes = transactions.iter().filter_map(|tx| tx.blob_versioned_hashes()).flatten();
             if !hashes.eq(&expected) {
                 return Err(PayloadError::VersionedHashes);

@@ -1,8 +1,8 @@
-//! reth's variants of the Engine API, which benchmark harnesses call: a block as RLP, and no versions.
+//! reth's variants of the Engine API, which benchmark harnesses call: a block as RLP or as `ExecutionData`, and no versions.
 
 use super::{
     methods::Engine,
-    payload::{PayloadError, decode_access_list},
+    payload::{PayloadError, PayloadParam, decode_access_list},
 };
 use crate::{
     context::api::Api,
@@ -10,20 +10,30 @@ use crate::{
     methods::{module::Module, params::Deferred},
 };
 use alloy_consensus::{Block, TxEnvelope, proofs::calculate_transaction_root};
-use alloy_primitives::{Bytes, keccak256};
-use alloy_rpc_types_engine::{ForkchoiceState, PayloadStatus, PayloadStatusEnum};
+use alloy_eips::eip7928::BlockAccessList;
+use alloy_primitives::{B256, Bytes, keccak256};
+use alloy_rpc_types_engine::{
+    ExecutionPayloadSidecar, ForkchoiceState, PayloadStatus, PayloadStatusEnum,
+};
 use blockraft_api::EngineCall;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A block's RLP, alone or with that of its access list.
+/// A block's RLP, alone or with that of its access list, or alloy's `ExecutionData`.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a block's RLP, or an object with `block` and `bal`")]
+#[serde(
+    untagged,
+    expecting = "a block's RLP, or an object with `block` and `bal` or with `payload` and `sidecar`"
+)]
 enum BlockParam {
     Alone(Bytes),
     WithList { block: Bytes, bal: Option<Bytes> },
+    ExecutionData { payload: Box<PayloadParam>, sidecar: ExecutionPayloadSidecar },
 }
+
+/// A block with its hash and its access list, or the reason why it is invalid.
+type Decoded = Result<(B256, Block<TxEnvelope>, Option<BlockAccessList>), PayloadError>;
 
 /// The block, and whether to wait for persistence and for caches. Both flags are irrelevant here: a block is reported valid only
 /// once it is in a majority's log, and no cache is locked.
@@ -52,28 +62,16 @@ async fn new_payload(
     engine: Engine,
     params: Deferred<Params>,
 ) -> RpcResult<TimedStatus> {
-    let decoded = api.workers.read(move || {
-        let (rlp, list) = match params.parse()?.0 {
-            BlockParam::Alone(block) => (block, None),
-            BlockParam::WithList { block, bal } => (block, bal),
-        };
-        let block: Block<TxEnvelope> =
-            alloy_rlp::decode_exact(rlp).map_err(|error| RpcError::invalid_argument(0, error))?;
-        let is_other = list
-            .as_ref()
-            .is_some_and(|list| Some(keccak256(list)) != block.header.block_access_list_hash);
-        let list = if is_other {
-            Err(PayloadError::OtherAccessList)
-        } else {
-            decode_access_list(list.as_ref())
-        };
-        let list = list.and_then(|list| check_body(&block).map(|()| list));
-        Ok((block.header.hash_slow(), Box::new(block), list))
+    let decoded = api.workers.read(move || match params.parse()?.0 {
+        BlockParam::Alone(block) => decode_rlp(&block, None),
+        BlockParam::WithList { block, bal } => decode_rlp(&block, bal.as_ref()),
+        BlockParam::ExecutionData { payload, sidecar } => Ok(decode_payload(*payload, &sidecar)),
     });
-    let (hash, block, access_list) = decoded.await?;
+    let decoded = decoded.await?;
     let began = Instant::now();
-    let status = match access_list {
-        Ok(access_list) => {
+    let status = match decoded {
+        Ok((hash, block, access_list)) => {
+            let block = Box::new(block);
             engine.ask(|reply| EngineCall::NewPayload { hash, block, access_list, reply }).await?
         }
         Err(error) => PayloadStatus::from_status(PayloadStatusEnum::Invalid {
@@ -85,6 +83,28 @@ async fn new_payload(
         latency_us: began.elapsed().as_micros() as u64,
         persistence_wait_us: 0,
     })
+}
+
+fn decode_rlp(rlp: &[u8], list: Option<&Bytes>) -> RpcResult<Decoded> {
+    let block: Block<TxEnvelope> =
+        alloy_rlp::decode_exact(rlp).map_err(|error| RpcError::invalid_argument(0, error))?;
+    if list.is_some_and(|list| Some(keccak256(list)) != block.header.block_access_list_hash) {
+        return Ok(Err(PayloadError::OtherAccessList));
+    }
+    Ok(decode_access_list(list).and_then(|list| {
+        check_body(&block)?;
+        Ok((block.header.hash_slow(), block, list))
+    }))
+}
+
+fn decode_payload(payload: PayloadParam, sidecar: &ExecutionPayloadSidecar) -> Decoded {
+    let list = decode_access_list(payload.block_access_list.as_ref())?;
+    let (hash, block) = payload.into_block_with(
+        sidecar.versioned_hashes().cloned(),
+        sidecar.parent_beacon_block_root(),
+        sidecar.requests_hash(),
+    )?;
+    Ok((hash, block, list))
 }
 
 /// Checks that the body matches the header. A mismatching body must not reach the engine, which would cache the hash of a possibly
