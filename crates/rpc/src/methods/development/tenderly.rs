@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use alloy_eips::BlockId;
-use alloy_primitives::{Address, B256, Bytes, U64, U256, keccak256, logs_bloom};
+use alloy_primitives::{Address, B256, Bytes, U64, U256, address, logs_bloom};
 use alloy_rpc_types_eth::{BlockOverrides, TransactionRequest, state::StateOverride};
 use alloy_rpc_types_trace::parity::{Action, TraceType, TransactionTrace};
 use blockraft_api::Quantity;
@@ -27,6 +27,9 @@ use tokio::sync::Mutex;
 
 /// The widths in bits in which tokens store a balance, widest first.
 const BALANCE_WIDTHS: [usize; 7] = [256, 255, 224, 128, 112, 96, 64];
+
+/// The sender and recipient of the transactions that stand for changes. Its last bytes spell "tenderly".
+const RECORDER: Address = address!("0xffffffffffffffffffffffff74656e6465726c79");
 
 /// Keeps concurrent additions to a token balance from reading the same old value.
 static ADDITIONS: Mutex<()> = Mutex::const_new(());
@@ -92,20 +95,20 @@ fn register_tokens(module: &mut Module) {
             for holder in holders.0 {
                 api.set_token_balance(token, holder, amount).await?;
             }
-            Ok(change_hash(&api))
+            record_change(&api).await
         },
     );
     module.add_async(
         "tenderly_addErc20Balance",
         |api, (token, holders, amount): (Address, Addresses, U256)| async move {
-            let _turn = ADDITIONS.lock().await;
+            let _guard = ADDITIONS.lock().await;
             for holder in holders.0 {
                 let sum = api.token_balance(token, holder).await?.checked_add(amount);
                 let sum =
                     sum.ok_or_else(|| RpcError::invalid_argument(2, "the balance would overflow"))?;
                 api.set_token_balance(token, holder, sum).await?;
             }
-            Ok(change_hash(&api))
+            record_change(&api).await
         },
     );
     module.add_async(
@@ -115,7 +118,7 @@ fn register_tokens(module: &mut Module) {
                 let amounts = BALANCE_WIDTHS.map(|bits| U256::MAX >> (256 - bits));
                 api.set_token_balance_to_any(token, holder, amounts.to_vec()).await?;
             }
-            Ok(change_hash(&api))
+            record_change(&api).await
         },
     );
 }
@@ -123,14 +126,15 @@ fn register_tokens(module: &mut Module) {
 async fn edit_each(api: Arc<Api>, addresses: Addresses, edit: AccountEdit) -> RpcResult<B256> {
     let edits = addresses.0.into_iter().map(|address| AccountEdit { address, ..edit.clone() });
     api.edit(edits.collect()).await?;
-    Ok(change_hash(&api))
+    record_change(&api).await
 }
 
-/// Returns a hash that identifies the last change. Tenderly makes a transaction for each change; here there is none.
-fn change_hash(api: &Api) -> B256 {
-    keccak256(
-        [api.store.head().hash().as_slice(), &api.store.development().index.to_be_bytes()].concat(),
-    )
+/// Sends the transaction that stands for a change, as Tenderly does, and returns its hash. Clients wait for its receipt.
+async fn record_change(api: &Arc<Api>) -> RpcResult<B256> {
+    let funds = Some(U256::from(u128::MAX));
+    api.edit(vec![AccountEdit { address: RECORDER, balance: funds, ..AccountEdit::default() }])
+        .await?;
+    api.send(TransactionRequest::default().from(RECORDER).to(RECORDER), true).await
 }
 
 type SimulationParams =
