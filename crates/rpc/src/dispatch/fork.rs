@@ -5,6 +5,7 @@
 
 mod otterscan;
 mod ranges;
+mod search;
 
 use super::{Service, as_call};
 use crate::{
@@ -43,6 +44,8 @@ enum Route {
     ExplorerBlock,
     /// An explorer's method that names a transaction.
     ExplorerTrace,
+    /// An explorer's search for the transactions of an address.
+    ExplorerSearch,
     /// The method would have to enumerate the upstream's state.
     Listing,
 }
@@ -74,6 +77,7 @@ fn route_of(method: &str) -> Option<Route> {
         "erigon_getHeaderByNumber" | "ots_hasCode" | "ots_getBlockDetails" | "ots_getBlockDetailsByHash"
         | "ots_getBlockTransactions" => Route::ExplorerBlock,
         "ots_traceTransaction" | "ots_getInternalOperations" | "ots_getTransactionError" => Route::ExplorerTrace,
+        "ots_searchTransactionsBefore" | "ots_searchTransactionsAfter" => Route::ExplorerSearch,
         "debug_accountRange" | "debug_storageRangeAt" => Route::Listing,
         _ => return None,
     })
@@ -107,6 +111,7 @@ impl<S: Service> Fork<S> {
             Route::Range => return self.route_range(base, call).await,
             Route::ExplorerBlock => return self.route_explorer_block(base, call).await,
             Route::ExplorerTrace => return self.route_explorer_trace(base, call).await,
+            Route::ExplorerSearch => return self.route_explorer_search(base, call).await,
             Route::Listing => {
                 return Err(RpcError::server(
                     "a fork cannot list the state of the chain that it continues",

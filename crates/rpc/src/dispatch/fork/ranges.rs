@@ -176,7 +176,7 @@ impl<S: Service> Fork<S> {
         raw_json(&history).map(Some)
     }
 
-    async fn local<T: DeserializeOwned>(&self, call: Call) -> RpcResult<T> {
+    pub(super) async fn local<T: DeserializeOwned>(&self, call: Call) -> RpcResult<T> {
         let request = Request::owned(call.method, Some(raw_json(&call.params)?), Id::Number(0));
         let response = self.inner.call(request).await.into_json();
         match decode::<Response<'_, &RawValue>>(response.get())?.payload {

@@ -1,0 +1,88 @@
+//! Otterscan's address searches, joined across the forked block. Standard methods cannot find the transactions of an address, so
+//! the older part is there only if the upstream has Otterscan's methods.
+
+use super::{Fork, Routed, Service, old_number, ranges::decode};
+use crate::{error::RpcResult, methods::module::raw_json};
+use alloy_primitives::Address;
+use blockraft_api::Quantity;
+use blockraft_fork::{Base, Call};
+use serde::{Deserialize, Serialize};
+use serde_json::{json, value::RawValue};
+
+/// The result of a search, the newest transaction first.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Page {
+    txs: Vec<Box<RawValue>>,
+    receipts: Vec<Box<RawValue>>,
+    /// Whether no newer transaction exists.
+    first_page: bool,
+    /// Whether no older transaction exists.
+    last_page: bool,
+}
+
+impl Page {
+    fn followed_by(mut self, older: Self) -> Self {
+        self.txs.extend(older.txs);
+        self.receipts.extend(older.receipts);
+        Self { last_page: older.last_page, ..self }
+    }
+}
+
+impl<S: Service> Fork<S> {
+    pub(super) async fn route_explorer_search(&self, base: &Base, call: Call) -> Routed {
+        let Ok((address, Quantity(block), Quantity(size))) =
+            <(Address, Quantity, Quantity)>::deserialize(&call.params)
+        else {
+            return Ok(None);
+        };
+        let forked = base.origin().number;
+        let search = |block: u64, found: usize| {
+            Call::new(&call.method, json!([address, block, size.saturating_sub(found as u64)]))
+        };
+        let is_full = |page: &Page| page.txs.len() as u64 >= size;
+        if call.method == "ots_searchTransactionsBefore" {
+            let newer: Page = self.local(search(block, 0)).await?;
+            if !newer.last_page {
+                return raw_json(&newer).map(Some);
+            }
+            let below = if block == 0 { forked + 1 } else { block.min(forked + 1) };
+            // A full page asks for one transaction, to learn whether it is the last page.
+            let found = newer.txs.len().min(size.saturating_sub(1) as usize);
+            return raw_json(&match old_page(base, search(below, found)).await? {
+                Some(older) if is_full(&newer) => Page { last_page: older.txs.is_empty(), ..newer },
+                Some(older) => newer.followed_by(older),
+                None => newer,
+            })
+            .map(Some);
+        }
+        if block >= forked {
+            return Ok(None);
+        }
+        let Some(older) = old_page(base, search(block, 0)).await? else { return Ok(None) };
+        if !older.first_page {
+            return raw_json(&older).map(Some);
+        }
+        let found = older.txs.len().min(size.saturating_sub(1) as usize);
+        let newer: Page = self.local(search(forked, found)).await?;
+        raw_json(&match is_full(&older) {
+            true => Page { first_page: newer.txs.is_empty(), ..older },
+            false => newer.followed_by(older),
+        })
+        .map(Some)
+    }
+}
+
+/// Returns the upstream's page without the transactions above the forked block; `None` if it lacks the method.
+async fn old_page(base: &Base, call: Call) -> RpcResult<Option<Page>> {
+    let mut page: Page = match base.call_cached(call, |_| true).await {
+        Err(error) if error.is_unsupported() => return Ok(None),
+        page => decode(page?.get())?,
+    };
+    let count = page.txs.len();
+    for list in [&mut page.txs, &mut page.receipts] {
+        list.retain(|item| old_number(base, item.get(), "blockNumber").is_some());
+    }
+    page.first_page |= page.txs.len() < count;
+    Ok(Some(page))
+}
