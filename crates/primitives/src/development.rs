@@ -22,7 +22,7 @@ use alloy_primitives::{Address, B256, Bytes, KECCAK256_EMPTY, U256, keccak256};
 use edits::EditedBlocks;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
 
@@ -81,9 +81,9 @@ pub enum DevelopmentCommand {
     DropTransactions(Option<Address>),
     /// Change the chain id. Only `blockraft anvil` proposes it.
     SetChainId(u64),
-    /// Append blocks of a saved state, without running them. Only `blockraft anvil` proposes it.
+    /// Append blocks of a saved state, without running them.
     Restore(Vec<RestoredBlock>),
-    /// Replace a temporary chain by the one of this genesis file. Only `blockraft anvil` proposes it.
+    /// Replace a temporary chain or a lasting fork by the chain of this genesis file.
     Restart(String),
 }
 
@@ -139,6 +139,9 @@ pub struct AccountEdit {
     /// Slots and their values.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub storage: Vec<(U256, U256)>,
+    /// The account stays even if it becomes empty, because it may have storage on the upstream. Only temporary forks set this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_storage: bool,
 }
 
 /// The result of a command.
@@ -452,9 +455,12 @@ pub fn changes_of(
         }
         storage.extend(edit.storage.iter().copied());
     }
+    let kept: BTreeSet<_> =
+        edits.iter().filter(|edit| edit.keeps_storage).map(|edit| edit.address).collect();
     let change = |(address, (account, storage)): (Address, (Account, BTreeMap<U256, U256>))| {
-        let keeps_storage =
-            storage.values().any(|value| !value.is_zero()) || state.has_storage(address)?;
+        let keeps_storage = kept.contains(&address)
+            || storage.values().any(|value| !value.is_zero())
+            || state.has_storage(address)?;
         let is_none = account.is_empty() && !keeps_storage;
         let storage = storage.into_iter().map(|(slot, value)| SlotChange { slot, value });
         Ok(AccountDiff {

@@ -303,6 +303,7 @@ fn development() -> DevelopmentEntry {
         earned: U256::from(7),
         code: Some(Bytes::from_static(&hex!("6001"))),
         storage: vec![(U256::ZERO, U256::from(300))],
+        keeps_storage: false,
     };
     DevelopmentEntry { now_ms: 1_700_000_000_000, command: DevelopmentCommand::Edit(vec![edit]) }
 }

@@ -288,7 +288,11 @@ impl Api {
         self.develop(Command::Set(control)).await.map(drop)
     }
 
-    async fn edit(&self, edits: Vec<AccountEdit>) -> RpcResult<()> {
+    async fn edit(&self, mut edits: Vec<AccountEdit>) -> RpcResult<()> {
+        // The log of a lasting fork may be read by members of earlier releases, which lack the field.
+        if self.fork().is_some_and(|base| !base.is_lasting()) {
+            edits.iter_mut().for_each(|edit| edit.keeps_storage = true);
+        }
         self.develop(Command::Edit(edits)).await.map(drop)
     }
 
