@@ -23,6 +23,7 @@ use flate2::read::GzDecoder;
 use std::{
     collections::BTreeMap,
     io::{Cursor, Read},
+    iter::once,
     mem::take,
     sync::Arc,
 };
@@ -114,12 +115,11 @@ impl Loader {
     /// Selects the blocks to append, and reconciles the accounts with the chain. Blocking.
     fn prepare(mut self, height: u64) -> RpcResult<Self> {
         let (store, index) = (&self.api.store, &mut self.state.index);
-        if self.api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
-            index.blocks.clear();
-            return Ok(self);
-        }
         let head = store.head_number();
         index.blocks.retain(|number, _| (head + 1..=height).contains(number));
+        if self.api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
+            return Ok(self);
+        }
         // anvil never lowers a nonce: the transactions of the chain stay.
         let view = store.view(head)?;
         for (address, account) in &mut index.accounts {
@@ -154,6 +154,13 @@ impl Loader {
                 .await?;
                 self = loader;
                 let Some(first) = blocks.first() else { break };
+                let times = blocks.iter().map(|block| block.header.timestamp);
+                if !api.spec().rules().allows_past_timestamps
+                    && !once(api.store.head().timestamp).chain(times).is_sorted()
+                {
+                    self.abandon_blocks("a block is older than its parent");
+                    break;
+                }
                 is_clock_moved |=
                     mine_up_to(&api, first.header.number - 1, first.header.timestamp).await?;
                 match api.development()?.carry_out(Command::Restore(blocks)).await? {
