@@ -48,6 +48,8 @@ pub struct ForkOptions {
     pub known: Vec<BaseValue>,
     /// Keys that are fetched at the start, so that transfers between local accounts never need the upstream.
     pub preload: Vec<blockraft_fork::Key>,
+    /// Opens the chains at the upstream's other blocks, for a reset.
+    pub opener: Option<Arc<dyn blockraft_api::ForkOpener>>,
 }
 
 /// Options for the connections to other members, and for Raft.

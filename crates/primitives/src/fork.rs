@@ -29,6 +29,12 @@ pub struct ForkedBlock {
     /// The time at which the fork's clock showed the block's timestamp, milliseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_at_ms: Option<u64>,
+    /// The number of the block at which the fork first began, if it has been reset to another block.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_number: Option<u64>,
+    /// The hashes of the first genesis' block and rules, if the fork has been reset. The cluster's id is still derived from them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_hashes: Option<[B256; 2]>,
 }
 
 /// A value of the base as the log and the store hold it. The fork crate gives key and bytes their meaning.

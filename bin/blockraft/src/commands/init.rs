@@ -122,6 +122,7 @@ pub(crate) fn prepare_from(
     cluster_name: &str,
 ) -> anyhow::Result<ClusterGenesis> {
     let prepared = read_genesis(file).and_then(adapt).and_then(|genesis| {
+        let genesis = same_fork_at_other_block(datadir, &genesis).unwrap_or(genesis);
         prepare(datadir, &genesis, node_id, cluster_name)?;
         Ok(genesis)
     });
@@ -285,7 +286,8 @@ pub(crate) fn prepare(
         let there = blockraft_storage::read_rules(datadir, earlier.header.state_root);
         there.is_ok_and(|there| there.hash() == earlier.hash())
     });
-    let genesis = earlier.as_ref().unwrap_or(genesis);
+    let stored = earlier.or_else(|| same_fork_at_other_block(datadir, genesis));
+    let genesis = stored.as_ref().unwrap_or(genesis);
     let identity = identity(genesis, node_id, cluster_name)?;
     blockraft_storage::init(datadir, genesis, &identity).map_err(|error| {
         let others = match &error {
@@ -298,6 +300,14 @@ pub(crate) fn prepare(
             .context(format!("cannot initialise {}{others}", datadir.display()))
     })?;
     record_cluster_name(datadir, cluster_name)
+}
+
+/// Returns a directory's genesis if it differs from `given` only by resets of their fork.
+fn same_fork_at_other_block(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
+    let given_first = given.options.fork.as_ref()?.first_hashes;
+    let there = blockraft_storage::read_genesis(datadir).ok()??;
+    let was_reset = given_first.or(there.options.fork.as_ref()?.first_hashes).is_some();
+    (was_reset && identifying_hashes(&there) == identifying_hashes(given)).then_some(there)
 }
 
 fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {
@@ -377,12 +387,18 @@ pub(crate) fn listening(address: &str) -> String {
 /// The id of a cluster: a hash of block 0, the cluster's name, and the chain id and forks, which block 0 does not contain. Options of
 /// `config.blockraft` are left out.
 pub(crate) fn cluster_id(genesis: &ClusterGenesis, cluster_name: &str) -> B256 {
+    let [block, rules] = identifying_hashes(genesis);
+    keccak256([block.as_slice(), rules.as_slice(), cluster_name.as_bytes()].concat())
+}
+
+/// Returns the hashes of a genesis' block and rules. A fork that was reset to another block keeps those of its first genesis.
+pub(crate) fn identifying_hashes(genesis: &ClusterGenesis) -> [B256; 2] {
+    if let Some(first) = genesis.options.fork.as_ref().and_then(|forked| forked.first_hashes) {
+        return first;
+    }
     let mut rules = genesis.genesis.config.clone();
     rules.extra_fields.remove("blockraft");
-    let rules = serde_json::to_vec(&rules).expect("it was read from JSON");
-    keccak256(
-        [genesis.hash().as_slice(), keccak256(rules).as_slice(), cluster_name.as_bytes()].concat(),
-    )
+    [genesis.hash(), keccak256(serde_json::to_vec(&rules).expect("it was read from JSON"))]
 }
 
 #[cfg(test)]

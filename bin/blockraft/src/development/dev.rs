@@ -11,7 +11,7 @@ use crate::{
     development::{
         activity,
         banner::{self, Banner, EngineEndpoint, RunningNode},
-        fork::{LastingFork, first_forked_block},
+        fork::LastingFork,
     },
     system::{
         memory,
@@ -51,7 +51,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
     let block_time_ms = args.chain.block_time.map_or(0, |t| t.0);
     let runtime = runtime()?;
     let plain = init::development_genesis(&args.chain, &accounts, Some(block_time_ms))?;
-    let genesis = init::existing_genesis(&datadir, &args.chain, plain.clone(), &mut accounts)?;
+    let genesis = init::existing_genesis(&datadir, &args.chain, plain, &mut accounts)?;
     let chain = LastingFork::of_development(
         (&args.fork, &args.chain),
         genesis,
@@ -59,7 +59,6 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         (&datadir, rpc_addr),
     );
     let chain = runtime.block_on(chain)?;
-    let fork_opener = chain.opener((&args.chain, plain), &accounts, &datadir);
     let (fork_summary, LastingFork { genesis, options: fork }) = (chain.summary(), chain);
     accounts::read_balances(&genesis.accounts, &mut accounts);
     let is_silent = args.silent || format == OutputFormat::Json;
@@ -78,9 +77,9 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
         test_key: args.key.parse()?,
+        fork_opener: fork.opener.clone(),
         fork,
         base: None,
-        fork_opener,
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;
@@ -144,12 +143,7 @@ impl DevNode {
     /// Starts the node and waits until it accepts transactions. Also returns its address for other nodes. Clients are held until
     /// the caller admits them, because scripts start as soon as the port responds.
     pub(crate) async fn start(&self) -> anyhow::Result<(Node, SocketAddr)> {
-        // After a reset, the cluster id no longer follows from the genesis.
-        if first_forked_block(&self.datadir).is_none()
-            || !blockraft_storage::has_chain(&self.datadir)
-        {
-            init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
-        }
+        init::prepare(&self.datadir, &self.genesis, 1, DEFAULT_CLUSTER_NAME)?;
         warn_of_replays(&self.genesis, self.rpc_addr);
         let engine_addr = self.engine_api.as_ref().map_or(self.rpc_addr, |engine| engine.listen);
         let raft_addr = ports::any_free(&[self.rpc_addr.port(), engine_addr.port()])?;

@@ -8,7 +8,6 @@ mod reset;
 mod rules;
 
 pub(crate) use lasting::{LastingFork, for_genesis_file, options_of_stored};
-pub(crate) use reset::first_forked_block;
 
 use crate::{cli::ForkArgs, system::output};
 use alloy_eips::eip7840::BlobParams;

@@ -12,7 +12,7 @@ use blockraft_primitives::{
     AdmissionId, AppliedPosition, ClusterGenesis, SettingsRecord, StateDiff, StateError,
     StateReader, Transaction, limits::FORK_BUILD_WAIT_MS, localize,
 };
-use blockraft_storage::{AppliedStep, StateView};
+use blockraft_storage::{AppliedStep, StateView, transfer::Staged};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl Chain {
@@ -33,6 +33,21 @@ impl Chain {
         before: &impl StateReader,
     ) -> Result<StateDiff, StateError> {
         if self.fork().is_some() { localize(diff, before) } else { Ok(diff) }
+    }
+
+    /// Switches the store to pulled state. If a reset has moved the fork to another block, the base is replaced with it.
+    pub(super) fn install_with_base(&self, staged: Staged) -> Result<(), NodeError> {
+        let origin = Origin::of_genesis(&staged.store().genesis());
+        let moved = self.fork().zip(origin).filter(|(old, new)| old.origin().hash != new.hash);
+        let Some((old, origin)) = moved else { return Ok(self.store.install(staged)?) };
+        let stored = self.store.base_values();
+        let (base, unlogged) =
+            old.at_origin(origin, Vec::new(), Box::new(move |key| stored.get(key)));
+        staged.store().set_base(Arc::new(base.clone()));
+        self.store.install(staged)?;
+        self.set_fork(Some(base));
+        old.hand_over(unlogged);
+        Ok(())
     }
 
     /// Replaces the chain with a new one, or returns the reason why it cannot. A temporary fork's base comes from `next_base`,

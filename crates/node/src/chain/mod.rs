@@ -438,7 +438,7 @@ impl Chain {
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
         let from = self.store.head().number;
-        self.store.install(staged)?;
+        self.install_with_base(staged)?;
         self.finality.send_replace(self.store.finality());
         self.trie.reopen(&mut trie)?;
         let before = std::mem::replace(&mut *pool, restore_pool(&self.store)?);

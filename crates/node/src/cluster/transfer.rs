@@ -344,7 +344,11 @@ impl TransferTask {
         donors: &[(NodeId, Summary)],
         run: &Run,
     ) -> Result<(NodeId, Download), TransferError> {
-        let ranked = run.attempts.lock().rank(donors);
+        // The last donor is the leader. A member that has not applied the reset of a fork has another genesis.
+        let genesis = donors.last().map(|(_, summary)| summary.genesis);
+        let mut current = donors.to_vec();
+        current.retain(|(_, summary)| Some(summary.genesis) == genesis);
+        let ranked = run.attempts.lock().rank(&current);
         let refused = |donor: NodeId| run.attempts.lock().note_refusal(donor);
         if let Some(download) = self.store().resume_download()? {
             for (donor, summary) in &ranked {
@@ -362,6 +366,14 @@ impl TransferTask {
         let summaries: Vec<Summary> = ranked.iter().map(|(_, summary)| *summary).collect();
         let no_donor = || unavailable("no member serves the state");
         let base = choose_base(&summaries, self.store().history_blocks()).ok_or_else(no_donor)?;
+        let own = self.store().genesis();
+        if own.options.fork.is_some() && genesis != Some(own.hash()) {
+            let (donor, _) = *ranked.iter().find(|(_, it)| it.head >= base).ok_or_else(no_donor)?;
+            tracing::info!("the fork was reset to another block: pulling its genesis");
+            *run.meter.lock() = Meter::default();
+            let download = self.store().begin_download_after_reset(&mut self.source(donor), base);
+            return Ok((donor, download.inspect_err(|_| refused(donor))?));
+        }
         let limit = run.attempts.lock().reuse_limit();
         // The best donor lets this member keep the most, and then has the longest history.
         let mut best: Option<((Reuse, bool), NodeId, DownloadPlan)> = None;
@@ -387,7 +399,10 @@ impl TransferTask {
         download: &Download,
     ) -> Result<bool, TransferError> {
         let (base, next) = (download.plan().base, download.next_block()?);
-        if summary.oldest_state > download.oldest_needed()? || summary.head < base.0 {
+        if summary.genesis != download.plan().genesis
+            || summary.oldest_state > download.oldest_needed()?
+            || summary.head < base.0
+        {
             return Ok(false);
         }
         let mut source = self.source(donor);

@@ -74,6 +74,11 @@ impl DevelopmentService {
         command: DevelopmentCommand,
     ) -> Result<DevelopmentOutcome, DevelopmentError> {
         if let Some(base) = self.chain.fork() {
+            if matches!(command, DevelopmentCommand::Restart(_))
+                && let Err(reason) = fork::check_reset(&self.chain.store, &self.peers).await
+            {
+                return Ok(DevelopmentOutcome::Refused(reason));
+            }
             // Applying the entry must not depend on the upstream.
             let accounts =
                 self.chain.store.non_local_accounts(command.edits().map(|edit| edit.address));

@@ -56,6 +56,11 @@ impl Store {
         accounts.filter(|address| !is_local(*address)).collect()
     }
 
+    /// Returns whether this is a fork that has been reset to another block.
+    pub fn was_fork_reset(&self) -> bool {
+        self.genesis().options.fork.as_ref().is_some_and(|forked| forked.first_hashes.is_some())
+    }
+
     /// Makes views read `base` wherever the store has neither a value nor a mark. Called once, before the first view.
     pub fn set_base(&self, base: Arc<dyn StateReader>) {
         self.database().base.set(ForkBase(base)).expect("a chain has one base");
@@ -71,7 +76,9 @@ impl Store {
     ) -> Result<(), StorageError> {
         let inner = &self.inner;
         self.discard_download()?;
-        let generation = self.next_generation();
+        // The next number is skipped, because a transfer may be writing or removing that generation on another thread.
+        let generation = inner.dir.generation(self.next_generation().number + 1);
+        generation.remove()?;
         Database::create(&generation, &genesis, inner.options)?;
         if inner.options.is_durable {
             DataDir::new(&generation.root).write_genesis(&genesis)?;
@@ -82,7 +89,6 @@ impl Store {
         new.base = base.map(ForkBase).map(Into::into).unwrap_or_default();
         new.apply(step);
         new.persist()?;
-        self.install(self.stage_database(new, genesis)?)?;
-        inner.dir.adopt_staged_genesis()
+        self.install(self.stage_database(new, genesis)?)
     }
 }

@@ -71,6 +71,8 @@ impl Fork {
             gas_used: origin.gas_used,
             prev_randao,
             forked_at_ms: None,
+            first_number: None,
+            first_hashes: None,
         }
     }
 

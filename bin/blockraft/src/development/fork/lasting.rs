@@ -1,11 +1,6 @@
 //! The forks of `dev`, `devnet` and clusters. Their genesis names the forked block, and their base values are in the log.
 
-use super::{
-    Fork,
-    genesis::keys_of_every_block,
-    reset::{Reset, first_forked_block},
-    summary,
-};
+use super::{Fork, genesis::keys_of_every_block, reset::Reset, summary};
 use crate::{
     accounts::DevAccount,
     cli::{ChainArgs, ForkArgs, GenesisArgs},
@@ -14,7 +9,6 @@ use crate::{
     system::output,
 };
 use anyhow::{Context, ensure};
-use blockraft_api::ForkOpener;
 use blockraft_fork::{Origin, OriginBlock, Upstream};
 use blockraft_node::ForkOptions;
 use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
@@ -37,14 +31,14 @@ pub(crate) struct LastingFork {
 #[derive(Debug)]
 pub(super) struct Recipe {
     /// The genesis without regard to a fork.
-    plain: ClusterGenesis,
-    signers: Vec<DevAccount>,
+    pub(super) plain: ClusterGenesis,
+    pub(super) signers: Vec<DevAccount>,
     /// This and the next field replace the forked block's values.
-    chain_id: Option<u64>,
-    gas_limit: Option<u64>,
-    has_hardfork: bool,
+    pub(super) chain_id: Option<u64>,
+    pub(super) gas_limit: Option<u64>,
+    pub(super) has_hardfork: bool,
     /// The contracts of the plain genesis are the user's, and not the built-in ones.
-    keeps_contracts: bool,
+    pub(super) keeps_contracts: bool,
 }
 
 impl LastingFork {
@@ -78,26 +72,13 @@ impl LastingFork {
         let (upstream, block) = args.connect(Some(own))?;
         if let Some(OriginBlock::Number(named)) = block {
             ensure!(
-                named == number || first_forked_block(datadir) == Some(named),
+                named == number
+                    || genesis.options.fork.as_ref().and_then(|forked| forked.first_number)
+                        == Some(named),
                 "{holder} holds a fork at block {number}, not {named}: leave the block out, or give a new --datadir"
             );
         }
         Ok(Self { options: options_of_stored(&genesis, upstream).await?, genesis })
-    }
-
-    /// Returns the source of the chains that a reset can change to, if this is a fork with an upstream. The chain id stays.
-    pub(crate) fn opener(
-        &self,
-        (chain, plain): (&ChainArgs, ClusterGenesis),
-        accounts: &[DevAccount],
-        datadir: &Path,
-    ) -> Option<Arc<dyn ForkOpener>> {
-        self.options.upstream.as_ref()?;
-        let recipe = Recipe {
-            chain_id: Some(self.genesis.spec.chain_id),
-            ..Recipe::of_flags(chain, plain, accounts)
-        };
-        Some(Arc::new(Reset { recipe, datadir: datadir.to_owned() }))
     }
 
     /// Returns a line for people, if it is a fork.
@@ -128,6 +109,7 @@ impl LastingFork {
             upstream: Some(upstream),
             known: fork.base.in_memory(),
             preload: Vec::new(),
+            opener: Some(Arc::new(Reset { genesis: genesis.clone() })),
         };
         Ok(Self { genesis, options })
     }
@@ -151,10 +133,6 @@ impl Recipe {
         let plain = &self.plain;
         let mut genesis = plain.to_genesis();
         genesis.alloc.retain(|_, account| account.code.is_none() || self.keeps_contracts);
-        if plain.options.fork.is_some() {
-            // The nonces of a fork's genesis file are those at its own block.
-            genesis.alloc.values_mut().for_each(|account| account.nonce = None);
-        }
         fork.set_header(&mut genesis);
         genesis.config.chain_id = self.chain_id.unwrap_or(genesis.config.chain_id);
         let forked_limit = Some(genesis.gas_limit).filter(|limit| *limit > 0);
@@ -166,7 +144,13 @@ impl Recipe {
         }
         fork.complete_accounts(&mut genesis.alloc, &self.signers, newest).await?;
         let forked_at_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
-        let forked = ForkedBlock { forked_at_ms, ..fork.forked_block() };
+        let (first_number, first_hashes) = plain
+            .options
+            .fork
+            .as_ref()
+            .map_or((None, None), |old| (old.first_number, old.first_hashes));
+        let forked =
+            ForkedBlock { forked_at_ms, first_number, first_hashes, ..fork.forked_block() };
         let options = ClusterOptions { fork: Some(forked), ..plain.options.clone() };
         genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
         Ok(ClusterGenesis::new(genesis)?)
@@ -187,7 +171,12 @@ pub(crate) async fn options_of_stored(
         })?;
     }
     let preload = keys_of_every_block(genesis.spec.fork_of(&genesis.header));
-    Ok(ForkOptions { upstream: Some(upstream), known: Vec::new(), preload })
+    Ok(ForkOptions {
+        upstream: Some(upstream),
+        known: Vec::new(),
+        preload,
+        opener: Some(Arc::new(Reset { genesis: genesis.clone() })),
+    })
 }
 
 /// Turns the genesis of `blockraft genesis` into that of the fork which its arguments ask for, if any.

@@ -1,31 +1,29 @@
-//! Moves the lasting fork of `blockraft dev` to another block of its upstream.
+//! Moves a lasting fork to another block of its upstream.
 
-use super::{Fork, lasting::Recipe};
+use super::{Fork, genesis::SYSTEM_CONTRACTS, lasting::Recipe};
+use crate::{
+    accounts::{self, DERIVATION_PATH, DEV_MNEMONIC},
+    commands::init::identifying_hashes,
+    development::anvil::set_forks,
+};
+use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
+use alloy_genesis::ChainConfig;
 use anyhow::{Context, ensure};
 use blockraft_api::{ForkOpener, ForkTarget, async_trait};
 use blockraft_fork::{Base, OriginBlock, Upstream};
-use std::{
-    fs::{self, File},
-    io::Write,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, ForkedBlock};
+use std::sync::Arc;
 
-/// The file in a data directory that holds the number of the block at which its fork first began. The first reset writes it.
-const FIRST_BLOCK: &str = "first-forked-block";
+/// The number of well-known development accounts that are checked for a delegation.
+const PUBLIC_ACCOUNT_COUNT: u32 = 20;
 const KEEPS_UPSTREAM: &str =
     "a fork that lasts keeps its upstream: restart the node with another --fork-url";
 
-/// Makes the genesis that the flags of `dev` give at another block.
+/// Makes the genesis of a lasting fork at another block. It depends on no flag, so every member makes an equivalent one.
 #[derive(Debug)]
-pub(crate) struct Reset {
-    pub(super) recipe: Recipe,
-    pub(super) datadir: PathBuf,
-}
-
-/// Returns the block that a directory's fork first began at, if it may have been reset since.
-pub(crate) fn first_forked_block(datadir: &Path) -> Option<u64> {
-    fs::read_to_string(datadir.join(FIRST_BLOCK)).ok()?.trim().parse().ok()
+pub(super) struct Reset {
+    /// The genesis that this node started with.
+    pub(super) genesis: ClusterGenesis,
 }
 
 impl Reset {
@@ -36,23 +34,55 @@ impl Reset {
     ) -> anyhow::Result<(String, Base)> {
         let (ForkTarget { url, number }, present) =
             target.zip(present).context("a fork that lasts stays a fork")?;
-        let upstream = present.upstream();
+        let (upstream, expected) = (present.upstream(), present.origin().chain_id);
         let is_present =
             |url: String| url.parse().is_ok_and(|url| upstream.urls().any(|known| *known == url));
         ensure!(url.is_none_or(is_present), KEEPS_UPSTREAM);
-        let block = number.map_or(OriginBlock::BelowHead(0), OriginBlock::Number);
-        let trusted = upstream.options().trusts_chain_id.then_some(present.origin().chain_id);
-        let fork = Fork::open(upstream, block, trusted, None).await?;
-        let (got, expected) = (fork.base.origin().chain_id, present.origin().chain_id);
+        let trusted = upstream.options().trusts_chain_id.then_some(expected);
+        let open = |block| Fork::open(upstream.clone(), block, trusted, None);
+        let fork = open(number.map_or(OriginBlock::BelowHead(0), OriginBlock::Number)).await?;
+        let got = fork.base.origin().chain_id;
         ensure!(got == expected, "the upstream now has chain id {got}, not {expected}");
+        let recipe = self.recipe(&open(OriginBlock::Number(self.genesis.header.number)).await?)?;
         let mut json = Vec::new();
-        self.recipe.genesis(&fork).await?.write_json(&mut json)?;
-        if first_forked_block(&self.datadir).is_none() {
-            let mut file = File::create(self.datadir.join(FIRST_BLOCK))?;
-            writeln!(file, "{}", present.origin().number)?;
-            file.sync_all()?;
-        }
+        recipe.genesis(&fork).await?.write_json(&mut json)?;
         Ok((String::from_utf8(json)?, fork.base))
+    }
+
+    /// Recovers the inputs of the genesis. A value that differs from that of its forked block, `own`, was the user's choice.
+    fn recipe(&self, own: &Fork) -> anyhow::Result<Recipe> {
+        let mut genesis = self.genesis.to_genesis();
+        // Nonces, delegations and system contracts depend on the block, and are filled in again.
+        genesis.alloc.retain(|address, _| !SYSTEM_CONTRACTS.iter().any(|(_, it)| it == address));
+        for account in genesis.alloc.values_mut() {
+            account.nonce = None;
+            account.code.take_if(|code| code.starts_with(&EIP7702_DELEGATION_DESIGNATOR));
+        }
+        let forked = self.genesis.options.fork.clone().context("this chain is no fork")?;
+        let forked = ForkedBlock {
+            first_number: forked.first_number.or(Some(self.genesis.header.number)),
+            first_hashes: Some(identifying_hashes(&self.genesis)),
+            ..forked
+        };
+        let options = ClusterOptions {
+            development: true,
+            fork: Some(forked),
+            ..self.genesis.options.clone()
+        };
+        genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+        let mut detected = genesis.config.clone();
+        set_forks(&mut detected, own.hardfork);
+        let forks = |it: &ChainConfig| {
+            [it.shanghai_time, it.cancun_time, it.prague_time, it.osaka_time, it.amsterdam_time]
+        };
+        Ok(Recipe {
+            signers: accounts::derive(DEV_MNEMONIC, DERIVATION_PATH, PUBLIC_ACCOUNT_COUNT)?,
+            chain_id: Some(genesis.config.chain_id),
+            gas_limit: Some(genesis.gas_limit).filter(|gas| *gas != own.base.origin().gas_limit),
+            has_hardfork: forks(&detected) != forks(&genesis.config),
+            keeps_contracts: true,
+            plain: ClusterGenesis::new(genesis)?,
+        })
     }
 }
 

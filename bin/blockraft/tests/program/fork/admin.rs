@@ -1,6 +1,6 @@
 //! A lasting fork as a shared test network: resets, Tenderly's methods, and an explorer.
 
-use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex};
+use super::harness::{ALICE, BOB, Node, STORE, Upstream, hex, unknown_method};
 use alloy_primitives::B256;
 use serde_json::{Value, json};
 use std::fs;
@@ -40,7 +40,7 @@ fn a_lasting_fork_is_reset_to_another_block_and_stays_there() {
     drop(fork);
 
     // The state of a process that was killed after the switch of the chain, and before that of the genesis file.
-    fs::rename(&genesis, upstream.folder.path().join("data/generation-2/genesis.json")).unwrap();
+    fs::rename(&genesis, upstream.folder.path().join("data/generation-4/genesis.json")).unwrap();
     fs::write(&genesis, first_genesis).unwrap();
     upstream.proxy.lock().refuse = Some(|_| Some(503));
     for line in [line.as_str(), "dev --datadir data"] {
@@ -64,7 +64,9 @@ fn tenderlys_methods_have_the_results_that_its_clients_expect() {
     let (token, store) = (upstream.node.deploy(TOKEN), upstream.node.deploy(STORE));
     let fork = Node::start(&upstream.folder, &format!("dev -f {}", upstream.url));
     let change = |method: &str, params: Value| {
-        serde_json::from_value::<B256>(fork.call(&format!("tenderly_{method}"), params)).unwrap()
+        let hash = fork.call(&format!("tenderly_{method}"), params);
+        assert_eq!(fork.call("eth_getTransactionReceipt", json!([hash]))["status"], "0x1");
+        hash
     };
     let balance = || {
         fork.call(
@@ -89,11 +91,15 @@ fn tenderlys_methods_have_the_results_that_its_clients_expect() {
 
     let time = 4_000_000_000_u64;
     assert_eq!(fork.call("tenderly_setNextBlockTimestamp", json!([time.to_string()])), time);
+    let head = fork.head();
     let hash = fork.call("evm_increaseBlocks", json!(["0x3"]));
-    assert_eq!(fork.call("eth_getBlockByNumber", json!(["0x3", false]))["timestamp"], hex(time));
+    assert_eq!(
+        fork.call("eth_getBlockByNumber", json!([hex(head + 1), false]))["timestamp"],
+        hex(time)
+    );
     assert_eq!(
         fork.call("evm_getLatest", json!([])),
-        json!({ "blockNumber": "0x5", "blockHash": hash, "transactionHash": null })
+        json!({ "blockNumber": hex(head + 3), "blockHash": hash, "transactionHash": null })
     );
 
     let tx = json!({ "from": ALICE, "to": store, "data": format!("0x{:064x}{:064x}", 1, 6) });
@@ -151,4 +157,78 @@ fn an_explorer_sees_the_blocks_below_the_fork() {
         }
     }
     assert_eq!(fork.call("ots_hasCode", json!([store, 0])), false);
+}
+
+#[test]
+fn an_address_search_continues_below_the_fork() {
+    let upstream = Upstream::start("anvil");
+    let send = |node: &Node| node.send(json!({ "to": BOB }));
+    (0..3).for_each(|_| drop(send(&upstream.node)));
+    let fork = upstream.fork("");
+    // The upstream's later blocks are not part of the fork.
+    (0..3).for_each(|_| drop(send(&upstream.node)));
+    (0..2).for_each(|_| drop(send(&fork)));
+    let search = |direction: &str, block: u64, size: u64| {
+        let page =
+            fork.call(&format!("ots_searchTransactions{direction}"), json!([BOB, block, size]));
+        let [blocks, of_receipts] = ["txs", "receipts"].map(|key| {
+            page[key]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|it| it["blockNumber"].clone())
+                .collect::<Vec<_>>()
+        });
+        assert_eq!(blocks, of_receipts);
+        (blocks, page["firstPage"] == true, page["lastPage"] == true)
+    };
+    let page = |blocks: &[u64], is_first, is_last| {
+        (blocks.iter().map(|block| json!(hex(*block))).collect::<Vec<_>>(), is_first, is_last)
+    };
+    for (direction, block, size, expected) in [
+        ("Before", 0, 25, page(&[5, 4, 3, 2, 1], true, true)),
+        ("Before", 0, 2, page(&[5, 4], true, false)),
+        ("Before", 5, 2, page(&[4, 3], false, false)),
+        ("Before", 3, 25, page(&[2, 1], false, true)),
+        ("After", 0, 25, page(&[5, 4, 3, 2, 1], true, true)),
+        ("After", 0, 2, page(&[2, 1], false, true)),
+        ("After", 1, 2, page(&[3, 2], false, false)),
+        ("After", 2, 2, page(&[4, 3], false, false)),
+        ("After", 3, 25, page(&[5, 4], true, false)),
+    ] {
+        assert_eq!(search(direction, block, size), expected, "{direction} {block} {size}");
+    }
+    upstream.proxy.lock().rewrite = Some(Box::new(|_, response| unknown_method(response)));
+    assert_eq!(search("Before", 0, 9), page(&[5, 4], true, true));
+}
+
+#[test]
+fn an_account_keeps_its_upstream_storage_when_its_code_is_removed() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    upstream.node.call("anvil_setNonce", json!([store, 0]));
+    upstream.node.store(&store, 1, 7);
+    let fork = upstream.fork("");
+    fork.call("anvil_setCode", json!([store, "0x"]));
+    fork.call("evm_mine", json!([]));
+    assert_eq!((fork.call("eth_getCode", json!([store])), fork.slot(&store, 1)), (json!("0x"), 7));
+}
+
+#[test]
+fn a_state_of_anvil_brings_its_receipts_to_a_lasting_fork() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    let old = upstream.fork("");
+    let receipt = old.store(&store, 1, 7);
+    let line = format!("dev --datadir data -f {}", upstream.url);
+    let mut fork = Node::start(&upstream.folder, &line);
+    fork.call("anvil_loadState", json!([old.call("anvil_dumpState", json!([]))]));
+    fork.store(&store, 2, 8);
+    drop(fork);
+    fork = Node::start(&upstream.folder, &line);
+    let loaded = fork.call("eth_getTransactionReceipt", json!([receipt["transactionHash"]]));
+    for key in ["blockNumber", "gasUsed", "logsBloom"] {
+        assert_eq!(loaded[key], receipt[key], "{key}");
+    }
+    assert_eq!((fork.head(), fork.slot(&store, 1), fork.slot(&store, 2)), (3, 7, 8));
 }

@@ -74,7 +74,7 @@ async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
 }
 
 fn opener(api: &Api) -> RpcResult<Arc<dyn ForkOpener>> {
-    let text = "this node keeps its chain: only `blockraft anvil`, and a fork of `blockraft dev`, can fork another block while they run";
+    let text = "this node keeps its chain: only `blockraft anvil`, and a member of a fork that has a --fork-url, can fork another block";
     api.development()?.fork_opener().ok_or_else(|| RpcError::invalid_params(text))
 }
 

@@ -15,7 +15,7 @@ pub(super) use verify::verify_files;
 
 use super::{
     BLOCK_WEIGHT, BlockId, Part, Plan, Progress, Request, Source, StateCursor, TransferError,
-    for_each_part, part_file::PartWriter, unexpected_part,
+    for_each_base_range, for_each_part, part_file::PartWriter,
 };
 use crate::{PendingFile, StorageError, datadir::DataDir};
 use blockraft_primitives::ClusterGenesis;
@@ -132,7 +132,7 @@ impl<'a> FullCopy<'a> {
         if plan.first_block <= self.head.0 {
             copier.blocks(plan.first_block, plan.base.0, self.head, sink)?;
         }
-        copier.end(&self.position, sink)
+        copier.end(plan.genesis, &self.position, sink)
     }
 
     fn saved(&self, bytes: u64) -> Saved {
@@ -196,14 +196,11 @@ impl Copier<'_, '_> {
     /// Copies the base values, which only a fork has, and then the position.
     pub(super) fn end(
         &mut self,
+        genesis: alloy_primitives::B256,
         position: &Part,
         sink: &mut Sink<'_>,
     ) -> Result<(), TransferError> {
-        for_each_part(self.source, Request::BASE_VALUES, |part| match &part {
-            Part::BaseValues(range) if range.values.is_empty() => Ok(()),
-            Part::BaseValues(_) => Ok(sink(&part)?),
-            _ => Err(unexpected_part().into()),
-        })?;
+        for_each_base_range(self.source, genesis, |part| Ok(sink(&part)?))?;
         Ok(sink(position)?)
     }
 

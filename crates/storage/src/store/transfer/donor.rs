@@ -73,9 +73,9 @@ impl Store {
         write_file(&self.dir().root().join(UNLOGGED), &[])
     }
 
-    /// Whether [`Self::set_unlogged`] was ever called for this directory.
+    /// Whether [`Self::set_unlogged`] was ever called for this directory, or the log began on another genesis.
     pub fn is_unlogged(&self) -> bool {
-        self.dir().root().join(UNLOGGED).exists()
+        self.was_fork_reset() || self.dir().root().join(UNLOGGED).exists()
     }
 
     fn hold_file(&self) -> PathBuf {
@@ -112,7 +112,16 @@ impl Donor {
                     self.store.database().chain.base_values(&from, self.part_bytes)?;
                 Part::BaseValues(BaseValueRange { values, next })
             }
+            Request::Genesis => self.read_genesis()?,
         })
+    }
+
+    fn read_genesis(&self) -> Result<Part, StorageError> {
+        let genesis = super::backup::read_genesis(self, self.store.genesis().hash())?;
+        let (mut file, number) = (Vec::new(), genesis.header.number);
+        genesis.write_json(&mut file).expect("writing to memory cannot fail");
+        let record = BlockRecord::encode_all(&self.store.block_records(number..number + 1, 0)?);
+        Ok(Part::Genesis { file: file.into(), record: record.into() })
     }
 
     fn read_summary(&self) -> Result<Summary, StorageError> {

@@ -8,13 +8,14 @@ mod reuse;
 pub use reuse::{DownloadPlan, Reuse};
 
 use super::{
-    BLOCK_WEIGHT, BlockId, BlockRange, Part, Plan, Position, Progress, Request, Source,
-    StateCursor, StateRange, TransferError, for_each_part, unexpected_part,
+    BLOCK_HASH_WINDOW, BLOCK_WEIGHT, BlockId, BlockRange, Part, Plan, Position, Progress, Request,
+    Source, StateCursor, StateRange, TransferError, for_each_base_range, for_each_part,
+    unexpected_part,
 };
 use crate::{
     BlockRecord, StorageError, Store,
     chain::{Chain, ChainMeta},
-    datadir::{self, DOWNLOAD, Generation, disk, write_file},
+    datadir::{self, DOWNLOAD, DataDir, Generation, disk, write_file},
     state::shard::{Marker, Shard},
     store::{
         Inner,
@@ -36,6 +37,8 @@ use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc};
 pub struct Download {
     store: Store,
     generation: Generation,
+    /// The genesis of the copy, if a reset has replaced this store's on the other members.
+    new_genesis: Option<Arc<ClusterGenesis>>,
     chain: Chain,
     /// None is absent; a repair shares the functions that write them.
     shards: Vec<Option<Shard>>,
@@ -66,10 +69,43 @@ impl Store {
             return Err(StorageError::AnotherSnapshotGenesis { got: plan.genesis, expected });
         }
         self.discard_download()?;
+        let genesis = self.genesis().header.number;
+        self.begin_download_on(plan, &self.block_records(genesis..genesis + 1, 0)?)
+    }
+
+    /// Begins a download from a source whose fork was reset to another block, with that source's genesis. The state is fetched at
+    /// block `base`, or at the source's oldest one above that.
+    pub fn begin_download_after_reset(
+        &self,
+        source: &mut dyn Source,
+        base: u64,
+    ) -> Result<Download, TransferError> {
+        let Part::Genesis { file, record } = source.fetch(&Request::Genesis)? else {
+            return Err(unexpected_part().into());
+        };
+        let genesis = ClusterGenesis::from_stored_json(&file[..]).map_err(bad_part)?;
+        let (records, summary) = (BlockRecord::decode_all(&record)?, source.summary()?);
+        let hashes = records.iter().map(BlockRecord::hash);
+        if summary.genesis != genesis.hash() || !hashes.eq([genesis.hash()]) {
+            return Err(TransferError::Unavailable("the source's fork was reset".to_owned()));
+        }
+        let base = source.block_id(base.max(summary.oldest_state))?;
+        let first_block = base.0.saturating_sub(BLOCK_HASH_WINDOW).max(genesis.header.number + 1);
+        self.discard_download()?;
+        let generation = self.next_generation();
+        generation.create()?;
+        DataDir::new(&generation.root).write_genesis(&genesis)?;
+        Ok(self.begin_download_on(Plan { first_block, ..Plan::new(&summary, base) }, &records)?)
+    }
+
+    fn begin_download_on(
+        &self,
+        plan: Plan,
+        genesis: &[BlockRecord],
+    ) -> Result<Download, StorageError> {
         let download =
             self.open_download(Cursor { plan, state: Some(StateCursor::START), keys: 0 })?;
-        let genesis = self.genesis().header.number;
-        download.chain.append_records(&self.block_records(genesis..genesis + 1, 0)?)?;
+        download.chain.append_records(genesis)?;
         download.save_cursor()?;
         datadir::sync_dir(self.dir().root())?;
         Ok(download)
@@ -122,6 +158,7 @@ impl Store {
         *inner.development.write() = staged.development();
         // A persist that waits for the lock above finds nothing to do.
         old.live.write().queue.clear();
+        inner.dir.adopt_staged_genesis()?;
         // Removal is best effort, because opening the directory removes any leftovers.
         let removed = datadir::remove_dir(&cursor);
         if let Err(error) = removed.and_then(|()| old.generation.remove()) {
@@ -167,10 +204,15 @@ impl Store {
         let (generation, options) = (self.next_generation(), self.inner.options);
         generation.create()?;
         let chain = Chain::open(&generation.chain(), options)?;
-        let count = self.database().shards.len();
+        let new_genesis = DataDir::new(&generation.root).read_genesis()?;
+        let new_genesis =
+            new_genesis.map(|new| Arc::new(ClusterGenesis { accounts: Arc::default(), ..new }));
+        let count = new_genesis
+            .as_ref()
+            .map_or(self.database().shards.len(), |new| new.options.shards.into());
         let open = |index| Shard::open(&generation.shard(index), index, count, options);
         let shards = (0..count).map(|index| open(index).map(Some)).collect::<Result<_, _>>()?;
-        Ok(Download { store: self.clone(), generation, chain, shards, cursor })
+        Ok(Download { store: self.clone(), generation, new_genesis, chain, shards, cursor })
     }
 }
 
@@ -229,7 +271,7 @@ impl Download {
             return Err(TransferError::Unavailable(format!("block {} was unwound", last.0)));
         }
         if self.store.genesis().options.fork.is_some() {
-            self.fetch_all(source, Request::BASE_VALUES, progress)?;
+            for_each_base_range(source, self.cursor.plan.genesis, |part| self.write(part))?;
         }
         Ok(position)
     }
@@ -274,12 +316,14 @@ impl Download {
         *self.chain.finality.lock() = Finality { safe, finalized };
         let meta = self.meta(position.head, position.applied.clone());
         self.chain.write(&[], &effects, (Some(&settings), Some(&development)), &meta)?;
-        let Self { store, generation, chain, shards, .. } = self;
+        let Self { store, generation, new_genesis, chain, shards, .. } = self;
         drop((chain, shards));
         fail::fail_point!("install-loaded", |_| Err(StorageError::Injected {
             point: "install-loaded"
         }));
-        store.stage(generation)
+        let Some(genesis) = new_genesis else { return store.stage(generation) };
+        let (options, lock) = (store.inner.options, store.inner.lock.clone());
+        store.stage_database(Database::open(generation, genesis.clone(), options, lock)?, genesis)
     }
 
     fn fetch_all(
@@ -358,7 +402,8 @@ impl Download {
     }
 
     fn meta(&self, head: BlockId, applied: AppliedPosition) -> ChainMeta {
-        let shards = self.store.genesis().options.shards;
+        let shards =
+            self.new_genesis.clone().unwrap_or_else(|| self.store.genesis()).options.shards;
         ChainMeta { genesis: self.cursor.plan.genesis, shards, head, applied }
     }
 

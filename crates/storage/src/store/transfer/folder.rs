@@ -127,7 +127,7 @@ pub fn save_to_folder(
     }
     let index = position.applied.position.map_or(0, |position| position.index);
     let (name, part) = (name(&format!("position-{index}"), head), Part::Position(position));
-    let position = added.write(name, None, |sink| copier.end(&part, sink))?;
+    let position = added.write(name, None, |sink| copier.end(summary.genesis, &part, sink))?;
 
     let manifest = Manifest { plan, genesis: Some(genesis_file), state, blocks, position };
     verify_files(

@@ -118,6 +118,28 @@ pub(crate) fn for_each_part(
     Ok(())
 }
 
+/// Fetches the base values of a fork. Fails if a reset replaces the source's genesis, whose hash is given: the values would be
+/// those of another block.
+pub(crate) fn for_each_base_range(
+    source: &mut dyn Source,
+    genesis: B256,
+    mut visit: impl FnMut(Part) -> Result<(), TransferError>,
+) -> Result<(), TransferError> {
+    let mut next = Some(Request::BASE_VALUES);
+    while let Some(request) = next {
+        let part = source.fetch(&request)?;
+        let Part::BaseValues(range) = &part else { return Err(unexpected_part().into()) };
+        if source.summary()?.genesis != genesis {
+            return Err(TransferError::Unavailable("the source's fork was reset".to_owned()));
+        }
+        next = request.after(&part);
+        if !range.values.is_empty() {
+            visit(part)?;
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn unexpected_part() -> StorageError {
     StorageError::corrupt("the copy", "a part is missing or out of order")
 }

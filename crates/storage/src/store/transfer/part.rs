@@ -36,6 +36,8 @@ pub enum Request {
     Position,
     /// A [`BaseValueRange`] starting at this key. It is requested after the position, so that it covers the position's values.
     BaseValues(B256),
+    /// The genesis. It is needed by a member that has missed the reset of a fork.
+    Genesis,
 }
 
 /// A response, or a record of a backup.
@@ -55,6 +57,13 @@ pub enum Part {
     Position(Position),
     /// See [`Request::BaseValues`].
     BaseValues(BaseValueRange),
+    /// See [`Request::Genesis`].
+    Genesis {
+        /// The genesis file.
+        file: Bytes,
+        /// Its block, by `BlockRecord::encode_all`.
+        record: Bytes,
+    },
 }
 
 /// The extent of the chain on a source's disk.
@@ -216,6 +225,7 @@ mod tests {
         let values = vec![BaseValue { key: hash, bytes: bytes.clone().into() }];
         for (part, expected) in [
             (Part::BaseValues(BaseValueRange { values, next: Some(hash) }), "0601H01cd01H"),
+            (Part::Genesis { file: bytes.clone(), record: bytes.clone() }, "0701cd01cd"),
             (Part::Plan(plan), "02H01H020304"),
             (Part::State(StateRange { from, next, keys: 5, diff: bytes }), "0300H0101HH0501cd"),
             (Part::Blocks(blocks), "040601cd0101cd"),

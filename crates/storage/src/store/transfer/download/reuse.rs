@@ -106,6 +106,10 @@ impl Store {
     /// Saves this store as a backup if it keeps all blocks or all states, and `staged` lacks some that it has. Returns the file.
     pub fn retire_for(&self, staged: &Staged) -> Result<Option<PathBuf>, TransferError> {
         let next = staged.store();
+        if next.genesis().hash() != self.genesis().hash() {
+            // A reset has discarded this chain.
+            return Ok(None);
+        }
         self.retire(next.database().chain.blocks.range()?.start, next.oldest_state())
     }
 
