@@ -83,7 +83,7 @@ pub struct Transfer {
     pub percent: u8,
     /// The estimated time to the end, once there is a rate.
     pub seconds_left: Option<u64>,
-    /// Its release cannot pull the state.
+    /// Its release is too old for this cluster, so it gets neither entries nor the state.
     pub needs_upgrade: bool,
     /// Its disk has no room for the state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -17,6 +17,7 @@ mod blocks;
 mod chain;
 mod clock;
 mod cluster;
+mod compat;
 mod config;
 mod development;
 mod engine;

@@ -17,10 +17,10 @@ pub enum ClockVerdict {
     Unknown,
 }
 
-/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in milliseconds. `unable` counts voters of
-/// an earlier release, which cannot report theirs and count as agreeing. `voters` counts all voters, including this member.
-pub fn judge_clock(others: &[i64], unable: usize, voters: usize) -> ClockVerdict {
-    if 2 * (others.len() + unable + 1) <= voters {
+/// Judges this member's clock. `others` are the offsets of other voters' clocks from it, in milliseconds. `voters` counts all
+/// voters, including this member.
+pub fn judge_clock(others: &[i64], voters: usize) -> ClockVerdict {
+    if 2 * (others.len() + 1) <= voters {
         return ClockVerdict::Unknown;
     }
     match excess_offset_ms(others) {
@@ -91,14 +91,13 @@ mod tests {
 
     #[test]
     fn without_a_majority_there_is_no_verdict() {
-        for (others, unable, voters, verdict) in [
-            (&[][..], 0, 1, ClockVerdict::Right),
-            (&[], 0, 3, ClockVerdict::Unknown),
-            (&[HOUR], 0, 4, ClockVerdict::Unknown),
-            (&[], 1, 3, ClockVerdict::Right),
-            (&[-HOUR], 0, 3, ClockVerdict::Wrong { ahead_ms: HOUR }),
+        for (others, voters, verdict) in [
+            (&[][..], 1, ClockVerdict::Right),
+            (&[], 3, ClockVerdict::Unknown),
+            (&[HOUR], 4, ClockVerdict::Unknown),
+            (&[-HOUR], 3, ClockVerdict::Wrong { ahead_ms: HOUR }),
         ] {
-            assert_eq!(judge_clock(others, unable, voters), verdict, "{others:?} of {voters}");
+            assert_eq!(judge_clock(others, voters), verdict, "{others:?} of {voters}");
         }
     }
 

@@ -106,7 +106,7 @@ impl RaftConfig {
             // The state machine writes behind, so a restarted leader must be re-elected before it may serve the entries that it had
             // applied.
             enable_leader_restore: Some(false),
-            // A member of the first release that lost its disk comes back under its old id.
+            // A member whose disk was restored from an older image keeps its id, and has a shorter log than it acknowledged.
             allow_log_reversion: Some(true),
             backoff: "50ms 100ms 200ms ...1s".to_owned(),
             ..openraft::Config::default()

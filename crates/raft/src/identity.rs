@@ -53,14 +53,14 @@ pub fn needs_new_id(
         return Ok(true);
     }
     let cache = open_cache(log)?;
-    let is_of_first_release = node_number(id) == id;
+    let is_legacy_id = node_number(id) == id;
     let Some(last) = cache.last() else {
         // A log with a vote was used under this id. Its member may be a voter already: a founder, or by a snapshot.
-        return Ok(is_of_first_release || cache.vote.is_none() || log.read_needed().is_some());
+        return Ok(is_legacy_id || cache.vote.is_none() || log.read_needed().is_some());
     };
-    // The first release kept the id of a member that had lost its log, and recorded the entries that it had to refetch. Every
+    // Release 850412d kept the id of a member that had lost its log, and recorded the entries that it had to refetch. Every
     // member wrote the first entry itself, so that entry alone proves nothing.
-    if is_of_first_release && last.index == 0 && log.read_needed().is_none() {
+    if is_legacy_id && last.index == 0 && log.read_needed().is_none() {
         log.truncate_from(0)?;
         return Ok(true);
     }

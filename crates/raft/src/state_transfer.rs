@@ -25,7 +25,7 @@ pub enum TransferStatus {
         /// The estimated time to the end, once there is a rate.
         seconds_left: Option<u64>,
     },
-    /// It runs a release that cannot pull.
+    /// It is excluded because of its program ([`crate::Transport::set_excluded`]).
     NeedsUpgrade,
     /// Its disk has no room for the state. On the wire this is `Running` with a flag behind it.
     WaitsForSpace {
@@ -39,12 +39,12 @@ pub enum TransferStatus {
 pub(crate) struct Transfers(Mutex<BTreeMap<NodeId, TransferStatus>>);
 
 impl Transfers {
-    /// Records the status of a member, or that it has no transfer. Returns the previous one.
-    pub(crate) fn set(&self, id: NodeId, status: Option<TransferStatus>) -> Option<TransferStatus> {
+    /// Records the status of a member, or that it has no transfer.
+    pub(crate) fn set(&self, id: NodeId, status: Option<TransferStatus>) {
         match status {
             Some(status) => self.0.lock().insert(id, status),
             None => self.0.lock().remove(&id),
-        }
+        };
     }
 
     pub(crate) fn all(&self) -> BTreeMap<NodeId, TransferStatus> {

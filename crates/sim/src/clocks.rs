@@ -131,7 +131,7 @@ impl Node {
         let ahead: Vec<i64> = comparison.answers.values().copied().collect();
         let verdict = match self.mutant {
             Some(Mutant::OwnClock) => ClockVerdict::Right,
-            _ => judge_clock(&ahead, 0, comparison.others.len() + 1),
+            _ => judge_clock(&ahead, comparison.others.len() + 1),
         };
         let was_fit = self.clock.is_fit;
         match verdict {

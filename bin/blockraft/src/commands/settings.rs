@@ -107,7 +107,7 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         match member.release {
             Release::Current => {}
             Release::Older => {
-                writeln!(out, "Node {id} runs a release without settings: update it")?
+                writeln!(out, "Node {id} runs a release before 0.2.0 and is refused: upgrade it")?
             }
             Release::Unknown => {
                 writeln!(out, "Node {id} does not answer: see that it runs this release")?

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{MemberArg, SnapshotCommand, SnapshotRestoreArgs},
-    commands::{init, node::runtime},
+    commands::init,
     system::{
         interrupt,
         output::{self, OutputFormat, shell_word},
@@ -10,16 +10,12 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_node::{Member, backup::NodeSource, maintenance, operator};
+use blockraft_node::{Member, backup::NodeSource, maintenance};
 use blockraft_primitives::{ClusterGenesis, node_number};
-use blockraft_storage::{
-    PendingFile,
-    transfer::backup::{self, BackupReader, Saved, Verified},
-};
+use blockraft_storage::transfer::backup::{self, BackupReader, Saved, Verified};
 use serde_json::{Value, json};
 use std::{
-    fs::File,
-    io::{self, BufWriter, IsTerminal, Write},
+    io::{self, BufWriter, IsTerminal},
     path::Path,
     process::ExitCode,
 };
@@ -65,20 +61,14 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
     interrupt::discard_pending_files_on_signal()?;
     let name = if is_stream { Path::new(STANDARD_OUTPUT) } else { file };
     let mut progress = copy_progress("saved");
-    let saved = match NodeSource::connect(datadir)? {
-        Some(mut node) if is_stream => {
-            let mut stdout = BufWriter::new(io::stdout().lock());
-            backup::save_to_stream(&mut node, (&mut stdout, name), &mut progress)
-                .map_err(Into::into)
-        }
-        Some(mut node) if is_folder => {
-            backup::save_to_folder(&mut node, file, &mut progress).map_err(Into::into)
-        }
-        Some(mut node) => backup::save_to_file(&mut node, file, &mut progress).map_err(Into::into),
-        None if is_folder => {
-            anyhow::bail!("the node's release saves only to files: upgrade it first")
-        }
-        None => save_of_earlier_release((!is_stream).then_some(file), datadir),
+    let mut node = NodeSource::connect(datadir)?;
+    let saved = if is_stream {
+        let mut stdout = BufWriter::new(io::stdout().lock());
+        backup::save_to_stream(&mut node, (&mut stdout, name), &mut progress)
+    } else if is_folder {
+        backup::save_to_folder(&mut node, file, &mut progress)
+    } else {
+        backup::save_to_file(&mut node, file, &mut progress)
     };
     let Saved { first_block, has_all_blocks, block, bytes } =
         saved.with_context(|| format!("cannot write {}", name.display()))?;
@@ -94,33 +84,6 @@ fn save(file: &Path, is_incremental: bool, datadir: &Path) -> anyhow::Result<(Va
         if is_stream { "FILE".to_owned() } else { shell_word(file) },
     );
     Ok((done, text))
-}
-
-/// Has the node write a snapshot into its directory, verifies it, and copies it to a new file or to standard output.
-fn save_of_earlier_release(file: Option<&Path>, datadir: &Path) -> anyhow::Result<Saved> {
-    let mut target = file.map(PendingFile::create_new).transpose()?;
-    let saved = runtime()?.block_on(operator::save_snapshot(datadir))?;
-    let mut source = File::open(&saved.path)?;
-    let verify = |path: &Path| BackupReader::open(path)?.verify(None, &mut |_| {});
-    let bytes = match &mut target {
-        Some(target) => {
-            let bytes = io::copy(&mut source, target)?;
-            verify(target.temporary_path())?;
-            bytes
-        }
-        None => {
-            verify(&saved.path)?;
-            let bytes = io::copy(&mut source, &mut io::stdout().lock())?;
-            io::stdout().flush()?;
-            bytes
-        }
-    };
-    target.map(PendingFile::publish_new).transpose()?;
-    output::progress(&format!(
-        "the node's release does not save its genesis: keep a copy of {}, and restore with --genesis",
-        datadir.join("genesis.json").display()
-    ));
-    Ok(Saved { first_block: 1, has_all_blocks: true, block: saved.block, bytes })
 }
 
 fn verify(file: &Path, genesis: Option<&Path>) -> anyhow::Result<(Value, String)> {

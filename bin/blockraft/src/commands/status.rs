@@ -140,7 +140,7 @@ pub(crate) fn write_members(out: &mut String, cluster: &ClusterStatus) -> std::f
         );
         let transfer = match cluster.transfers.iter().find(|transfer| transfer.id == member.id) {
             Some(it) if it.needs_upgrade => {
-                styled(", too far behind for its release: upgrade it", alarm)
+                styled(", runs a release that is too old for this cluster: upgrade it", alarm)
             }
             Some(it) if it.waits_for_space => {
                 styled(", has no room for the state: free its disk", alarm)

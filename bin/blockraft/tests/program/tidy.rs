@@ -151,6 +151,7 @@ const FOLDERS: [(&str, &[&str]); 5] = [
         &[
             "observe",
             "peers",
+            "compat",
             "sharing",
             "chain",
             "cluster",

@@ -30,7 +30,7 @@ use tokio::{
 
 const PART: u8 = 0;
 const ERROR: u8 = 1;
-/// The opening response for a chain that a consensus client drives. Other chains, and earlier releases, respond with 0.
+/// The opening response for a chain that a consensus client drives. Other chains, and release 0.2.0, respond with 0.
 const HAS_CONSENSUS_CLIENT: u8 = 1;
 /// The faults under which a member's data may differ from the cluster's. A member without a leader can still be backed up.
 const DISQUALIFYING_FAULTS: [Fault; 6] = [
@@ -53,16 +53,18 @@ pub struct NodeSource {
 }
 
 impl NodeSource {
-    /// Connects. Returns `None` if the node runs an earlier release, which writes its snapshots itself.
-    pub fn connect(datadir: &Path) -> Result<Option<Self>, AskError> {
+    /// Connects. A node of a release before 0.2.0 closes the connection.
+    pub fn connect(datadir: &Path) -> Result<Self, AskError> {
         let no_node = |source| AskError::NoNode { datadir: datadir.to_owned(), source };
         let socket = operator::SocketPath::new(datadir).map_err(no_node)?;
         let mut stream = UnixStream::connect(&socket.path).map_err(no_node)?;
         stream.write_all(&operator::line(&operator::Request::Backup))?;
         let mut kind = [0];
-        let is_served = stream.read(&mut kind)? == 1;
+        if stream.read(&mut kind)? == 0 {
+            return Err(AskError::Closed);
+        }
         let has_consensus_client = kind == [HAS_CONSENSUS_CLIENT];
-        Ok(is_served.then(|| Self { stream, datadir: datadir.to_owned(), has_consensus_client }))
+        Ok(Self { stream, datadir: datadir.to_owned(), has_consensus_client })
     }
 
     fn exchange(&mut self, request: &Request) -> io::Result<(u8, Vec<u8>)> {

@@ -42,21 +42,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) enum Request {
     /// Have the cluster do this. Answered with a [`Reply`].
     Members(Command),
-    /// Write a snapshot into the data directory. Only earlier releases respond with a [`SavedSnapshot`].
-    Snapshot,
     /// Serve the parts of a backup on this connection, see `backup.rs`.
     Backup,
     /// Tell or change the settings. Answered with a [`settings::Reply`].
     Settings(settings::Command),
-}
-
-/// A snapshot in a node's data directory, which is kept until there are two newer ones.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedSnapshot {
-    /// Its file.
-    pub path: PathBuf,
-    /// The last block in it.
-    pub block: u64,
 }
 
 /// Why a node did not do what it was asked for.
@@ -116,13 +105,6 @@ pub async fn settings(
         settings::Reply::Refused(reason) => Err(AskError::Refused(reason)),
         settings::Reply::NotLeader => Err(AskError::NoLeader),
     }
-}
-
-/// Has the node of an earlier release that runs over `datadir` write a snapshot.
-pub async fn save_snapshot(datadir: &Path) -> Result<SavedSnapshot, AskError> {
-    let saved: Result<SavedSnapshot, String> = ask(datadir, &Request::Snapshot).await?;
-    let SavedSnapshot { path, block } = saved.map_err(AskError::Refused)?;
-    Ok(SavedSnapshot { path: datadir.join(path), block })
 }
 
 async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
@@ -220,7 +202,6 @@ impl AdminContext {
         timeout(REQUEST_TIMEOUT, limited.read_line(&mut request)).await??;
         let answer = match serde_json::from_str(&request)? {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
-            Request::Snapshot => line(&Err::<(), _>("the node is newer: save with its program")),
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
         };

@@ -38,8 +38,6 @@ use tokio::{
 const REPORT_AGE_MAX: Duration = Duration::from_millis(200);
 /// How long the figures of the process are reused; they take longer to read.
 const PROCESS_AGE_MAX: Duration = Duration::from_secs(1);
-/// How long to skip a member of an earlier release before querying it again.
-const OLDER_MEMBER_PAUSE: Duration = Duration::from_secs(60);
 
 /// A postcard-encoded request to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,8 +121,6 @@ pub(crate) struct LastReport {
     made_at: Option<Instant>,
     report: Arc<ClusterReport>,
     blocks: VecDeque<BlockReport>,
-    /// Members that do not know the question, and when they said so.
-    older: BTreeMap<NodeId, Instant>,
 }
 
 /// A member's id, with its response and the round-trip time.
@@ -148,13 +144,10 @@ impl Reporter {
         let known = last.blocks.back().map_or(0, |block| block.sequence);
         let new = self.chain.timelines.blocks_after(known);
         let blocks_from = new.iter().map(|block| block.number).min().unwrap_or(u64::MAX);
-        last.older.retain(|_, said_at| said_at.elapsed() < OLDER_MEMBER_PAUSE);
         let others = raft.members.iter().map(|member| member.id);
-        let others = others.filter(|id| *id != raft.id && !last.older.contains_key(id));
+        let others = others.filter(|id| *id != raft.id);
         let answers = join_all(others.map(|id| self.ask_node(id, blocks_from))).await;
 
-        let older = answers.iter().filter(|(_, answer)| is_older(answer)).map(|(id, _)| *id);
-        last.older.extend(older.map(|id| (id, Instant::now())));
         let mut nodes: BTreeMap<NodeId, (NodeAnswer, Option<Duration>)> = answers
             .into_iter()
             .filter_map(|(id, answer)| answer.ok().map(|(answer, took)| (id, (answer, Some(took)))))
@@ -285,11 +278,6 @@ impl Reporter {
             }
         }
     }
-}
-
-/// Whether a member does not know the question.
-fn is_older(answer: &Result<(NodeAnswer, Duration), PeerError>) -> bool {
-    matches!(answer, Err(PeerError::Refused(_)))
 }
 
 /// The members, with what they have answered.

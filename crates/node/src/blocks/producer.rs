@@ -433,11 +433,9 @@ impl Producer {
             }
             Command::Wake { at } => self.wake_at = Some(at),
             Command::MakeRoom { is_idle } => {
-                if !self.fitness.has_older_members() {
-                    let entry = self.chain.room_entry(is_idle).encode();
-                    // If the proposal fails, the pool simply stays full.
-                    drop(self.raft.propose_ff(entry.into()).await);
-                }
+                let entry = self.chain.room_entry(is_idle).encode();
+                // If the proposal fails, the pool simply stays full.
+                drop(self.raft.propose_ff(entry.into()).await);
             }
             Command::StepDown { term } => self.hand_over(term),
         }

@@ -140,7 +140,14 @@ impl FoundingTask {
             });
             let answers = futures::future::join_all(answers).await.into_iter().collect();
             let is_heard = self.is_dialled(&answers) || !self.has_listened(&own, began);
-            let reason = match plan(&own, &answers, self.is_founder, is_heard) {
+            let plan = match (
+                plan(&own, &answers, self.is_founder, is_heard),
+                self.introducer.refusal(),
+            ) {
+                (Plan::Found(_) | Plan::Wait(_), Some(refusal)) => Plan::Wait(refusal),
+                (plan, _) => plan,
+            };
+            let reason = match plan {
                 Plan::Found(ids) => match self.found(&ids).await {
                     Ok(()) => {
                         return tracing::info!(members = ?own.founders, "the cluster is founded");

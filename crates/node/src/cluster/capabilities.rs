@@ -3,6 +3,7 @@
 //! A feature is a name: the key of a setting or of a fork, or a cluster version. This program's names come from the types that it
 //! decodes, so a new setting is covered without a change here.
 
+use crate::compat::previous;
 use blockraft_primitives::{
     ClusterOptions, ClusterVersion, SettingsChange, SettingsContent, SettingsRecord, fork_keys,
 };
@@ -15,19 +16,10 @@ use std::{
     sync::LazyLock,
 };
 
-/// Log entries of version 4, which the first release lacks. Settings are among them.
+/// The feature that every settings entry needs.
 const SETTINGS: &str = "settings";
 
-/// The features of the release that has settings and does not report its features.
-const UNREPORTED: &str = "settings fromBlock gasLimit blockTimeMs emptyBlockTimeMs minPriorityFee feeRecipient forks \
-    blobSchedule shards gasless engine development txGasCap homesteadBlock eip150Block eip155Block eip158Block byzantiumBlock \
-    constantinopleBlock petersburgBlock istanbulBlock muirGlacierBlock berlinBlock londonBlock arrowGlacierBlock \
-    grayGlacierBlock shanghaiTime cancunTime pragueTime osakaTime bpo1Time bpo2Time bpo3Time bpo4Time bpo5Time amsterdamTime";
-
-/// The settings that were released together with cluster version 2.
-const WITH_V2: [&str; 2] = ["codeSizeLimit", "installContracts"];
-
-/// A set of features. The first release has none.
+/// A set of features.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Capabilities(BTreeSet<String>);
 
@@ -41,11 +33,6 @@ impl Capabilities {
             Capabilities(keys.chain(versions).collect())
         });
         &OWN
-    }
-
-    /// The features of a program that has settings and does not report its features.
-    pub(crate) fn unreported() -> Self {
-        Self(UNREPORTED.split_whitespace().map(str::to_owned).collect())
     }
 
     /// The features that a program needs to apply a settings entry and to follow it.
@@ -73,21 +60,10 @@ impl Capabilities {
         Self(needed)
     }
 
-    /// The features that every program with these also has.
+    /// The features that every program with these also has, unless it is refused.
     pub(crate) fn implied(&self) -> Self {
-        let mut implied = self.clone();
-        if self.has_settings() {
-            implied.0.extend(Self::unreported().0);
-        }
-        if self.has(&version_name("V2")) {
-            implied.0.extend(WITH_V2.map(str::to_owned));
-        }
-        implied
-    }
-
-    /// Whether the program reads the log entries that came after the first release.
-    pub(crate) fn has_settings(&self) -> bool {
-        self.has(SETTINGS)
+        let previous = previous::FEATURES.split(',').filter(|_| self.has(SETTINGS));
+        Self(self.0.iter().cloned().chain(previous.map(str::to_owned)).collect())
     }
 
     /// Whether the program has a feature.
@@ -97,9 +73,6 @@ impl Capabilities {
 
     /// The needed features that this set lacks, as text for an operator; `None` if it has all.
     pub(crate) fn lacks(&self, needed: &Self) -> Option<String> {
-        if needed.has_settings() && !self.has_settings() {
-            return Some(SETTINGS.to_owned());
-        }
         let missing: Vec<_> = needed.0.difference(&self.0).map(String::as_str).collect();
         (!missing.is_empty()).then(|| missing.join(", "))
     }
@@ -178,32 +151,26 @@ mod tests {
     }
 
     #[test]
-    fn this_program_has_all_that_the_release_before_had() {
-        assert_eq!(Capabilities::own().lacks(&Capabilities::unreported()), None);
+    fn this_program_has_every_feature_of_the_previous_release() {
+        assert_eq!(Capabilities::own().implied(), *Capabilities::own());
     }
 
     #[test]
-    fn each_release_lacks_what_came_after_it() {
+    fn a_release_lacks_only_what_came_after_it() {
         use SettingsContent::{Change, Genesis, Version};
-        let none = SettingsChange::default;
+        let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
         let code_size = ClusterOptions { code_size_limit: Some(1 << 16), ..Default::default() };
-        for (content, second_lacks, own_lacks) in [
-            (Genesis(ClusterOptions::default()), None, None),
-            (Genesis(code_size), Some("codeSizeLimit"), None),
-            (Change(SettingsChange { min_priority_fee: Some(5), ..none() }), None, None),
-            (
-                Change(SettingsChange { install_contracts: true, ..none() }),
-                Some("installContracts"),
-                None,
-            ),
-            (Change(fork("amsterdamTime", Some(9))), None, None),
-            (Change(fork("laterTime", Some(9))), Some("laterTime"), Some("laterTime")),
-            (Version(ClusterVersion::V2), Some("cluster version V2"), None),
+        for (content, missing) in [
+            (Genesis(code_size), None),
+            (Change(SettingsChange { install_contracts: true, ..Default::default() }), None),
+            (Change(fork("amsterdamTime", Some(9))), None),
+            (Change(fork("laterTime", Some(9))), Some("laterTime")),
+            (Version(ClusterVersion::V2), None),
         ] {
             let needed = Capabilities::needed_for(&content);
-            assert_eq!(Capabilities::default().lacks(&needed).as_deref(), Some("settings"));
-            assert_eq!(Capabilities::unreported().lacks(&needed).as_deref(), second_lacks);
-            assert_eq!(Capabilities::own().lacks(&needed).as_deref(), own_lacks, "{content:?}");
+            assert!(Capabilities::default().implied().lacks(&needed).is_some(), "{content:?}");
+            assert_eq!(previous.lacks(&needed).as_deref(), missing, "{content:?}");
+            assert_eq!(Capabilities::own().lacks(&needed).as_deref(), missing, "{content:?}");
         }
     }
 

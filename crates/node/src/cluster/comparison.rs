@@ -1,4 +1,4 @@
-//! Compares this member's chain with those of the others.
+//! Compares this member's chain with those of the others, as pure functions of the [`PeerTable`].
 //!
 //! Raft keeps chains equal only if no disk loses data. After a disk is restored from an older image, a majority can continue
 //! without entries that another member has applied. Members therefore exchange their heads continuously:
@@ -7,20 +7,14 @@
 //! - While any voter has another chain, a member leads only if a majority has its own.
 //! - A member whose chain differs from that of a leader which a majority confirms gives its chain up ([`super::outvoted`]).
 
-use super::{
-    faults::{Fault, Faults},
-    probe::{Details, Probe},
-};
-use crate::chain::ChainMode;
+use super::{faults::Fault, peer_table::PeerTable, probe::Details};
 use alloy_primitives::B256;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::NodeStatus;
-use blockraft_raft::{RaftNode, RaftStatus, StateRelation};
+use blockraft_raft::{RaftStatus, StateRelation};
 use blockraft_storage::Store;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tokio::sync::watch;
 
 /// Consecutive rounds of probes that must outvote a member before it gives its chain up.
 const OUTVOTED_ROUND_COUNT: u32 = 2;
@@ -133,26 +127,55 @@ impl OwnChain<'_> {
     }
 }
 
+/// The comparison of one peer's chain with this member's.
 #[derive(Debug, Default)]
-struct PeerChain {
+pub(super) struct PeerChain {
     relation: Relation,
     /// A point of the other member that this one has not reached.
     pending: Option<ChainPoint>,
     /// A point that differed once, on a chain that can unwind. An entry that unwinds and then appends has steps in between.
     suspect: Option<ChainPoint>,
-    /// Whether a majority confirms the other member; `None` if its release does not report that.
-    is_confirmed: Option<bool>,
+    /// Whether a majority confirms the other member.
+    is_confirmed: bool,
     /// Whether a round of probes has included the other member.
     is_probed: bool,
 }
 
 impl PeerChain {
-    /// Returns the relation for Raft. Only a probe may report agreement, because it asks for the hash at this member's head.
+    /// Returns the relation for Raft. Only a round may report agreement, because it asks for the hash at this member's head.
     fn state_relation(&self) -> Option<StateRelation> {
         match self.relation {
             Relation::Differs { .. } => Some(StateRelation::Differs),
             Relation::Same { .. } => self.is_probed.then_some(StateRelation::Same),
             Relation::Unknown => self.is_probed.then_some(StateRelation::Unknown),
+        }
+    }
+
+    /// Evaluates the rest of a response. `own_block` is this member's block at the height that the probe asked for. If the peer
+    /// leads, `committed` is a point that this member had applied before it sent the probe.
+    pub(super) fn observe_details(
+        &mut self,
+        details: &Details,
+        own_block: Option<(u64, B256)>,
+        committed: Option<ChainPoint>,
+    ) {
+        self.is_confirmed = details.is_confirmed;
+        match own_block.zip(details.block_hash) {
+            Some(((number, own), hash)) if own != hash => {
+                self.relation = Relation::Differs { number }
+            }
+            // Equal blocks do not refute a difference in the entries behind them, and say nothing about a log index.
+            Some(_) if self.relation == Relation::Unknown => {
+                self.relation = Relation::Same { index: 0 }
+            }
+            _ => {}
+        }
+        // A leader's log holds every committed entry.
+        if let Some(committed) = committed
+            && details.is_confirmed
+            && details.last_log_index < committed.index
+        {
+            self.relation = Relation::Differs { number: committed.number };
         }
     }
 
@@ -184,18 +207,76 @@ impl PeerChain {
     }
 }
 
+/// The earlier points of this member's chain, and the results of the last rounds.
 #[derive(Debug, Default)]
-struct State {
-    peers: BTreeMap<NodeId, PeerChain>,
-    earlier: ChainPoint,
+pub(super) struct ChainHistory {
+    /// The point at the end of the last round.
+    pub(super) earlier: ChainPoint,
     head_since: HeadSince,
-    is_confirmed: bool,
+    /// Whether a majority of the voters had this member's chain in the last round.
+    pub(super) is_confirmed: bool,
     outvoted_rounds: u32,
 }
 
-impl State {
+impl PeerTable {
+    /// Compares a peer's head with this member's chain, which is at `now` after `unwind_count` unwinds. `hash_at` returns its
+    /// hash at a height, and is absent on a chain that can unwind.
+    pub(super) fn compare(
+        &mut self,
+        peer: NodeId,
+        point: ChainPoint,
+        (now, unwind_count): (ChainPoint, usize),
+        hash_at: Option<&dyn Fn(u64) -> Option<B256>>,
+    ) -> &mut PeerChain {
+        self.history.head_since.update(now, unwind_count);
+        let ChainHistory { earlier, head_since, .. } = self.history;
+        let chain = self.row(peer).chain.get_or_insert_default();
+        chain.observe(&OwnChain { now, earlier, head_since, hash_at }, point);
+        chain
+    }
+
+    /// Concludes a round in which all members were probed. Returns the leader if this member must give its chain up.
+    pub(super) fn end_round(&mut self, raft: &RaftStatus, now: ChainPoint) -> Option<NodeId> {
+        for chain in self.rows.values_mut().filter_map(|row| row.chain.as_mut()) {
+            chain.is_probed = true;
+        }
+        self.history.is_confirmed = self.has_majority(raft, self.history.earlier.index);
+        self.history.earlier = now;
+        let leader = self.outvoted_by(raft);
+        let rounds = &mut self.history.outvoted_rounds;
+        *rounds = if leader.is_some() { *rounds + 1 } else { 0 };
+        leader.filter(|_| *rounds >= OUTVOTED_ROUND_COUNT)
+    }
+
+    /// Returns the relations on which Raft bases its votes and its quarantine.
+    pub(super) fn state_relations(&self) -> BTreeMap<NodeId, StateRelation> {
+        self.rows.keys().filter_map(|id| Some((*id, self.chain(*id)?.state_relation()?))).collect()
+    }
+
+    /// Returns the faults that depend on the comparison, each with its text if it applies.
+    pub(super) fn chain_faults(&self, raft: &RaftStatus) -> [(Fault, Option<String>); 3] {
+        let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
+                          has decided: start the members that are down";
+        let differs = |found: Option<(NodeId, u64)>, consequence: &str| {
+            let (node, number) = found.map(|(id, number)| (node_number(id), number))?;
+            Some(format!(
+                "this node's chain is not node {node}'s, at block {number} or before, and {consequence}"
+            ))
+        };
+        let unconfirmed = "no majority confirms it: start the members that are down";
+        [
+            (Fault::Quarantine, raft.is_quarantined.then(|| quarantine.to_owned())),
+            (Fault::ContestedChain, differs(self.contested_by(raft), unconfirmed)),
+            (Fault::LeadersChain, differs(self.differing_leader(raft), "that node leads")),
+        ]
+    }
+
+    fn chain(&self, id: NodeId) -> Option<&PeerChain> {
+        self.rows.get(&id)?.chain.as_ref()
+    }
+
     fn relation(&self, id: NodeId) -> Relation {
-        self.peers.get(&id).map_or(Relation::Unknown, |peer| peer.relation)
+        self.chain(id).map_or(Relation::Unknown, |chain| chain.relation)
     }
 
     /// Whether a majority of the voters has had this member's chain at log index `from` or later.
@@ -225,159 +306,13 @@ impl State {
     /// The leader, if its chain differs and a majority stands behind it.
     fn outvoted_by(&self, raft: &RaftStatus) -> Option<NodeId> {
         let leader = raft.outvoted_by.or_else(|| Some(self.differing_leader(raft)?.0))?;
-        let most_differ = || {
-            raft.outvoted_by.is_some()
-                || is_majority(raft, |id| matches!(self.relation(id), Relation::Differs { .. }))
-        };
-        let is_confirmed = self.peers.get(&leader)?.is_confirmed.unwrap_or_else(most_differ);
-        is_confirmed.then_some(leader)
+        self.chain(leader)?.is_confirmed.then_some(leader)
     }
 }
 
 fn is_majority(raft: &RaftStatus, counts: impl Fn(NodeId) -> bool) -> bool {
     let voters = || raft.members.iter().filter(|member| member.voter);
     2 * voters().filter(|voter| counts(voter.id)).count() > voters().count()
-}
-
-/// The relations of this member's chain to all others. It reports the faults that follow from them.
-#[derive(Debug)]
-pub(crate) struct ChainComparison {
-    store: Store,
-    mode: ChainMode,
-    node: RaftNode,
-    raft: watch::Receiver<RaftStatus>,
-    faults: Faults,
-    state: Mutex<State>,
-    outvoted: watch::Sender<Option<NodeId>>,
-}
-
-impl ChainComparison {
-    pub(crate) fn new(store: Store, mode: ChainMode, node: RaftNode, faults: Faults) -> Self {
-        let (raft, state, outvoted) = (node.status(), Mutex::default(), Default::default());
-        let comparison = Self { store, mode, node, raft, faults, state, outvoted };
-        comparison.report(&State::default());
-        comparison
-    }
-
-    /// Returns the next probe. A member in quarantine never reaches the others' heads, so it asks for their hash at its own.
-    pub(crate) fn probe(&self) -> Probe {
-        let asks = self.raft.borrow().is_quarantined && !self.can_unwind();
-        Probe { block: asks.then(|| self.store.head_number()) }
-    }
-
-    fn can_unwind(&self) -> bool {
-        !self.mode.builds_blocks()
-            || self.store.settings().is_for_development()
-            || self.store.unwind_count() > 0
-    }
-
-    /// Compares a member's head with this chain.
-    pub(crate) fn observe(&self, peer: NodeId, point: ChainPoint) {
-        let can_unwind = self.can_unwind();
-        // The lock orders the readings, so that `head_since` never goes back.
-        let mut state = self.state.lock();
-        let now = ChainPoint::of(&self.store);
-        state.head_since.update(now, self.store.unwind_count());
-        let hash_at = |number| match number == now.number {
-            true => Some(now.hash),
-            false => Some(self.store.header(number).ok()??.hash()),
-        };
-        let (earlier, head_since) = (state.earlier, state.head_since);
-        let own = OwnChain { now, earlier, head_since, hash_at: (!can_unwind).then_some(&hash_at) };
-        state.peers.entry(peer).or_default().observe(&own, point);
-        self.report(&state);
-    }
-
-    /// Compares a member's response to a probe with this chain.
-    pub(crate) fn observe_details(&self, peer: NodeId, probe: Probe, details: &Details) {
-        self.observe(peer, details.point);
-        let own = probe.block.and_then(|number| self.store.header(number).ok()?);
-        let leads = self.raft.borrow().leader == Some(peer);
-        let mut state = self.state.lock();
-        let earlier = state.earlier;
-        let chain = state.peers.entry(peer).or_default();
-        chain.is_confirmed = Some(details.is_confirmed);
-        match own.zip(details.block_hash) {
-            Some((own, hash)) if own.hash() != hash => {
-                chain.relation = Relation::Differs { number: own.number };
-            }
-            // Equal blocks do not refute a difference in the entries behind them, and say nothing about a log index.
-            Some(_) if chain.relation == Relation::Unknown => {
-                chain.relation = Relation::Same { index: 0 };
-            }
-            _ => {}
-        }
-        // A leader's log holds every committed entry.
-        if leads && details.is_confirmed && details.last_log_index < earlier.index {
-            chain.relation = Relation::Differs { number: earlier.number };
-        }
-        self.report(&state);
-    }
-
-    /// Forgets the chain of a member that does not respond.
-    pub(crate) fn forget(&self, peer: NodeId) {
-        let mut state = self.state.lock();
-        state.peers.remove(&peer);
-        self.report(&state);
-    }
-
-    /// Concludes a round in which all members were probed.
-    pub(crate) fn end_round(&self) {
-        let raft = self.raft.borrow().clone();
-        let mut state = self.state.lock();
-        state.peers.retain(|id, _| raft.members.iter().any(|member| member.id == *id));
-        state.peers.values_mut().for_each(|peer| peer.is_probed = true);
-        state.is_confirmed = state.has_majority(&raft, state.earlier.index);
-        state.earlier = ChainPoint::of(&self.store);
-        let leader = state.outvoted_by(&raft);
-        state.outvoted_rounds = if leader.is_some() { state.outvoted_rounds + 1 } else { 0 };
-        if state.outvoted_rounds >= OUTVOTED_ROUND_COUNT {
-            self.outvoted.send_replace(leader);
-        }
-        self.report(&state);
-    }
-
-    /// Whether a majority of the voters had this member's chain in the last round.
-    pub(crate) fn is_confirmed(&self) -> bool {
-        self.state.lock().is_confirmed
-    }
-
-    /// Completes when this member must give its chain up, with the leader that has the majority's.
-    pub(crate) async fn outvoted(&self) -> NodeId {
-        let mut outvoted = self.outvoted.subscribe();
-        let leader = outvoted.wait_for(Option::is_some).await.expect("the sender is part of self");
-        leader.expect("that was waited for")
-    }
-
-    fn report(&self, state: &State) {
-        let (leader, contested, is_quarantined) = {
-            let raft = self.raft.borrow();
-            (state.differing_leader(&raft), state.contested_by(&raft), raft.is_quarantined)
-        };
-        let relations = state.peers.iter();
-        let relations = relations.filter_map(|(id, peer)| Some((*id, peer.state_relation()?)));
-        self.node.set_state_relations(relations.collect());
-        let quarantine = "a leader has contradicted this node's log, so it neither acknowledges nor votes until a majority \
-                          has decided: start the members that are down";
-        self.faults.set(Fault::Quarantine, is_quarantined.then(|| quarantine.to_owned()));
-        let differs = |(id, number): (NodeId, u64)| {
-            format!(
-                "this node's chain is not node {}'s, at block {number} or before",
-                node_number(id)
-            )
-        };
-        let contested = contested.map(|found| {
-            format!(
-                "{}, and no majority confirms it: start the members that are down",
-                differs(found)
-            )
-        });
-        self.faults.set(Fault::ContestedChain, contested);
-        let leader = leader.map(|found| format!("{}, and that node leads", differs(found)));
-        if self.faults.set(Fault::LeadersChain, leader.clone()) {
-            tracing::error!("TWO CHAINS: {}", leader.unwrap_or_default());
-        }
-    }
 }
 
 #[cfg(test)]
@@ -492,24 +427,49 @@ mod tests {
         let raft = RaftStatus { id: 1, leader: Some(2), members, ..RaftStatus::default() };
         let (differs, same) = (Relation::Differs { number: 7 }, Relation::Same { index: 9 });
         for (leader, is_confirmed, third, is_contested, is_outvoted) in [
-            (same, Some(true), same, false, false),
-            (same, Some(true), differs, false, false),
-            (differs, Some(true), differs, true, true),
-            (differs, Some(false), same, false, false),
-            (differs, Some(false), Relation::Unknown, true, false),
-            (differs, Some(false), differs, true, false),
-            (differs, None, differs, true, true),
-            (differs, None, Relation::Unknown, true, false),
+            (same, true, same, false, false),
+            (same, true, differs, false, false),
+            (differs, true, differs, true, true),
+            (differs, false, same, false, false),
+            (differs, false, Relation::Unknown, true, false),
+            (differs, false, differs, true, false),
         ] {
             let chain = |relation| PeerChain { relation, is_confirmed, ..PeerChain::default() };
-            let state =
-                State { peers: [(2, chain(leader)), (3, chain(third))].into(), ..State::default() };
+            let mut state = PeerTable::default();
+            (state.row(2).chain, state.row(3).chain) = (Some(chain(leader)), Some(chain(third)));
             let found = (state.contested_by(&raft).is_some(), state.outvoted_by(&raft).is_some());
             assert_eq!(found, (is_contested, is_outvoted), "{leader:?} {is_confirmed:?} {third:?}");
+            let rounds = [(); 2].map(|()| state.end_round(&raft, ChainPoint::default()));
+            assert_eq!(rounds, [None, is_outvoted.then_some(2)], "one round is not enough");
         }
     }
 
-    /// Two members apply one log at their own pace, and responses arrive late. Every third entry is a block.
+    #[test]
+    fn a_hash_or_a_short_log_in_a_response_reveals_another_chain() {
+        use Relation::{Differs, Same, Unknown};
+        let (block, applied) = (Some((8, hash(b'a', 8))), Some(point(b'a', 20, 8)));
+        for (claim, own_block, committed, chain, last_log_index, is_confirmed, expected) in [
+            ("the same block", block, None, b'a', 9, true, Same { index: 0 }),
+            ("another block", block, None, b'b', 30, true, Differs { number: 8 }),
+            ("a leader with all entries", None, applied, b'a', 20, true, Unknown),
+            ("a leader that lacks entries", None, applied, b'a', 19, true, Differs { number: 8 }),
+            ("a deposed leader", None, applied, b'a', 19, false, Unknown),
+        ] {
+            let details = Details {
+                capabilities: Default::default(),
+                point: ChainPoint::default(),
+                last_log_index,
+                is_confirmed,
+                block_hash: Some(hash(chain, 8)),
+                leads: None,
+            };
+            let mut peer = PeerChain::default();
+            peer.observe_details(&details, own_block, committed);
+            assert_eq!(peer.relation, expected, "{claim}");
+        }
+    }
+
+    /// Two members apply one log at different speeds, and responses arrive late. Every third entry is a block.
     #[test]
     fn any_lag_finds_another_chain_and_never_disputes_the_same_one() {
         for (seed, other_chain) in (0..500).flat_map(|seed| [(seed, b'a'), (seed, b'b')]) {
@@ -520,7 +480,7 @@ mod tests {
                 other += rng.random_range(1..12_u64);
                 let mut theirs = point(other_chain, other, other / 3);
                 if rng.random_bool(0.3) {
-                    // The status of an earlier release may pair an index with an earlier head.
+                    // The status of release 0.2.0 may pair an index with an earlier head.
                     let number = theirs.number.saturating_sub(rng.random_range(0..2));
                     theirs = ChainPoint { exact: None, ..point(other_chain, other, number) };
                 }

@@ -1,43 +1,28 @@
 //! Whether this member is fit to lead: its clock is the cluster's, its disks have room, and it has no fault against leading.
 //!
-//! Members probe each other every second, and once more before a new leader builds its first block, because a block's time never
-//! goes back. The responses also feed [`Programs`] and [`ChainComparison`]. A leader that is not fit hands over to a member that
-//! is. While there is none, nothing is written.
+//! Clocks are compared after every round of probes, and once more before a new leader builds its first block, because a block's
+//! time never goes back. A leader that is not fit hands over to a member that is. While there is none, nothing is written.
 
 use super::{
     capabilities::Capabilities,
-    comparison::{ChainComparison, ChainPoint},
+    comparison::ChainPoint,
     faults::{Fault, Faults},
+    monitor::PeerMonitor,
     probe::{Condition, Details, Probe, ProbeResponse},
-    programs::{Probed, Programs},
 };
 use crate::{
     chain::{Chain, persister::Persistence},
     clock::{BlockClock, WallClock},
-    peers::{Peers, wire},
+    peers::wire,
 };
+use blockraft_api::ClusterStatus;
 use blockraft_primitives::{ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
 use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
 use blockraft_raft::RaftStatus;
 use bytes::Bytes;
-use futures::{
-    future::join_all,
-    stream::{FuturesUnordered, StreamExt},
-};
-use parking_lot::Mutex;
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
-use tokio::{sync::watch, time::MissedTickBehavior};
-
-/// Time between two rounds of probes.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// A member's clock, as its response reports it.
-enum PeerClock {
-    /// Milliseconds that it is ahead of this member's.
-    Ahead(i64),
-    /// The member runs the first release, which does not report its clock.
-    Untold,
-}
+use futures::stream::{FuturesUnordered, StreamExt};
+use std::{fmt, sync::Arc};
+use tokio::{sync::watch, time::Instant};
 
 /// Why a member does not lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,44 +52,27 @@ impl fmt::Display for Impediment {
     }
 }
 
-/// The fitness of this member and of the other voters.
+/// The fitness of this member.
 #[derive(Debug)]
 pub(crate) struct Fitness {
     chain: Arc<Chain>,
     persistence: Arc<Persistence>,
-    raft: watch::Receiver<RaftStatus>,
-    peers: Peers,
+    monitor: Arc<PeerMonitor>,
     clock: BlockClock,
     faults: Faults,
-    programs: Arc<Programs>,
-    comparison: Arc<ChainComparison>,
     /// Sent again every second for as long as there is one.
     impediment: watch::Sender<Option<Impediment>>,
-    /// Other voters that are fit.
-    fit: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Fitness {
     pub(crate) fn new(
         chain: Arc<Chain>,
         persistence: Arc<Persistence>,
-        peers: Peers,
+        monitor: Arc<PeerMonitor>,
         faults: Faults,
-        programs: Arc<Programs>,
-        comparison: Arc<ChainComparison>,
     ) -> Self {
-        Self {
-            chain,
-            persistence,
-            raft: peers.raft.status(),
-            peers,
-            clock: BlockClock::start(),
-            faults,
-            programs,
-            comparison,
-            impediment: watch::Sender::new(None),
-            fit: Mutex::default(),
-        }
+        let (clock, impediment) = (BlockClock::start(), watch::Sender::new(None));
+        Self { chain, persistence, monitor, clock, faults, impediment }
     }
 
     /// The clock that blocks are made by.
@@ -119,45 +87,26 @@ impl Fitness {
 
     /// The fit voter that has most of the log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
-        let fit = self.fit.lock();
-        let status = self.raft.borrow();
-        let others =
-            status.members.iter().filter(|member| member.voter && fit.contains(&member.id));
-        others.max_by_key(|member| member.matched_index).map(|member| member.id)
+        let raft = self.monitor.raft.borrow().clone();
+        self.monitor.table().successor(&raft)
     }
 
-    /// Whether a member may be of an earlier release, which would stop at an entry of the newest version.
-    pub(crate) fn has_older_members(&self) -> bool {
-        self.programs.has_older_members()
-    }
-
-    /// Probes all other members every second, and follows this member's faults.
+    /// Updates this member's fitness after every round of probes, and whenever its faults change.
     pub(crate) async fn watch(self: Arc<Self>) {
-        let mut seconds = tokio::time::interval(INTERVAL);
-        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut faults = self.faults.subscribe();
-        let rounds = async {
-            loop {
-                seconds.tick().await;
-                let (clock, ()) = tokio::join!(self.compare_clocks(false), self.probe_learners());
-                self.comparison.end_round();
-                self.update(clock);
-            }
-        };
-        let changes = async {
-            while faults.changed().await.is_ok() {
-                self.update(ClockVerdict::Unknown);
-            }
-        };
-        tokio::join!(rounds, changes);
-    }
-
-    /// Probes the members that do not vote, and forgets the programs of members that were removed.
-    async fn probe_learners(&self) {
-        let status = self.raft.borrow().clone();
-        self.programs.retain(|id| status.members.iter().any(|member| member.id == id));
-        let learners = status.members.iter().filter(|m| !m.voter && m.id != status.id);
-        join_all(learners.map(|learner| self.probe(learner.id, self.clock.read()))).await;
+        let (mut rounds, mut faults) = (self.monitor.rounds.subscribe(), self.faults.subscribe());
+        // The first round may have ended already.
+        rounds.mark_changed();
+        loop {
+            let clock = tokio::select! {
+                Ok(()) = rounds.changed() => {
+                    let (since, raft) = (*rounds.borrow(), self.monitor.raft.borrow().clone());
+                    self.judge_clock(&raft, since, self.clock.read())
+                }
+                Ok(()) = faults.changed() => ClockVerdict::Unknown,
+                else => return,
+            };
+            self.update(clock);
+        }
     }
 
     /// Checks this member's fitness for a new leader, waiting only for as many responses as needed. Returns `None` while too few
@@ -166,7 +115,15 @@ impl Fitness {
         if self.faults.has(Fault::Searching) {
             return None;
         }
-        let clock = self.compare_clocks(true).await;
+        let (since, reading) = (Instant::now(), self.clock.read());
+        let raft = self.monitor.raft.borrow().clone();
+        let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
+        let mut polls: FuturesUnordered<_> =
+            voters.map(|voter| self.monitor.poll(voter.id)).collect();
+        while !is_clock_confirmed(&self.clock_offsets(&raft, since, reading), voter_count(&raft))
+            && polls.next().await.is_some()
+        {}
+        let clock = self.judge_clock(&raft, since, reading);
         (clock != ClockVerdict::Unknown).then(|| self.update(clock))
     }
 
@@ -198,17 +155,20 @@ impl Fitness {
         is_fit
     }
 
-    /// Responds to another member's probe. It never refuses one, because a refusal identifies the first release.
-    pub(crate) fn respond(&self, request: &[u8]) -> Bytes {
-        // The second release sends no bytes.
+    /// Responds to another member's probe. It never refuses one, because a refusal identifies an unsupported release.
+    pub(crate) fn respond(&self, request: &[u8], cluster: &ClusterStatus) -> Bytes {
         let probe: Probe = wire::from_json(request).unwrap_or_default();
         let store = &self.chain.store;
         let point = ChainPoint::of(store);
+        let last_log_index =
+            self.monitor.raft.borrow().last_log_index.unwrap_or(0).max(point.index);
+        let is_confirmed = self.monitor.table().history.is_confirmed;
         let details = Details {
             capabilities: Capabilities::own().clone(),
             point,
-            last_log_index: self.raft.borrow().last_log_index.unwrap_or(0).max(point.index),
-            is_confirmed: self.comparison.is_confirmed(),
+            last_log_index,
+            is_confirmed,
+            leads: Some(cluster.at(Instant::now(), point.number).leader == Some(cluster.node_id)),
             block_hash: probe.block.and_then(|number| Some(store.header(number).ok()??.hash())),
         };
         let is_fit = self.impediment.borrow().is_none();
@@ -217,76 +177,24 @@ impl Fitness {
         ProbeResponse { condition, details: Some(details) }.encode()
     }
 
-    /// Compares this member's clock with those of all voters that answer soon, or only until a majority confirms it. One that
-    /// is right is the time of blocks from then on.
-    async fn compare_clocks(&self, until_confirmed: bool) -> ClockVerdict {
-        let reading = self.clock.read();
-        let (own_id, voters) = {
-            let status = self.raft.borrow();
-            let voters = status.members.iter().filter(|member| member.voter);
-            (status.id, voters.map(|member| member.id).collect::<Vec<_>>())
-        };
-        let others = voters.iter().filter(|id| **id != own_id);
-        let mut answers: FuturesUnordered<_> = others.map(|id| self.probe(*id, reading)).collect();
-        let (mut clocks, mut unable) = (Vec::new(), 0);
-        while !(until_confirmed && is_clock_confirmed(&clocks, voters.len()))
-            && let Some(answer) = answers.next().await
-        {
-            match answer {
-                Some(PeerClock::Ahead(ahead_ms)) => clocks.push(ahead_ms),
-                Some(PeerClock::Untold) => unable += 1,
-                None => {}
-            }
-        }
+    /// Judges a reading of this member's clock by the voters that were probed at `since` or later. A correct reading becomes the
+    /// time of blocks.
+    fn judge_clock(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> ClockVerdict {
+        let clocks = self.clock_offsets(raft, since, reading);
         let farthest = clocks.iter().copied().max_by_key(|ahead_ms| ahead_ms.unsigned_abs());
         if let Some(ahead_ms) = farthest {
             metrics::gauge!("blockraft_clock_difference_seconds").set(ahead_ms as f64 / 1000.0);
         }
-        let verdict = judge_clock(&clocks, unable, voters.len());
+        let verdict = judge_clock(&clocks, voter_count(raft));
         if verdict == ClockVerdict::Right {
             self.clock.adopt(reading);
         }
         verdict
     }
 
-    /// Probes a member, records its fitness and chain, and compares its clock with a reading of this member's. `None` if it is
-    /// silent.
-    async fn probe(&self, peer: NodeId, reading: WallClock) -> Option<PeerClock> {
-        let sent_ms = self.clock.unix_ms(reading);
-        let probe = self.comparison.probe();
-        let probed = match self.programs.is_still_first_release(peer) {
-            true => Probed::FirstRelease,
-            false => self.programs.probe(peer, probe).await,
-        };
-        let middle_ms = sent_ms.midpoint(self.clock.unix_ms(reading));
-        let found = match probed {
-            Probed::Response(ProbeResponse { condition, details }) => {
-                match details {
-                    Some(details) => self.comparison.observe_details(peer, probe, &details),
-                    None => _ = self.compare_status(peer).await,
-                }
-                let ahead_ms = condition.unix_ms.cast_signed() - middle_ms.cast_signed();
-                Some((condition.is_fit, PeerClock::Ahead(ahead_ms)))
-            }
-            Probed::FirstRelease => {
-                self.compare_status(peer).await.then_some((true, PeerClock::Untold))
-            }
-            Probed::Silent => None,
-        };
-        if found.is_none() {
-            self.comparison.forget(peer);
-        }
-        match matches!(found, Some((true, _))) && !self.programs.is_excluded(peer) {
-            true => self.fit.lock().insert(peer),
-            false => self.fit.lock().remove(&peer),
-        };
-        found.map(|(_, clock)| clock)
-    }
-
-    /// Compares the chain of a member of an earlier release by its status. Returns whether it responded.
-    async fn compare_status(&self, peer: NodeId) -> bool {
-        let status = self.peers.status(peer).await;
-        status.map(|status| self.comparison.observe(peer, ChainPoint::from(&status))).is_some()
+    fn clock_offsets(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> Vec<i64> {
+        let table = self.monitor.table();
+        table.clock_offsets(raft, since, (Instant::now(), self.clock.unix_ms(reading)))
     }
 
     fn find_lack_of_room(&self) -> Option<Impediment> {
@@ -304,6 +212,10 @@ impl Fitness {
             }
         }
     }
+}
+
+fn voter_count(raft: &RaftStatus) -> usize {
+    raft.members.iter().filter(|member| member.voter).count()
 }
 
 /// See [`Fitness::changes`].

@@ -1,6 +1,7 @@
 //! Introductions between nodes that may not share a cluster yet: founding members, machines that lost their log, were restored or
 //! have moved, and the leader that admits them.
 
+use super::{monitor::PeerMonitor, probe::Probe};
 use crate::peers::{Kind, Malformed, PeerRequest, Peers, wire};
 use blockraft_primitives::{NodeId, limits::VISITOR_COUNT_MAX, node_number};
 use blockraft_raft::{HandlerError, Member};
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::watch;
@@ -33,7 +35,7 @@ pub(crate) struct Introduction {
     pub(crate) usage: Usage,
 }
 
-/// How far a sole member has served clients. The default, which earlier releases imply, takes precedence over all others.
+/// How far a sole member has served clients. The default, which releases before 0.2.0 imply, takes precedence over all others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Usage {
@@ -94,6 +96,7 @@ impl Introduction {
 #[derive(Debug)]
 pub(crate) struct Introducer {
     peers: Peers,
+    monitor: Arc<PeerMonitor>,
     /// The members in `--members`.
     configured: BTreeMap<u64, Member>,
     /// The addresses that this node listens at, if they name one host.
@@ -109,13 +112,22 @@ pub(crate) struct Introducer {
 
 impl Introducer {
     pub(crate) fn new(
-        peers: Peers,
+        monitor: Arc<PeerMonitor>,
         configured: BTreeMap<u64, Member>,
         listening: Option<Member>,
         apart_from: watch::Sender<Option<Introduction>>,
     ) -> Self {
         let (visitors, moved, usage) = Default::default();
-        Self { peers, configured, listening, visitors, moved, usage, apart_from }
+        Self {
+            peers: monitor.peers.clone(),
+            monitor,
+            configured,
+            listening,
+            visitors,
+            moved,
+            usage,
+            apart_from,
+        }
     }
 
     /// Sets the usage that this node reports.
@@ -158,7 +170,15 @@ impl Introducer {
             return Ok(own);
         }
         self.peers.transport.set_address(id, address);
-        self.peers.ask(id, &own).await.map_err(io::Error::other)
+        // The probe records the node's program, so that an unsupported release is refused before it becomes a member.
+        let (response, _) =
+            tokio::join!(self.peers.ask(id, &own), self.monitor.probe(id, Probe::default()));
+        response.map_err(io::Error::other)
+    }
+
+    /// Returns the operator's message if a node that was asked recently runs a release before the upgrade window.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.monitor.table().refusal()
     }
 
     /// Responds to a node that introduces itself.

@@ -2,8 +2,8 @@
 //! cluster again with an empty data directory.
 
 use super::{
-    comparison::ChainComparison,
     faults::{Fault, Faults},
+    monitor::PeerMonitor,
     probe::Probe,
     split_brain::is_own_chain,
 };
@@ -31,14 +31,17 @@ const SEARCHED_BLOCK_COUNT_MAX: u64 = 100_000;
 pub(crate) struct OutvotedTask {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
-    pub(crate) comparison: Arc<ChainComparison>,
+    pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) faults: Faults,
 }
 
 impl OutvotedTask {
     /// Completes with the error that ends the node. A chain that was imported stays, because it may be the only copy.
     pub(crate) async fn run(self) -> NodeError {
-        let leader = self.comparison.outvoted().await;
+        let mut outvoted_by = self.monitor.outvoted_by.subscribe();
+        let leader =
+            *outvoted_by.wait_for(Option::is_some).await.expect("the monitor has the sender");
+        let leader = leader.expect("that was waited for");
         let from = self.last_common_block(leader).await + 1;
         let chain = self.chain.clone();
         let saved = tokio::task::spawn_blocking(move || save_transactions(&chain, from)).await;
@@ -94,7 +97,8 @@ impl OutvotedTask {
         low = low.max(store.first_block().unwrap_or(0));
         while low < high {
             let middle = high - (high - low) / 2;
-            let response = self.peers.ask(leader, &Probe { block: Some(middle) }).await;
+            let response =
+                self.peers.ask(leader, &Probe { block: Some(middle), ..Probe::default() }).await;
             let theirs = response.ok().and_then(|response| response.details?.block_hash);
             let own = store.header(middle).ok().flatten().map(|header| header.hash());
             match theirs.is_some() && theirs == own {

@@ -1,7 +1,7 @@
 //! The request that members send each other every second.
 //!
-//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. The second release sends and reads only the
-//! condition, and the first refuses the request.
+//! The response is a [`Condition`] in postcard, followed by [`Details`] in JSON. Only releases before the upgrade
+//! window omit the details.
 
 use super::{capabilities::Capabilities, comparison::ChainPoint};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
@@ -17,9 +17,12 @@ use std::time::Duration;
 pub(crate) struct Probe {
     /// Also asks for the hash of the block at this height.
     pub(crate) block: Option<u64>,
+    /// Whether the sender's readiness depends on the response. It then waits twice as long.
+    #[serde(skip)]
+    pub(crate) is_for_readiness: bool,
 }
 
-/// The part of the response that the second release knows.
+/// The first part of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Condition {
     /// The member's wall clock.
@@ -44,6 +47,9 @@ pub(crate) struct Details {
     pub(crate) is_confirmed: bool,
     /// The hash that [`Probe::block`] asked for, if the member has that block.
     pub(crate) block_hash: Option<B256>,
+    /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0 (aead74f) omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) leads: Option<bool>,
 }
 
 /// The response to a [`Probe`].
@@ -66,7 +72,7 @@ impl PeerRequest for Probe {
     type Response = ProbeResponse;
 
     fn timeout(&self) -> Duration {
-        Duration::from_millis(PEER_ANSWER_WAIT_MS)
+        Duration::from_millis(PEER_ANSWER_WAIT_MS * if self.is_for_readiness { 2 } else { 1 })
     }
 
     fn encode(&self) -> Bytes {
@@ -86,22 +92,29 @@ mod tests {
 
     #[test]
     fn bytes_on_the_wire_are_frozen() {
-        wire::golden(Kind::Fitness, "request", &Probe { block: Some(7) }.encode());
+        wire::golden(
+            Kind::Fitness,
+            "request",
+            &Probe { block: Some(7), is_for_readiness: true }.encode(),
+        );
         let condition = Condition { unix_ms: 1_800_000_000_000, is_fit: true, entry_version: 4 };
-        let second_release = ProbeResponse { condition, details: None };
-        wire::golden(Kind::Fitness, "response", &second_release.encode());
+        let unsupported = ProbeResponse { condition, details: None };
+        wire::golden(Kind::Fitness, "response", &unsupported.encode());
         let details = Some(Details {
             capabilities: serde_json::from_str(r#"["settings"]"#).unwrap(),
             point: ChainPoint { index: 9, number: 3, hash: B256::ZERO, exact: Some((2, 5)) },
             last_log_index: 10,
             is_confirmed: true,
             block_hash: None,
+            leads: None,
         });
-        let current = ProbeResponse { condition, details };
-        wire::golden(Kind::Fitness, "response_with_details", &current.encode());
-        // This is how the second release reads it.
-        assert_eq!(wire::from_postcard(&current.encode()), Ok(condition));
-        for response in [second_release, current] {
+        let previous = ProbeResponse { condition, details };
+        wire::golden(Kind::Fitness, "response_with_details", &previous.encode());
+        let details =
+            previous.details.clone().map(|details| Details { leads: Some(true), ..details });
+        let leader = ProbeResponse { condition, details };
+        assert!(leader.encode().ends_with(br#","leads":true}"#));
+        for response in [unsupported, previous, leader] {
             assert_eq!(Probe::decode_response(response.encode()), Ok(response));
         }
     }

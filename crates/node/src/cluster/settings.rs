@@ -3,16 +3,18 @@
 
 use super::{
     capabilities::Capabilities,
-    programs::{Probed, Programs},
+    monitor::{PeerMonitor, ProbeError},
+    probe::Probe,
 };
 use crate::{
     chain::{Chain, missing_contracts},
+    compat::unsupported,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
 };
 use alloy_primitives::Address;
 use blockraft_primitives::{
     ClusterOptions, ClusterVersion, LogEntry, NodeId, SettingsChange, SettingsContent,
-    SettingsEntry, fork_keys, limits::LEADER_WAIT_MS, node_number,
+    SettingsEntry, limits::LEADER_WAIT_MS, node_number,
 };
 use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
 use bytes::Bytes;
@@ -66,19 +68,19 @@ pub struct ClusterSettings {
 pub struct MemberRelease {
     /// The member.
     pub id: NodeId,
-    /// Whether it has settings.
+    /// Whether its release is within the upgrade window.
     pub release: Release,
     /// Forks that wait for their beginning and that it cannot run.
     pub missing_forks: Vec<String>,
 }
 
-/// Whether a member has settings.
+/// A member's release in relation to the upgrade window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Release {
-    /// It has.
+    /// It is within the window.
     Current,
-    /// It is of an earlier release, and would stop at a change.
+    /// It is older, and the member is refused.
     Older,
     /// It does not answer.
     Unknown,
@@ -98,8 +100,6 @@ pub(crate) enum Reply {
 /// A request between members about settings.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    /// Asks for the keys of the forks that the member can run. Only the second release sends it.
-    Forks,
     /// Asks the leader to put a change into the log. The response is a [`Reply`].
     Set(SettingsChange),
 }
@@ -141,7 +141,7 @@ const MEMBERS_PAUSE_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
-    pub(crate) programs: Arc<Programs>,
+    pub(crate) monitor: Arc<PeerMonitor>,
     /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A member's genesis file alone must
     /// not: a replacement member with another file would open the test methods of a running cluster.
     pub(crate) development: bool,
@@ -170,10 +170,8 @@ impl SettingsService {
 
     /// Responds to another member.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
-        Ok(match wire::from_json(request)? {
-            Request::Forks => wire::to_json(&fork_keys().collect::<Vec<_>>()),
-            Request::Set(change) => wire::to_json(&self.set(&change).await),
-        })
+        let Request::Set(change) = wire::from_json(request)?;
+        Ok(wire::to_json(&self.set(&change).await))
     }
 
     /// While this node leads, raises the cluster version and writes down what its genesis file says, each once all members can
@@ -203,7 +201,7 @@ impl SettingsService {
             }
             for content in contents {
                 if self.check_programs(&members, &content).is_ok() {
-                    // If it is refused or lost, the next turn proposes it again.
+                    // If it is refused or lost, the next iteration proposes it again.
                     let _ = self.propose(content).await;
                 }
             }
@@ -240,8 +238,8 @@ impl SettingsService {
     }
 
     /// Refuses an entry that a member's program may not be able to run. An unresponsive member is assumed to support the features
-    /// that the log already requires, since it would otherwise be excluded, and also every feature introduced with the first
-    /// settings entry.
+    /// that the log already requires, since it would otherwise be excluded, and after the first settings entry also
+    /// every feature of the previous release.
     fn check_programs(
         &self,
         members: &[ProbedMember],
@@ -252,12 +250,13 @@ impl SettingsService {
         for (id, reported) in members {
             let number = node_number(*id);
             match reported {
-                Some(reported) => {
+                Err(ProbeError::Unsupported) => return Err(unsupported::refusal(*id)),
+                Ok(reported) => {
                     if let Some(missing) = reported.lacks(&needed) {
                         return Err(old_release_reason(number, &missing));
                     }
                 }
-                None => {
+                Err(ProbeError::Silent) => {
                     if let Some(missing) = required.implied().lacks(&needed) {
                         return Err(format!(
                             "node {number} does not answer, and may run a release without {missing}: start or remove it first"
@@ -310,30 +309,32 @@ impl SettingsService {
     async fn probe_members(&self) -> Vec<ProbedMember> {
         let status = self.peers.raft.status().borrow().clone();
         let probe = async |id: NodeId| {
-            let is_silent = id != status.id
-                && matches!(self.programs.probe(id, Default::default()).await, Probed::Silent);
-            (id, self.programs.capabilities(id).filter(|_| !is_silent))
+            if id == status.id {
+                return (id, Ok(Capabilities::own().clone()));
+            }
+            let response = self.monitor.probe(id, Probe::default()).await;
+            (id, response.map(|(_, details)| details.capabilities))
         };
         futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await
     }
 }
 
-/// A member, and the features of its program unless it is silent.
-type ProbedMember = (NodeId, Option<Capabilities>);
+/// A member, and the features of its program.
+type ProbedMember = (NodeId, Result<Capabilities, ProbeError>);
 
 /// Describes a member's program in view of the forks that are scheduled.
 fn release((id, reported): &ProbedMember, forks: &[String]) -> MemberRelease {
     let release = match reported {
-        Some(reported) if reported.has_settings() => Release::Current,
-        Some(_) => Release::Older,
-        None => Release::Unknown,
+        Ok(_) => Release::Current,
+        Err(ProbeError::Unsupported) => Release::Older,
+        Err(ProbeError::Silent) => Release::Unknown,
     };
-    let is_missing = |key: &&String| reported.as_ref().is_some_and(|reported| !reported.has(key));
+    let is_missing = |key: &&String| reported.as_ref().is_ok_and(|reported| !reported.has(key));
     let missing_forks = forks.iter().filter(is_missing).cloned().collect();
     MemberRelease { id: node_number(*id), release, missing_forks }
 }
 
-/// The refusal of an entry at which a member of an earlier release would stop.
+/// Returns the refusal of an entry that a member's program cannot apply.
 fn old_release_reason(number: u64, missing: &str) -> String {
     format!("node {number} runs a release without {missing}: install a newer one there first")
 }
@@ -344,7 +345,6 @@ mod tests {
 
     #[test]
     fn bytes_on_the_wire_are_frozen() {
-        wire::golden(Kind::Settings, "forks_request", &wire::to_json(&Request::Forks));
         let forks = [("amsterdamTime".to_owned(), Some(1_800_000_000))].into();
         let change = SettingsChange { gas_limit: Some(60_000_000), forks, ..Default::default() };
         wire::golden(Kind::Settings, "set_request", &change.encode());

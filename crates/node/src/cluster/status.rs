@@ -2,54 +2,61 @@
 //!
 //! Raft's own view is insufficient: after a restart it names the previous leader, and a member that was offline does not know how
 //! far behind it is. So a leader confirms its leadership with a majority every half second, and every other member polls its
-//! leader. A response is valid for three seconds; the first one after a longer gap sets the position that the member must reach to
+//! leader ([`super::monitor`]). A response is valid for three seconds; the first one after a longer gap sets the position that the member must reach to
 //! be in sync again.
 
-use super::{
-    comparison::{ChainComparison, ChainPoint},
-    faults::Faults,
-};
-use crate::{chain::Chain, peers::Peers};
+use super::{comparison::ChainPoint, faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
+use crate::chain::Chain;
 use blockraft_api::{ClusterStatus, MemberStatus, Role, SyncRange};
 use blockraft_primitives::{NodeId, node_number};
-use blockraft_raft::{RaftNode, RaftStatus};
-use futures::future::{BoxFuture, FutureExt, pending};
+use blockraft_raft::RaftStatus;
+use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until, timeout},
-};
+use tokio::{sync::watch, time::Instant};
 
 /// How long a response stays valid, and how long an in-sync member may take to reach its position. It exceeds the delay of an
 /// election or a slow disk.
-const ANSWER_VALID: Duration = Duration::from_secs(3);
-/// Time from one question to the next.
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time from one question to the next while this member is not ready.
-const ASK_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
+pub(super) const ANSWER_VALID: Duration = Duration::from_secs(3);
 /// Blocks that may be on their way to a member that has all it needed.
 const NEAR_BLOCK_COUNT: u64 = 8;
 
 /// A member's progress in the log and the chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Position {
+pub(super) struct Position {
     /// Last log entry that it has applied.
     index: u64,
     /// Its last block.
     block: u64,
 }
 
-/// A leader's response: how far it is.
+impl Position {
+    /// Returns the position that a store is at.
+    pub(super) fn of(store: &Store) -> Self {
+        let index = store.applied().position.map_or(0, |position| position.index);
+        Self { index, block: store.head_number() }
+    }
+}
+
+impl From<ChainPoint> for Position {
+    fn from(point: ChainPoint) -> Self {
+        Self { index: point.index, block: point.number }
+    }
+}
+
+/// The position of a leader that a majority has confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Answer {
-    leader: NodeId,
-    asked_at: Instant,
-    position: Position,
+pub(super) struct Answer {
+    pub(super) leader: NodeId,
+    pub(super) asked_at: Instant,
+    pub(super) position: Position,
 }
 
 /// Whether this member is in sync, from the responses so far.
 #[derive(Debug, Default)]
-struct SyncState {
+pub(super) struct SyncState {
+    leader: Option<NodeId>,
+    /// The index that was applied here when the leader changed. A leader below it lacks entries that this member has applied.
+    floor: u64,
     last: Option<Answer>,
     /// The first answer that names something that this member does not have yet.
     ahead: Option<Answer>,
@@ -58,7 +65,25 @@ struct SyncState {
 }
 
 impl SyncState {
-    fn add_answer(&mut self, answer: Answer, own: Position) {
+    /// Records a change of leader while this member is at `own`.
+    pub(super) fn follow(&mut self, leader: Option<NodeId>, own: Position) {
+        (self.leader, self.floor) = (leader, own.index);
+    }
+
+    /// Returns whether the current leader's last answer is valid, and this member has caught up with it.
+    pub(super) fn is_in_sync(&self, now: Instant) -> bool {
+        self.behind.is_none()
+            && self.valid(now).is_some_and(|last| Some(last.leader) == self.leader)
+    }
+
+    /// Records an answer, unless it is from another member than the leader, below the floor, or older than the last one.
+    pub(super) fn add_answer(&mut self, answer: Answer, own: Position) {
+        if self.leader != Some(answer.leader)
+            || answer.position.index < self.floor
+            || self.last.is_some_and(|last| last.asked_at > answer.asked_at)
+        {
+            return;
+        }
         let is_late = |before: Answer| answer.asked_at - before.asked_at > ANSWER_VALID;
         self.ahead = self.ahead.filter(|ahead| own.index < ahead.position.index);
         if self.last.is_none_or(is_late)
@@ -110,16 +135,21 @@ impl SyncState {
     }
 }
 
-/// The leader's response, with its head if it is another member.
-type PendingAnswer = BoxFuture<'static, Option<(Answer, Option<ChainPoint>)>>;
+impl PeerTable {
+    /// Returns this member's status, without the faults that other tasks report. While no leader is known, a refused peer is named
+    /// as the fault, because it is the likely cause.
+    fn readiness(&self, raft: &RaftStatus, now: Instant, own: Position) -> ClusterStatus {
+        let mut status = self.sync.status(raft, now, own);
+        status.fault = status.leader.is_none().then(|| self.refusal()).flatten();
+        status
+    }
+}
 
-/// The task that asks the leader, and publishes the status.
+/// The task that publishes the status.
 pub(crate) struct StatusTask {
-    pub(crate) raft: RaftNode,
-    pub(crate) peers: Peers,
     pub(crate) chain: Arc<Chain>,
     pub(crate) faults: Faults,
-    pub(crate) comparison: Arc<ChainComparison>,
+    pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) published: watch::Sender<ClusterStatus>,
 }
 
@@ -132,85 +162,34 @@ impl StatusTask {
 
     /// Runs until Raft has stopped.
     pub(crate) async fn run(self) {
-        let mut raft = self.raft.status();
-        let mut faults = self.faults.subscribe();
-        // The index that was applied here when the leader changed. A leader below it lacks entries that this member has applied.
-        let mut floor = 0;
-        let mut standing = SyncState::default();
-        let (mut leader, mut is_asking) = (None, false);
-        let mut leader_change = None;
-        let mut followers = BTreeSet::new();
-        let mut answer: PendingAnswer = pending().boxed();
-        let mut ask_at = Instant::now();
+        let (mut raft, mut faults) = (self.monitor.raft.clone(), self.faults.subscribe());
+        let mut polls = self.monitor.leader_polls.subscribe();
+        let (mut leader_change, mut followers) = (None, BTreeSet::new());
         loop {
             let status = raft.borrow_and_update().clone();
             if leader_change != status.leader_change {
                 leader_change = status.leader_change;
-                status
-                    .leader_change
-                    .into_iter()
-                    .for_each(|new| self.chain.timelines.record_election(new));
+                leader_change.into_iter().for_each(|new| self.chain.timelines.record_election(new));
             }
-            // A new leader is asked at once: the member is not ready before its answer.
-            if leader != status.leader {
-                (leader, floor) = (status.leader, self.position().index);
-                (is_asking, answer, ask_at) = (false, pending().boxed(), Instant::now());
-            }
-            self.publish(&standing, &status);
+            self.publish(&status);
             tokio::select! {
                 changed = raft.changed() => if changed.is_err() { return },
                 Ok(()) = faults.changed() => {}
-                answered = &mut answer => {
-                    (is_asking, answer) = (false, pending().boxed());
-                    if let Some((answered, point)) = answered.filter(|(answered, _)| answered.position.index >= floor) {
-                        // Read before the comparison, so that the member is not in sync with a head that was not compared.
-                        let own = self.position();
-                        point.into_iter().for_each(|point| self.comparison.observe(answered.leader, point));
-                        standing.add_answer(answered, own);
-                    }
-                    record_lag(&status, &standing, self.position(), &mut followers);
-                }
-                () = sleep_until(ask_at), if !is_asking => {
-                    let is_settled = self.published.borrow().unready_reasons().is_empty();
-                    let pause = if is_settled { ASK_INTERVAL } else { ASK_INTERVAL_SYNCING };
-                    ask_at = Instant::now() + pause;
-                    if let Some(leader) = status.leader {
-                        (is_asking, answer) = (true, self.ask(leader, status.id));
-                    }
+                Ok(()) = polls.changed() => {
+                    let last = self.monitor.table().sync.last;
+                    record_lag(&status, last, Position::of(&self.chain.store), &mut followers);
                 }
             }
         }
     }
 
-    fn position(&self) -> Position {
-        position(&self.chain)
-    }
-
-    /// Asks for the position of the leader: of this member if a majority confirms it, or of another one that reports that it leads.
-    fn ask(&self, leader: NodeId, own_id: NodeId) -> PendingAnswer {
-        let asked_at = Instant::now();
-        if leader == own_id {
-            let (raft, chain) = (self.raft.clone(), self.chain.clone());
-            return async move {
-                timeout(ANSWER_VALID, raft.barrier()).await.ok()?.ok()?;
-                Some((Answer { leader, asked_at, position: position(&chain) }, None))
-            }
-            .boxed();
-        }
-        let peers = self.peers.clone();
-        async move {
-            let status = peers.status(leader).await?;
-            let position = Position { index: status.applied_index, block: status.head_number };
-            let answer = (Answer { leader, asked_at, position }, Some(ChainPoint::from(&status)));
-            (status.leader == Some(node_number(leader))).then_some(answer)
-        }
-        .boxed()
-    }
-
-    fn publish(&self, standing: &SyncState, raft: &RaftStatus) {
-        let mut status = standing.status(raft, Instant::now(), self.position());
+    fn publish(&self, raft: &RaftStatus) {
+        // The table is read before the faults, so that this member is never in sync with a head whose difference is unreported.
+        let own = Position::of(&self.chain.store);
+        let mut status = self.monitor.table().readiness(raft, Instant::now(), own);
         let stall = || raft.stall.map(|stall| stall.to_string());
-        status.fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
+        let fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
+        status.fault = fault.or(status.fault);
         if self.chain.store.awaits_older_blocks() {
             // It would not find old transactions that the other members find.
             let highest_block = self.chain.store.head_number();
@@ -240,15 +219,10 @@ fn missing_vote(raft: &RaftStatus) -> Option<String> {
         .then(|| "this member has a new log, and does not vote again yet".to_owned())
 }
 
-fn position(chain: &Chain) -> Position {
-    let index = chain.store.applied().position.map_or(0, |position| position.index);
-    Position { index, block: chain.store.head().number }
-}
-
 /// Records how far this member is behind its leader, and, if it leads, the others behind it. A series cannot be removed, so that of
 /// a former follower in `peers` goes to zero.
-fn record_lag(raft: &RaftStatus, standing: &SyncState, own: Position, peers: &mut BTreeSet<u64>) {
-    let highest = standing.last.map_or(0, |answer| answer.position.block);
+fn record_lag(raft: &RaftStatus, last: Option<Answer>, own: Position, peers: &mut BTreeSet<u64>) {
+    let highest = last.map_or(0, |answer| answer.position.block);
     metrics::gauge!("blockraft_sync_lag_blocks").set(highest.saturating_sub(own.block) as f64);
     let members = if raft.is_leader() { &raft.members[..] } else { &[] };
     peers.extend(members.iter().map(|member| node_number(member.id)));
@@ -325,17 +299,17 @@ mod tests {
         RaftStatus { id: 1, role: blockraft_raft::Role::Follower, leader, ..RaftStatus::default() }
     }
 
+    fn following(leader: NodeId) -> SyncState {
+        SyncState { leader: Some(leader), ..SyncState::default() }
+    }
+
     fn at(index: u64, block: u64) -> Position {
         Position { index, block }
     }
 
     /// Returns the published status of a member at `own`: its leader and, if it is syncing, its starting and highest blocks.
-    fn seen(
-        standing: &SyncState,
-        now: Instant,
-        own: Position,
-    ) -> (Option<NodeId>, Option<(u64, u64)>) {
-        let status = standing.status(&raft(Some(2)), now, own);
+    fn seen(sync: &SyncState, now: Instant, own: Position) -> (Option<NodeId>, Option<(u64, u64)>) {
+        let status = sync.status(&raft(Some(2)), now, own);
         let syncing = status.syncing.map(|s| (s.starting_block, s.highest_block));
         assert_eq!(
             status.unready_reasons().is_empty(),
@@ -346,27 +320,27 @@ mod tests {
 
     #[test]
     fn a_member_is_in_sync_when_it_has_what_its_leader_had_at_the_first_answer() {
-        let mut standing = SyncState::default();
+        let mut sync = following(2);
         let start = Instant::now();
-        assert_eq!(seen(&standing, start, at(10, 5)), (None, Some((5, 5))));
+        assert_eq!(seen(&sync, start, at(10, 5)), (None, Some((5, 5))));
 
         let answer = |ms, index, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_millis(ms),
             position: at(index, block),
         };
-        standing.add_answer(answer(0, 500, 249), at(10, 5));
-        assert_eq!(seen(&standing, start, at(10, 5)), (Some(2), Some((5, 249))));
+        sync.add_answer(answer(0, 500, 249), at(10, 5));
+        assert_eq!(seen(&sync, start, at(10, 5)), (Some(2), Some((5, 249))));
         // It has all of that, but the chain went on meanwhile.
-        standing.add_answer(answer(50, 530, 264), at(500, 249));
-        assert_eq!(seen(&standing, start, at(500, 249)), (Some(2), Some((5, 264))));
-        standing.add_answer(answer(100, 540, 269), at(530, 264));
-        assert_eq!(seen(&standing, start, at(530, 264)), (Some(2), None));
+        sync.add_answer(answer(50, 530, 264), at(500, 249));
+        assert_eq!(seen(&sync, start, at(500, 249)), (Some(2), Some((5, 264))));
+        sync.add_answer(answer(100, 540, 269), at(530, 264));
+        assert_eq!(seen(&sync, start, at(530, 264)), (Some(2), None));
     }
 
     #[test]
     fn a_member_in_sync_may_be_behind_by_seconds_but_not_by_more() {
-        let mut standing = SyncState::default();
+        let mut sync = following(2);
         let start = Instant::now();
         // Always two seconds behind a chain with a block a second, then slower than that.
         let answer = |second, block| Answer {
@@ -374,41 +348,74 @@ mod tests {
             asked_at: start + Duration::from_secs(second),
             position: at(block, block),
         };
-        standing.add_answer(answer(0, 10), at(10, 10));
+        sync.add_answer(answer(0, 10), at(10, 10));
         for second in 1..20 {
             let own = at(8 + second, 8 + second);
-            standing.add_answer(answer(second, 10 + second), own);
-            assert_eq!(seen(&standing, start, own), (Some(2), None));
+            sync.add_answer(answer(second, 10 + second), own);
+            assert_eq!(seen(&sync, start, own), (Some(2), None));
         }
         for second in 20..23 {
-            standing.add_answer(answer(second, 10 + second), at(27, 27));
+            sync.add_answer(answer(second, 10 + second), at(27, 27));
         }
-        assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), None));
-        standing.add_answer(answer(23, 33), at(27, 27));
-        assert_eq!(seen(&standing, start, at(27, 27)), (Some(2), Some((27, 33))));
+        assert_eq!(seen(&sync, start, at(27, 27)), (Some(2), None));
+        sync.add_answer(answer(23, 33), at(27, 27));
+        assert_eq!(seen(&sync, start, at(27, 27)), (Some(2), Some((27, 33))));
     }
 
     #[test]
     fn an_answer_counts_for_a_while_and_the_next_one_says_what_was_missed() {
-        let mut standing = SyncState::default();
+        let mut sync = following(2);
         let start = Instant::now();
         let answer = |seconds, index, block| Answer {
             leader: 2,
             asked_at: start + Duration::from_secs(seconds),
             position: at(index, block),
         };
-        standing.add_answer(answer(0, 10, 5), at(10, 5));
-        assert_eq!(seen(&standing, start + ANSWER_VALID, at(10, 5)), (Some(2), None));
+        sync.add_answer(answer(0, 10, 5), at(10, 5));
+        assert_eq!(seen(&sync, start + ANSWER_VALID, at(10, 5)), (Some(2), None));
         let woken = start + Duration::from_secs(60);
-        assert_eq!(seen(&standing, woken, at(10, 5)), (None, Some((5, 5))));
-        let published = standing.status(&raft(Some(2)), start, at(10, 5));
+        assert_eq!(seen(&sync, woken, at(10, 5)), (None, Some((5, 5))));
+        let published = sync.status(&raft(Some(2)), start, at(10, 5));
         let stale = published.at(woken, 5);
         assert_eq!((stale.leader, stale.syncing.is_some()), (None, true));
 
-        standing.add_answer(answer(60, 900, 244), at(10, 5));
-        assert_eq!(seen(&standing, woken, at(10, 5)), (Some(2), Some((5, 244))));
-        standing.add_answer(answer(61, 910, 245), at(910, 245));
-        assert_eq!(seen(&standing, woken, at(910, 245)), (Some(2), None));
+        sync.add_answer(answer(60, 900, 244), at(10, 5));
+        assert_eq!(seen(&sync, woken, at(10, 5)), (Some(2), Some((5, 244))));
+        sync.add_answer(answer(61, 910, 245), at(910, 245));
+        assert_eq!(seen(&sync, woken, at(910, 245)), (Some(2), None));
+    }
+
+    #[test]
+    fn only_a_recent_answer_of_a_leader_with_all_applied_entries_counts() {
+        let start = Instant::now();
+        let answer = |leader, ms, index| Answer {
+            leader,
+            asked_at: start + Duration::from_millis(ms),
+            position: at(index, 5),
+        };
+        for (claim, next, counts) in [
+            ("the leader", answer(2, 20, 10), true),
+            ("another member", answer(3, 20, 10), false),
+            ("a leader that lacks applied entries", answer(2, 20, 9), false),
+            ("a response that was overtaken", answer(2, 5, 10), false),
+        ] {
+            let mut sync = SyncState::default();
+            sync.follow(Some(2), at(10, 5));
+            sync.add_answer(answer(2, 10, 10), at(10, 5));
+            sync.add_answer(next, at(10, 5));
+            assert_eq!(sync.last == Some(next), counts, "{claim}");
+        }
+    }
+
+    #[test]
+    fn a_refused_peer_is_the_fault_only_while_no_leader_is_known() {
+        let mut table = PeerTable { sync: following(2), ..PeerTable::default() };
+        table.row(3).program = Some(crate::cluster::peer_table::Program::Unsupported);
+        let (asked_at, position) = (Instant::now(), at(10, 5));
+        let fault = |table: &PeerTable| table.readiness(&raft(Some(2)), asked_at, position).fault;
+        assert!(fault(&table).unwrap().starts_with("node 3 runs a release before 0.2.0"));
+        table.sync.add_answer(Answer { leader: 2, asked_at, position }, position);
+        assert_eq!(fault(&table), None);
     }
 
     #[test]
@@ -435,13 +442,13 @@ mod tests {
 
     #[test]
     fn another_leader_than_the_one_that_answered_is_not_named() {
-        let mut standing = SyncState::default();
+        let mut sync = following(3);
         let asked_at = Instant::now();
-        standing.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
-        assert_eq!(seen(&standing, asked_at, at(10, 5)), (None, None));
+        sync.add_answer(Answer { leader: 3, asked_at, position: at(10, 5) }, at(10, 5));
+        assert_eq!(seen(&sync, asked_at, at(10, 5)), (None, None));
         // Nor is this member, before a majority has confirmed it.
         let elected = RaftStatus { role: blockraft_raft::Role::Leader, ..raft(Some(1)) };
-        let status = standing.status(&elected, asked_at, at(10, 5));
+        let status = sync.status(&elected, asked_at, at(10, 5));
         assert_eq!((status.leader, status.role), (None, Role::Candidate));
     }
 }

@@ -35,7 +35,7 @@ const EXPIRY_PAUSE: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Blocks that a member may lack and still count as up to date.
 const NEAR_BLOCK_COUNT: u64 = 1024;
-/// Refusals after which a donor is passed over. A donor of an earlier release responds even while it waits for state itself.
+/// Refusals after which a donor is passed over. A donor of release 0.2.0 responds even while it waits for state itself.
 const REFUSAL_COUNT_MAX: u32 = 3;
 
 /// Pulls the state whenever this member needs it.

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{chain::BlockBuilder, error::NodeError};
 use alloy_consensus::{
-    Block, BlockBody, Sealed, TxEip4844Variant, TxEnvelope, transaction::Recovered,
+    Block, BlockBody, Header, Sealed, TxEip4844Variant, TxEnvelope, transaction::Recovered,
 };
 use alloy_eips::{Encodable2718, eip4895::Withdrawals, eip7594::BlobTransactionSidecarVariant};
 use alloy_hardforks::EthereumHardforks;
@@ -86,23 +86,7 @@ pub(super) fn build(
 ) -> Result<(Candidate, BuiltPayload), NodeError> {
     let (spec, chain) = (&rules.spec, &builder.chain);
     let parent = tip_header(chain, branch)?;
-    let attributes = BlockAttributes {
-        timestamp: request.timestamp,
-        fee_recipient: request.fee_recipient,
-        gas_limit: request
-            .target_gas_limit
-            .or_else(|| chain.store.settings().at(parent.number + 1).gas_limit)
-            .unwrap_or(parent.gas_limit),
-        prev_randao: request.prev_randao,
-        extra_data: b"blockraft".as_slice().into(),
-        parent_beacon_block_root: request.parent_beacon_block_root,
-        withdrawals: request.withdrawals.clone().unwrap_or_default(),
-        slot_number: request.slot_number,
-        gasless: rules.gasless(),
-        base_fee: None,
-        exact_gas_limit: false,
-        difficulty: None,
-    };
+    let attributes = attributes(builder, rules, &parent, request);
     let osaka = spec.is_osaka_active_at_timestamp(request.timestamp);
     let base_fee = next_header(spec, &parent, &attributes).base_fee_per_gas.map_or(0, u128::from);
     let pooled = chain.pool.read().candidates(base_fee, BLOCK_TX_COUNT_MAX, attributes.gas_limit);
@@ -160,6 +144,32 @@ pub(super) fn build(
     };
     let header = Sealed::new_unchecked(header, hash);
     Ok((Candidate { header, entry: Arc::new(entry), index }, payload))
+}
+
+/// Returns the attributes of the block that `request` asks for on `parent`.
+fn attributes(
+    builder: &BlockBuilder,
+    rules: &PayloadRules,
+    parent: &Header,
+    request: &PayloadRequest,
+) -> BlockAttributes {
+    BlockAttributes {
+        timestamp: request.timestamp,
+        fee_recipient: request.fee_recipient,
+        gas_limit: request
+            .target_gas_limit
+            .or_else(|| builder.chain.store.settings().at(parent.number + 1).gas_limit)
+            .unwrap_or(parent.gas_limit),
+        prev_randao: request.prev_randao,
+        extra_data: b"blockraft".as_slice().into(),
+        parent_beacon_block_root: request.parent_beacon_block_root,
+        withdrawals: request.withdrawals.clone().unwrap_or_default(),
+        slot_number: request.slot_number,
+        gasless: rules.gasless(),
+        base_fee: None,
+        exact_gas_limit: false,
+        difficulty: None,
+    }
 }
 
 /// Estimates the size of a block's transactions and logs in its log entry, before compression.

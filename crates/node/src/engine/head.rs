@@ -8,7 +8,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::B256;
 use blockraft_api::{EngineError, ForkchoiceState, ForkchoiceUpdated, PayloadStatusEnum};
 use blockraft_primitives::{
-    Finality, ForkchoiceEntry, LogEntry, NewHeadEntry, PayloadBuild, PayloadRequest,
+    Finality, LogEntry, NewHeadEntry, PayloadBuild, PayloadRequest,
     limits::{BLOCK_ENTRY_BYTES_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, HeadGoal, HeadPlan, plan_head};
@@ -187,10 +187,6 @@ impl Engine {
             return Ok(());
         }
         let moves = goal != head.hash();
-        if self.proposer.has_older_members() {
-            let branch = moves.then_some(&branch);
-            return self.carry_out_singly(branch, finality, head, deadline).await;
-        }
         let stays = (head.number, head.hash());
         let (mut ancestor, mut rest) =
             if moves { (branch.ancestor, &branch.payloads[..]) } else { (stays, &[][..]) };
@@ -224,36 +220,6 @@ impl Engine {
             }
             (from, rest) = (ancestor.1, later);
         }
-    }
-
-    /// Moves the head using the first release's entries, one per block. In between, clients see the common ancestor.
-    async fn carry_out_singly(
-        &self,
-        branch: Option<&Branch>,
-        finality: Finality,
-        head: &Sealed<Header>,
-        deadline: Instant,
-    ) -> Result<(), EngineError> {
-        let forkchoice = |from: B256, (number, hash): (u64, B256)| {
-            let Finality { safe, finalized } = finality;
-            LogEntry::Forkchoice(ForkchoiceEntry { from, number, hash, safe, finalized })
-        };
-        let (mut at, mut hash) =
-            branch.map_or_else(|| (head.number, head.hash()), |way| way.ancestor);
-        if hash != head.hash() {
-            let entry = forkchoice(head.hash(), (at, hash)).encode();
-            self.proposer.propose(entry, hash, deadline).await?;
-        }
-        for payload in branch.iter().flat_map(|branch| &branch.payloads) {
-            (at, hash) = (payload.header.number, payload.header.hash());
-            let entry = LogEntry::Payload(Box::new((*payload.entry).clone()));
-            self.proposer.propose(entry.encode(), hash, deadline).await?;
-        }
-        if *self.chain.finality.borrow() != finality {
-            let entry = forkchoice(hash, (at, hash)).encode();
-            self.proposer.propose(entry, hash, deadline).await?;
-        }
-        Ok(())
     }
 }
 

@@ -158,7 +158,7 @@ impl Engine {
         named: impl Fn() -> NamedPayload,
         deadline: Instant,
     ) -> Option<Proposal> {
-        if self.proposer.has_older_members() || self.chain.named.lock().get(&hash).is_some() {
+        if self.chain.named.lock().get(&hash).is_some() {
             return None;
         }
         let under_way = self.announced.remove(&hash);

@@ -2,7 +2,6 @@
 
 use crate::{
     chain::Chain,
-    cluster::fitness::Fitness,
     peers::{Peers, propose_here},
 };
 use alloy_primitives::{B256, Bytes};
@@ -29,7 +28,6 @@ pub(crate) struct Proposer {
     pub(crate) node_id: NodeId,
     pub(crate) raft: RaftNode,
     pub(crate) peers: Peers,
-    pub(crate) fitness: Arc<Fitness>,
     pub(crate) spawner: Spawner,
 }
 
@@ -37,11 +35,6 @@ pub(crate) struct Proposer {
 pub(super) type Proposal = JoinHandle<Result<bool, EngineError>>;
 
 impl Proposer {
-    /// Returns whether a member may run an earlier release, which would stop at an entry of the newest version.
-    pub(super) fn has_older_members(&self) -> bool {
-        self.fitness.has_older_members()
-    }
-
     /// Whether the cluster has no other member.
     pub(super) fn is_alone(&self) -> bool {
         self.raft.status().borrow().members.len() == 1

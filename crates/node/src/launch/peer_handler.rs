@@ -5,6 +5,7 @@ use crate::{
     blocks::{executor::ExecutorHandle, producer::ProducerHandle},
     chain::{BlockBuilder, Chain},
     cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
+    compat::previous,
     development::{DevelopmentService, fork, replay},
     maintenance::blocks,
     observe::shared_work::SharedWorkTotals,
@@ -13,13 +14,13 @@ use crate::{
 };
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::{AdmitBatch, NodeId, node_number};
-use blockraft_protocol::{NodeStatus, Refusal, Request, Response};
+use blockraft_protocol::{Refusal, Request, Response};
 use blockraft_raft::{Handler, HandlerError, Plane, RaftNode};
 use blockraft_rpc::MemberCalls;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::sync::{Arc, OnceLock};
-use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+use tokio::{sync::watch, task::spawn_blocking};
 
 /// The transport's handler for all non-Raft requests.
 #[derive(Debug)]
@@ -68,10 +69,6 @@ impl PeerServices {
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         match kind {
             Kind::Protocol => async move { self.protocol(peer, payload).await }.boxed(),
-            Kind::Fetch => async {
-                Err(refused("this release writes no snapshot files: repair with its program"))
-            }
-            .boxed(),
             Kind::Blocks => async move {
                 let read = move || blocks::respond(&self.chain.store, &payload);
                 spawn_blocking(read).await.map_err(refused)?
@@ -82,11 +79,10 @@ impl PeerServices {
             }
             Kind::Introduction => async move { self.introducer.respond(&payload) }.boxed(),
             Kind::Settings => async move { self.settings.respond(&payload).await }.boxed(),
-            Kind::Fitness => async move { Ok(self.fitness.respond(&payload)) }.boxed(),
-            Kind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
-            Kind::Committed => {
-                async move { self.raft.barrier().await.map(encode_index).map_err(refused) }.boxed()
+            Kind::Fitness => {
+                async move { Ok(self.fitness.respond(&payload, &self.cluster())) }.boxed()
             }
+            Kind::Report => async move { self.reporter.respond(&payload).await }.boxed(),
             Kind::Call => async move { self.call(&payload).await }.boxed(),
             Kind::Development => async move { self.development.respond(&payload).await }.boxed(),
             Kind::BaseValues => {
@@ -115,7 +111,7 @@ impl PeerServices {
                 let senders = spawn_blocking(move || recover_all(&signed)).await;
                 Response::Recovered(senders.map_err(refused)?)
             }
-            Request::Status => Response::Status(self.status()),
+            Request::Status => previous::respond_to_status(&self.chain.store, &self.cluster()),
             Request::Barrier => barrier_here(&self.raft).await,
             Request::FetchPayload(hash) => {
                 let payload = self.chain.named.lock().get(&hash).cloned();
@@ -137,20 +133,8 @@ impl PeerServices {
         }
     }
 
-    fn status(&self) -> NodeStatus {
-        let store = &self.chain.store;
-        // The head is read first, so that the applied index covers it.
-        let head = store.head();
-        let applied = store.applied().position;
-        let cluster = self.cluster.borrow().at(Instant::now(), head.number);
-        NodeStatus {
-            node: store.identity().node_id,
-            term: cluster.term,
-            leader: cluster.leader,
-            applied_index: applied.map_or(0, |position| position.index),
-            head_number: head.number,
-            head_hash: head.hash(),
-        }
+    fn cluster(&self) -> ClusterStatus {
+        self.cluster.borrow().clone()
     }
 
     async fn call(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
@@ -161,20 +145,6 @@ impl PeerServices {
     }
 }
 
-fn encode_index(index: u64) -> Bytes {
-    index.to_be_bytes().to_vec().into()
-}
-
 fn refused(reason: impl ToString) -> HandlerError {
     HandlerError(reason.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_on_the_wire_are_frozen() {
-        crate::peers::wire::golden(Kind::Committed, "response", &encode_index(0x0102));
-    }
 }

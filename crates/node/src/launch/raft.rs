@@ -5,7 +5,7 @@ use crate::{
     chain::{
         Chain, application::ChainApplication, donor::DonorService, gap::Gap, persister::Persistence,
     },
-    cluster::programs::{ProgramGate, Programs},
+    cluster::{gate::ProgramGate, monitor::PeerMonitor},
     error::NodeError,
     peers::Peers,
 };
@@ -89,11 +89,11 @@ impl Consensus {
     /// Starts serving other members; `data` handles all non-Raft requests.
     pub(super) fn serve(
         self,
-        programs: Arc<Programs>,
+        monitor: Arc<PeerMonitor>,
         data: Arc<dyn Handler>,
     ) -> Result<(), NodeError> {
         let Self { peers, listener, address, .. } = self;
-        let gate = ProgramGate { programs, inner: peers.raft.handler(data) };
+        let gate = ProgramGate { monitor, inner: peers.raft.handler(data) };
         let served = peers.transport.serve(listener, Arc::new(gate));
         served.map(drop).map_err(|source| NodeError::Listen { address, source })
     }

@@ -32,7 +32,6 @@ pub(super) async fn start(
             node_id,
             raft: tasks.raft.clone(),
             peers: tasks.peers.clone(),
-            fitness: tasks.fitness.clone(),
             spawner: spawner.clone(),
         };
         start_engine(Engine::new(builder.clone(), proposer), api, spawner)

@@ -22,13 +22,12 @@ use crate::{
     chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
     cluster::{
         bootstrap::FoundingTask,
-        comparison::ChainComparison,
         cut_off::CutOffTask,
         faults::Faults,
         fitness::Fitness,
         introduction::Introducer,
+        monitor::PeerMonitor,
         outvoted::OutvotedTask,
-        programs::Programs,
         reconcile::MembershipTask,
         settings::SettingsService,
         split_brain::{SplitWatcher, is_own_chain},
@@ -70,7 +69,6 @@ pub(super) struct Tasks {
     pub(super) reporter: Arc<Reporter>,
     pub(super) producer: ProducerHandle,
     pub(super) scrub_failed: oneshot::Receiver<NodeError>,
-    pub(super) fitness: Arc<Fitness>,
     pub(super) founded_apart: oneshot::Receiver<NodeError>,
     /// Takes the commands of test methods; `None` unless this is a development chain.
     pub(super) development: Option<DevelopmentService>,
@@ -86,6 +84,7 @@ struct Launcher<'a> {
     spawner: &'a Spawner,
     mode: ChainMode,
     faults: Faults,
+    monitor: Arc<PeerMonitor>,
 }
 
 impl Tasks {
@@ -100,21 +99,18 @@ impl Tasks {
         let (chain, peers) = (&builder.chain, consensus.peers.clone());
         let mode = chain_mode(config, &chain.store);
         let faults = Faults::default();
-        let programs = Arc::new(Programs::new(chain.store.clone(), peers.clone(), faults.clone()));
-        let comparison = Arc::new(ChainComparison::new(
-            chain.store.clone(),
-            mode,
-            peers.raft.clone(),
-            faults.clone(),
-        ));
-        let launcher = Launcher { config, builder, chain, peers: &peers, spawner, mode, faults };
+        let monitor =
+            Arc::new(PeerMonitor::new(chain.store.clone(), mode, peers.clone(), faults.clone()));
+        spawner.spawn_critical("peer monitor", monitor.clone().run());
+        let launcher =
+            Launcher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
 
         let (introducer, split) = launcher.start_membership(consensus.restored.as_ref());
-        let founded_apart = launcher.start_watch_for_other_chains(split, &comparison);
-        let cluster = launcher.start_status(&comparison);
+        let founded_apart = launcher.start_watch_for_other_chains(split);
+        let cluster = launcher.start_status();
         launcher.start_transfers(&consensus, &cluster);
-        let fitness = launcher.start_fitness(persistence, &programs, comparison);
-        let settings = launcher.start_settings(&programs);
+        let fitness = launcher.start_fitness(persistence);
+        let settings = launcher.start_settings();
         let executor = launcher.start_executor();
         launcher.start_work_sharing();
         let producer = launcher.start_producer(&fitness);
@@ -132,7 +128,7 @@ impl Tasks {
 
         let calls = Arc::<OnceLock<MemberCalls>>::default();
         consensus.serve(
-            programs,
+            launcher.monitor,
             Arc::new(PeerHandler(Arc::new(PeerServices {
                 chain: chain.clone(),
                 builder: builder.clone(),
@@ -143,7 +139,7 @@ impl Tasks {
                 settings,
                 development: development.clone(),
                 introducer,
-                fitness: fitness.clone(),
+                fitness,
                 reporter: reporter.clone(),
                 calls: calls.clone(),
             }))),
@@ -159,7 +155,6 @@ impl Tasks {
             reporter,
             producer,
             scrub_failed,
-            fitness,
             founded_apart,
             development: (mode == ChainMode::Development).then_some(development),
         })
@@ -187,7 +182,7 @@ impl Launcher<'_> {
         let (apart_from, heard_of) = watch::channel(None);
         let configured = options.members.iter().cloned().collect();
         let introducer =
-            Introducer::new(self.peers.clone(), configured, self.listening(), apart_from);
+            Introducer::new(self.monitor.clone(), configured, self.listening(), apart_from);
         let introducer = Arc::new(introducer);
         let founding = FoundingTask {
             raft: raft.clone(),
@@ -199,7 +194,7 @@ impl Launcher<'_> {
         };
         spawn_guarded(self.spawner, "founding task", founding.run());
         let reconcile = MembershipTask::new(raft.clone(), transport.clone(), introducer.clone());
-        spawn_guarded(self.spawner, "upkeep of the membership", reconcile.run());
+        spawn_guarded(self.spawner, "membership task", reconcile.run());
         let cut_off = CutOffTask {
             raft: raft.status(),
             introducer: introducer.clone(),
@@ -256,15 +251,11 @@ impl Launcher<'_> {
     }
 
     /// Starts the task that ends the node when its chain is not its cluster's.
-    fn start_watch_for_other_chains(
-        &self,
-        split: SplitWatcher,
-        comparison: &Arc<ChainComparison>,
-    ) -> oneshot::Receiver<NodeError> {
+    fn start_watch_for_other_chains(&self, split: SplitWatcher) -> oneshot::Receiver<NodeError> {
         let outvoted = OutvotedTask {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
-            comparison: comparison.clone(),
+            monitor: self.monitor.clone(),
             faults: self.faults.clone(),
         };
         let (failed, failure) = oneshot::channel();
@@ -280,45 +271,33 @@ impl Launcher<'_> {
     }
 
     /// Starts the task that decides on readiness.
-    fn start_status(&self, comparison: &Arc<ChainComparison>) -> watch::Receiver<ClusterStatus> {
+    fn start_status(&self) -> watch::Receiver<ClusterStatus> {
         let (published, cluster) = StatusTask::channel();
         let status = StatusTask {
-            raft: self.peers.raft.clone(),
-            peers: self.peers.clone(),
             chain: self.chain.clone(),
             faults: self.faults.clone(),
-            comparison: comparison.clone(),
+            monitor: self.monitor.clone(),
             published,
         };
         self.spawner.spawn_critical("status task", status.run());
         cluster
     }
 
-    /// Starts the task that probes the other members and decides whether this one may lead.
-    fn start_fitness(
-        &self,
-        persistence: &Arc<Persistence>,
-        programs: &Arc<Programs>,
-        comparison: Arc<ChainComparison>,
-    ) -> Arc<Fitness> {
-        let fitness = Arc::new(Fitness::new(
-            self.chain.clone(),
-            persistence.clone(),
-            self.peers.clone(),
-            self.faults.clone(),
-            programs.clone(),
-            comparison,
-        ));
-        self.spawner.spawn_critical("probing of members", fitness.clone().watch());
+    /// Starts the task that decides whether this member may lead.
+    fn start_fitness(&self, persistence: &Arc<Persistence>) -> Arc<Fitness> {
+        let (monitor, faults) = (self.monitor.clone(), self.faults.clone());
+        let fitness =
+            Arc::new(Fitness::new(self.chain.clone(), persistence.clone(), monitor, faults));
+        self.spawner.spawn_critical("fitness task", fitness.clone().watch());
         fitness
     }
 
     /// Starts the task that writes the first settings to the log.
-    fn start_settings(&self, programs: &Arc<Programs>) -> SettingsService {
+    fn start_settings(&self) -> SettingsService {
         let settings = SettingsService {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
-            programs: programs.clone(),
+            monitor: self.monitor.clone(),
             development: self.mode == ChainMode::Development && self.config.development.is_some(),
         };
         self.chain.report_settings();
@@ -417,7 +396,7 @@ impl Launcher<'_> {
     fn start_block_keeper(&self) {
         let (store, peers) = (self.chain.store.clone(), self.peers.clone());
         let keeper = BlockKeeper { store, peers, spawner: self.spawner.clone() };
-        self.spawner.spawn_critical("upkeep of the blocks", keeper.run());
+        self.spawner.spawn_critical("block maintenance", keeper.run());
     }
 
     /// Starts the task that serves operators' commands.

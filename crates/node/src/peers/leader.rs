@@ -1,7 +1,6 @@
 //! Requests to whichever member leads, and the read barrier.
 
 use super::{PeerError, PeerRequest, Peers, barrier_here};
-use blockraft_primitives::node_number;
 use blockraft_protocol::{Request, Response};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -90,12 +89,10 @@ impl Peers {
     /// Completes when this member has applied every entry that was committed before the call.
     pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), LeaderError> {
         let here = || barrier_here(&self.raft);
-        let index = match self.at_leader(&Request::Barrier, here, deadline).await {
-            Ok(Response::Reached { index }) => index,
-            Ok(_) | Err(LeaderError::Peer(PeerError::Refused(_))) => self.leaders_index().await?,
-            Err(error) => return Err(error),
-        };
-        self.wait_for_index(index, deadline).await
+        match self.at_leader(&Request::Barrier, here, deadline).await? {
+            Response::Reached { index } => self.wait_for_index(index, deadline).await,
+            _ => Err(LeaderError::NoLeader),
+        }
     }
 
     /// Completes when this member has applied the entry at `index`.
@@ -110,14 +107,6 @@ impl Peers {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(LeaderError::Behind),
         }
-    }
-
-    /// The applied index of a leader of the first release, which cannot confirm a read index.
-    async fn leaders_index(&self) -> Result<u64, LeaderError> {
-        let leader = self.raft.status().borrow().leader.ok_or(LeaderError::NoLeader)?;
-        let status = self.status(leader).await;
-        let status = status.filter(|status| status.leader == Some(node_number(leader)));
-        status.map(|status| status.applied_index).ok_or(LeaderError::NoLeader)
     }
 }
 

@@ -7,7 +7,7 @@ use blockraft_primitives::{
     limits::{LEADER_WAIT_MS, RECOVERY_WAIT_MS, RPC_READ_TIMEOUT_MS, UNIT_ANSWER_WAIT_MS},
     node_number,
 };
-use blockraft_protocol::{NodeStatus, PoolError, Refusal, Request, Response};
+use blockraft_protocol::{PoolError, Refusal, Request, Response};
 use blockraft_raft::{ApplyResponse, BarrierError, Plane, ProposeError, RaftNode};
 use blockraft_recovery::SignedHash;
 use bytes::Bytes;
@@ -90,14 +90,6 @@ impl Peers {
             }
         }
         .boxed()
-    }
-
-    /// A member's view of itself; `None` if it does not respond in time.
-    pub(crate) async fn status(&self, peer: NodeId) -> Option<NodeStatus> {
-        match self.ask(peer, &Request::Status).await.ok()? {
-            Response::Status(status) => Some(status),
-            _ => None,
-        }
     }
 
     /// Asks a member to recover senders; `None` if it does not respond in time.

@@ -26,22 +26,18 @@ macro_rules! kinds {
 kinds! {
     /// [`blockraft_protocol::Request`], which has a version and kinds of its own.
     Protocol = 0,
-    /// A part of a snapshot file, for a member that repairs its state. Only earlier releases serve it.
-    Fetch = 1,
     /// An operator's change of the membership.
     Membership = 2,
     /// The identity and the cluster of a node that may not be a member yet.
     Introduction = 3,
     /// Stored blocks, for a member that has them damaged or not at all.
     Blocks = 12,
-    /// An operator's change of the settings, and the forks that a member can run.
+    /// An operator's change of the settings.
     Settings = 16,
-    /// A member's clock, and whether it may lead.
+    /// A probe of a member's clock, fitness, program and chain.
     Fitness = 32,
     /// Figures for the live page.
     Report = 48,
-    /// The read index. Only earlier releases send it; this one sends [`blockraft_protocol::Request::Barrier`].
-    Committed = 52,
     /// A client's JSON-RPC call that only the receiving member can serve.
     Call = 53,
     /// A test method's command for a development chain.
@@ -152,13 +148,11 @@ mod tests {
         use Kind::*;
         let released = [
             (0, Protocol),
-            (1, Fetch),
             (2, Membership),
             (3, Introduction),
             (16, Settings),
             (32, Fitness),
             (48, Report),
-            (52, Committed),
             (53, Call),
             (64, Development),
         ];

@@ -3,7 +3,7 @@
 
 use super::message::PROBE;
 use crate::{
-    Plane, Stall, Transport, TransportError,
+    Plane, Stall, Transport,
     codec::{decode, encode},
     runtime::Instant,
 };
@@ -19,16 +19,13 @@ use std::{
 /// Number of probes whose minimum is taken as the round-trip time: a single one may have waited for a handshake or a busy thread.
 const SAMPLE_COUNT: usize = 3;
 
-/// The response to a probe. A member of an earlier release refuses the probe, and counts as the default.
+/// The response to a probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) is_stalled: bool,
     pub(crate) applied_index: Option<u64>,
     /// The voters that did not respond to this member's last probe.
     pub(crate) unreached: BTreeSet<NodeId>,
-    /// The member has refused the probe, so its release predates probes and state transfers, and sends snapshot files.
-    #[serde(skip)]
-    pub(crate) sends_snapshot_files: bool,
 }
 
 /// This member's condition, and the results of its probes.
@@ -61,13 +58,7 @@ impl Probes {
     pub(crate) async fn ask(&self, peer: NodeId, deadline: Duration) -> Option<Report> {
         let started = Instant::now();
         let response = self.transport.request(peer, Plane::Control, PROBE, Bytes::new(), deadline);
-        let report = match response.await {
-            Ok(bytes) => decode(&bytes).ok(),
-            Err(TransportError::Refused { .. }) => {
-                Some(Report { sends_snapshot_files: true, ..Report::default() })
-            }
-            Err(_) => None,
-        };
+        let report: Option<Report> = response.await.ok().and_then(|bytes| decode(&bytes).ok());
         let mut state = self.state.lock();
         let known = state.peers.entry(peer).or_default();
         known.round_trips.push_front(started.elapsed());
@@ -84,7 +75,6 @@ impl Probes {
             is_stalled: state.stall.is_some() || is_quarantined,
             applied_index: state.applied_index,
             unreached: unreached.map(|(id, _)| *id).collect(),
-            sends_snapshot_files: false,
         };
         encode(&report).into()
     }

@@ -172,12 +172,7 @@ mod tests {
 
     #[test]
     fn a_report_keeps_its_bytes() {
-        let report = Report {
-            is_stalled: true,
-            applied_index: Some(9),
-            unreached: [5].into(),
-            ..Report::default()
-        };
+        let report = Report { is_stalled: true, applied_index: Some(9), unreached: [5].into() };
         assert_eq!(hex::encode(encode(&report)), "0101090105");
     }
 }

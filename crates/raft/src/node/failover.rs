@@ -80,7 +80,7 @@ impl Failover {
         let release = TransferLeaderRequest::new(leader.vote, leader.id, None);
         let _ = self.raft.handle_transfer_leader(release).await?;
         // Staggered campaigns avoid split votes and skip a voter that is down or lacks entries. They continue beyond the lease,
-        // which members of the first release wait for.
+        // for members that have not noticed the failure.
         let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = self.config;
         // A pre-vote and a vote request must reach the next candidate before it campaigns.
         let round_trip =

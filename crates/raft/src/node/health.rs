@@ -1,17 +1,15 @@
 //! Health checks of this member's disk and of connectivity between members. A leader that fails either transfers leadership.
 //!
 //! Raft alone notices neither: a leader whose disk hangs, or that no member can dial, keeps sending heartbeats.
-//!
-//! A leader also hands over when a member of an earlier release needs a snapshot file, which only a leader of such a release sends.
 
 use super::RaftNode;
 use crate::{
-    RaftStatus, Stall, TransferStatus, metric,
+    RaftStatus, Stall, metric,
     network::Report,
     runtime::{Activity, sleep, timeout},
 };
 use blockraft_primitives::{NodeId, node_number};
-use futures::future::{join_all, join4};
+use futures::future::{join_all, join3};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// Interval between worker checks and between rounds of probes. Faults are timed by counting checks, so a pause of the whole
@@ -25,8 +23,6 @@ const APPLY_STALL_LOOKS: u32 = 10;
 const UNREACHED_LOOKS: u32 = 6;
 /// Checks or probe rounds between log messages about a persistent fault.
 const REMINDER_LOOKS: u32 = 120;
-/// Pause after a hand-over to an earlier release, in case that member is unfit and hands back.
-const YIELD_PAUSE: Duration = Duration::from_secs(15);
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -54,13 +50,7 @@ struct Stopwatch {
 impl Health {
     /// Runs until it is dropped.
     pub(super) async fn run(self) {
-        join4(
-            self.send_heartbeats(),
-            self.probe_voters(),
-            self.watch(),
-            self.yield_to_earlier_release(),
-        )
-        .await;
+        join3(self.send_heartbeats(), self.probe_voters(), self.watch()).await;
     }
 
     /// Sends heartbeats at the configured rate. openraft's own interval doubles as its response deadline, so it is set too long for
@@ -143,31 +133,6 @@ impl Health {
                 tracing::warn!("handing over to node {}: {fault}", node_number(target));
                 // Heartbeats end either way, so if the target does not take over, the others elect by their timers.
                 let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
-            }
-        }
-    }
-
-    /// Hands over to an up-to-date voter of an earlier release while a member waits for a snapshot file.
-    async fn yield_to_earlier_release(&self) {
-        loop {
-            sleep(INTERVAL).await;
-            let status = self.node.status.borrow().clone();
-            let mut transfers = status.transfers.iter();
-            let stranded = transfers.find(|(_, status)| **status == TransferStatus::NeedsUpgrade);
-            let Some((stranded, _)) = stranded.filter(|_| status.is_leader()) else { continue };
-            let is_suitable = |target: NodeId, report: &Report| {
-                let member = status.members.iter().find(|member| member.id == target);
-                report.sends_snapshot_files
-                    && member.is_some_and(|member| member.matched_index >= status.committed_index)
-            };
-            if let Some(target) = self.node.choose_successor(&status, is_suitable).await {
-                tracing::warn!(
-                    "handing over to node {}: node {} needs a snapshot file, which only an earlier release sends",
-                    node_number(target),
-                    node_number(*stranded)
-                );
-                let _ = timeout(self.node.transfer_timeout(), self.node.hand_over_to(target)).await;
-                sleep(YIELD_PAUSE).await;
             }
         }
     }

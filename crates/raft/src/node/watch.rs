@@ -2,7 +2,7 @@
 
 use super::Failure;
 use crate::{
-    LeaderChange, RaftError, RaftStatus, Spawner, Transport, metric,
+    LeaderChange, RaftError, RaftStatus, Spawner, TransferStatus, Transport, metric,
     network::{Contact, Probes},
     quarantine::Quarantine,
     runtime::{self, Instant, timeout},
@@ -79,6 +79,8 @@ pub(super) fn spawn(
             now.leader_change = leaders.last;
             now.stall = probes.stall();
             now.transfers = transfers.all();
+            let excluded = transport.excluded().into_iter();
+            now.transfers.extend(excluded.map(|id| (id, TransferStatus::NeedsUpgrade)));
             now.is_quarantined = quarantine.is_active();
             now.outvoted_by = quarantine.outvoted_by();
             learn_addresses(&transport, &now);

@@ -77,7 +77,7 @@ impl Review {
         let sent = self.transport.request(voter, Plane::Control, COMPARE, request, COMPARE_TIMEOUT);
         match sent.await {
             Ok(response) => Some((voter, decode(&response).ok()?)),
-            // An earlier release cannot compare logs, so its state decides.
+            // Release 0.2.0 cannot compare logs, so its state decides.
             Err(TransportError::Refused { .. }) => Some((voter, LogMatch::Purged)),
             Err(_) => None,
         }

@@ -8,7 +8,7 @@ use crate::{
     runtime::sleep,
     types::{SnapshotMeta, TypeConfig, Vote},
 };
-use blockraft_primitives::{NodeId, node_number};
+use blockraft_primitives::NodeId;
 use openraft::raft::SnapshotResponse;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) enum OfferResponse {
 }
 
 impl OfferResponse {
-    /// The form on the wire: the response, then whether the member waits for space. Earlier releases ignore that flag.
+    /// The form on the wire: the response, then whether the member waits for space. Release 0.2.0 ignores that flag.
     pub(crate) fn with_flag(self) -> (Self, bool) {
         match self {
             Self::Busy(TransferStatus::WaitsForSpace { percent }) => {
@@ -50,7 +50,7 @@ impl OfferResponse {
         }
     }
 
-    /// Decodes [`Self::with_flag`], or the bare response of an earlier release.
+    /// Decodes [`Self::with_flag`], or the bare response of release 0.2.0.
     fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         Ok(match postcard::take_from_bytes(bytes)? {
             (Self::Busy(TransferStatus::Running { percent, .. }), [1, ..]) => {
@@ -87,28 +87,13 @@ pub(crate) async fn repeat(
         offer.cut = holds.cut();
         let payload = encode(&offer).into();
         let response = transport.request(target, Plane::Snapshot, OFFER, payload, OFFER_TIMEOUT);
-        let status = match response.await {
-            Ok(bytes) => match OfferResponse::decode(&bytes)? {
-                OfferResponse::Done(response) => return Ok(response),
-                OfferResponse::Busy(status) => status,
-            },
-            Err(TransportError::Refused { message, .. }) if message.starts_with("unknown") => {
-                TransferStatus::NeedsUpgrade
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let is_new = transfers.set(target, Some(status)) != Some(status);
-        if is_new && status == TransferStatus::NeedsUpgrade {
-            tracing::warn!(
-                "node {} is too far behind for the log, and its release cannot pull the state: upgrade it",
-                node_number(target)
-            );
+        match OfferResponse::decode(&response.await?)? {
+            OfferResponse::Done(response) => return Ok(response),
+            OfferResponse::Busy(status) => transfers.set(target, Some(status)),
         }
         sleep(OFFER_PAUSE).await;
         let held = holds.lowest().map(|position| position.index);
-        let is_outdated =
-            held != first_held || (held.is_some() && held < offered) || holds.cut() > offered;
-        if is_outdated && status != TransferStatus::NeedsUpgrade {
+        if held != first_held || (held.is_some() && held < offered) || holds.cut() > offered {
             return Err(OfferError::Outdated);
         }
     }
@@ -145,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_waits_for_space_looks_busy_to_an_earlier_release() {
+    fn a_member_that_waits_for_space_looks_busy_to_the_previous_release() {
         let waiting = TransferStatus::WaitsForSpace { percent: 40 };
         let running = TransferStatus::Running { percent: 40, seconds_left: None };
         let bytes = encode(&OfferResponse::Busy(waiting).with_flag());

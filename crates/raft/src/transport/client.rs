@@ -225,10 +225,15 @@ impl Transport {
         peers.links.retain(|(node, _), _| *node != peer);
     }
 
-    /// Names the members whose program cannot run what the log holds. They get no entries, heartbeats, snapshots or requests
+    /// Names the members whose program is too old for this cluster. They get no entries, heartbeats, snapshots or requests
     /// for votes, and no hand-over chooses them; the node's own planes stay open.
     pub fn set_excluded(&self, excluded: BTreeSet<NodeId>) {
         self.inner.peers.lock().excluded = excluded;
+    }
+
+    /// Returns the members of [`Self::set_excluded`].
+    pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
+        self.inner.peers.lock().excluded.clone()
     }
 
     /// The id of the node that listens at an address, which may be this one.
@@ -306,7 +311,7 @@ impl Transport {
         }
         let mut peers = peers.lock();
         if !matches!(plane, Plane::Data | Plane::Execution) && peers.excluded.contains(&peer) {
-            let reason = "its program cannot run what the log holds".to_owned();
+            let reason = "its program is too old for this cluster".to_owned();
             return Err(TransportError::Unreachable { peer, reason });
         }
         let addresses = peers.addresses_of(peer);

@@ -149,7 +149,6 @@ fn describe_opening(bytes: &[u8; 8]) -> String {
 
 fn describe_refusal(code: u8) -> String {
     match code {
-        6 => "the peer is of an earlier release, which has no such connection".to_owned(),
         8 => "the peer asks for a certificate: --raft-tls-cert".to_owned(),
         9 => "the peer says that this node's certificate is another member's".to_owned(),
         code => format!("the peer refused the connection with code {code}"),

@@ -211,8 +211,8 @@ impl Node {
         }
     }
 
-    /// SIGTERM, and this release in its place. Returns when it is ready.
-    pub(crate) async fn replace(&mut self) {
+    /// Sends SIGTERM, and waits until the node has ended.
+    pub(crate) async fn stop(&mut self) {
         signal(self.pid, "TERM");
         match &mut self.restarted {
             Some(child) => drop(wait(child, Duration::from_secs(20))),
@@ -226,6 +226,11 @@ impl Node {
                 .await;
             }
         }
+    }
+
+    /// SIGTERM, and this release in its place. Returns when it is ready.
+    pub(crate) async fn replace(&mut self) {
+        self.stop().await;
         self.restart();
         let client = self.client();
         eventually("the node is ready again", Duration::from_secs(30), async || {

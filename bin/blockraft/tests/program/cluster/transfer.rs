@@ -1,8 +1,8 @@
-//! Members that the log cannot bring up to date: they pull the state, also in clusters with members of earlier releases.
+//! Members that the log cannot bring up to date: they pull the state, also in clusters with members of the previous release.
 
 use crate::cluster::{
     harness::{Devnet, assert_same_chain, block_number, call, eventually, receipt, run, transfer},
-    upgrade::first_release,
+    upgrade::{PREVIOUS, release},
 };
 use alloy_primitives::{Address, B256};
 use jsonrpsee::http_client::HttpClient;
@@ -113,26 +113,16 @@ async fn a_member_that_cannot_unwind_pulls_the_state_while_it_runs_and_at_its_st
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_of_an_earlier_release_sends_its_file_and_its_backup_is_restored() {
+async fn a_member_pulls_the_state_from_the_previous_release() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = first_release(dir.path()) else { return };
+    let Some(program) = release(PREVIOUS, dir.path()) else { return };
     let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.03"]);
     let mut net = Devnet::start_program(&program, 3, &chain, &flags, &SHORT_LOG);
-    let late = net.leader % 3 + 1;
-    net.node(late).kill();
-    let leader = net.node(net.leader);
-    let (other, datadir) = (leader.client(), leader.datadir.clone());
+    let (late, follower) = leave_one_behind(&mut net).await;
+    let other = net.node(follower).client();
     let hash = transfer_and_cut(&net, &other).await;
     net.node(late).restart();
     catches_up(net.node(late).client(), other, hash).await;
     let log = fs::read_to_string(net.node(late).datadir.join("node.log")).unwrap();
     assert!(log.contains("snapshot installed"), "{log}");
-
-    net.stop();
-    let files = fs::read_dir(datadir.join("snapshots")).unwrap().map(|entry| entry.unwrap().path());
-    let file = files.filter(|path| path.extension().unwrap() == "snapshot").max().unwrap();
-    let genesis = datadir.join("genesis.json");
-    let (file, genesis) = (file.to_str().unwrap(), genesis.to_str().unwrap());
-    let restore = ["snapshot", "restore", file, "--genesis", genesis, "--member", "7=a:1/a:2"];
-    assert!(run(&dir.path().join("restored"), &restore).unwrap()["block"].as_u64() > Some(50));
 }

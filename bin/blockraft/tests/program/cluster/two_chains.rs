@@ -82,7 +82,7 @@ fn restore(node: &Node, backup: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_anew() {
+async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_again() {
     // Without a block time the chains differ only in that this member is ahead.
     let dir = tempfile::tempdir().unwrap();
     let mut net = start(dir.path(), "0");
@@ -118,7 +118,7 @@ async fn a_member_with_blocks_that_the_majority_has_lost_is_not_ready_and_joins_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_joins_anew() {
+async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_joins_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut net = start(dir.path(), "0");
     pay(&mut net, 1, 0).await;
@@ -154,6 +154,41 @@ async fn a_contradicted_member_stays_in_quarantine_without_its_rival_and_then_jo
     receipt(&net.node(1).client(), kept).await;
     assert!(!marker.exists());
     assert_same_chain(&net.nodes.iter().map(Node::client).collect::<Vec<_>>()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_is_found_on_a_busy_development_chain_whose_term_was_reused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut net = start(dir.path(), "0.05");
+    pay(&mut net, 1, 0).await;
+    for node in &mut net.nodes {
+        node.stop().await;
+    }
+    let image = dir.path().join("image");
+    copy(&net.node(2).datadir, &image);
+    net.node(1).restart();
+    net.node(2).restart();
+    until_ready(net.node(1)).await;
+    let (lost, _) = pay(&mut net, 1, 1).await;
+    persist(net.node(1));
+    kill(net.node(1)).await;
+    kill(net.node(2)).await;
+    fs::remove_dir_all(&net.node(2).datadir).unwrap();
+    fs::rename(&image, &net.node(2).datadir).unwrap();
+
+    // Neither member knows of the last election, so they normally use its term again, and write the same log ids.
+    net.node(2).restart();
+    net.node(3).restart();
+    until_ready(net.node(2)).await;
+    let (kept, _) = pay(&mut net, 2, 2).await;
+    net.node(1).restart();
+    let client = net.node(1).client();
+    let find = async |hash: B256| {
+        call(&client, "eth_getTransactionReceipt", vec![hash.to_string().into()]).await.ok()
+    };
+    let has_kept = async || find(kept).await.filter(|receipt| !receipt.is_null());
+    eventually("it has the majority's chain", PATIENCE, has_kept).await;
+    assert_eq!(find(lost).await, Some(Value::Null));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
-//! A running cluster gets this release, and then certificates, member by member under load.
+//! The upgrade window: a cluster of the previous release is upgraded member by member, and older members are refused.
 
 use crate::cluster::harness::{
-    Devnet, assert_same_chain, block_number, call, eventually, receipt, run, signal, transfer,
+    Devnet, Node, assert_same_chain, block_number, call, eventually, receipt, run, transfer,
 };
 use alloy_primitives::{Address, B256};
 use alloy_signer_local::PrivateKeySigner;
@@ -17,16 +17,20 @@ use std::{
     time::Duration,
 };
 
-/// The program of the first release, from the folder beside the public fixtures.
-pub(super) fn first_release(dir: &Path) -> Option<PathBuf> {
-    let beside = |fixtures: PathBuf| fixtures.join("../released/850412d/blockraft.zst");
+/// The commit of the previous release, 0.2.0.
+pub(super) const PREVIOUS: &str = "aead74f";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Unpacks the program of a release from the folder beside the public fixtures.
+pub(super) fn release(commit: &str, dir: &Path) -> Option<PathBuf> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/fixtures");
-    let packed = beside(std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from));
-    let Ok(packed) = File::open(packed) else {
-        crate::packs::skip::skip("the program of release 850412d", None);
+    let fixtures = std::env::var_os("BLOCKRAFT_FIXTURES").map_or(here, PathBuf::from);
+    let Ok(packed) = File::open(fixtures.join(format!("../released/{commit}/blockraft.zst")))
+    else {
+        crate::packs::skip::skip(&format!("the program of release {commit}"), None);
         return None;
     };
-    let program = dir.join("first-release");
+    let program = dir.join(commit);
     zstd::stream::copy_decode(packed, File::create(&program).unwrap()).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     Some(program)
@@ -91,7 +95,7 @@ async fn every_member_leads_once(net: &mut Devnet) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = first_release(dir.path()) else { return };
+    let Some(program) = release(PREVIOUS, dir.path()) else { return };
     let chain = dir.path().join("chain");
     let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0.1"], &[]);
     let clients: Vec<_> = net.nodes.iter().map(|node| node.client()).collect();
@@ -137,32 +141,97 @@ async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
     net.stop();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nothing_new_is_written_while_a_member_of_the_first_release_is_silent() {
-    let dir = tempfile::tempdir().unwrap();
-    let Some(program) = first_release(dir.path()) else { return };
-    let mut net = Devnet::start_program(&program, 3, &dir.path().join("chain"), &[], &[]);
-    net.node(1).replace().await;
-    net.node(2).replace().await;
-    let (datadir, old) = (net.node(1).datadir.clone(), net.node(3).pid);
-    let set = || run(&datadir, &["settings", "set", "--gas-limit", "200000000"]);
-    signal(old, "STOP");
-    let refused = eventually("a new member leads", Duration::from_secs(30), async || {
-        Some(set()).filter(|set| set.as_ref().err().is_none_or(|text| text.contains("may run")))
+/// Starts a stopped node with an earlier program and an empty data directory.
+fn roll_back(node: &mut Node, program: &Path) {
+    let upgraded = node.datadir.with_extension("upgraded");
+    fs::rename(&node.datadir, &upgraded).unwrap();
+    let mut init = std::process::Command::new(program);
+    init.args(["init", "--node-id", &node.id.to_string(), "--datadir"]).arg(&node.datadir);
+    let made = init.arg("--genesis").arg(upgraded.join("genesis.json")).output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    for file in ["node.toml", "node.log"] {
+        fs::copy(upgraded.join(file), node.datadir.join(file)).unwrap();
+    }
+    node.restart_as(program);
+}
+
+/// Sends the first transfer of a key through a member, until the member has its receipt.
+async fn pay(net: &mut Devnet, id: u64, key: usize) -> B256 {
+    let (hash, raw) = transfer(&net.keys[key], 0, Address::repeat_byte(1));
+    let client = net.node(id).client();
+    eventually("the transfer is in a block", PATIENCE, async || {
+        // Refused during an election, and once the transfer is known.
+        let _ = call(&client, "eth_sendRawTransaction", vec![raw.clone().into()]).await;
+        let found = call(&client, "eth_getTransactionReceipt", vec![hash.to_string().into()]).await;
+        found.ok().filter(|receipt| !receipt.is_null())
     })
     .await;
-    signal(old, "CONT");
-    assert!(refused.unwrap_err().starts_with("node 3 does not answer"));
+    hash
+}
+
+/// Upgrades a cluster of a release before the window member by member, and then lets that release join again.
+async fn is_refused_as_leader_follower_and_newcomer(commit: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(program) = release(commit, dir.path()) else { return };
+    let (chain, settings) = (dir.path().join("chain"), [("BLOCKRAFT_DRAIN", "0")]);
+    let mut net = Devnet::start_program(&program, 3, &chain, &["--block-time", "0"], &settings);
+    let mut acknowledged = vec![pay(&mut net, 1, 0).await];
+
+    // The old majority continues, and the upgraded member reports why it does not take part.
+    net.node(1).stop().await;
+    net.node(1).restart();
+    let (first, datadir) = (net.node(1).client(), net.node(1).datadir.clone());
+    let status = async || call(&first, "blockraft_status", vec![]).await.ok();
+    let fault = async || Some(status().await?["fault"].as_str()?.to_owned());
+    let fault = eventually("the old members are refused", PATIENCE, fault).await;
+    assert!(fault.contains("to 0.2.0") && fault.contains("stop all members"), "{fault}");
+    acknowledged.push(pay(&mut net, 2, 1).await);
+    assert!(status().await.unwrap()["leader"].is_null());
+
+    // The upgraded majority continues without the old follower.
+    net.node(2).replace().await;
+    acknowledged.push(pay(&mut net, 1, 2).await);
+    eventually("the list of members marks it", PATIENCE, async || {
+        let list = run(&datadir, &["member", "list"]).ok()?;
+        (list["transfers"][0]["id"] == 3 && list["transfers"][0]["needsUpgrade"] == true)
+            .then_some(())
+    })
+    .await;
+    let refused = run(&datadir, &["settings", "set", "--gas-limit", "200000000"]).unwrap_err();
+    assert!(refused.starts_with("node 3 runs a release before 0.2.0"), "{refused}");
+    let old = net.node(3).client();
+    assert!(block_number(&old).await < block_number(&first).await);
+
     net.node(3).replace().await;
-    eventually("all read settings", Duration::from_secs(30), async || set().ok()).await;
-    net.stop();
+    let clients: Vec<_> = net.nodes.iter().map(Node::client).collect();
+    for (client, hash) in clients.iter().flat_map(|c| acknowledged.iter().map(move |h| (c, h))) {
+        receipt(client, *hash).await;
+    }
+    assert_same_chain(&clients).await;
+
+    net.node(1).terminate();
+    roll_back(net.node(1), &program);
+    let logs = [2, 3].map(|id| net.node(id).datadir.join("node.log"));
+    let names_it = |log| fs::read_to_string(log).unwrap().contains("node 1 runs a release before");
+    let is_logged = async || logs.iter().any(names_it).then_some(());
+    eventually("the newcomer is refused", PATIENCE, is_logged).await;
+    pay(&mut net, 2, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_of_850412d_is_refused() {
+    is_refused_as_leader_follower_and_newcomer("850412d").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_of_86d84a7_is_refused() {
+    is_refused_as_leader_follower_and_newcomer("86d84a7").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_rolled_back_while_an_upgraded_one_leads_with_a_cut_log() {
-    const PATIENCE: Duration = Duration::from_secs(60);
     let dir = tempfile::tempdir().unwrap();
-    let Some(program) = first_release(dir.path()) else { return };
+    let Some(program) = release(PREVIOUS, dir.path()) else { return };
     let short_log =
         [("BLOCKRAFT_RAFT_SNAPSHOT_ENTRIES", "20"), ("BLOCKRAFT_RAFT_LOG_ENTRIES_KEPT", "5")];
     let (chain, flags) = (dir.path().join("chain"), ["--block-time", "0.05"]);
@@ -181,16 +250,7 @@ async fn a_member_is_rolled_back_while_an_upgraded_one_leads_with_a_cut_log() {
         (call(&leader, "blockraft_status", vec![]).await.ok()?["leader"] == 1).then_some(())
     };
     eventually("an upgraded member leads", PATIENCE, leads).await;
-    let upgraded = dir.path().join("upgraded");
-    fs::rename(&node.datadir, &upgraded).unwrap();
-    let mut init = std::process::Command::new(&program);
-    init.args(["init", "--node-id", "2", "--datadir"]).arg(&node.datadir);
-    let made = init.arg("--genesis").arg(upgraded.join("genesis.json")).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
-    for file in ["node.toml", "node.log"] {
-        fs::copy(upgraded.join(file), node.datadir.join(file)).unwrap();
-    }
-    node.restart_as(&program);
+    roll_back(node, &program);
     let client = node.client();
     let has_chain = async || block_number(&client).await.filter(|number| *number > height);
     eventually("it gets the chain again", PATIENCE, has_chain).await;
