@@ -96,6 +96,23 @@ pub struct ClusterOptions {
     pub ignored_keys: Vec<String>,
 }
 
+/// The keys of [`ClusterOptions`] that do not have numeric values.
+const OPTION_KEYS: &[&str] = &[
+    "feeRecipient",
+    "gasless",
+    "engine",
+    "development",
+    "txGasCap",
+    "dialect",
+    "keepGenesisBaseFee",
+    "fork",
+    "firstHeader",
+    "ignoredKeys",
+];
+/// The keys of [`ClusterOptions`] that have numeric values.
+const OPTION_NUMBERS: &[&str] =
+    &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee", "codeSizeLimit"];
+
 impl Default for ClusterOptions {
     fn default() -> Self {
         Self {

@@ -122,8 +122,8 @@ pub(crate) enum Command {
 /// Parses a command line with the variables of this process. Under the name `anvil` the program is `blockraft anvil`, except
 /// where a node starts it for tracers.
 pub(crate) fn parse_command_line(mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    let is_anvil = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
-    if is_anvil && arguments.get(1).is_none_or(|first| first != "host-scripts") {
+    let is_alias = arguments.first().is_some_and(|program| Path::new(program).ends_with("anvil"));
+    if is_alias && arguments.get(1).is_none_or(|first| first != "host-scripts") {
         arguments.splice(..1, ["blockraft", "anvil"].map(OsString::from));
     }
     variables::without_stray_variables(Cli::command()).try_get_matches_from(arguments)

@@ -1,7 +1,7 @@
 //! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON numbers or strings, decimal or
 //! hexadecimal. Other clients' keys are ignored in accounts and kept in `config`, where `foreign.rs` reviews them.
 
-use super::{Allocation, GenesisError};
+use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS};
 use crate::{
     chain_spec::{FORK_KEYS, blob_forks},
     text::text_reader,
@@ -42,20 +42,6 @@ const CONFIG: &[&str] = &[
 ];
 const CONFIG_NUMBERS: &[&str] =
     &["chainId", "daoForkBlock", "mergeNetsplitBlock", "bogotaTime", "terminalTotalDifficulty"];
-const BLOCKRAFT: &[&str] = &[
-    "feeRecipient",
-    "gasless",
-    "engine",
-    "development",
-    "txGasCap",
-    "dialect",
-    "keepGenesisBaseFee",
-    "fork",
-    "firstHeader",
-    "ignoredKeys",
-];
-const BLOCKRAFT_NUMBERS: &[&str] =
-    &["blockTimeMs", "emptyBlockTimeMs", "shards", "gasLimit", "minPriorityFee", "codeSizeLimit"];
 const BLOB_NUMBERS: &[&str] = &["target", "max", "baseFeeUpdateFraction"];
 const ACCOUNT: &[&str] = &["balance", "nonce", "code", "storage", "secretKey"];
 
@@ -122,8 +108,8 @@ fn config(raw: &RawValue) -> Result<Value, GenesisError> {
 fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
     let mut options = serde_json::Map::new();
     let path = "config.blockraft.";
-    for (key, raw) in fields(raw.get(), path, &[BLOCKRAFT, BLOCKRAFT_NUMBERS])? {
-        insert(&mut options, key, raw, (path, &[BLOCKRAFT_NUMBERS]))?;
+    for (key, raw) in fields(raw.get(), path, &[OPTION_KEYS, OPTION_NUMBERS])? {
+        insert(&mut options, key, raw, (path, &[OPTION_NUMBERS]))?;
     }
     Ok(Value::Object(options))
 }

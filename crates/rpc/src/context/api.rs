@@ -2,10 +2,11 @@
 
 use crate::{
     config::RpcConfig,
-    context::{pending::PendingBlock, wallet::Wallet, workers::Workers},
+    context::{pending::PendingBlock, rules::RpcRules, wallet::Wallet, workers::Workers},
+    error::{INTERNAL, RpcError, RpcResult},
 };
-use alloy_primitives::B256;
-use blockraft_api::{ClusterStatus, RpcContext};
+use alloy_primitives::{Address, B256};
+use blockraft_api::{ClusterStatus, DevelopmentBackend, RpcContext};
 use blockraft_primitives::{ChainSpec, ClusterOptions, Finality, limits::SUBMISSION_QUEUE_LEN_MAX};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
@@ -19,6 +20,7 @@ use tokio::{
 /// The first argument of every method: the node's [`RpcContext`], and the server's own threads, keys and caches.
 pub(crate) struct Api {
     node: RpcContext,
+    pub(crate) rules: RpcRules,
     /// One permit for each transaction that waits for its verdict.
     pub(crate) submission_room: Semaphore,
     /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
@@ -49,19 +51,14 @@ impl Deref for Api {
 }
 
 impl Api {
-    /// Returns the dialect of the responses.
-    pub(crate) fn dialect(&self) -> blockraft_primitives::Dialect {
-        let options = self.store.settings().at(0);
-        if options.development { options.dialect } else { Default::default() }
-    }
-
     /// Blocking work will run on the current runtime's blocking threads.
-    pub(crate) fn new(config: &RpcConfig, node: RpcContext) -> Self {
+    pub(crate) fn new(config: &RpcConfig, node: RpcContext, rules: RpcRules) -> Self {
         let (reads, calls) = (config.read_worker_count, config.call_worker_count);
         let mut workers = Workers::new(Handle::current(), reads, calls);
-        workers.has_long_calls = node.store.settings().spec().rules().safe_depth.is_some();
+        workers.has_long_calls = rules.calls.may_run_long;
         Self {
             node,
+            rules,
             submission_room: Semaphore::new(SUBMISSION_QUEUE_LEN_MAX),
             finality: config.finality.clone(),
             workers,
@@ -104,6 +101,40 @@ impl Api {
     /// Whether blocks may be replaced: by a consensus client, or by a developer's tests.
     pub(crate) fn may_go_back(&self) -> bool {
         self.finality.is_some() || self.development.is_some()
+    }
+
+    /// Returns the backend of the test methods, or an error on a chain that has none.
+    pub(crate) fn development(&self) -> RpcResult<&dyn DevelopmentBackend> {
+        let missing = || RpcError::new(INTERNAL, "this chain is not for development");
+        self.development.as_deref().ok_or_else(missing)
+    }
+
+    /// Whether a transaction of a development chain makes a block at once.
+    pub(crate) fn makes_instant_blocks(&self) -> bool {
+        let pace = self.development.as_ref().map(|development| development.pace());
+        pace.is_some_and(|pace| pace.block_time_ms == 0 && !pace.on_demand)
+    }
+
+    /// Whether clients may send transactions of an account without its key.
+    pub(crate) fn impersonates(&self, address: &Address) -> bool {
+        self.development.is_some() && self.store.development().controls.impersonates(address)
+    }
+
+    /// Returns the accounts that the node sends transactions for: those with keys, and the impersonated ones.
+    pub(crate) fn accounts(&self) -> Vec<Address> {
+        let mut accounts = self.wallet.addresses();
+        let development = self.store.development();
+        let named = development.controls.impersonated.iter().copied();
+        let named: Vec<Address> = named.filter(|address| !accounts.contains(address)).collect();
+        accounts.extend(named);
+        accounts
+    }
+
+    /// Sends lines to the terminal, and drops those that it has no room for.
+    pub(crate) fn print(&self, lines: Vec<String>) {
+        if let Some(terminal) = &self.activity {
+            lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
+        }
     }
 
     /// Whether the genesis asks for a chain without fees.

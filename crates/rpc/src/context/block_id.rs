@@ -11,7 +11,7 @@ use crate::{
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::{BlockId, BlockNumberOrTag};
 use alloy_primitives::B256;
-use blockraft_primitives::{Dialect, Finality, SealedBlock, StateError};
+use blockraft_primitives::{Finality, SealedBlock, StateError};
 use blockraft_storage::StateView;
 use std::sync::Arc;
 
@@ -40,11 +40,11 @@ impl Api {
         }
     }
 
-    /// The number of a block that a consensus client named; one that no block has before it named any. In anvil's dialect it is
-    /// `epochs` behind the head.
+    /// The number of a block that a consensus client named; one that no block has before it named any. On a chain with a
+    /// `safe_depth` it is `epochs` times that depth behind the head.
     fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
-        if let Dialect::Anvil(options) = self.dialect() {
-            let number = head.saturating_sub(options.slots_in_an_epoch.saturating_mul(epochs));
+        if let Some(depth) = self.spec().rules().safe_depth {
+            let number = head.saturating_sub(depth.saturating_mul(epochs));
             return number.max(self.store.genesis().header.number);
         }
         let Some(finality) = &self.finality else { return head };
@@ -100,7 +100,7 @@ impl Api {
             return Err(match id {
                 BlockId::Hash(_) => RpcError::server("header for hash not found"),
                 BlockId::Number(BlockNumberOrTag::Number(number))
-                    if self.dialect().ne(&blockraft_primitives::Dialect::Geth) =>
+                    if self.rules.missing_block_names_head =>
                 {
                     RpcError::block_out_of_range(self.store.head_number(), number)
                 }

@@ -7,6 +7,7 @@ pub(crate) mod convert;
 pub(crate) mod fork;
 pub(crate) mod guests;
 pub(crate) mod pending;
+pub(crate) mod rules;
 pub(crate) mod search;
 pub(crate) mod senders;
 pub(crate) mod session;

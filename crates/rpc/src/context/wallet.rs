@@ -12,12 +12,12 @@ use tokio::sync::Mutex;
 pub(crate) struct Wallet {
     signers: Vec<PrivateKeySigner>,
     /// One transaction at a time: each gets the nonce after the one before.
-    pub(crate) turn: Mutex<()>,
+    pub(crate) sending: Mutex<()>,
 }
 
 impl Wallet {
     pub(crate) fn new(signers: Vec<PrivateKeySigner>) -> Self {
-        Self { signers, turn: Mutex::default() }
+        Self { signers, sending: Mutex::default() }
     }
 
     pub(crate) fn addresses(&self) -> Vec<Address> {

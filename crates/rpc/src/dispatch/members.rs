@@ -40,7 +40,8 @@ impl MemberCalls {
     pub async fn call(&self, method: &str, params: Value) -> Result<Value, String> {
         let dispatcher = self.0.upgrade().ok_or("the node is shutting down")?;
         let params = to_raw_value(&params).map_err(|error| error.to_string())?;
-        let response = dispatcher.0.call(Request::borrowed(method, Some(&params), Id::Null)).await;
+        let response =
+            dispatcher.service.call(Request::borrowed(method, Some(&params), Id::Null)).await;
         let response: Response<'_, Value> =
             serde_json::from_str(response.as_ref()).map_err(|error| error.to_string())?;
         match response.payload {

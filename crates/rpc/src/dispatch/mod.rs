@@ -3,11 +3,10 @@
 //! Every call passes a stack of jsonrpsee middleware:
 //!
 //! ```text
-//! parse -> Batches -> Metrics -> Normalize -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
+//! parse -> Batches -> Metrics -> Turns -> Fork -> MethodService -> jsonrpsee's Methods
 //! ```
 
 mod batches;
-mod dialect;
 mod fork;
 mod ids;
 mod members;
@@ -20,12 +19,11 @@ pub use members::MemberCalls;
 
 use self::metrics::Metrics;
 use crate::{
-    context::{connections::Connection, session::Message},
+    context::{connections::Connection, rules::NormalizeParams, session::Message},
     error::RpcError,
     methods::module::Module,
 };
 use batches::Batches;
-use dialect::Normalize;
 use fork::Fork;
 use ids::into_text;
 use jsonrpsee::{
@@ -55,33 +53,21 @@ trait Service:
 }
 
 /// The methods of one port, behind their middleware.
-pub(crate) struct Dispatcher(Batches<Metrics<Normalize<Turns<Fork<MethodService>>>>>);
+pub(crate) struct Dispatcher {
+    service: Batches<Metrics<Turns<Fork<MethodService>>>>,
+    normalize_params: Option<NormalizeParams>,
+}
 
 impl Dispatcher {
     pub(crate) fn new(module: Module, response_bytes_max: usize, batch_timeout: Duration) -> Self {
         let Module { api, methods, reads, public } = module;
-        let public = Arc::new(public);
-        let dialect = api.dialect();
-        let inner = Turns::new(
-            Fork::new(
-                MethodService::new(
-                    api.clone(),
-                    methods.clone(),
-                    public.clone(),
-                    response_bytes_max,
-                ),
-                api,
-                response_bytes_max,
-            ),
-            reads,
-        );
-        let service = Normalize { inner, dialect };
-        Self(Batches::new(
-            Metrics::new(service, &methods),
-            public,
-            response_bytes_max,
-            batch_timeout,
-        ))
+        let (public, normalize_params) = (Arc::new(public), api.rules.normalize_params);
+        let service =
+            MethodService::new(api.clone(), methods.clone(), public.clone(), response_bytes_max);
+        let service = Turns::new(Fork::new(service, api, response_bytes_max), reads);
+        let service = Metrics::new(service, &methods);
+        let service = Batches::new(service, public, response_bytes_max, batch_timeout);
+        Self { service, normalize_params }
     }
 
     /// Returns the response to a call or batch; `None` if there are only notifications.
@@ -93,13 +79,17 @@ impl Dispatcher {
         connection: Option<&Arc<Connection>>,
         message: Option<&Arc<Message>>,
     ) -> Option<String> {
-        match parse::parse(text, message) {
+        let mut parsed = parse::parse(text, message);
+        if let Some(normalize) = self.normalize_params {
+            parsed.normalize(normalize);
+        }
+        match parsed {
             Parsed::Single(Ok(BatchEntry::Call(request))) => {
-                Some(into_text(self.0.call(request).await))
+                Some(into_text(self.service.call(request).await))
             }
             // The other futures are boxed: every single call would move them otherwise.
             Parsed::Single(Ok(BatchEntry::Notification(notification))) => {
-                Box::pin(self.0.notification(notification)).await;
+                Box::pin(self.service.notification(notification)).await;
                 None
             }
             Parsed::Single(Err(invalid)) => Some(into_text(reject(invalid))),
@@ -108,7 +98,7 @@ impl Dispatcher {
                 if let Some(connection) = connection {
                     batch.extensions_mut().insert(connection.clone());
                 }
-                Box::pin(self.0.batch(batch)).await
+                Box::pin(self.service.batch(batch)).await
             }
             Parsed::BatchTooLarge(invalid) => Some(format!("[{}]", into_text(reject(invalid)))),
         }

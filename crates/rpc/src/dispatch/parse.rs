@@ -3,7 +3,7 @@
 
 use super::{Entry, ids};
 use crate::{
-    context::session::Message,
+    context::{rules::NormalizeParams, session::Message},
     error::{INVALID_REQUEST, PARSE_ERROR, RpcError},
 };
 use blockraft_primitives::limits::RPC_BATCH_LEN_MAX;
@@ -25,6 +25,24 @@ pub(super) enum Parsed<'a> {
     Batch(Vec<Entry<'a>>),
     /// As in geth, the response is an array of one error with the id of the first call.
     BatchTooLarge(BatchEntryErr<'a>),
+}
+
+impl Parsed<'_> {
+    /// Rewrites the parameters of each call into their standard form.
+    pub(super) fn normalize(&mut self, normalize: NormalizeParams) {
+        let entries = match self {
+            Self::Single(entry) => std::slice::from_mut(entry),
+            Self::Batch(entries) => entries.as_mut_slice(),
+            Self::BatchTooLarge(_) => return,
+        };
+        for entry in entries.iter_mut().flatten() {
+            let (BatchEntry::Call(Request { method, params, .. })
+            | BatchEntry::Notification(Notification { method, params, .. })) = entry;
+            if let Some(standard) = params.as_deref().and_then(|given| normalize(method, given)) {
+                *params = Some(Cow::Owned(standard));
+            }
+        }
+    }
 }
 
 /// Parses a request. Its calls carry `message` in their extensions.

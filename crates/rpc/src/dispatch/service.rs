@@ -128,9 +128,9 @@ impl RpcServiceT for MethodService {
         let service = self.clone();
         async move {
             let are_sends = batch.iter().all(|entry| method(entry) == SEND_RAW);
-            // anvil's dialect has a method of its own for them.
+            // A grouped submission accepts known transactions.
             if are_sends
-                && service.api.dialect().eq(&blockraft_primitives::Dialect::Geth)
+                && !service.api.rules.rejects_known_transactions
                 && service.methods.method(SEND_RAW).is_some()
             {
                 return service.send_all(batch).await;

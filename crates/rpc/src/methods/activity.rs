@@ -1,17 +1,15 @@
 //! The terminal output of a development node: a line for each transaction and block, with contracts' calls of
 //! `console.log` and why a transaction reverted.
 
-mod abi;
-mod console;
-
-pub(crate) use console::ConsoleLogs;
-
 use crate::{
     context::{api::Api, workers::CancelToken},
     error::RpcResult,
-    methods::{eth::evm::halt_text, trace::watch_block},
+    methods::{
+        console::{ConsoleLogs, function_name, revert_reason},
+        eth::evm::halt_text,
+        trace::watch_block,
+    },
 };
-use abi::{function_name, revert_reason};
 use alloy_consensus::Transaction as _;
 use alloy_primitives::Selector;
 use blockraft_api::HeadChange;
@@ -22,8 +20,6 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// Transactions of one block that get a line each.
 const TRANSACTION_LINES_MAX: usize = 100;
-/// Characters of a text that a contract or its caller chose.
-const TEXT_LEN_MAX: usize = 1_000;
 
 impl Api {
     /// Prints every block from now on, until the node stops.
@@ -42,16 +38,9 @@ impl Api {
             let described =
                 self.workers.call(move |cancel| describe(&reader, &block, cancel)).await;
             match described {
-                Ok(lines) => self.tell(lines),
+                Ok(lines) => self.print(lines),
                 Err(error) => tracing::debug!(?error, "a block was not told of"),
             }
-        }
-    }
-
-    /// Hands lines to the terminal, as far as it keeps up.
-    pub(crate) fn tell(&self, lines: Vec<String>) {
-        if let Some(terminal) = &self.activity {
-            lines.into_iter().for_each(|line| drop(terminal.try_send(line)));
         }
     }
 }
@@ -98,33 +87,4 @@ fn transaction_line(block: &SealedBlock, index: usize, ran: Option<&ExecutionRes
         Some(ExecutionResult::Success { .. }) | None => String::new(),
     };
     format!("{method} {} gas {}{failure}", tx.tx_hash(), block.gas_used_by(index))
-}
-
-/// Sanitizes on-chain text for a terminal by escaping control and text-direction characters.
-fn sanitize(text: &str) -> String {
-    let is_harmful = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-    };
-    let mut plain = String::new();
-    for (index, c) in text.chars().enumerate() {
-        match c {
-            _ if index == TEXT_LEN_MAX => return plain + "…",
-            c if is_harmful(c) => plain.extend(c.escape_default()),
-            c => plain.push(c),
-        }
-    }
-    plain
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_cannot_move_the_cursor_or_turn_the_line() {
-        assert_eq!(sanitize("héllo 漢"), "héllo 漢");
-        assert_eq!(sanitize("a\u{1b}[2Jb\r\nc\u{202e}d"), "a\\u{1b}[2Jb\\r\\nc\\u{202e}d");
-        assert_eq!(sanitize(&"x".repeat(2_000)).chars().count(), TEXT_LEN_MAX + 1);
-    }
 }

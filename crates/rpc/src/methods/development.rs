@@ -11,7 +11,8 @@ pub(crate) mod state_index;
 mod tenderly;
 mod tokens;
 
-pub(super) use fork::reset;
+pub(super) use fork::{reset, set_rpc_url};
+pub(super) use node::node_info;
 
 use crate::{
     context::{api::Api, convert},
@@ -25,7 +26,7 @@ use crate::{
 use alloy_primitives::{Address, B256, Bytes, U64, U256};
 use alloy_rpc_types_anvil::TransactionData;
 use alloy_rpc_types_eth::TransactionRequest;
-use blockraft_api::{DevelopmentBackend, DevelopmentError, Quantity};
+use blockraft_api::{DevelopmentError, Quantity};
 use blockraft_primitives::{
     AccountEdit, Control, DevelopmentCommand as Command, DevelopmentOutcome as Outcome,
 };
@@ -229,7 +230,7 @@ fn register_time(module: &mut Module) {
         const SECONDS_MAX: u64 = 100_000_000_000;
         let time = if time > SECONDS_MAX { time / 1000 } else { time };
         let (before, last) = (api.chain_seconds()?, api.store.head().timestamp);
-        if time < last && api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
+        if time < last && !api.spec().rules().allows_past_timestamps {
             let text = format!("time {time} is before that of the last block, {last}: only `blockraft anvil` goes back");
             return Err(RpcError::invalid_params(text));
         }
@@ -270,11 +271,6 @@ fn register_pool(module: &mut Module) {
 }
 
 impl Api {
-    pub(crate) fn development(&self) -> RpcResult<&dyn DevelopmentBackend> {
-        let missing = || RpcError::new(INTERNAL, "this chain is not for development");
-        self.development.as_deref().ok_or_else(missing)
-    }
-
     /// Has the cluster carry out a command; this node has applied it when this returns.
     pub(super) async fn develop(&self, command: Command) -> RpcResult<Outcome> {
         match self.development()?.carry_out(command).await {
@@ -315,8 +311,8 @@ impl Api {
             return self.mine(blocks, None).await.map(drop);
         };
         let has_fixed_steps = self.store.development().controls.timestamp_interval.is_some();
-        if has_fixed_steps && self.dialect().ne(&blockraft_primitives::Dialect::Geth) {
-            // There the fixed steps decide, and only the clock moves.
+        if has_fixed_steps && self.rules.prefers_fixed_interval {
+            // The fixed steps decide, and only the clock moves.
             self.set(Control::IncreaseTime(interval.saturating_mul(blocks))).await?;
             return self.mine(blocks, None).await.map(drop);
         }
@@ -365,17 +361,6 @@ impl Api {
     fn chain_seconds(&self) -> RpcResult<u64> {
         let now_ms = self.development()?.now_ms();
         Ok((self.store.development().controls.time_ms(now_ms) / 1000).max(0) as u64)
-    }
-
-    /// Whether a transaction of a development chain makes a block at once.
-    pub(crate) fn makes_instant_blocks(&self) -> bool {
-        let pace = self.development.as_ref().map(|development| development.pace());
-        pace.is_some_and(|pace| pace.block_time_ms == 0 && !pace.on_demand)
-    }
-
-    /// Whether clients may send transactions of an account without its key.
-    pub(crate) fn impersonates(&self, address: &Address) -> bool {
-        self.development.is_some() && self.store.development().controls.impersonates(address)
     }
 }
 

@@ -7,7 +7,6 @@ use crate::{
     context::{api::Api, convert, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        anvil,
         eth::logs::LogFilter,
         module::{Module, Run, raw_json},
     },
@@ -16,7 +15,7 @@ use alloy_primitives::{B128, B256, U128};
 use alloy_rpc_types_eth::{FilterBlockOption, Log};
 use arrivals::Arrivals;
 use blockraft_primitives::{
-    Dialect, Transaction,
+    Transaction,
     limits::{
         ENGINE_REORG_BLOCK_COUNT_MAX, RPC_FILTER_COUNT_MAX, RPC_FILTER_IDLE_MS, RPC_LOGS_COUNT_MAX,
         RPC_RESPONSE_BYTES_MAX,
@@ -206,10 +205,7 @@ impl Filters {
         let filter = self.filter(id)?;
         let filter = filter.lock();
         let Kind::Logs(wanted) = &filter.kind else { return Err(not_found()) };
-        match api.dialect() {
-            Dialect::Geth => raw_json(&api.logs(wanted, cancel)?),
-            Dialect::Anvil(_) => raw_json(&anvil::logs(api, wanted, cancel)?),
-        }
+        raw_json(&api.logs(wanted, cancel)?)
     }
 
     /// Returns the changes since a filter's last poll.
@@ -267,13 +263,11 @@ struct ReportedBlock {
 }
 
 impl Kind {
-    /// Returns the block whose logs the first poll begins with, if that may be an earlier one: in anvil's dialect.
+    /// Returns the block whose logs the first poll begins with, if the rules allow an earlier one.
     fn first_block(&self, api: &Api) -> Option<u64> {
         let Self::Logs(wanted) = self else { return None };
         let from = wanted.blocks().get_from_block()?.as_number()?;
-        api.dialect()
-            .ne(&blockraft_primitives::Dialect::Geth)
-            .then(|| from.max(api.store.genesis().header.number))
+        api.rules.first_poll_has_past_logs.then(|| from.max(api.store.genesis().header.number))
     }
 }
 

@@ -1,10 +1,11 @@
-//! The JSON-RPC methods, by namespace.
+//! The JSON-RPC methods, by namespace. The modules here import each other without cycles.
 
 pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod anvil;
 pub(crate) mod bad_blocks;
 pub(crate) mod blockraft;
+mod console;
 pub(crate) mod development;
 pub(crate) mod engine;
 pub(crate) mod eth;

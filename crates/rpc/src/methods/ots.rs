@@ -8,10 +8,10 @@ use crate::{
     },
     error::{INTERNAL, RpcError, RpcResult},
     methods::{
-        eth::evm::RunError,
+        eth::{evm::RunError, replay::run_again},
         module::{Module, Run},
         params::Param,
-        trace::{calls_of_block, calls_of_transaction, rewards, run_again},
+        trace::{calls_of_block, calls_of_transaction, rewards},
     },
 };
 use alloy_consensus::Transaction as _;

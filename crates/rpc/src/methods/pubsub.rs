@@ -162,10 +162,7 @@ async fn notify_head(
     change: &HeadChange,
 ) -> Result<(), EndReason> {
     match (logs, change) {
-        // anvil sends the block, with the hashes of its transactions.
-        (None, HeadChange::Added(block))
-            if api.dialect().ne(&blockraft_primitives::Dialect::Geth) =>
-        {
+        (None, HeadChange::Added(block)) if api.rules.new_heads_are_blocks => {
             let whole = || {
                 let mut whole = convert::block(block, false);
                 let is_merged = whole.header.difficulty.is_zero();

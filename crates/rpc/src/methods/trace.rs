@@ -17,17 +17,19 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        eth::evm::{CallState, RunError, Simulation},
+        eth::{
+            evm::{CallState, RunError, Simulation},
+            replay::{
+                env_of, replay_error, state_before_block, state_before_transaction,
+                state_inside_block,
+            },
+        },
         module::Module,
     },
 };
-use alloy_eips::BlockId;
-use alloy_evm::{EvmFactory, ToTxEnv, eth::EthEvmFactory};
-use alloy_primitives::U256;
-use alloy_rpc_types_eth::{BlockOverrides, state::StateOverride};
-use blockraft_execution::{before_transactions, evm_env, overwritten_slots};
+use alloy_evm::{EvmFactory, eth::EthEvmFactory};
 use blockraft_primitives::{
-    SealedBlock, Transaction,
+    SealedBlock,
     limits::{RPC_RESPONSE_BYTES_MAX, RPC_TRACE_BYTES_MAX, RPC_TRACE_STEP_COUNT_MAX},
 };
 use revm::{
@@ -48,70 +50,6 @@ pub(crate) fn register(module: &mut Module) {
     ranges::register(module);
 }
 
-/// The state that a block's transactions began with, under the block's own rules.
-fn state_before_block<'a>(
-    api: &Api,
-    block: &SealedBlock,
-    cancel: &'a CancelToken,
-) -> RpcResult<Simulation<'a>> {
-    let parent = block.number().checked_sub(1).filter(|_| !api.is_genesis(block.number()));
-    let parent = parent.ok_or_else(|| RpcError::server("genesis is not traceable"))?;
-    let mut simulation = Simulation::at(api, parent.into(), (None, None), cancel)?;
-    if api.fork().is_some() {
-        // As when the block was built: the old values of these slots are not fetched.
-        let view = api.state(parent.into())?.view;
-        for (address, slot) in overwritten_slots(&view, &api.spec(), parent, block.header.timestamp)
-        {
-            let set = simulation.state.insert_account_storage(address, slot, U256::MAX);
-            set.map_err(|error| RpcError::server(error.to_string()))?;
-        }
-    }
-    simulation.env = evm_env(&api.spec(), &block.header);
-    let env = simulation.env.clone();
-    let mut evm = EthEvmFactory::default().create_evm(&mut simulation.state, env);
-    before_transactions(&api.spec(), &mut evm, &block.header)
-        .map_err(|error| RpcError::server(error.to_string()))?;
-    drop(evm);
-    Ok(simulation)
-}
-
-/// The state that one of a block's transactions ran on.
-fn state_before_transaction<'a>(
-    api: &Api,
-    block: &SealedBlock,
-    index: usize,
-    cancel: &'a CancelToken,
-) -> RpcResult<Simulation<'a>> {
-    let mut simulation = state_before_block(api, block, cancel)?;
-    for earlier in &block.transactions[..index] {
-        let mut stopper = simulation.stopper();
-        let ran = simulation.run_with(env_of(earlier), &mut stopper).map_err(replay_error)?;
-        simulation.state.commit(ran.state);
-    }
-    Ok(simulation)
-}
-
-/// The state inside a block, before its transaction at `index`, for a call that is in no block.
-pub(crate) fn state_inside_block<'a>(
-    api: &Api,
-    id: BlockId,
-    index: usize,
-    (state, block): (Option<StateOverride>, Option<BlockOverrides>),
-    cancel: &'a CancelToken,
-) -> RpcResult<Simulation<'a>> {
-    let found = api.block(id)?.ok_or_else(|| RpcError::server("block not found"))?;
-    let count = found.transactions.len();
-    if index > count {
-        let text = format!("transaction index {index} out of range: the block has {count}");
-        return Err(RpcError::server(text));
-    }
-    let mut simulation = state_before_transaction(api, &found, index, cancel)?;
-    simulation.relax_checks();
-    simulation.override_block(block);
-    simulation.override_state(state.unwrap_or_default())?;
-    Ok(simulation)
-}
-
 /// Re-executes a block's transactions, each with its own tracer, and passes on their results.
 pub(crate) fn watch_block<I>(
     api: &Api,
@@ -130,29 +68,6 @@ where
         simulation.state.commit(ran.state);
     }
     Ok(())
-}
-
-/// Runs one of a block's transactions again.
-pub(crate) fn run_again(
-    api: &Api,
-    block: &SealedBlock,
-    index: usize,
-    cancel: &CancelToken,
-) -> Result<ExecutionResult, RunError> {
-    let simulation = state_before_transaction(api, block, index, cancel);
-    simulation.map_err(RunError::Other)?.run(env_of(&block.transactions[index]))
-}
-
-fn env_of(tx: &Transaction) -> TxEnv {
-    tx.as_ref().to_tx_env()
-}
-
-/// Converts an error from the replay of an included transaction.
-fn replay_error(error: RunError) -> RpcError {
-    match error {
-        RunError::Invalid(invalid) => RpcError::server(invalid.to_string()),
-        RunError::Other(error) => error,
-    }
 }
 
 /// The remaining size of all traces of one response.

@@ -5,7 +5,6 @@ use crate::{
     context::{api::Api, wallet::signing_error, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        anvil,
         eth::{
             estimate::estimate_gas,
             submit::{receipt_within, sync_timeout_ms},
@@ -14,14 +13,14 @@ use crate::{
         params::{FreeText, Ignored},
     },
 };
-use alloy_consensus::{SignableTransaction, TxEnvelope};
+use alloy_consensus::{SignableTransaction, Transaction as _, TxEnvelope};
 use alloy_dyn_abi::TypedData;
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use alloy_signer::SignerSync;
 use blockraft_api::{Quantity, SubmitError};
-use blockraft_primitives::{Dialect, impersonated_signature};
+use blockraft_primitives::{StateReader, impersonated_signature};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -79,36 +78,40 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 impl Api {
-    /// Accounts that clients can send transactions of: those with keys, and those that clients of a development chain have
-    /// named.
-    pub(crate) fn accounts(&self) -> Vec<Address> {
-        let mut accounts = self.wallet.addresses();
-        let development = self.store.development();
-        let named = development.controls.impersonated.iter().copied();
-        let named: Vec<Address> = named.filter(|address| !accounts.contains(address)).collect();
-        accounts.extend(named);
-        accounts
-    }
-
     /// Signs a transaction and sends it. One that is `unsigned` needs no key.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: TransactionRequest,
         unsigned: bool,
     ) -> RpcResult<B256> {
-        let turn = self.wallet.turn.lock().await;
+        let sending = self.wallet.sending.lock().await;
         let tx = sign_transaction(self, request, unsigned).await?;
-        if self.dialect().ne(&blockraft_primitives::Dialect::Geth) {
-            anvil::refuse_known(self, tx.tx_hash())?;
+        if self.rules.rejects_known_transactions {
+            refuse_known(self, tx.tx_hash())?;
         }
         let submitted = self.admit_all(vec![tx.encoded_2718().into()]).await;
         // The next one takes its nonce from this member's pool, which has this one now.
-        drop(turn);
+        drop(sending);
         Ok(self
             .wait_for_inclusion(submitted)
             .await
             .pop()
             .unwrap_or(Err(SubmitError::ShuttingDown))?)
+    }
+}
+
+/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests expect an error.
+pub(super) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
+    if api.pool.read().by_hash(hash).is_some() {
+        return Err(RpcError::server("already known"));
+    }
+    let Some((block, index)) = api.locate(hash)? else { return Ok(()) };
+    // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
+    let tx = &block.transactions[index];
+    let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
+    match tx.nonce() < sender.unwrap_or_default().nonce {
+        true => Err(RpcError::server("nonce too low")),
+        false => Ok(()),
     }
 }
 
@@ -134,10 +137,8 @@ pub(super) async fn sign_transaction(
                     signer => Some(signer?),
                 },
             };
-            let request = match signing.dialect() {
-                Dialect::Geth => complete(&signing, request, cancel)?,
-                Dialect::Anvil(options) => anvil::complete(&signing, request, options, cancel)?,
-            };
+            let request =
+                signing.rules.complete_request.unwrap_or(complete)(&signing, request, cancel)?;
             let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
             let signature = match signer {
                 Some(signer) => {

@@ -21,7 +21,7 @@ use crate::{
     dispatch::{Dispatcher, MemberCalls},
     methods::{
         self,
-        anvil::{self, Blobs, WallTime},
+        anvil::{self, Blobs},
         development::state_files::SavedStates,
         engine,
         filters::Filters,
@@ -34,7 +34,7 @@ use crate::{
 };
 use auth::TokenCheck;
 use blockraft_api::RpcContext;
-use blockraft_primitives::{Dialect, limits};
+use blockraft_primitives::limits;
 use filter::{BLOCK, HttpFilter, ROLE, TERM};
 use futures::future::OptionFuture;
 use hosts::is_allowed_origin;
@@ -90,18 +90,11 @@ impl RpcServer {
     ) -> Result<RunningRpc, RpcServerError> {
         let cors = cors(&config.cors_origins)?;
         let tls = config.certificate.clone().map(Tls::new).transpose()?.map(Arc::new);
-        let api = Arc::new(Api::new(&config, context));
+        let rules = anvil::rules(&context.store);
+        let api = Arc::new(Api::new(&config, context, rules));
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
         let mut module = methods::register(api.clone(), &filters);
-        let (mut recorders, mut bytes_min) = (None, 0);
-        if let Dialect::Anvil(options) = api.dialect() {
-            module = anvil::over(
-                &module,
-                options,
-                recorders.insert((Arc::new(Blobs::new(&api)), Arc::<WallTime>::default())),
-            );
-            bytes_min = limits::DEVELOPMENT_MESSAGE_BYTES_MAX;
-        }
+        let recorders = anvil::install(&mut module);
         let public = PortServer::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
@@ -118,8 +111,8 @@ impl RpcServer {
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
             module: module.served(),
-            request_bytes_max: limits::RPC_REQUEST_BYTES_MAX.max(bytes_min),
-            response_bytes_max: limits::RPC_RESPONSE_BYTES_MAX.max(bytes_min),
+            request_bytes_max: api.rules.request_bytes_max,
+            response_bytes_max: api.rules.response_bytes_max,
             connection_count_max: config.connection_count_max,
             timeouts: config.timeouts,
             compresses: true,

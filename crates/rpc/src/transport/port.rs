@@ -61,7 +61,7 @@ pub(crate) struct Port {
     pub(super) auth: Option<TokenCheck>,
     /// `None` without a test key: every client may call every method.
     pub(super) guests: Option<Guests>,
-    /// The source of the beacon paths, which only anvil's dialect has.
+    /// The source of the beacon paths, which only `blockraft anvil` serves.
     pub(super) blobs: Option<Arc<Blobs>>,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) dispatcher: Arc<Dispatcher>,

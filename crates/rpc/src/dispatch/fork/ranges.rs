@@ -49,11 +49,10 @@ impl<S: Service> Fork<S> {
         self.old_filters.lock().iter().find(|filter| filter.id == *id).cloned()
     }
 
-    /// In anvil's dialect a filter's first poll also has the past logs, so the upstream's are put in front.
+    /// Puts the upstream's logs in front of a filter's first poll, if that includes past logs.
     async fn first_poll(&self, base: &Base, call: Call) -> Routed {
-        let is_first = |filter: &OldFilter| {
-            !filter.is_polled && self.api.dialect().ne(&blockraft_primitives::Dialect::Geth)
-        };
+        let is_first =
+            |filter: &OldFilter| !filter.is_polled && self.api.rules.first_poll_has_past_logs;
         let Some(OldFilter { id, mut criteria, .. }) =
             self.old_filter(&call.params[0]).filter(is_first)
         else {

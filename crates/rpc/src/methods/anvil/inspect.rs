@@ -4,9 +4,9 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{RESOURCE_NOT_FOUND, RpcError, RpcResult},
     methods::{
-        eth::block_access_list::access_list_rlp,
+        eth::{block_access_list::access_list_rlp, replay::state_inside_block},
         module::{Module, Run},
-        trace::{state_inside_block, watch_block},
+        trace::watch_block,
     },
 };
 use alloy_eips::{BlockId, eip2718::Encodable2718};

@@ -7,7 +7,7 @@ use serde_json::{
 };
 
 /// Returns the standard form of a call's parameters; `None` if they need no change.
-pub(crate) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
+pub(super) fn normalize(method: &str, params: &RawValue) -> Option<Box<RawValue>> {
     let (index, rewrite): (usize, fn(&mut Value) -> Option<()>) = match method {
         "eth_getBlockByNumber"
         | "eth_getHeaderByNumber"

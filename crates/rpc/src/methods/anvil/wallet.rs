@@ -8,7 +8,7 @@ use crate::{
         eth::submit::{SEND_RAW, SEND_RAW_SYNC, receipt_within},
         module::{Module, Run},
         params::Ignored,
-        wallet::sign_transaction,
+        wallet::{refuse_known, sign_transaction},
     },
 };
 use alloy_consensus::{Transaction as _, TxEnvelope, TxType, transaction::Recovered};
@@ -17,7 +17,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, Bytes, Signature, TxKind, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use blockraft_api::Quantity;
-use blockraft_primitives::{AnvilOptions, Dialect, StateReader, limits::RPC_SYNC_TIMEOUT_MAX_MS};
+use blockraft_primitives::limits::RPC_SYNC_TIMEOUT_MAX_MS;
 use blockraft_protocol::hash_of;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -93,34 +93,17 @@ async fn send_raw(api: &Arc<Api>, raw: Bytes) -> RpcResult<B256> {
     Ok(api.submit(raw).await?)
 }
 
-/// Rejects a transaction that was already sent. A cluster would return its hash, but replay tests expect an error.
-pub(crate) fn refuse_known(api: &Api, hash: &B256) -> RpcResult<()> {
-    if api.pool.read().by_hash(hash).is_some() {
-        return Err(RpcError::server("already known"));
-    }
-    let Some((block, index)) = api.locate(hash)? else { return Ok(()) };
-    // After `anvil_setNonce` has lowered the sender's nonce, the transaction is valid again.
-    let tx = &block.transactions[index];
-    let sender = api.store.view(api.store.head_number())?.account(tx.signer())?;
-    match tx.nonce() < sender.unwrap_or_default().nonce {
-        true => Err(RpcError::server("nonce too low")),
-        false => Ok(()),
-    }
-}
-
 fn fill_transaction(
     api: &Api,
     (mut request,): (TransactionRequest,),
     cancel: &CancelToken,
 ) -> RpcResult<Value> {
-    let Dialect::Anvil(options) = api.dialect() else { unreachable!("a method of anvil's") };
     if request.gas.is_none() {
         request.gas = Some(estimate_gas(api, (request.clone(), None, None, None), cancel)?.to());
     }
     let from = request.from.or_else(|| api.accounts().first().copied());
     let from = from.ok_or_else(|| RpcError::server("unknown account"))?;
-    let request =
-        complete(api, TransactionRequest { from: Some(from), ..request }, options, cancel)?;
+    let request = complete(api, TransactionRequest { from: Some(from), ..request }, cancel)?;
     let tx = request.build_consensus_tx().map_err(|error| signing_error(error.error))?;
     let tx = TxEnvelope::new_unhashed(tx, Signature::new(U256::ZERO, U256::ZERO, false));
     let raw = Bytes::from(tx.encoded_2718());
@@ -129,10 +112,9 @@ fn fill_transaction(
 }
 
 /// Fills a request with anvil's defaults. One that cannot be estimated gets the gas of a block, and fails in that block.
-pub(crate) fn complete(
+pub(super) fn complete(
     api: &Api,
     mut request: TransactionRequest,
-    options: AnvilOptions,
     cancel: &CancelToken,
 ) -> RpcResult<TransactionRequest> {
     let (spec, next) = (api.spec(), api.next_header(&api.store.head()));
@@ -156,7 +138,7 @@ pub(crate) fn complete(
     if request.nonce.is_none() {
         request.nonce = Some(api.pending_nonce(request.from.unwrap_or_default())?);
     }
-    let price = gas_price(api, options)?;
+    let price = gas_price(api)?;
     let names_fees = request.max_fee_per_gas.or(request.max_priority_fee_per_gas).is_some();
     if !names_fees
         && (next.base_fee_per_gas.is_none() || matches!(request.transaction_type, Some(0 | 1)))

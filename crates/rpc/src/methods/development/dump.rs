@@ -137,8 +137,7 @@ fn for_each_block(
     let unwound = || io::Error::other("blocks were unwound while the state was read");
     // The chain of `dev` may be long, and is kept in its data directory.
     let genesis = api.store.genesis().header.number;
-    let first =
-        if api.dialect().ne(&blockraft_primitives::Dialect::Geth) { genesis } else { head.number };
+    let first = if api.rules.saves_all_blocks { genesis } else { head.number };
     let mut parent = None;
     for number in first..=head.number {
         let block = api.store.block(number).map_err(read_error)?.ok_or_else(unwound)?;

@@ -61,11 +61,8 @@ pub(crate) async fn reset(api: Arc<Api>, options: Value, command: Command) -> Rp
     api.develop(Command::Restart(genesis)).await.map(drop)
 }
 
-async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
-    if api.fork().is_none() && api.dialect().ne(&blockraft_primitives::Dialect::Geth) {
-        // Without a fork the URL is not used, as on anvil.
-        return Ok(());
-    }
+/// Points a fork at another upstream of the same chain.
+pub(crate) async fn set_rpc_url(api: Arc<Api>, (url,): (String,)) -> RpcResult<()> {
     let base = api.fork().ok_or_else(|| {
         RpcError::invalid_params("this chain is no fork: `anvil_reset` with `forking` makes it one")
     })?;

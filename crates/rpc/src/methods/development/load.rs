@@ -117,7 +117,7 @@ impl Loader {
         let (store, index) = (&self.api.store, &mut self.state.index);
         let head = store.head_number();
         index.blocks.retain(|number, _| (head + 1..=height).contains(number));
-        if self.api.dialect().eq(&blockraft_primitives::Dialect::Geth) {
+        if !self.api.rules.load_keeps_transactions {
             return Ok(self);
         }
         // anvil never lowers a nonce: the transactions of the chain stay.

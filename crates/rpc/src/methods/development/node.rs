@@ -4,7 +4,6 @@ use crate::{
     context::api::Api,
     error::{RpcError, RpcResult},
     methods::{
-        anvil,
         module::{Module, Run},
         params::Ignored,
     },
@@ -12,10 +11,11 @@ use crate::{
 use alloy_primitives::{U256, keccak256};
 use alloy_rpc_types_anvil::{ForkedNetwork, Metadata, NodeEnvironment, NodeForkConfig, NodeInfo};
 use blockraft_api::Quantity;
-use blockraft_primitives::Dialect;
 
 pub(super) fn register(module: &mut Module) {
-    module.add(Run::Read, "anvil_nodeInfo", |api, ()| node_info(api));
+    module.add(Run::Read, "anvil_nodeInfo", |api, ()| {
+        node_info(api, u128::from(api.next_base_fee().unwrap_or(0)) + api.suggested_tip()?)
+    });
     module.add(Run::Inline, ["anvil_metadata", "hardhat_metadata"], |api, ()| metadata(api));
     // The node's log is its operator's.
     let names = ["anvil_setLoggingEnabled", "hardhat_setLoggingEnabled"];
@@ -33,13 +33,10 @@ pub(super) fn register(module: &mut Module) {
     });
 }
 
-fn node_info(api: &Api) -> RpcResult<NodeInfo> {
+/// Returns the result of `anvil_nodeInfo`, with this suggested gas price.
+pub(crate) fn node_info(api: &Api, gas_price: u128) -> RpcResult<NodeInfo> {
     let (head, spec) = (api.store.head(), api.spec());
     let base_fee = api.next_base_fee().unwrap_or(0).into();
-    let gas_price = match api.dialect() {
-        Dialect::Geth => base_fee + api.suggested_tip()?,
-        Dialect::Anvil(options) => anvil::gas_price(api, options)?,
-    };
     let order = if api.store.development().controls.orders_by_tip { "fees" } else { "fifo" };
     Ok(NodeInfo {
         current_block_number: head.number,

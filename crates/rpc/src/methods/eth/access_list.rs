@@ -25,7 +25,7 @@ pub(crate) fn register(module: &mut Module) {
 }
 
 /// Reruns the call with the previous run's access list until the list converges. A failing call returns its list along with the
-/// failure, except in anvil's dialect, where it is an error.
+/// failure, unless the rules make it an error.
 fn create_access_list(
     api: &Api,
     (request, block, state_overrides, block_overrides): CallParams,
@@ -53,7 +53,7 @@ fn create_access_list(
         let list = inspector.0.into_access_list();
         rounds += 1;
         if list == tx.access_list || rounds == ROUND_COUNT_MAX {
-            return match (&result, api.dialect().ne(&blockraft_primitives::Dialect::Geth)) {
+            return match (&result, api.rules.calls.access_list_needs_success) {
                 (ExecutionResult::Revert { output, .. }, true) => Err(RpcError::revert(output)),
                 (ExecutionResult::Halt { reason, .. }, true) => {
                     Err(RpcError::server(halt_text(reason)))

@@ -131,13 +131,13 @@ fn get_uncle(api: &Api, (id, Quantity(index)): (BlockId, Quantity)) -> RpcResult
     ommer.map(|ommer| json(&convert::ommer(ommer))).transpose()
 }
 
-/// Returns the JSON of the pending block. In geth's dialect, hash, nonce and miner are `null`.
+/// Returns the JSON of the pending block. As in geth, hash, nonce and miner are `null`, unless the rules seal it.
 fn pending_block(api: &Api, full: bool) -> RpcResult<Value> {
     let block = &api.pending_block()?.block;
     let base_fee = block.header.base_fee_per_gas;
     let mut value = json(&convert::block(block, false))?;
     if let Some(fields) = value.as_object_mut() {
-        if api.dialect().ne(&blockraft_primitives::Dialect::Geth) {
+        if api.rules.seals_pending_block {
             fields.insert("hash".to_owned(), json(&block.header.inner().hash_slow())?);
         } else {
             fields.extend(["hash", "nonce", "miner"].map(|name| (name.to_owned(), Value::Null)));

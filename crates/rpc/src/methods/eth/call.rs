@@ -4,7 +4,7 @@ use crate::{
     context::{api::Api, fork, workers::CancelToken},
     error::{RpcError, RpcResult},
     methods::{
-        activity::ConsoleLogs,
+        console::ConsoleLogs,
         eth::evm::{CallParams, RunError, Simulation, halt_text},
         module::{Module, Run},
     },
@@ -33,7 +33,7 @@ fn call(
         false => simulation.run(tx.clone()),
     };
     if !fork::has_guessed() {
-        api.tell(watching.0.into_lines());
+        api.print(watching.0.into_lines());
     }
     match ran {
         Ok(ExecutionResult::Success { output, .. }) => Ok(output.into_data()),

@@ -4,10 +4,12 @@ use crate::{
     context::{api::Api, workers::CancelToken},
     error::{REQUEST_TOO_LARGE, RpcError, RpcResult, revert_text},
     methods::{
-        eth::evm::{RunError, Simulation, halt_text},
+        eth::{
+            evm::{RunError, Simulation, halt_text},
+            replay::state_inside_block,
+        },
         module::{Module, Run},
         params::Ignored,
-        trace::state_inside_block,
     },
 };
 use alloy_rpc_types_eth::{

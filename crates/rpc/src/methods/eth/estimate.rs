@@ -8,7 +8,7 @@ use crate::{
         module::{Module, Run},
     },
 };
-use alloy_eips::{BlockId, eip7825::MAX_TX_GAS_LIMIT_OSAKA};
+use alloy_eips::eip7825::MAX_TX_GAS_LIMIT_OSAKA;
 use alloy_primitives::{TxKind, U64, U256};
 use alloy_rpc_types_eth::TransactionRequest;
 use revm::{
@@ -39,9 +39,6 @@ pub(crate) fn estimate_gas(
     let overrides = (state_overrides, block_overrides);
     let mut simulation = match block.unwrap_or_default() {
         id if !id.is_latest() => Simulation::at(api, id, overrides, cancel)?,
-        _ if api.dialect().ne(&blockraft_primitives::Dialect::Geth) => {
-            Simulation::at(api, BlockId::pending(), overrides, cancel)?
-        }
         latest => {
             // The head's state, but the number and time of the block that the transaction will be in.
             let head = api.state(latest)?;

@@ -4,6 +4,7 @@ use crate::{
     context::{
         api::Api,
         fork::in_trial,
+        rules::CallRules,
         workers::{CancelToken, timeout_error},
     },
     error::{INTERNAL, RpcError, RpcResult},
@@ -23,10 +24,6 @@ use alloy_rpc_types_eth::{
     state::{AccountOverride, StateOverride},
 };
 use blockraft_execution::{DatabaseError, StateDatabase, evm_env};
-use blockraft_primitives::{
-    Dialect,
-    limits::{DEVELOPMENT_CALL_GAS_MAX, RPC_GAS_CAP},
-};
 use blockraft_storage::StateView;
 use revm::{
     Inspector,
@@ -52,8 +49,7 @@ pub(crate) struct Simulation<'a> {
     pub(crate) env: EvmEnv,
     /// The overridden accounts, each with the address to which its precompile is moved, if any.
     pub(crate) overridden: Vec<(Address, Option<Address>)>,
-    /// The RPC dialect. In anvil's, a call gets the gas that it requests or the block's limit, and sees the base fee at any price.
-    dialect: Dialect,
+    rules: CallRules,
     cancel: &'a CancelToken,
 }
 
@@ -98,8 +94,7 @@ impl<'a> Simulation<'a> {
         cancel: &'a CancelToken,
     ) -> RpcResult<Self> {
         let mut simulation = Self::new(api, view, header, cancel);
-        simulation.env.cfg_env.disable_base_fee =
-            simulation.dialect.ne(&blockraft_primitives::Dialect::Geth);
+        simulation.env.cfg_env.disable_base_fee = simulation.rules.waives_base_fee;
         simulation.relax_checks();
         simulation.override_block(block_overrides);
         simulation.override_state(state_overrides.unwrap_or_default())?;
@@ -115,7 +110,7 @@ impl<'a> Simulation<'a> {
     ) -> Self {
         let env = evm_env(&api.spec(), header);
         let state = CallState::new(StateDatabase::new(view, env.cfg_env.spec));
-        Self { state, env, overridden: Vec::new(), dialect: api.dialect(), cancel }
+        Self { state, env, overridden: Vec::new(), rules: api.rules.calls, cancel }
     }
 
     /// A call is not a transaction that a block has to take: no nonce, any sender, any gas limit.
@@ -132,18 +127,12 @@ impl<'a> Simulation<'a> {
 
     /// Returns the most gas that one request may execute, be it a call, an estimate or a simulation.
     pub(crate) fn execution_gas_cap(&self) -> u64 {
-        if self.dialect.ne(&blockraft_primitives::Dialect::Geth) {
-            DEVELOPMENT_CALL_GAS_MAX
-        } else {
-            RPC_GAS_CAP
-        }
+        self.rules.gas_max
     }
 
     /// The most gas of a call. From Amsterdam on, state gas may take it up to the block's limit.
     pub(crate) fn gas_cap(&self) -> u64 {
-        match self.env.cfg_env.spec >= SpecId::AMSTERDAM
-            && self.dialect.eq(&blockraft_primitives::Dialect::Geth)
-        {
+        match self.env.cfg_env.spec >= SpecId::AMSTERDAM && self.rules.adds_state_gas {
             true => self.env.block_env.gas_limit.max(self.execution_gas_cap()),
             false => self.execution_gas_cap(),
         }
@@ -181,23 +170,16 @@ impl<'a> Simulation<'a> {
     /// pays nothing and sees a base fee of zero.
     pub(crate) fn transaction(&mut self, request: TransactionRequest) -> RpcResult<TxEnv> {
         let is_tip_above = |cap| request.max_priority_fee_per_gas > Some(cap);
-        if self.dialect.ne(&blockraft_primitives::Dialect::Geth)
-            && request.max_fee_per_gas.is_some_and(is_tip_above)
-        {
+        if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some_and(is_tip_above) {
             let text = "Invalid input: `max_priority_fee_per_gas` greater than `max_fee_per_gas`";
             return Err(RpcError::invalid_params(text));
         }
-        let default = if self.dialect.ne(&blockraft_primitives::Dialect::Geth) {
-            self.env.block_env.gas_limit
-        } else {
-            u64::MAX
-        };
+        let default =
+            if self.rules.defaults_to_block_gas { self.env.block_env.gas_limit } else { u64::MAX };
         let gas = request.gas.unwrap_or(default).min(self.gas_cap());
         let mut request = TransactionRequest { gas: Some(gas), ..request };
-        if self.dialect.ne(&blockraft_primitives::Dialect::Geth)
-            && request.max_fee_per_gas.is_some()
-        {
-            // geth refuses both prices; anvil ignores this one.
+        if self.rules.charges_fee_cap && request.max_fee_per_gas.is_some() {
+            // The conversion refuses a request with both prices.
             request.gas_price = None;
         }
         // The run refuses a sender that cannot pay the base fee, with all numbers in the error.
@@ -209,11 +191,10 @@ impl<'a> Simulation<'a> {
             .try_into_tx_env(&self.env)
             .map_err(|error| RpcError::server(error.to_string()))?;
         tx.gas_price = short.unwrap_or(tx.gas_price);
-        // anvil's sender must afford the fee cap, whatever the gas costs.
-        if let Some(cap) = cap.filter(|_| self.dialect.ne(&blockraft_primitives::Dialect::Geth)) {
+        if let Some(cap) = cap.filter(|_| self.rules.charges_fee_cap) {
             (tx.gas_price, tx.gas_priority_fee) = (cap, tip);
         }
-        if tx.gas_price == 0 && self.dialect.eq(&blockraft_primitives::Dialect::Geth) {
+        if tx.gas_price == 0 && !self.rules.waives_base_fee {
             self.env.block_env.basefee = 0;
         }
         Ok(tx)

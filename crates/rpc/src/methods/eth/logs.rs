@@ -23,6 +23,11 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::Value;
 use std::ops::RangeInclusive;
 
+/// Maximum size of a log in a response, in bytes, excluding its data.
+const LOG_BYTES: usize = 900;
+/// Minimum size of a log in a response, in bytes.
+const LOG_BYTES_MIN: usize = 400;
+
 pub(crate) fn register(module: &mut Module) {
     module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
         api.logs(&filter.checked()?, cancel)
@@ -111,6 +116,9 @@ impl Api {
                 let head = self.store.head_number();
                 let from = from_block.map_or(head, |tag| self.number(tag, head));
                 let to = to_block.map_or(head, |tag| self.number(tag, head));
+                if self.rules.clamps_log_ranges {
+                    return self.logs_up_to_head(filter, from..=to, head, cancel);
+                }
                 check_range(from, to, head)?;
                 self.logs_between(filter, from, to, cancel)
             }
@@ -118,7 +126,7 @@ impl Api {
     }
 
     /// The logs that match in blocks `from` to `to`, which exist.
-    pub(crate) fn logs_between(
+    fn logs_between(
         &self,
         filter: &LogFilter,
         from: u64,
@@ -130,17 +138,11 @@ impl Api {
             check_range_len(from, to, RPC_LOGS_BLOCK_RANGE_MAX)?;
         }
         let (mut logs, mut data_bytes) = (Vec::new(), 0);
-        for number in self.store.blocks_with_logs(&filter.query(from, to))? {
-            if cancel.is_set() {
-                return Err(read_timeout_error());
-            }
-            let number = number?;
-            let Some(block) = self.store.block(number)? else { continue };
-            let before = logs.len();
-            logs.extend(filter.matching_logs(&block));
+        for found in self.logs_by_block(filter, from, to, cancel)? {
+            let (number, of_block) = found?;
             // Hex encoding doubles the size.
-            data_bytes +=
-                logs[before..].iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
+            data_bytes += of_block.iter().map(|log| 2 * log.inner.data.data.len()).sum::<usize>();
+            logs.extend(of_block);
             // A single block is always returned whole.
             if to == from {
                 break;
@@ -158,12 +160,53 @@ impl Api {
         }
         Ok(logs)
     }
-}
 
-/// Maximum size of a log in a response, in bytes, excluding its data.
-const LOG_BYTES: usize = 900;
+    /// Returns the matching logs of a range that may have any length and may end beyond the head.
+    fn logs_up_to_head(
+        &self,
+        filter: &LogFilter,
+        blocks: RangeInclusive<u64>,
+        head: u64,
+        cancel: &CancelToken,
+    ) -> RpcResult<Vec<Log>> {
+        let (from, to) = (*blocks.start(), head.min(*blocks.end()));
+        if from > head {
+            return Err(RpcError::block_out_of_range(head, from));
+        }
+        let (mut logs, bytes_max) = (Vec::new(), self.rules.response_bytes_max as usize);
+        if from <= to {
+            for found in self.logs_by_block(filter, from, to, cancel)? {
+                logs.extend(found?.1);
+                if logs.len() > bytes_max / LOG_BYTES_MIN {
+                    return Err(RpcError::response_too_large(bytes_max));
+                }
+            }
+        }
+        Ok(logs)
+    }
 
-impl Api {
+    /// Returns the number and the matching logs of each block from `from` to `to` that the log index selects.
+    fn logs_by_block(
+        &self,
+        filter: &LogFilter,
+        from: u64,
+        to: u64,
+        cancel: &CancelToken,
+    ) -> RpcResult<impl Iterator<Item = RpcResult<(u64, Vec<Log>)>>> {
+        let numbers = self.store.blocks_with_logs(&filter.query(from, to))?;
+        Ok(numbers.map(move |number| {
+            if cancel.is_set() {
+                return Err(read_timeout_error());
+            }
+            let number = number?;
+            let block = self.store.block(number)?;
+            Ok((
+                number,
+                block.map_or_else(Vec::new, |block| filter.matching_logs(&block).collect()),
+            ))
+        }))
+    }
+
     /// The matching logs of some blocks, which exist, as far as they fit into one response, and the last block that they are
     /// of. One block is always returned whole.
     pub(crate) fn logs_that_fit(
@@ -175,13 +218,8 @@ impl Api {
         let (from, to) = blocks.into_inner();
         let to = to.min(from.saturating_add(RPC_LOGS_BLOCK_RANGE_MAX - 1));
         let (mut logs, mut room) = (Vec::new(), RPC_RESPONSE_BYTES_MAX as usize);
-        for number in self.store.blocks_with_logs(&filter.query(from, to))? {
-            if cancel.is_set() {
-                return Err(read_timeout_error());
-            }
-            let number = number?;
-            let Some(block) = self.store.block(number)? else { continue };
-            let of_block: Vec<Log> = filter.matching_logs(&block).collect();
+        for found in self.logs_by_block(filter, from, to, cancel)? {
+            let (number, of_block) = found?;
             let size = of_block.iter().map(|log| LOG_BYTES + 2 * log.inner.data.data.len()).sum();
             let left = room.checked_sub(size);
             let fits = left.is_some() && logs.len() + of_block.len() <= RPC_LOGS_COUNT_MAX;

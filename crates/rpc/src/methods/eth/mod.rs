@@ -14,6 +14,7 @@ pub(crate) mod fees;
 pub(crate) mod logs;
 pub(crate) mod prefetch;
 pub(crate) mod proof;
+pub(crate) mod replay;
 pub(crate) mod simulate;
 pub(crate) mod state;
 pub(crate) mod submit;

@@ -86,7 +86,7 @@ fn get_code(api: &Api, (address, block): (Address, Option<BlockId>)) -> RpcResul
     }
 }
 
-/// The account as the state trie holds it; `None` where there is none, or an empty one in anvil's dialect.
+/// The account as the state trie holds it; `None` where there is none, unless the rules ask for an empty one.
 fn get_account(
     api: &Api,
     (address, block): (Address, Option<BlockId>),
@@ -96,7 +96,7 @@ fn get_account(
     if state.view.account(address)?.is_none() {
         let (storage_root, code_hash) = (EMPTY_ROOT_HASH, KECCAK256_EMPTY);
         let empty = TrieAccount { nonce: U64::ZERO, balance: U256::ZERO, storage_root, code_hash };
-        return Ok(api.dialect().ne(&blockraft_primitives::Dialect::Geth).then_some(empty));
+        return Ok(api.rules.absent_account_is_empty.then_some(empty));
     }
     let AccountProof { account, storage_root, .. } =
         api.backend.prove(state.header.number, address, &[], &|| cancel.is_set())?;

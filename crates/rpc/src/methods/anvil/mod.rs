@@ -1,6 +1,7 @@
 //! anvil's dialect: the methods and responses in which anvil differs from geth.
 //!
-//! [`over`] lays them over the ordinary methods. The differences that remain are listed in `docs/use/anvil-differences.md`.
+//! [`install`] replaces methods and rewrites their responses, and [`rules()`] adjusts the methods that stay. The differences
+//! that remain are listed in `docs/use/anvil-differences.md`.
 
 mod blobs;
 mod bundle;
@@ -9,44 +10,47 @@ mod estimate;
 mod inspect;
 mod requests;
 mod responses;
+mod rules;
 mod wall_time;
 mod wallet;
 
 pub(crate) use blobs::Blobs;
-pub(crate) use requests::normalize;
-pub(crate) use wall_time::WallTime;
-pub(crate) use wallet::{complete, refuse_known};
+pub(crate) use rules::rules;
 
 use crate::{
-    context::{api::Api, workers::CancelToken},
+    context::api::Api,
     error::{RpcError, RpcResult},
     methods::{
-        development::{IntervalSeconds, mine_at_intervals, reset},
+        development::{IntervalSeconds, mine_at_intervals, node_info, reset, set_rpc_url},
         eth::logs::LogFilter,
         module::{Module, Run},
     },
 };
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, U256};
-use alloy_rpc_types_eth::{FilterBlockOption, Log};
 use blockraft_api::Quantity;
-use blockraft_primitives::{
-    AnvilOptions, Control, DevelopmentCommand as Command, limits::DEVELOPMENT_MESSAGE_BYTES_MAX,
-};
+use blockraft_primitives::{Control, DevelopmentCommand as Command};
+use rules::options;
 use serde_json::Value;
 use std::sync::Arc;
+use wall_time::WallTime;
 
-/// More logs than fit into a response: none is shorter than 400 bytes.
-const LOG_COUNT_MAX: usize = DEVELOPMENT_MESSAGE_BYTES_MAX as usize / 400;
 /// The lowest tip that is suggested, and that of a request without one: 1 gwei.
 const TIP_DEFAULT: u128 = 1_000_000_000;
 
+/// The records that anvil's methods read, each of which needs a task to keep it current.
+pub(crate) type Recorders = (Arc<Blobs>, Arc<WallTime>);
+
+/// Converts the methods to anvil's dialect, if the chain uses it.
+pub(crate) fn install(module: &mut Module) -> Option<Recorders> {
+    options(&module.api.store)?;
+    let recorders = (Arc::new(Blobs::new(&module.api)), Arc::default());
+    *module = over(module, &recorders);
+    Some(recorders)
+}
+
 /// Returns the methods of `base` in anvil's dialect.
-pub(crate) fn over(
-    base: &Module,
-    options: AnvilOptions,
-    (blobs, wall_time): &(Arc<Blobs>, Arc<WallTime>),
-) -> Module {
+fn over(base: &Module, (blobs, wall_time): &Recorders) -> Module {
     let mut own = Module::new(base.api.clone());
     own.add_public(|module| {
         blobs::register(module, blobs);
@@ -54,7 +58,7 @@ pub(crate) fn over(
         inspect::register(module);
         wall_time::register(module, wall_time);
         wallet::register_public(module);
-        register_reads(module, options);
+        register_reads(module);
         let access_list = base.methods.method("eth_getBlockAccessList").expect("a standard method");
         let names = ["eth_getBlockAccessListByBlockHash", "eth_getBlockAccessListByBlockNumber"];
         module.insert(&names, access_list);
@@ -76,14 +80,14 @@ pub(crate) fn over(
     all
 }
 
-fn register_reads(module: &mut Module, options: AnvilOptions) {
-    module.add(Run::ShortRead, "eth_gasPrice", move |api, ()| {
-        gas_price(api, options).map(U256::from)
-    });
+fn register_reads(module: &mut Module) {
+    module.add(Run::ShortRead, "eth_gasPrice", |api, ()| gas_price(api).map(U256::from));
+    module.add(Run::Read, "anvil_nodeInfo", |api, ()| node_info(api, gas_price(api)?));
     module.add(Run::ShortRead, "eth_maxPriorityFeePerGas", |api, ()| tip(api).map(U256::from));
     module.add_cancellable(Run::Call, "eth_estimateGas", estimate::estimate_gas);
     module.add_cancellable(Run::Scan, "eth_getLogs", |api, (filter,): (LogFilter,), cancel| {
-        logs(api, &filter, cancel)
+        // The number of addresses and topics is not limited.
+        api.logs(&filter, cancel)
     });
     module.add(Run::Inline, "eth_networkId", |api, ()| Ok(api.spec().chain_id.to_string()));
     module.add(Run::Inline, "eth_hashrate", |_, ()| Ok(U256::ZERO));
@@ -101,6 +105,11 @@ fn register_test_methods(module: &mut Module) {
     });
     module.add_async("hardhat_dropTransaction", |api, (hash,): (B256,)| async move {
         Ok(api.drop_pooled(Command::DropTransaction(hash)).await?.pop())
+    });
+    let names = ["anvil_setRpcUrl", "hardhat_setRpcUrl"];
+    module.add_async(names, |api, url: (String,)| async move {
+        // Without a fork the URL is ignored.
+        if api.fork().is_none() { Ok(()) } else { set_rpc_url(api, url).await }
     });
     let names = ["anvil_setChainId", "hardhat_setChainId"];
     module.add_async(names, |api, (Quantity(id),): (Quantity,)| async move {
@@ -126,7 +135,8 @@ fn register_test_methods(module: &mut Module) {
 }
 
 /// Returns the suggested price of gas.
-pub(crate) fn gas_price(api: &Api, options: AnvilOptions) -> RpcResult<u128> {
+fn gas_price(api: &Api) -> RpcResult<u128> {
+    let options = options(&api.store).unwrap_or_default();
     Ok(match api.next_base_fee() {
         Some(base_fee) if options.price_has_tip => u128::from(base_fee).saturating_add(tip(api)?),
         Some(base_fee) => base_fee.into(),
@@ -145,28 +155,4 @@ fn tip(api: &Api) -> RpcResult<u128> {
         block.transactions.iter().filter_map(|tx| tx.effective_tip_per_gas(base_fee)).min()
     });
     Ok(lowest.unwrap_or(0).max(TIP_DEFAULT).max(options.min_priority_fee.into()))
-}
-
-/// Returns the logs that match. The range may end beyond the head and have any length.
-pub(crate) fn logs(api: &Api, filter: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
-    let FilterBlockOption::Range { from_block, to_block } = filter.blocks() else {
-        return api.logs(filter, cancel);
-    };
-    let head = api.store.head_number();
-    let mut from = from_block.map_or(head, |tag| api.number(tag, head));
-    let to = to_block.map_or(head, |tag| api.number(tag, head)).min(head);
-    if from > head {
-        return Err(RpcError::block_out_of_range(head, from));
-    }
-    let mut logs = Vec::new();
-    while from <= to {
-        let (part, last) = api.logs_that_fit(filter, from..=to, cancel)?;
-        logs.extend(part);
-        // A larger response cannot be sent.
-        if logs.len() > LOG_COUNT_MAX {
-            return Err(RpcError::response_too_large(DEVELOPMENT_MESSAGE_BYTES_MAX as usize));
-        }
-        from = last + 1;
-    }
-    Ok(logs)
 }

@@ -126,13 +126,13 @@ pub(super) fn selector(signature: &str) -> Selector {
 }
 
 /// The function with this selector, if it is a common one.
-pub(super) fn function_name(selector: Selector) -> Option<&'static str> {
+pub(crate) fn function_name(selector: Selector) -> Option<&'static str> {
     static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&FUNCTIONS));
     NAMES.get(&selector).copied()
 }
 
 /// Why a transaction reverted: a reason, a panic, or an error with its values.
-pub(super) fn revert_reason(output: &[u8]) -> String {
+pub(crate) fn revert_reason(output: &[u8]) -> String {
     static NAMES: LazyLock<Names> = LazyLock::new(|| by_selector(&ERRORS));
     let text = revert_text(output);
     if text.contains(':') || output.is_empty() {

@@ -1,0 +1,96 @@
+//! The rules by which methods that every server has may respond differently.
+//!
+//! They are chosen once, when the server starts. A method that differs as a whole is replaced instead, see `methods/anvil/`.
+
+use super::{api::Api, workers::CancelToken};
+use crate::error::RpcResult;
+use alloy_rpc_types_eth::TransactionRequest;
+use blockraft_primitives::limits::{RPC_GAS_CAP, RPC_REQUEST_BYTES_MAX, RPC_RESPONSE_BYTES_MAX};
+use serde_json::value::RawValue;
+
+/// Fills in the missing fields of a transaction request.
+pub(crate) type CompleteRequest =
+    fn(&Api, TransactionRequest, &CancelToken) -> RpcResult<TransactionRequest>;
+/// Returns the standard form of a method's parameters; `None` if they need no change.
+pub(crate) type NormalizeParams = fn(&str, &RawValue) -> Option<Box<RawValue>>;
+
+/// The rules of a server's responses. None of them affects the chain.
+pub(crate) struct RpcRules {
+    pub(crate) calls: CallRules,
+    /// The largest request on the public port, in bytes.
+    pub(crate) request_bytes_max: u32,
+    /// The largest response on the public port, in bytes.
+    pub(crate) response_bytes_max: u32,
+    /// Accepts further forms of parameters.
+    pub(crate) normalize_params: Option<NormalizeParams>,
+    /// Replaces the standard defaults of a transaction that the node signs.
+    pub(crate) complete_request: Option<CompleteRequest>,
+    /// Sending a transaction a second time is an error. Otherwise it returns the hash again.
+    pub(crate) rejects_known_transactions: bool,
+    /// `eth_getAccount` returns an empty account instead of `null`.
+    pub(crate) absent_account_is_empty: bool,
+    /// The error for the state of a future block names the head.
+    pub(crate) missing_block_names_head: bool,
+    /// The pending block has a hash, a nonce and a miner instead of `null`.
+    pub(crate) seals_pending_block: bool,
+    /// `newHeads` sends the block with its transaction hashes instead of the header.
+    pub(crate) new_heads_are_blocks: bool,
+    /// A range of logs may have any length, and ends at the head if it reaches beyond it.
+    pub(crate) clamps_log_ranges: bool,
+    /// The first poll of a filter includes the past logs from its `fromBlock` on.
+    pub(crate) first_poll_has_past_logs: bool,
+    /// A saved state includes the blocks since the genesis, instead of only the head.
+    pub(crate) saves_all_blocks: bool,
+    /// Loading a state never lowers a nonce, so the chain's transactions stay valid.
+    pub(crate) load_keeps_transactions: bool,
+    /// A fixed timestamp interval takes precedence over the interval of `anvil_mine`.
+    pub(crate) prefers_fixed_interval: bool,
+}
+
+/// The rules of `eth_call` and of the other methods that run the EVM.
+#[derive(Clone, Copy)]
+pub(crate) struct CallRules {
+    /// The most gas that one request may execute.
+    pub(crate) gas_max: u64,
+    /// State gas may raise a call's gas beyond `gas_max`, up to the block's limit (EIP-8037).
+    pub(crate) adds_state_gas: bool,
+    /// A call without a gas limit gets the block's instead of the maximum.
+    pub(crate) defaults_to_block_gas: bool,
+    /// A call sees the block's base fee and need not pay it. Otherwise a call without a price sees a base fee of zero.
+    pub(crate) waives_base_fee: bool,
+    /// `maxFeePerGas` overrides `gasPrice`, must cover the tip, and must be affordable whatever the gas costs.
+    pub(crate) charges_fee_cap: bool,
+    /// Calls have the longer time limit of a test suite.
+    pub(crate) may_run_long: bool,
+    /// `eth_createAccessList` returns an error for a failing call, instead of the list with the failure.
+    pub(crate) access_list_needs_success: bool,
+}
+
+impl RpcRules {
+    /// The rules that follow geth.
+    pub(crate) const STANDARD: Self = Self {
+        calls: CallRules {
+            gas_max: RPC_GAS_CAP,
+            adds_state_gas: true,
+            defaults_to_block_gas: false,
+            waives_base_fee: false,
+            charges_fee_cap: false,
+            may_run_long: false,
+            access_list_needs_success: false,
+        },
+        request_bytes_max: RPC_REQUEST_BYTES_MAX,
+        response_bytes_max: RPC_RESPONSE_BYTES_MAX,
+        normalize_params: None,
+        complete_request: None,
+        rejects_known_transactions: false,
+        absent_account_is_empty: false,
+        missing_block_names_head: false,
+        seals_pending_block: false,
+        new_heads_are_blocks: false,
+        clamps_log_ranges: false,
+        first_poll_has_past_logs: false,
+        saves_all_blocks: false,
+        load_keeps_transactions: false,
+        prefers_fixed_interval: false,
+    };
+}

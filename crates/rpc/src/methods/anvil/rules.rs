@@ -1,0 +1,49 @@
+//! Selects the rules of a server's responses by the dialect of its chain.
+
+use super::{requests, wallet};
+use crate::context::rules::{CallRules, RpcRules};
+use blockraft_primitives::{
+    AnvilOptions, Dialect,
+    limits::{DEVELOPMENT_CALL_GAS_MAX, DEVELOPMENT_MESSAGE_BYTES_MAX},
+};
+use blockraft_storage::Store;
+
+const ANVIL: RpcRules = RpcRules {
+    calls: CallRules {
+        gas_max: DEVELOPMENT_CALL_GAS_MAX,
+        adds_state_gas: false,
+        defaults_to_block_gas: true,
+        waives_base_fee: true,
+        charges_fee_cap: true,
+        may_run_long: true,
+        access_list_needs_success: true,
+    },
+    request_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
+    response_bytes_max: DEVELOPMENT_MESSAGE_BYTES_MAX,
+    normalize_params: Some(requests::normalize),
+    complete_request: Some(wallet::complete),
+    rejects_known_transactions: true,
+    absent_account_is_empty: true,
+    missing_block_names_head: true,
+    seals_pending_block: true,
+    new_heads_are_blocks: true,
+    clamps_log_ranges: true,
+    first_poll_has_past_logs: true,
+    saves_all_blocks: true,
+    load_keeps_transactions: true,
+    prefers_fixed_interval: true,
+};
+
+/// Returns the chain's anvil options; `None` if it does not use anvil's dialect.
+pub(super) fn options(store: &Store) -> Option<AnvilOptions> {
+    let options = store.settings().at(0);
+    match options.dialect {
+        Dialect::Anvil(anvil) if options.development => Some(anvil),
+        _ => None,
+    }
+}
+
+/// Returns the rules of a server for this chain.
+pub(crate) fn rules(store: &Store) -> RpcRules {
+    options(store).map_or(RpcRules::STANDARD, |_| ANVIL)
+}
