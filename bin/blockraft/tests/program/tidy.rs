@@ -199,6 +199,68 @@ fn folders_import_lower_ones_only() {
     none("each folder imports only those below it (ARCHITECTURE.md, code map)", complaints);
 }
 
+#[test]
+fn rpc_methods_have_no_import_cycles() {
+    let mut imports = BTreeMap::<String, Vec<String>>::new();
+    for file in files_ending(".rs").iter().filter(|file| !is_test(file)) {
+        let Some(path) = file.strip_prefix("crates/rpc/src/methods/") else { continue };
+        let own = first_name(path);
+        let lines = shipped_lines(&read(file)).into_iter().map(|(_, line)| line);
+        let source = lines.collect::<String>().replace(' ', "");
+        // The path from this file's module up to `methods`.
+        let parent = "super::".repeat(path.trim_end_matches("/mod.rs").split('/').count());
+        let trees = source.split("methods::").skip(1).chain(source.split(&parent).skip(1));
+        let others = trees.flat_map(imported_folders).filter(|name| *name != own);
+        imports.entry(own.clone()).or_default().extend(others);
+    }
+    assert!(imports["trace"].iter().any(|name| name == "eth"), "imports are recognised");
+    // Modules that import no remaining module are removed, until only cycles and their importers are left.
+    while let Some((leaf, _)) =
+        imports.iter().find(|(_, names)| !names.iter().any(|name| imports.contains_key(name)))
+    {
+        let leaf = leaf.clone();
+        imports.remove(&leaf);
+    }
+    none(
+        "these modules of rpc's methods are in an import cycle, or import one",
+        imports.into_keys().collect(),
+    );
+}
+
+/// The paths that may name the dialect: its definition, the genesis option, their export, its methods and its command.
+const DIALECT_HOMES: [&str; 7] = [
+    "crates/primitives/src/rules.rs",
+    "crates/primitives/src/genesis.rs",
+    "crates/primitives/src/lib.rs",
+    "crates/rpc/src/methods/anvil/",
+    "bin/blockraft/src/cli/anvil.rs",
+    "bin/blockraft/src/development/anvil.rs",
+    "bin/blockraft/src/development/anvil/",
+];
+
+#[test]
+fn the_dialect_is_named_only_where_rules_are_chosen() {
+    let mut complaints = Vec::new();
+    for file in files_ending(".rs").iter().filter(|file| file.contains("/src/") && !is_test(file)) {
+        if DIALECT_HOMES.iter().any(|home| file.starts_with(home)) {
+            continue;
+        }
+        for (number, line) in shipped_lines(&read(file)) {
+            let line = line.to_lowercase();
+            if ["dialect", "is_anvil", "is_geth", "anviloptions"]
+                .iter()
+                .any(|name| line.contains(name))
+            {
+                complaints.push(format!("{file}:{number}"));
+            }
+        }
+    }
+    none(
+        "code asks which rule holds (`ChainRules`, `RpcRules`), not which program is imitated",
+        complaints,
+    );
+}
+
 /// The names that a crate's root exports again, each with the module that it comes from.
 fn exported_names(home: &str) -> BTreeMap<String, String> {
     let source = fs::read_to_string(root().join(home).join("src/lib.rs")).unwrap_or_default();
