@@ -185,15 +185,6 @@ fn next_part(
 }
 
 impl Store {
-    /// Fails unless there is enough disk space to receive and install a snapshot file of `bytes`.
-    pub fn check_room_for_snapshot(&self, bytes: u64) -> Result<(), StorageError> {
-        let reserve = blockraft_primitives::limits::LEADER_DISK_BYTES_MIN;
-        crate::datadir::disk::require(
-            self.dir().root(),
-            bytes.saturating_mul(3).saturating_add(reserve),
-        )
-    }
-
     /// Builds a generation from the backup at `path`, see [`Self::stage_from`].
     pub fn stage_backup(
         &self,
