@@ -227,8 +227,9 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     {
         warn_of_replays(&genesis, rpc_addr);
         let number = genesis.header.number;
+        let first = genesis.options.fork.as_ref().and_then(|forked| forked.first_number);
         anyhow::ensure!(
-            named.is_none_or(|named| named == number),
+            named.is_none_or(|named| named == number || Some(named) == first),
             "this chain begins at block {number}: leave the block out of --fork-url"
         );
     }

@@ -77,9 +77,9 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
         test_key: args.key.parse()?,
-        fork_opener: fork.opener.clone(),
         fork,
         base: None,
+        fork_opener: None,
     };
     runtime.block_on(async move {
         let (running, raft_addr) = node.start().await?;

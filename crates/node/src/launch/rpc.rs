@@ -63,7 +63,11 @@ pub(super) async fn start(
     };
     let rpc = RpcServer::start(
         rpc_config,
-        backend::context(builder, tasks, development.fork_opener.clone()),
+        backend::context(
+            builder,
+            tasks,
+            development.fork_opener.clone().or_else(|| config.fork.opener.clone()),
+        ),
     )
     .await?;
     // Nothing else sets it.

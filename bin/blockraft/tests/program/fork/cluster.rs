@@ -132,6 +132,70 @@ fn a_failover_a_new_member_and_a_backup_need_no_upstream() {
 }
 
 #[test]
+fn a_reset_to_another_block_reaches_every_member() {
+    let upstream = Upstream::start("anvil");
+    let store = upstream.node.deploy(STORE);
+    [1, 2, 3].into_iter().for_each(|value| drop(upstream.node.store(&store, 1, value)));
+    let mut net = start(&upstream, &SHORT_LOG);
+    let [asked, absent] = [net.leader % 3 + 1, (net.leader + 1) % 3 + 1];
+    let (member, folder) = (client(&mut net, asked), upstream.folder.path());
+    let reset = |number: u64| {
+        member.try_call("anvil_reset", json!([{ "forking": { "blockNumber": number } }]))
+    };
+    let wait_for_state = |other: &Client, value: u64| {
+        let head = json!([hex(member.head()), false]);
+        let expected = member.call("eth_getBlockByNumber", head.clone());
+        until("the new chain", || {
+            other.try_call("eth_getBlockByNumber", head.clone()).ok().filter(|it| *it == expected)
+        });
+        // Slot 1 is the upstream's. Only the chain before the reset has slot 3.
+        assert_eq!([1, 2, 3].map(|slot| other.slot(&store, slot)), [value, 8, 0]);
+    };
+    let old_genesis = folder.join("old.json");
+    fs::copy(net.node(asked).datadir.join("genesis.json"), &old_genesis).unwrap();
+    member.store(&store, 3, 9);
+    assert_eq!(client(&mut net, absent).slot(&store, 1), 3);
+
+    net.node(absent).kill();
+    assert!(reset(2).unwrap_err().contains("start, upgrade or remove it first"));
+    net.node(absent).restart();
+    until("the reset", || reset(2).ok());
+    member.store(&store, 2, 8);
+    (1..=3).for_each(|id| wait_for_state(&client(&mut net, id), 1));
+
+    // One member misses a reset, and the log is cut behind it.
+    net.node(absent).kill();
+    until("the reset", || reset(3).ok());
+    member.store(&store, 2, 8);
+    let logged = metric(&member, "blockraft_raft_applied_index");
+    let running = [client(&mut net, 6 - asked - absent), member.clone()];
+    until("the log to be cut", || {
+        member.call("anvil_mine", json!([10]));
+        running.iter().all(|it| metric(it, "blockraft_raft_cut_index") > logged).then_some(())
+    });
+    net.node(absent).set("BLOCKRAFT_GENESIS", old_genesis.display().to_string());
+    net.node(absent).restart();
+    let late = client(&mut net, absent);
+    wait_for_state(&late, 2);
+    assert!(metric(&late, "blockraft_transfer_received_bytes_total") > 0);
+
+    // A new member joins with the new genesis file.
+    let datadir = net.node(asked).datadir.clone();
+    let new = net.start_stranger(4, folder.join("node-4"));
+    let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
+    until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
+    wait_for_state(&client(&mut net, 4), 2);
+
+    let head = member.head();
+    net.stop();
+    upstream.proxy.lock().refuse = Some(|_| Some(503));
+    let mut net = start(&upstream, &[]);
+    for member in [1, 2, 3].map(|id| client(&mut net, id)) {
+        assert_eq!((member.head(), member.slot(&store, 1), member.slot(&store, 2)), (head, 2, 8));
+    }
+}
+
+#[test]
 fn of_two_values_for_one_key_all_members_take_the_first_in_the_log() {
     let upstream = Upstream::start("anvil");
     let stranger = BOB.replace('7', "8");
