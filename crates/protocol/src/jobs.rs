@@ -1,8 +1,8 @@
-//! Jobs: work on one block that is split into shares, which several members do.
+//! Jobs: the execution of one block, split into shares that several members run.
 //!
 //! A [`JobTracker`] sends shares to members as fenced units of work, keeps the answers that fit, repeats a late unit once
-//! at another member, and closes the job in time. Shares without an answer are left to this node. Execution
-//! (`execution.rs`) and hashing (`hashing.rs`) each plan their blocks; everything else is the same for both.
+//! at another member, and closes the job in time. Shares without an answer are left to this node.
+//! `execution.rs` plans the shares of a block.
 //!
 //! # How a shell drives it
 //!
@@ -25,26 +25,24 @@
 
 mod assignment;
 pub(crate) mod execution;
-pub(crate) mod hashing;
 mod open_job;
 mod speeds;
 mod workers;
 
-use self::open_job::{AnswerCheck, Attempt, OpenJob};
+use self::{
+    execution::SharedBlock,
+    open_job::{AnswerCheck, Attempt, OpenJob},
+};
 use crate::{
     partition::PartitionMap,
-    plan::{Distribution, LocalReason, Worker},
-    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply, UnitWork},
+    plan::{Distribution, LocalReason, Planner, Worker},
+    units::{Fence, Unit, UnitAnswer, UnitId, UnitRefusal, UnitRefusalReply},
 };
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{NodeId, PartitionSet, limits};
+use blockraft_primitives::{NodeId, limits};
 use serde::{Deserialize, Serialize};
 use speeds::{RunSample, SpeedSamples};
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    fmt,
-};
-pub use workers::Readmission;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use workers::{Patience, WorkerTable};
 
 /// Microseconds on a node's own monotonic clock, counted from its start.
@@ -105,24 +103,6 @@ impl JobCounters {
     }
 }
 
-/// A kind of work that is shared out: its planner's state, and how a share becomes a unit of work.
-pub trait JobKind {
-    /// A member's share of a block's work.
-    type Part: Clone + fmt::Debug;
-    /// The block's data that the units of a job need.
-    type Block: fmt::Debug;
-    /// When a member that was late or failed gets work again.
-    const READMISSION: Readmission;
-    /// Whether any member may do any share. If not, a share moves only after a failure.
-    const IS_MOVABLE: bool;
-
-    /// The work that a unit carries.
-    fn work(block: &Self::Block, part: &Self::Part) -> UnitWork;
-
-    /// The content of a share, for evidence.
-    fn subject(block: &Self::Block, part: &Self::Part) -> EvidenceSubject;
-}
-
 /// An event for the job tracker.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JobEvent {
@@ -162,9 +142,9 @@ pub enum JobEvent {
     Timer,
 }
 
-/// A command of the job tracker to its node; `Part` is a share's content.
+/// A command of the job tracker to its node.
 #[derive(Clone, Debug, PartialEq)]
-pub enum JobCommand<Part> {
+pub enum JobCommand {
     /// Do the block's work without other members.
     RunAlone {
         /// Why.
@@ -183,8 +163,8 @@ pub enum JobCommand<Part> {
         job: JobId,
         /// Number of the share.
         share: u32,
-        /// Its content; may be empty.
-        part: Part,
+        /// Indices of its transactions in the block; may be empty.
+        part: Vec<usize>,
     },
     /// Keep the result of a share.
     Keep {
@@ -192,8 +172,8 @@ pub enum JobCommand<Part> {
         job: JobId,
         /// Number of the share.
         share: u32,
-        /// Its content.
-        part: Part,
+        /// Indices of its transactions in the block.
+        part: Vec<usize>,
         /// The result as the member encoded it.
         result: Bytes,
     },
@@ -223,19 +203,10 @@ pub enum JobCommand<Part> {
 pub struct Evidence {
     /// The unit's fence.
     pub fence: Fence,
-    /// The content of the disputed unit.
-    pub subject: EvidenceSubject,
+    /// Hashes of the unit's transactions.
+    pub transactions: Vec<B256>,
     /// The members and their answers.
     pub answers: [(NodeId, Bytes); 2],
-}
-
-/// The content of a disputed unit.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EvidenceSubject {
-    /// Hashes of the transactions that were run.
-    Transactions(Vec<B256>),
-    /// The subtries that were hashed.
-    Subtries(PartitionSet),
 }
 
 /// The block that a job works on.
@@ -246,10 +217,14 @@ pub(crate) struct JobTarget {
     pub(crate) parent: B256,
 }
 
-/// The state machine behind the jobs of one kind.
+/// The state machine that distributes the execution of blocks.
 #[derive(Debug)]
-pub struct JobTracker<K: JobKind> {
-    kind: K,
+pub struct JobTracker {
+    planner: Planner,
+    /// Number of blocks that were planned.
+    planned_count: u64,
+    /// Threads that each member runs a block on.
+    threads: usize,
     node: NodeId,
     cluster: B256,
     distribution: Distribution,
@@ -261,9 +236,9 @@ pub struct JobTracker<K: JobKind> {
     /// The partition map of the present term, drawn up with the first job.
     map: Option<PartitionMap>,
     workers: WorkerTable,
-    open: Option<OpenJob<K>>,
+    open: Option<OpenJob>,
     /// Closed jobs that members may still answer to.
-    closed: VecDeque<OpenJob<K>>,
+    closed: VecDeque<OpenJob>,
     next_job: u64,
     speeds: SpeedSamples,
     /// Height of the last block that this node has applied.
@@ -274,24 +249,23 @@ pub struct JobTracker<K: JobKind> {
     counters: JobCounters,
 }
 
-impl<K: JobKind> JobTracker<K> {
-    /// Creates the tracker of a node that does not lead yet. Every member is taken to work on `slots` shares at a time.
-    fn with_kind(
-        kind: K,
-        (node, cluster): (NodeId, B256),
-        slots: usize,
-        distribution: Distribution,
-    ) -> Self {
+impl JobTracker {
+    /// Creates the tracker of a node that does not lead yet and runs blocks on `threads` threads.
+    pub fn new(node: NodeId, cluster: B256, threads: usize, distribution: Distribution) -> Self {
+        let is_by_partition = distribution == Distribution::Always;
+        let patience = if is_by_partition { Patience::Owners } else { Patience::Adaptive };
         Self {
-            kind,
+            planner: Planner::default(),
+            planned_count: 0,
+            threads,
             node,
             cluster,
             distribution,
-            slots: slots.clamp(1, limits::UNIT_QUEUE_LEN_MAX),
+            slots: threads.clamp(1, limits::UNIT_QUEUE_LEN_MAX),
             leading: None,
             members: vec![node],
             map: None,
-            workers: WorkerTable::new(K::READMISSION),
+            workers: WorkerTable::new(patience),
             open: None,
             closed: VecDeque::new(),
             next_job: 0,
@@ -304,7 +278,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Takes one event and returns the commands that follow, in order.
-    pub fn step(&mut self, now: Micros, event: JobEvent) -> Vec<JobCommand<K::Part>> {
+    pub fn step(&mut self, now: Micros, event: JobEvent) -> Vec<JobCommand> {
         let mut out = Vec::new();
         match event {
             JobEvent::Role { leading, others } => self.set_role(leading, others, &mut out),
@@ -336,7 +310,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// The reason why no block at all would be shared out, if there is one.
-    pub const fn local_reason(&self) -> Option<LocalReason> {
+    const fn local_reason(&self) -> Option<LocalReason> {
         match (self.distribution, self.members.len()) {
             (Distribution::Off, _) => Some(LocalReason::Off),
             (_, ..2) => Some(LocalReason::Alone),
@@ -344,12 +318,7 @@ impl<K: JobKind> JobTracker<K> {
         }
     }
 
-    fn set_role(
-        &mut self,
-        leading: Option<u64>,
-        others: Vec<NodeId>,
-        out: &mut Vec<JobCommand<K::Part>>,
-    ) {
+    fn set_role(&mut self, leading: Option<u64>, others: Vec<NodeId>, out: &mut Vec<JobCommand>) {
         if leading != self.leading {
             // Units of another term no longer count.
             if let Some(open) = self.open.take() {
@@ -368,7 +337,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Starts the deadlines of units that waited for this block: the members have applied it too, or will at once.
-    fn on_block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_block_applied(&mut self, now: Micros, height: u64, out: &mut Vec<JobCommand>) {
         self.applied = height;
         for closed in &mut self.closed {
             closed.on_parent_applied(now, height);
@@ -389,7 +358,6 @@ impl<K: JobKind> JobTracker<K> {
     /// may share out. While the parent is not applied, the other members cannot begin: that adds to their overhead.
     fn available_workers(
         &mut self,
-        now: Micros,
         term: Option<u64>,
         height: u64,
     ) -> Result<Vec<Worker>, LocalReason> {
@@ -399,7 +367,7 @@ impl<K: JobKind> JobTracker<K> {
         if term.is_some_and(|term| self.leading != Some(term)) {
             return Err(LocalReason::Deposed);
         }
-        let mut workers = self.workers.available_workers(self.node, &self.members, now);
+        let mut workers = self.workers.available_workers(self.node, &self.members);
         if self.lacks_parent(height) {
             for worker in &mut workers[1..] {
                 worker.overhead_ns += self.parent_wait_us * 1000;
@@ -410,23 +378,15 @@ impl<K: JobKind> JobTracker<K> {
         if workers[1..].iter().any(is_free) { Ok(workers) } else { Err(LocalReason::Alone) }
     }
 
-    /// Counts a block that is not shared out.
-    fn count_local_block(&mut self, reason: LocalReason) {
-        self.counters.count_decision(reason.name());
-        if reason == LocalReason::NoGain && K::READMISSION == Readmission::AfterPause {
-            self.workers.decay();
-        }
-    }
-
     /// Opens a job. Each share comes with the member that it is meant for and its predicted cost on this node,
     /// microseconds; at least one share, possibly empty, is for this node. The caller then calls [`Self::close_or_wake`].
     fn open(
         &mut self,
         now: Micros,
         target: JobTarget,
-        block: K::Block,
-        shares: impl Iterator<Item = (NodeId, K::Part, u64)>,
-        out: &mut Vec<JobCommand<K::Part>>,
+        block: SharedBlock,
+        shares: impl Iterator<Item = (NodeId, Vec<usize>, u64)>,
+        out: &mut Vec<JobCommand>,
     ) {
         self.counters.count_decision("distributed");
         let (id, fence) = self.next_id(target);
@@ -454,8 +414,8 @@ impl<K: JobKind> JobTracker<K> {
         &mut self,
         now: Micros,
         target: JobTarget,
-        sample: Option<(K::Block, K::Part, u64)>,
-        out: &mut Vec<JobCommand<K::Part>>,
+        sample: Option<(SharedBlock, Vec<usize>, u64)>,
+        out: &mut Vec<JobCommand>,
     ) {
         let Some((block, part, cost_us)) = sample else { return };
         let due = self.workers.probe_targets(self.node, &self.members, now);
@@ -486,7 +446,7 @@ impl<K: JobKind> JobTracker<K> {
         (id, fence)
     }
 
-    fn on_answer(&mut self, now: Micros, answer: UnitAnswer, out: &mut Vec<JobCommand<K::Part>>) {
+    fn on_answer(&mut self, now: Micros, answer: UnitAnswer, out: &mut Vec<JobCommand>) {
         let UnitAnswer { echo: unit, executor: member, run_us, ref result } = answer;
         self.workers.finish_unit(member, &unit);
         let Some(attempt) = self.find_attempt(&unit, member) else {
@@ -529,12 +489,7 @@ impl<K: JobKind> JobTracker<K> {
         }
     }
 
-    fn on_refusal(
-        &mut self,
-        now: Micros,
-        refused: &UnitRefusalReply,
-        out: &mut Vec<JobCommand<K::Part>>,
-    ) {
+    fn on_refusal(&mut self, now: Micros, refused: &UnitRefusalReply, out: &mut Vec<JobCommand>) {
         self.workers.finish_unit(refused.executor, &refused.echo);
         if !self.is_awaited(&refused.echo, refused.executor) {
             return self.counters.count_unit("stray");
@@ -550,13 +505,7 @@ impl<K: JobKind> JobTracker<K> {
         }
     }
 
-    fn on_unit_lost(
-        &mut self,
-        now: Micros,
-        to: NodeId,
-        unit: &UnitId,
-        out: &mut Vec<JobCommand<K::Part>>,
-    ) {
+    fn on_unit_lost(&mut self, now: Micros, to: NodeId, unit: &UnitId, out: &mut Vec<JobCommand>) {
         let was_assigned = self.workers.finish_unit(to, unit);
         if self.is_awaited(unit, to) {
             self.counters.count_unit("lost");
@@ -568,7 +517,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Closes the job if no share is awaited, else asks for the timer.
-    fn close_or_wake(&mut self, out: &mut Vec<JobCommand<K::Part>>) {
+    fn close_or_wake(&mut self, out: &mut Vec<JobCommand>) {
         match &self.open {
             Some(open) if open.is_complete() => self.close(out),
             Some(open) => out.extend(open.next_deadline().map(|at| JobCommand::Wake { at })),
@@ -576,7 +525,7 @@ impl<K: JobKind> JobTracker<K> {
         }
     }
 
-    fn close(&mut self, out: &mut Vec<JobCommand<K::Part>>) {
+    fn close(&mut self, out: &mut Vec<JobCommand>) {
         let Some(open) = self.open.take() else { return };
         out.push(JobCommand::Close { job: open.id() });
         if open.expects_answers() {
@@ -584,7 +533,7 @@ impl<K: JobKind> JobTracker<K> {
         }
     }
 
-    fn remember(&mut self, job: OpenJob<K>) {
+    fn remember(&mut self, job: OpenJob) {
         while self.closed.len() >= limits::CLOSED_JOB_COUNT_MAX {
             self.closed.pop_front();
         }
@@ -604,7 +553,7 @@ impl<K: JobKind> JobTracker<K> {
         self.job_of(unit)?.find_attempt(unit, member)
     }
 
-    fn job_of(&mut self, unit: &UnitId) -> Option<&mut OpenJob<K>> {
+    fn job_of(&mut self, unit: &UnitId) -> Option<&mut OpenJob> {
         let all = self.open.iter_mut().chain(&mut self.closed);
         all.into_iter().find(|job| job.contains(unit))
     }

@@ -4,7 +4,7 @@
 //! **Public API**: a gateway calls [`decode`] on raw transactions. Every node applies log entries to its [`Pool`], and nodes exchange
 //! [`Request`]s and [`Response`]s. Each node's shell feeds events to a [`Leader`] and executes its commands. If a consensus client
 //! drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to the requested head. A
-//! [`JobTracker`] distributes a block's execution or hashing to other members, where a [`UnitGuard`] decides which units may run. A
+//! [`JobTracker`] distributes a block's execution to other members, where a [`UnitGuard`] decides which units may run. A
 //! [`RecoveryBalancer`] chooses the members that recover a gateway's senders.
 //!
 //! **Invariants**: the same entries give the same pool on every node; the same events give the same
@@ -40,10 +40,8 @@ pub use intrinsic::{
     IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,
 };
 pub use jobs::{
-    Evidence, EvidenceSubject, JobCommand, JobCounters, JobEvent, JobId, JobKind, JobTracker,
-    Micros, Readmission,
-    execution::{BlockFeedback, BlockSource, BlockWork, Execution, PoolBlock, SharedBlock},
-    hashing::{Hashing, RootWork},
+    Evidence, JobCommand, JobCounters, JobEvent, JobId, JobTracker, Micros,
+    execution::{BlockFeedback, BlockSource, BlockWork, PoolBlock},
 };
 pub use leader::{
     AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace, ProposalFailure, Ticket,

@@ -60,7 +60,7 @@ pub enum UnitWork {
     Pool(PoolWork),
     /// Run a part of a payload.
     Payload(PayloadWork),
-    /// Hash subtries of a block that has run.
+    /// Hash subtries of a block. Only a leader of an earlier release sends this, and it is always refused.
     Subtries(SubtrieWork),
 }
 
@@ -117,8 +117,7 @@ pub struct UnitAnswer {
     pub executor: NodeId,
     /// Duration without waiting, microseconds.
     pub run_us: u64,
-    /// Outcomes by index in the unit, encoded by the execution crate; or the subtries' roots in the order of the partitions,
-    /// encoded by the trie crate.
+    /// Outcomes by index in the unit, encoded by the execution crate.
     pub result: Bytes,
 }
 
@@ -189,7 +188,7 @@ pub enum UnitRefusal {
     /// Too many units wait already, or this one is too long.
     #[error("busy")]
     Busy,
-    /// The state could not be read.
+    /// The state could not be read, or the kind of work is not supported.
     #[error("failed")]
     Failed,
 }
@@ -250,10 +249,7 @@ pub enum UnitDecision {
 /// Decides whether units may run, and remembers the newest leadership that it has seen.
 #[derive(Clone, Debug, Default)]
 pub struct UnitGuard {
-    execution: Option<Leadership>,
-    /// The newest leadership seen in hashing units. It is tracked separately because hashing's partition maps have their own
-    /// epochs.
-    hashing: Option<Leadership>,
+    newest: Leadership,
 }
 
 /// The leadership and partition map behind a unit.
@@ -269,16 +265,17 @@ impl UnitGuard {
     /// member may share out a payload: only cluster and parent must fit, and the parent may lie below the head.
     pub fn check(&mut self, unit: &Unit, position: &ExecutorPosition) -> UnitDecision {
         let fence = &unit.id.fence;
-        let (newest, pool_index) = match &unit.work {
+        let pool_index = match &unit.work {
             UnitWork::Payload(_) => return check_payload(fence, position),
-            UnitWork::Pool(work) => (&mut self.execution, work.pool_index),
-            UnitWork::Subtries(_) => (&mut self.hashing, 0),
+            UnitWork::Pool(work) => work.pool_index,
+            // After this refusal, the leader hashes the subtries itself and excludes this member from hashing for a while.
+            UnitWork::Subtries(_) => return UnitDecision::Refuse(UnitRefusal::Failed),
         };
-        if let Some(refusal) = refusal(newest.unwrap_or_default(), fence, position) {
+        if let Some(refusal) = refusal(self.newest, fence, position) {
             return UnitDecision::Refuse(refusal);
         }
         let Fence { term, leader, height, parent, epoch, .. } = *fence;
-        *newest = Some(Leadership { term, leader, epoch });
+        self.newest = Leadership { term, leader, epoch };
         if position.height >= height {
             return UnitDecision::Refuse(UnitRefusal::Passed { height: position.height });
         }
@@ -386,6 +383,17 @@ mod tests {
     }
 
     #[test]
+    fn a_hashing_unit_is_refused_at_once_and_does_not_fence_execution() {
+        let hashing = unit(|u| {
+            let work = SubtrieWork { partitions: PartitionSet::ALL, changes: Bytes::new() };
+            (u.work, u.id.fence.height, u.id.fence.epoch) = (UnitWork::Subtries(work), 11, 9);
+        });
+        let mut guard = UnitGuard::default();
+        assert_eq!(guard.check(&hashing, &position()), UnitDecision::Refuse(UnitRefusal::Failed));
+        assert_eq!(guard.check(&unit(|_| {}), &position()), UnitDecision::Run);
+    }
+
+    #[test]
     fn older_units_are_refused_after_a_newer_one() {
         let refused = UnitDecision::Refuse;
         let mut guard = UnitGuard::default();
@@ -426,7 +434,7 @@ mod tests {
             let mut guard = UnitGuard::default();
             assert_eq!(guard.check(&payload, &position()), expected, "row {row}");
             // It says nothing about leaders.
-            assert_eq!(guard.execution, None);
+            assert_eq!(guard.newest, Leadership::default());
         }
     }
 

@@ -285,7 +285,7 @@ export class Members {
       put(cells[2], node ? this.#load(member.id, frame.at, node.cpuMs) : "–");
       put(cells[3], node ? `${number(node.memoryBytes / 2 ** 20)} MB` : "–");
       put(cells[4], helped.map(([count, unit]) => `${brief(count)} ${unit}`).join(", ") || "–");
-      cells[4].title = node ? `${number(node.helped.transactions)} transactions run, ${number(node.helped.senders)} senders recovered, ${number(node.helped.subtries)} parts of the state hashed` : "";
+      cells[4].title = node ? `${number(node.helped.transactions)} transactions run, ${number(node.helped.senders)} senders recovered` : "";
     }
   }
 

@@ -13,7 +13,7 @@ use crate::{
 use alloy_primitives::{Address, B256, U256, keccak256};
 use alloy_trie::EMPTY_ROOT_HASH;
 use blockraft_keccak::hash_all;
-use blockraft_primitives::{Account, AccountChange, AccountDiff, PartitionSet, StateDiff};
+use blockraft_primitives::{Account, AccountChange, AccountDiff, StateDiff};
 use std::sync::Arc;
 
 /// Ethereum's state trie in memory: accounts under keccak256 of their address, each with its storage
@@ -53,28 +53,14 @@ impl StateTrie {
     /// # Errors
     /// Fails if a stub cannot be reloaded, after which the trie must be discarded.
     pub fn push(&mut self, diff: &StateDiff) -> Result<(), TrieError> {
-        self.push_to(diff, &PartitionSet::ALL)
-    }
-
-    /// Like [`Self::push`], but applies only the changes in `partitions`.
-    ///
-    /// # Errors
-    /// As [`Self::push`].
-    pub fn push_to(
-        &mut self,
-        diff: &StateDiff,
-        partitions: &PartitionSet,
-    ) -> Result<(), TrieError> {
         let keys = hash_all(&diff.accounts, |change, out| {
             out.extend_from_slice(change.address.as_slice());
         });
         self.touched_keys += diff.key_count() as u64;
         let context =
             StateContext { source: self.source.as_deref(), account: None, clock: self.clock };
-        self.accounts.apply(&keys, |part, key, index| match partitions.contains(key[0]) {
-            true => apply(part, key, &diff.accounts[index], &context),
-            false => Ok(()),
-        })
+        self.accounts
+            .apply(&keys, |part, key, index| apply(part, key, &diff.accounts[index], &context))
     }
 
     /// The state root.

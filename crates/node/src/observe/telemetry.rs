@@ -127,6 +127,7 @@ pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
         .map_err(|error| NodeError::Metrics(error.to_string()))?;
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
+    metrics::with_local_recorder(&recorder, register_retired);
     // Another node of this process may have been quicker: then its registry serves both.
     if metrics::set_global_recorder(recorder).is_ok() {
         let _ = HANDLE.set(handle.clone());
@@ -136,7 +137,6 @@ pub(crate) fn install() -> Result<PrometheusHandle, NodeError> {
         metrics::describe_gauge!(name, help);
     }
     metrics::gauge!("blockraft_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    register_retired();
     Ok(HANDLE.get().cloned().unwrap_or(handle))
 }
 
@@ -198,6 +198,17 @@ fn write_process(page: &mut String, used: &Metrics) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_metrics_of_root_sharing_are_zero_from_the_start() {
+        let page = install().unwrap().render();
+        let names = HELP.lines().filter_map(|line| line.split(' ').next());
+        let retired: Vec<_> = names.filter(|name| name.starts_with("blockraft_root_")).collect();
+        assert_eq!(retired.len(), 6);
+        for name in retired {
+            assert!(page.lines().any(|line| line == format!("{name} 0")), "{name}");
+        }
+    }
 
     #[test]
     fn samples_are_added_up_without_a_reader() {

@@ -3,17 +3,14 @@
 use crate::{
     clock::Stopwatch,
     observe::dispatch::{Dispatch, PlannedMap},
-    sharing::{
-        job_runner::{JobMetrics, JobRunner},
-        watcher::ClusterWatcher,
-    },
+    sharing::{job_runner::JobRunner, watcher::ClusterWatcher},
 };
 use blockraft_api::{Disagreement, DisagreementAnswer};
 use blockraft_execution::{ExecutionError, Outcome, decode_outcomes};
 use blockraft_primitives::{NodeId, Transaction};
 use blockraft_protocol::{
-    BlockFeedback, BlockWork, Distribution, Evidence, EvidenceSubject, Execution, JobEvent, JobId,
-    JobTracker, WriteLocation, WriteSet,
+    BlockFeedback, BlockWork, Distribution, Evidence, JobEvent, JobId, JobTracker, PartitionMap,
+    WriteLocation, WriteSet,
 };
 use blockraft_raft::{Spawner, Transport};
 use bytes::Bytes;
@@ -27,13 +24,6 @@ use std::{collections::BTreeMap, sync::Arc};
 const WRITES_SAMPLE: usize = 64;
 /// Approximate number of a block's transactions whose gas the cost model gets.
 const GAS_SAMPLE: usize = 256;
-
-const METRICS: JobMetrics = JobMetrics {
-    units: "blockraft_execution_units_total",
-    refusals: "blockraft_execution_units_refused_total",
-    decisions: "blockraft_execution_decisions_total",
-    map_epoch: "blockraft_execution_partition_map_epoch",
-};
 
 /// The speculative outcomes of a block's transactions, computed before the block is built.
 #[derive(Debug, Default)]
@@ -74,7 +64,7 @@ impl RemoteOutcomes {
 
 /// Distributes the execution of blocks across members.
 #[derive(Clone, Debug)]
-pub(crate) struct Distributor(Arc<JobRunner<Execution>>);
+pub(crate) struct Distributor(Arc<JobRunner>);
 
 impl Distributor {
     /// Creates the distributor of a node that runs blocks on `threads` threads. Call it within the runtime that its messages
@@ -86,12 +76,7 @@ impl Distributor {
         distribution: Distribution,
     ) -> Self {
         let identity = transport.identity();
-        let tracker = JobTracker::<Execution>::new(
-            identity.node_id,
-            identity.cluster_id,
-            threads,
-            distribution,
-        );
+        let tracker = JobTracker::new(identity.node_id, identity.cluster_id, threads, distribution);
         Self(JobRunner::new(transport, spawner, tracker))
     }
 
@@ -190,7 +175,7 @@ impl Distributor {
         alone_ns: u64,
     ) {
         self.update_model(transactions, gas_used, samples, alone_ns);
-        self.0.with_tracker(|tracker| METRICS.publish(tracker));
+        self.0.with_tracker(|tracker| publish_metrics(tracker));
     }
 
     /// Updates the cost model with a block that was built. `gas_used` is by index in the block; a block that this node ran alone
@@ -219,8 +204,23 @@ impl Distributor {
 
     /// Returns the disagreements between members, oldest first.
     pub(crate) fn evidence(&self) -> Vec<Disagreement> {
-        self.0.with_tracker(|tracker| tracker.evidence().filter_map(disagreement).collect())
+        self.0.with_tracker(|tracker| tracker.evidence().map(disagreement).collect())
     }
+}
+
+fn publish_metrics(tracker: &JobTracker) {
+    let counters = tracker.counters();
+    for (name, label, counts) in [
+        ("blockraft_execution_units_total", "event", &counters.units),
+        ("blockraft_execution_units_refused_total", "reason", &counters.refusals),
+        ("blockraft_execution_decisions_total", "decision", &counters.decisions),
+    ] {
+        for (value, count) in counts {
+            metrics::counter!(name, label => *value).absolute(*count);
+        }
+    }
+    let epoch = tracker.map().map_or(0, PartitionMap::epoch);
+    metrics::gauge!("blockraft_execution_partition_map_epoch").set(epoch as f64);
 }
 
 fn decode(shares: Vec<(Vec<usize>, Bytes)>) -> Vec<(usize, Outcome)> {
@@ -249,22 +249,18 @@ fn write_set(outcome: &Outcome) -> WriteSet {
     WriteSet { locations: outcome.writes().map(location).collect() }
 }
 
-fn disagreement(evidence: &Evidence) -> Option<Disagreement> {
-    let Evidence { fence, subject: EvidenceSubject::Transactions(transactions), answers } =
-        evidence
-    else {
-        return None;
-    };
+fn disagreement(evidence: &Evidence) -> Disagreement {
+    let Evidence { fence, transactions, answers } = evidence;
     let answer = |(node, outcomes): &(NodeId, alloy_primitives::Bytes)| DisagreementAnswer {
         node: *node,
         outcomes: outcomes.clone(),
     };
-    Some(Disagreement {
+    Disagreement {
         leader: fence.leader,
         term: fence.term,
         block_number: fence.height,
         parent_hash: fence.parent,
         transactions: transactions.clone(),
         answers: answers.iter().map(answer).collect(),
-    })
+    }
 }

@@ -1,11 +1,11 @@
-//! The shell around a [`JobTracker`], the same for execution and for hashing: it sends units to members, hands their answers to
+//! The shell around a [`JobTracker`]: it sends units to members, hands their answers to
 //! the tracker, and holds results until the thread that makes the block takes them.
 
 use crate::{clock::Clock, peers, sharing::watcher::ClusterWatcher};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_protocol::{
-    Evidence, EvidenceSubject, JobCommand, JobEvent, JobId, JobKind, JobTracker, LocalReason,
-    Micros, PartitionMap, Request, Response, Unit, UnitId,
+    Evidence, JobCommand, JobEvent, JobId, JobTracker, LocalReason, Micros, Request, Response,
+    Unit, UnitId,
 };
 use blockraft_raft::{Spawner, Transport};
 use bytes::Bytes;
@@ -17,45 +17,45 @@ use std::{
 };
 use tokio::runtime::Handle;
 
-/// Runs the jobs of one kind.
-pub(crate) struct JobRunner<K: JobKind> {
+/// Runs the jobs of a [`JobTracker`].
+pub(crate) struct JobRunner {
     pub(super) node_id: NodeId,
     transport: Transport,
     spawner: Spawner,
     runtime: Handle,
     clock: Clock,
-    state: Mutex<RunnerState<K>>,
+    state: Mutex<RunnerState>,
     /// Signals a change of the job.
     changed: Condvar,
 }
 
-struct RunnerState<K: JobKind> {
-    tracker: JobTracker<K>,
-    job: Option<RunningJob<K::Part>>,
+struct RunnerState {
+    tracker: JobTracker,
+    job: Option<RunningJob>,
     wake: Option<Micros>,
 }
 
 /// The job of the block that is being made.
-struct RunningJob<Part> {
+struct RunningJob {
     id: JobId,
     /// This node's shares that it has not begun with.
-    own: VecDeque<(u32, Part)>,
+    own: VecDeque<(u32, Vec<usize>)>,
     /// Results of other members, by share.
-    results: BTreeMap<u32, (Part, Bytes)>,
+    results: BTreeMap<u32, (Vec<usize>, Bytes)>,
     /// The members that have done shares, or are doing them here.
-    executors: BTreeMap<u32, (NodeId, Part)>,
+    executors: BTreeMap<u32, (NodeId, Vec<usize>)>,
     closed: bool,
 }
 
-impl<K: JobKind> fmt::Debug for JobRunner<K> {
+impl fmt::Debug for JobRunner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JobRunner").field("node_id", &self.node_id).finish_non_exhaustive()
     }
 }
 
-impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
+impl JobRunner {
     /// Creates a runner. Call it within the runtime that its messages travel in.
-    pub(crate) fn new(transport: Transport, spawner: Spawner, tracker: JobTracker<K>) -> Arc<Self> {
+    pub(crate) fn new(transport: Transport, spawner: Spawner, tracker: JobTracker) -> Arc<Self> {
         Arc::new(Self {
             node_id: transport.identity().node_id,
             transport,
@@ -76,14 +76,14 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     /// Reads or updates the tracker.
-    pub(crate) fn with_tracker<T>(&self, act: impl FnOnce(&mut JobTracker<K>) -> T) -> T {
+    pub(crate) fn with_tracker<T>(&self, act: impl FnOnce(&mut JobTracker) -> T) -> T {
         act(&mut self.state.lock().tracker)
     }
 
     /// Begins a block and returns its job, or the reason why the block is not shared out.
     pub(crate) fn begin(
         self: &Arc<Self>,
-        plan: impl FnOnce(&mut JobTracker<K>, Micros) -> Vec<JobCommand<K::Part>>,
+        plan: impl FnOnce(&mut JobTracker, Micros) -> Vec<JobCommand>,
     ) -> Result<JobId, LocalReason> {
         let mut state = self.state.lock();
         let commands = plan(&mut state.tracker, self.clock.micros());
@@ -98,7 +98,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     /// The next share of a job for this node, if there is one now.
-    pub(crate) fn next_own(&self, job: JobId) -> Option<(u32, K::Part)> {
+    pub(crate) fn next_own(&self, job: JobId) -> Option<(u32, Vec<usize>)> {
         let mut state = self.state.lock();
         let running = state.job(job)?;
         let (share, part) = running.own.pop_front()?;
@@ -139,7 +139,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     /// The parts of a job with the members that did them.
-    pub(crate) fn executors(&self, job: JobId) -> Vec<(NodeId, K::Part)> {
+    pub(crate) fn executors(&self, job: JobId) -> Vec<(NodeId, Vec<usize>)> {
         let mut state = self.state.lock();
         state
             .job(job)
@@ -147,7 +147,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 
     /// Takes the other members' results of a closed job.
-    pub(crate) fn take_results(&self, job: JobId) -> Vec<(K::Part, Bytes)> {
+    pub(crate) fn take_results(&self, job: JobId) -> Vec<(Vec<usize>, Bytes)> {
         let mut state = self.state.lock();
         let closed = state.job.take_if(|running| running.id == job);
         closed.map_or_else(Vec::new, |running| running.results.into_values().collect())
@@ -161,7 +161,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
         self.changed.notify_all();
     }
 
-    fn step(self: &Arc<Self>, state: &mut RunnerState<K>, now: Micros, event: JobEvent) {
+    fn step(self: &Arc<Self>, state: &mut RunnerState, now: Micros, event: JobEvent) {
         let sender = match &event {
             JobEvent::Answered(answer) => answer.executor,
             _ => self.node_id,
@@ -173,9 +173,9 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     /// Results that are to be kept come from `sender`.
     fn carry_out(
         self: &Arc<Self>,
-        state: &mut RunnerState<K>,
+        state: &mut RunnerState,
         sender: NodeId,
-        commands: Vec<JobCommand<K::Part>>,
+        commands: Vec<JobCommand>,
     ) {
         for command in commands {
             match command {
@@ -238,9 +238,7 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
 
     async fn ask(&self, to: NodeId, unit: Unit) -> Option<JobEvent> {
         match peers::ask(&self.transport, to, &Request::Work(unit)).await {
-            Ok(Response::Executed(answer) | Response::Hashed(answer)) => {
-                Some(JobEvent::Answered(answer))
-            }
+            Ok(Response::Executed(answer)) => Some(JobEvent::Answered(answer)),
             Ok(Response::NotExecuted(refused)) => Some(JobEvent::Refused(refused)),
             Ok(_) => {
                 tracing::warn!(
@@ -257,8 +255,8 @@ impl<K: JobKind<Part: Send, Block: Send> + Send + 'static> JobRunner<K> {
     }
 }
 
-impl<K: JobKind> RunnerState<K> {
-    fn job(&mut self, id: JobId) -> Option<&mut RunningJob<K::Part>> {
+impl RunnerState {
+    fn job(&mut self, id: JobId) -> Option<&mut RunningJob> {
         self.job.as_mut().filter(|running| running.id == id)
     }
 }
@@ -268,44 +266,8 @@ fn report(evidence: &Evidence) {
     let [(one, first), (other, second)] = &evidence.answers;
     let [first, second] = [first, second].map(alloy_primitives::keccak256);
     let (height, parent) = (evidence.fence.height, evidence.fence.parent);
-    match &evidence.subject {
-        EvidenceSubject::Transactions(transactions) => tracing::error!(
-            one, other, height, %parent, transactions = transactions.len(), %first, %second,
-            "two members gave different answers to one unit of work: one of them computes or stores wrongly"
-        ),
-        EvidenceSubject::Subtries(partitions) => tracing::error!(
-            one, other, height, %parent, ?partitions, %first, %second,
-            "two members hash the same subtries differently: the state of one of them is wrong"
-        ),
-    }
-}
-
-/// The metrics of one kind of job.
-pub(crate) struct JobMetrics {
-    /// Counter of units by event.
-    pub(crate) units: &'static str,
-    /// Counter of refused units by reason.
-    pub(crate) refusals: &'static str,
-    /// Counter of blocks by decision.
-    pub(crate) decisions: &'static str,
-    /// Gauge of the partition map's epoch.
-    pub(crate) map_epoch: &'static str,
-}
-
-impl JobMetrics {
-    /// Publishes a tracker's counters.
-    pub(crate) fn publish<K: JobKind>(&self, tracker: &JobTracker<K>) {
-        let counters = tracker.counters();
-        for (event, count) in &counters.units {
-            metrics::counter!(self.units, "event" => *event).absolute(*count);
-        }
-        for (reason, count) in &counters.refusals {
-            metrics::counter!(self.refusals, "reason" => *reason).absolute(*count);
-        }
-        for (decision, count) in &counters.decisions {
-            metrics::counter!(self.decisions, "decision" => *decision).absolute(*count);
-        }
-        let epoch = tracker.map().map_or(0, PartitionMap::epoch);
-        metrics::gauge!(self.map_epoch).set(epoch as f64);
-    }
+    tracing::error!(
+        one, other, height, %parent, transactions = evidence.transactions.len(), %first, %second,
+        "two members gave different answers to one unit of work: one of them computes or stores wrongly"
+    );
 }

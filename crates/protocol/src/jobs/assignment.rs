@@ -2,9 +2,8 @@
 //!
 //! A member has a few shares in flight and receives another for each answer; this node takes them one at a time. A fast member
 //! therefore does more, regardless of the plan, while a late or stopped member holds few shares and gets no more until it answers.
-//! Shares that are not movable are all sent at the start.
 
-use super::{JobCommand, JobId, JobKind, JobTracker, Micros, Readmission};
+use super::{JobCommand, JobId, JobTracker, Micros};
 use crate::units::UnitId;
 use blockraft_primitives::NodeId;
 
@@ -12,7 +11,7 @@ use blockraft_primitives::NodeId;
 /// member could run a share that it has not started.
 const ROUND_TRIPS_IN_ADVANCE: u64 = 4;
 
-impl<K: JobKind> JobTracker<K> {
+impl JobTracker {
     /// Sends a member as many shares as it may have at a time: one for each of its slots and, if these are soon done, one of
     /// its own in advance, so that it is not idle during a round trip. With `any`, an idle slot may get a share that is meant
     /// for another member.
@@ -21,13 +20,13 @@ impl<K: JobKind> JobTracker<K> {
         now: Micros,
         member: NodeId,
         any: bool,
-        out: &mut Vec<JobCommand<K::Part>>,
+        out: &mut Vec<JobCommand>,
     ) {
         let Some(open) = &mut self.open else { return };
         if self.workers.has_units(member, Some(open.id())) {
             return;
         }
-        while self.workers.is_trusted(member, now) {
+        while self.workers.is_trusted(member) {
             let (count, load_us) = open.load_of(member);
             let is_idle = count < self.slots;
             let round_trip_us = self.workers.overhead_us(member);
@@ -49,7 +48,7 @@ impl<K: JobKind> JobTracker<K> {
         &mut self,
         now: Micros,
         member: NodeId,
-        out: &mut Vec<JobCommand<K::Part>>,
+        out: &mut Vec<JobCommand>,
     ) {
         let Some(open) = &mut self.open else { return };
         open.on_member_free(member, now);
@@ -58,7 +57,7 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Starts as many shares on this node as it has slots.
-    pub(super) fn start_own(&mut self, out: &mut Vec<JobCommand<K::Part>>) {
+    pub(super) fn start_own(&mut self, out: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open else { return };
         while open.own_load() < self.slots {
             let Some(share) = open.next_for(self.node, true) else { return };
@@ -74,7 +73,7 @@ impl<K: JobKind> JobTracker<K> {
         now: Micros,
         (job, share): (JobId, u32),
         took_us: u64,
-        out: &mut Vec<JobCommand<K::Part>>,
+        out: &mut Vec<JobCommand>,
     ) {
         let mut all = self.open.iter_mut().chain(&mut self.closed);
         let found = all.find(|open| open.id() == job);
@@ -97,13 +96,10 @@ impl<K: JobKind> JobTracker<K> {
     }
 
     /// Repeats the units of late members, when the timer fires.
-    pub(super) fn repeat_late(&mut self, now: Micros, out: &mut Vec<JobCommand<K::Part>>) {
+    pub(super) fn repeat_late(&mut self, now: Micros, out: &mut Vec<JobCommand>) {
         let Some(open) = &self.open else { return };
-        for (member, shares) in open.late_members(now) {
-            if K::READMISSION == Readmission::AfterPause {
-                self.workers.record_failure(member, now);
-            }
-            shares.into_iter().for_each(|share| self.repeat(now, share, out));
+        for share in open.late_members(now).into_values().flatten() {
+            self.repeat(now, share, out);
         }
         self.close_or_wake(out);
     }
@@ -114,7 +110,7 @@ impl<K: JobKind> JobTracker<K> {
         now: Micros,
         member: NodeId,
         unit: &UnitId,
-        out: &mut Vec<JobCommand<K::Part>>,
+        out: &mut Vec<JobCommand>,
     ) {
         self.workers.record_failure(member, now);
         let is_open = self.is_open(unit);
@@ -128,12 +124,12 @@ impl<K: JobKind> JobTracker<K> {
 
     /// Sends a share to an idle member, once. If there is none, the share waits for the next free member, or is left to this
     /// node.
-    fn repeat(&mut self, now: Micros, share: u32, out: &mut Vec<JobCommand<K::Part>>) {
+    fn repeat(&mut self, now: Micros, share: u32, out: &mut Vec<JobCommand>) {
         let Some(open) = &mut self.open else { return };
         let others = self.members.iter().copied().filter(|member| *member != self.node);
         let idle = others.filter(|member| open.may_repeat_at(share, *member));
         let cost_us = self.speeds.corrected_us(open.cost_us(share));
-        let Some((to, timeout_us)) = self.workers.fastest_worker(idle, now, cost_us) else {
+        let Some((to, timeout_us)) = self.workers.fastest_worker(idle, cost_us) else {
             if open.is_node_idle() || !open.requeue(share) {
                 open.give_up(share);
             }

@@ -4,13 +4,10 @@
 //! At the end, the caller executes the transactions that have no outcome and reports the block's measurements
 //! ([`JobTracker::learn`]). The commands and events are defined in `jobs.rs`.
 
-use super::{
-    EvidenceSubject, JobCommand, JobKind, JobTarget, JobTracker, Micros,
-    workers::{Patience, Readmission},
-};
+use super::{JobCommand, JobTarget, JobTracker, Micros, workers::Patience};
 use crate::{
     partition::PartitionMap,
-    plan::{Distribution, LocalReason, Plan, Planner, WriteSet},
+    plan::{Distribution, LocalReason, Plan, WriteSet},
     units::{PayloadWork, PoolWork, UnitWork},
 };
 use alloy_consensus::Header;
@@ -87,32 +84,17 @@ pub struct BlockFeedback {
     pub shared: bool,
 }
 
-/// The kind of job that executes blocks.
-#[derive(Debug)]
-pub struct Execution {
-    /// Threads that each member runs a block on.
-    threads: usize,
-    planner: Planner,
-    /// Blocks that were planned.
-    blocks: u64,
-}
-
 /// A block that members are executing. Height and parent are in its fence.
 #[derive(Debug)]
-pub struct SharedBlock {
+pub(super) struct SharedBlock {
     source: BlockSource,
     transactions: Vec<Transaction>,
 }
 
-impl JobKind for Execution {
-    /// Indices in the block.
-    type Part = Vec<usize>;
-    type Block = SharedBlock;
-    const READMISSION: Readmission = Readmission::AfterProbe;
-    const IS_MOVABLE: bool = true;
-
-    fn work(block: &SharedBlock, indices: &Vec<usize>) -> UnitWork {
-        match &block.source {
+impl SharedBlock {
+    /// Returns the work of a unit with the transactions at `indices`.
+    pub(super) fn work(&self, indices: &[usize]) -> UnitWork {
+        match &self.source {
             BlockSource::Pool(pool) => UnitWork::Pool(PoolWork {
                 timestamp: pool.timestamp,
                 fee_recipient: pool.fee_recipient,
@@ -122,28 +104,18 @@ impl JobKind for Execution {
             }),
             BlockSource::Payload(header) => UnitWork::Payload(PayloadWork {
                 header: header.clone(),
-                transactions: indices.iter().map(|i| block.transactions[*i].clone()).collect(),
+                transactions: indices.iter().map(|i| self.transactions[*i].clone()).collect(),
             }),
         }
     }
 
-    fn subject(block: &SharedBlock, indices: &Vec<usize>) -> EvidenceSubject {
-        let hashes = indices.iter().map(|index| *block.transactions[*index].tx_hash());
-        EvidenceSubject::Transactions(hashes.collect())
+    /// Returns the hashes of the transactions at `indices`.
+    pub(super) fn hashes(&self, indices: &[usize]) -> Vec<B256> {
+        indices.iter().map(|index| *self.transactions[*index].tx_hash()).collect()
     }
 }
 
-impl JobTracker<Execution> {
-    /// Creates the tracker of a node that does not lead yet and runs blocks on `threads` threads.
-    pub fn new(node: NodeId, cluster: B256, threads: usize, distribution: Distribution) -> Self {
-        let kind = Execution { threads, planner: Planner::default(), blocks: 0 };
-        let mut tracker = Self::with_kind(kind, (node, cluster), threads, distribution);
-        if distribution == Distribution::Always {
-            tracker.workers.patience = Patience::Owners;
-        }
-        tracker
-    }
-
+impl JobTracker {
     /// Creates a tracker for measurements of all members: each gets a share of every block however slow it has been, and is
     /// waited for as long as a unit may take. Only a member that fails is left out.
     pub fn for_measuring(node: NodeId, cluster: B256, threads: usize) -> Self {
@@ -153,13 +125,13 @@ impl JobTracker<Execution> {
     }
 
     /// Plans a block and shares it out, if that pays. Closes the job before it.
-    pub fn begin(&mut self, now: Micros, work: BlockWork) -> Vec<JobCommand<Vec<usize>>> {
+    pub fn begin(&mut self, now: Micros, work: BlockWork) -> Vec<JobCommand> {
         let mut out = Vec::new();
         self.close(&mut out);
         let is_by_partition = self.is_by_partition(&work);
         let plan = match is_by_partition {
-            true => self.plan_by_partition(now, &work),
-            false => self.plan(now, &work),
+            true => self.plan_by_partition(&work),
+            false => self.plan(&work),
         };
         let target = JobTarget {
             term: work.term().unwrap_or_default(),
@@ -179,7 +151,7 @@ impl JobTracker<Execution> {
                     let all = 0..work.transactions.len();
                     self.probe(now, target, self.probe_sample(&work, all), &mut out);
                 }
-                self.count_local_block(reason);
+                self.counters.count_decision(reason.name());
                 out.push(JobCommand::RunAlone { reason });
                 return out;
             }
@@ -206,7 +178,7 @@ impl JobTracker<Execution> {
 
     /// Updates the cost model with a block that was built.
     pub fn learn(&mut self, transactions: &[Transaction], feedback: &BlockFeedback) {
-        let planner = &mut self.kind.planner;
+        let planner = &mut self.planner;
         for (index, gas_used) in &feedback.gas_used {
             let Some(tx) = transactions.get(*index) else { continue };
             planner.learn(tx, *gas_used, feedback.writes.get(index));
@@ -223,7 +195,7 @@ impl JobTracker<Execution> {
     /// The reason why no block at all would be shared out, if there is one; it is then counted as the decision on a block.
     pub fn decline(&mut self) -> Option<LocalReason> {
         let reason = self.local_reason()?;
-        self.count_local_block(reason);
+        self.counters.count_decision(reason.name());
         Some(reason)
     }
 
@@ -239,7 +211,7 @@ impl JobTracker<Execution> {
         let count_max = if self.is_by_partition(work) { 0 } else { PROBE_TX_COUNT_MAX };
         for index in indices.take(count_max) {
             taken.push(index);
-            cost_ns += self.kind.planner.cost_ns(&work.transactions[index]);
+            cost_ns += self.planner.cost_ns(&work.transactions[index]);
             if cost_ns >= PROBE_NS {
                 break;
             }
@@ -260,8 +232,8 @@ impl JobTracker<Execution> {
 
     /// Updates the partition map and assigns the transactions by it. A member that has failed, or has an outstanding unit of an
     /// earlier block, owns no partitions.
-    fn plan_by_partition(&mut self, now: Micros, work: &BlockWork) -> Plan {
-        let ready: Vec<NodeId> = match self.available_workers(now, work.term(), work.height) {
+    fn plan_by_partition(&mut self, work: &BlockWork) -> Plan {
+        let ready: Vec<NodeId> = match self.available_workers(work.term(), work.height) {
             Ok(workers) => {
                 let nodes = workers.iter().map(|worker| worker.node);
                 nodes.filter(|node| !self.workers.has_units(*node, None)).collect()
@@ -274,7 +246,7 @@ impl JobTracker<Execution> {
         if ready.len() < 2 {
             return Plan::Local(LocalReason::Alone);
         }
-        match self.kind.planner.plan_by_partition(&work.transactions, map, self.slots) {
+        match self.planner.plan_by_partition(&work.transactions, map, self.slots) {
             shares if shares.is_empty() => Plan::Local(LocalReason::Light),
             shares if shares.iter().all(|share| share.node == self.node) => {
                 Plan::Local(LocalReason::OwnPartition)
@@ -283,23 +255,22 @@ impl JobTracker<Execution> {
         }
     }
 
-    fn plan(&mut self, now: Micros, work: &BlockWork) -> Plan {
-        let workers = match self.available_workers(now, work.term(), work.height) {
+    fn plan(&mut self, work: &BlockWork) -> Plan {
+        let workers = match self.available_workers(work.term(), work.height) {
             Ok(workers) => workers,
             Err(reason) => return Plan::Local(reason),
         };
-        let Execution { threads, planner, blocks } = &mut self.kind;
-        *blocks += 1;
+        self.planned_count += 1;
         let members = &self.members;
         let map = match self.map.take() {
             None => PartitionMap::split_evenly(members),
-            Some(map) if blocks.is_multiple_of(REBALANCE_INTERVAL) => {
-                map.rebalance(planner.partition_costs(), members).unwrap_or(map)
+            Some(map) if self.planned_count.is_multiple_of(REBALANCE_INTERVAL) => {
+                map.rebalance(self.planner.partition_costs(), members).unwrap_or(map)
             }
             Some(map) => map,
         };
-        let options = (self.distribution, *threads);
-        let plan = planner.plan(&work.transactions, &map, &workers, options);
+        let options = (self.distribution, self.threads);
+        let plan = self.planner.plan(&work.transactions, &map, &workers, options);
         self.map = Some(map);
         match plan {
             Plan::Shares(shares) if shares.iter().all(|share| share.node == self.node) => {

@@ -1,6 +1,6 @@
 //! One job: the state of each share, the units that were sent for it, and their answers.
 
-use super::{Evidence, JobId, JobKind, Micros};
+use super::{Evidence, JobId, Micros, execution::SharedBlock};
 use crate::units::{Fence, Unit, UnitAnswer, UnitId};
 use alloy_primitives::Bytes;
 use blockraft_primitives::{
@@ -18,11 +18,11 @@ const TIMEOUT_US_MAX: u64 = UNIT_RUN_US_MAX + HEDGE_US_MAX;
 
 /// A job, open or closed.
 #[derive(Debug)]
-pub(super) struct OpenJob<K: JobKind> {
+pub(super) struct OpenJob {
     id: JobId,
     fence: Fence,
-    block: K::Block,
-    shares: Vec<OpenShare<K::Part>>,
+    block: SharedBlock,
+    shares: Vec<OpenShare>,
     /// When the job was opened, as long as this node has not applied the block's parent: until then no other member can
     /// begin.
     parent_awaited: Option<Micros>,
@@ -31,8 +31,8 @@ pub(super) struct OpenJob<K: JobKind> {
 }
 
 #[derive(Debug)]
-struct OpenShare<P> {
-    part: P,
+struct OpenShare {
+    part: Vec<usize>,
     /// The member that the plan meant it for.
     home: NodeId,
     cost_us: u64,
@@ -82,9 +82,9 @@ pub(super) struct Attempt {
 
 /// The result of comparing an answer with the earlier results of its share.
 #[derive(Debug)]
-pub(super) enum AnswerCheck<P> {
+pub(super) enum AnswerCheck {
     /// The first result of the share.
-    First { part: P },
+    First { part: Vec<usize> },
     /// Equal to the first result, or this node has done the share meanwhile.
     Known,
     /// Not equal to the first answer.
@@ -95,8 +95,8 @@ pub(super) enum AnswerCheck<P> {
     },
 }
 
-impl<K: JobKind> OpenJob<K> {
-    pub(super) const fn new(id: JobId, fence: Fence, block: K::Block) -> Self {
+impl OpenJob {
+    pub(super) const fn new(id: JobId, fence: Fence, block: SharedBlock) -> Self {
         Self { id, fence, block, shares: Vec::new(), parent_awaited: None, is_node_idle: false }
     }
 
@@ -133,7 +133,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     /// Adds a waiting share and returns its number.
-    pub(super) fn add(&mut self, home: NodeId, part: K::Part, cost_us: u64) -> u32 {
+    pub(super) fn add(&mut self, home: NodeId, part: Vec<usize>, cost_us: u64) -> u32 {
         self.shares.push(OpenShare {
             part,
             home,
@@ -157,7 +157,7 @@ impl<K: JobKind> OpenJob<K> {
         if let Some((own, _)) = waiting().find(|(_, share)| share.home == node) {
             return Some(own);
         }
-        if !any || !K::IS_MOVABLE {
+        if !any {
             return None;
         }
         let mut left: BTreeMap<NodeId, (u64, u32)> = BTreeMap::new();
@@ -170,7 +170,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     /// Marks a share as running on this node and returns its content.
-    pub(super) fn start_own(&mut self, share: u32) -> K::Part {
+    pub(super) fn start_own(&mut self, share: u32) -> Vec<usize> {
         let share = &mut self.shares[share as usize];
         share.state = ShareState::RunningHere;
         share.part.clone()
@@ -199,7 +199,7 @@ impl<K: JobKind> OpenJob<K> {
         open.attempts.push(SentUnit { to, sent_at: now, ends_at, timeout_us, ended: false });
         let attempt = open.attempts.len() as u32;
         let id = UnitId { fence: self.fence, job: self.id, share, attempt };
-        Unit { id, work: K::work(&self.block, &self.shares[share as usize].part) }
+        Unit { id, work: self.block.work(&self.shares[share as usize].part) }
     }
 
     /// A member's unanswered units: their number and predicted cost.
@@ -221,7 +221,7 @@ impl<K: JobKind> OpenJob<K> {
     /// Returns a failed share to the waiting ones, if it may be tried again; else gives it up. Returns whether it waits.
     pub(super) fn requeue(&mut self, share: u32) -> bool {
         let share = &mut self.shares[share as usize];
-        let may_wait = K::IS_MOVABLE && share.attempts.len() < ATTEMPT_COUNT_MAX;
+        let may_wait = share.attempts.len() < ATTEMPT_COUNT_MAX;
         share.state = if may_wait { ShareState::Waiting } else { ShareState::GivenUp };
         may_wait
     }
@@ -251,7 +251,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 
     /// Compares an answer, for which [`Self::find_attempt`] has found the unit, with the first one of its share.
-    pub(super) fn take_answer(&mut self, answer: &UnitAnswer) -> AnswerCheck<K::Part> {
+    pub(super) fn take_answer(&mut self, answer: &UnitAnswer) -> AnswerCheck {
         let unit = &answer.echo;
         let share = &mut self.shares[unit.share as usize];
         share.attempts[unit.attempt as usize - 1].ended = true;
@@ -270,8 +270,8 @@ impl<K: JobKind> OpenJob<K> {
         }
         let answers = [(*first_member, first.clone()), (answer.executor, answer.result.clone())];
         let was_kept = !std::mem::replace(&mut share.disputed, true);
-        let subject = K::subject(&self.block, &share.part);
-        let evidence = Box::new(Evidence { fence: self.fence, subject, answers });
+        let transactions = self.block.hashes(&share.part);
+        let evidence = Box::new(Evidence { fence: self.fence, transactions, answers });
         AnswerCheck::Differs { evidence, was_kept }
     }
 
@@ -344,7 +344,7 @@ impl<K: JobKind> OpenJob<K> {
     }
 }
 
-impl<P> OpenShare<P> {
+impl OpenShare {
     /// Whether the share was sent to a member that has not answered.
     fn is_awaited(&self) -> bool {
         self.answer.is_none() && self.state == ShareState::Sent

@@ -1,4 +1,6 @@
 //! Per-member records: speed, outstanding units, and eligibility for work.
+//!
+//! A late member gets work again after its response, and a failed one after it has responded to a probe.
 
 use super::{JobId, Micros};
 use crate::{plan::Worker, units::UnitId};
@@ -29,15 +31,6 @@ const SLOWNESS_PERMILLE_MAX: u64 = 8_000;
 /// Time without a unit after which a member is probed.
 const PROBE_INTERVAL_US: u64 = 1_000_000;
 
-/// When a member that was late or failed gets work again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readmission {
-    /// After a pause.
-    AfterPause,
-    /// A late member after its answer, a failed one after it has answered a probe in the background.
-    AfterProbe,
-}
-
 /// How a member's speed affects its work and its deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Patience {
@@ -53,7 +46,6 @@ pub(super) enum Patience {
 #[derive(Clone, Debug)]
 pub(super) struct WorkerTable {
     records: BTreeMap<NodeId, WorkerRecord>,
-    readmission: Readmission,
     pub(super) patience: Patience,
 }
 
@@ -87,8 +79,8 @@ impl Default for WorkerRecord {
 
 impl WorkerTable {
     /// Creates an empty table.
-    pub(super) const fn new(readmission: Readmission) -> Self {
-        Self { records: BTreeMap::new(), readmission, patience: Patience::Adaptive }
+    pub(super) const fn new(patience: Patience) -> Self {
+        Self { records: BTreeMap::new(), patience }
     }
 
     /// Removes the records of former members.
@@ -97,23 +89,15 @@ impl WorkerTable {
     }
 
     /// The members that may get work now, this node (`own`) first.
-    pub(super) fn available_workers(
-        &mut self,
-        own: NodeId,
-        members: &[NodeId],
-        now: Micros,
-    ) -> Vec<Worker> {
+    pub(super) fn available_workers(&mut self, own: NodeId, members: &[NodeId]) -> Vec<Worker> {
         let mut workers =
             vec![Worker { node: own, slowness_permille: EQUAL_PERMILLE, overhead_ns: 0 }];
         for node in members.iter().filter(|node| **node != own) {
             let record = self.records.entry(*node).or_default();
-            if self.readmission == Readmission::AfterPause {
-                record.reset_after_pause(now);
-            }
             if self.patience != Patience::Adaptive {
                 record.slowness_permille = EQUAL_PERMILLE;
             }
-            if record.is_trusted(self.readmission, now) {
+            if record.is_trusted() {
                 workers.push(Worker {
                     node: *node,
                     slowness_permille: record.slowness_permille,
@@ -125,8 +109,8 @@ impl WorkerTable {
     }
 
     /// Whether a member may get work now.
-    pub(super) fn is_trusted(&self, node: NodeId, now: Micros) -> bool {
-        self.records.get(&node).is_some_and(|record| record.is_trusted(self.readmission, now))
+    pub(super) fn is_trusted(&self, node: NodeId) -> bool {
+        self.records.get(&node).is_some_and(WorkerRecord::is_trusted)
     }
 
     /// Mean round trip to a member, without the run.
@@ -149,10 +133,9 @@ impl WorkerTable {
     pub(super) fn fastest_worker(
         &self,
         nodes: impl Iterator<Item = NodeId>,
-        now: Micros,
         cost_us: u64,
     ) -> Option<(NodeId, u64)> {
-        let trusted = nodes.filter(|node| self.is_trusted(*node, now));
+        let trusted = nodes.filter(|node| self.is_trusted(*node));
         let timeouts = trusted.map(|node| (self.timeout_us(node, cost_us), node));
         timeouts.min().map(|(timeout_us, node)| (node, timeout_us))
     }
@@ -194,8 +177,7 @@ impl WorkerTable {
     /// Whether a member is busy with units of other jobs than `except`.
     pub(super) fn has_units(&self, node: NodeId, except: Option<JobId>) -> bool {
         let is_other = |unit: &UnitId| Some(unit.job) != except;
-        self.readmission == Readmission::AfterProbe
-            && self.records.get(&node).is_some_and(|record| record.units.iter().any(is_other))
+        self.records.get(&node).is_some_and(|record| record.units.iter().any(is_other))
     }
 
     /// Readmits a member that has answered a probe, which would have taken this node `cost_us`. The measurement counts for
@@ -272,17 +254,6 @@ impl WorkerTable {
             record.excluded_until = None;
         }
     }
-
-    /// Moves measured overhead and slowness towards the defaults. Called when a block stays here because the members seem too
-    /// slow: otherwise they would never be measured again.
-    pub(super) fn decay(&mut self) {
-        for record in self.records.values_mut() {
-            record.overhead_us =
-                record.overhead_us.min(smooth(record.overhead_us, OVERHEAD_US_DEFAULT));
-            record.slowness_permille =
-                record.slowness_permille.min(smooth(record.slowness_permille, EQUAL_PERMILLE));
-        }
-    }
 }
 
 impl WorkerRecord {
@@ -291,13 +262,8 @@ impl WorkerRecord {
     }
 
     /// Whether the member may get work.
-    fn is_trusted(&self, readmission: Readmission, now: Micros) -> bool {
-        match readmission {
-            Readmission::AfterPause => !self.is_excluded(now),
-            Readmission::AfterProbe => {
-                self.excluded_until.is_none() && self.slowness_permille <= SLOWNESS_PERMILLE_MAX
-            }
-        }
+    const fn is_trusted(&self) -> bool {
+        self.excluded_until.is_none() && self.slowness_permille <= SLOWNESS_PERMILLE_MAX
     }
 
     fn is_due_for_probe(&self, now: Micros) -> bool {
@@ -311,16 +277,6 @@ impl WorkerRecord {
             self.round_trips.pop_front();
         }
         self.round_trips.push_back(overhead_us);
-    }
-
-    /// Resets the record after an exclusion, except for the length of the next exclusion and the speed that late answers have
-    /// shown.
-    fn reset_after_pause(&mut self, now: Micros) {
-        if self.excluded_until.is_some() && !self.is_excluded(now) {
-            let Self { failures, slowness_permille, contacted_at, .. } = *self;
-            let units = std::mem::take(&mut self.units);
-            *self = Self { failures, slowness_permille, contacted_at, units, ..Self::default() };
-        }
     }
 
     fn timeout_us(&self, cost_us: u64) -> u64 {
@@ -346,37 +302,14 @@ fn smooth(before: u64, sample: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn table_with(readmission: Readmission) -> WorkerTable {
-        let mut workers = WorkerTable::new(readmission);
-        assert_eq!(workers.available_workers(1, &[1, 2, 3], Micros(0)).len(), 3);
-        workers
-    }
-
     fn table() -> WorkerTable {
-        table_with(Readmission::AfterPause)
-    }
-
-    fn nodes(workers: &mut WorkerTable, at: u64) -> Vec<NodeId> {
+        let mut workers = WorkerTable::new(Patience::Adaptive);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
         workers
-            .available_workers(1, &[1, 2, 3], Micros(at))
-            .iter()
-            .map(|worker| worker.node)
-            .collect()
     }
 
-    #[test]
-    fn each_failure_excludes_a_member_for_longer() {
-        let mut workers = table();
-        workers.record_failure(2, Micros(0));
-        assert_eq!(nodes(&mut workers, EXCLUSION_US - 1), [1, 3]);
-        assert_eq!(nodes(&mut workers, EXCLUSION_US), [1, 2, 3]);
-        workers.record_failure(2, Micros(0));
-        assert_eq!(nodes(&mut workers, EXCLUSION_US), [1, 3]);
-        assert_eq!(nodes(&mut workers, EXCLUSION_US * 2), [1, 2, 3]);
-        // An answer in time resets the count.
-        workers.record_answer(2, 900, 500, true);
-        workers.record_failure(2, Micros(0));
-        assert_eq!(nodes(&mut workers, EXCLUSION_US), [1, 2, 3]);
+    fn nodes(workers: &mut WorkerTable) -> Vec<NodeId> {
+        workers.available_workers(1, &[1, 2, 3]).iter().map(|worker| worker.node).collect()
     }
 
     #[test]
@@ -391,18 +324,15 @@ mod tests {
         let timeout = workers.timeout_us(2, 10_000);
         assert!((32_500..=33_000).contains(&timeout), "{timeout}");
         assert_eq!(workers.timeout_us(2, u64::MAX), UNIT_RUN_US_MAX + HEDGE_US_MAX);
-        assert_eq!(workers.fastest_worker([2, 3].into_iter(), Micros(0), 10_000).unwrap().0, 3);
+        assert_eq!(workers.fastest_worker([2, 3].into_iter(), 10_000).unwrap().0, 3);
     }
 
     #[test]
     fn a_late_member_counts_as_slow_at_once_and_recovers_with_small_shares() {
         let slowness = |workers: &WorkerTable| workers.records[&2].slowness_permille;
         let mut workers = table();
-        workers.record_failure(2, Micros(0));
         workers.record_speed(2, 200_000, 10_000, false);
-        let available = workers.available_workers(1, &[1, 2, 3], Micros(EXCLUSION_US));
-        let all: Vec<_> = available.iter().map(|worker| worker.slowness_permille).collect();
-        assert_eq!(all, [1000, 20_000, 1000]);
+        assert_eq!(slowness(&workers), 20_000);
         // A share that is too small to tell lowers the slowness, a larger one measures it.
         workers.record_speed(2, 400, 20, true);
         assert!(slowness(&workers) < 18_000);
@@ -412,18 +342,18 @@ mod tests {
 
     #[test]
     fn a_member_that_was_late_once_is_readmitted_by_its_answer() {
-        let mut workers = table_with(Readmission::AfterProbe);
+        let mut workers = table();
         for readmitted in [true, false] {
             workers.record_failure(2, Micros(0));
-            assert_eq!(nodes(&mut workers, 1), [1, 3]);
+            assert_eq!(nodes(&mut workers), [1, 3]);
             workers.record_answer(2, 30_000, 20_000, false);
-            assert_eq!(nodes(&mut workers, 1).contains(&2), readmitted);
+            assert_eq!(nodes(&mut workers).contains(&2), readmitted);
         }
     }
 
     #[test]
     fn a_failed_member_is_readmitted_by_answering_a_probe() {
-        let mut workers = table_with(Readmission::AfterProbe);
+        let mut workers = table();
         let due = |workers: &mut WorkerTable, at| workers.probe_targets(1, &[1, 2, 3], Micros(at));
         assert_eq!(due(&mut workers, 0), [2, 3], "nothing is known of them");
         for node in [2, 3] {
@@ -432,11 +362,11 @@ mod tests {
         assert_eq!(due(&mut workers, 10), [0; 0]);
         workers.record_failure(2, Micros(10));
         workers.note_contact(3, Micros(PROBE_INTERVAL_US));
-        assert_eq!(nodes(&mut workers, 10 + EXCLUSION_US), [1, 3], "not by waiting");
+        assert_eq!(nodes(&mut workers), [1, 3]);
         assert_eq!(due(&mut workers, PROBE_INTERVAL_US), [2]);
         workers.note_contact(2, Micros(PROBE_INTERVAL_US));
         workers.record_probe(2, 3_000, 2_000, 2_000);
-        assert_eq!(nodes(&mut workers, PROBE_INTERVAL_US), [1, 2, 3]);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
         // The next failure excludes it for longer all the same, until a share that counts was answered in time.
         workers.record_failure(2, Micros(PROBE_INTERVAL_US));
         let later = PROBE_INTERVAL_US + EXCLUSION_US * 5;
@@ -446,26 +376,15 @@ mod tests {
 
     #[test]
     fn a_much_slower_member_gets_no_work_until_probes_show_it_fast() {
-        let mut workers = table_with(Readmission::AfterProbe);
+        let mut workers = table();
         workers.record_speed(2, 400_000, 20_000, false);
-        assert_eq!(nodes(&mut workers, 0), [1, 3]);
-        let none = workers.fastest_worker([2].into_iter(), Micros(0), 10_000);
+        assert_eq!(nodes(&mut workers), [1, 3]);
+        let none = workers.fastest_worker([2].into_iter(), 10_000);
         assert_eq!(none, None, "nor what is late elsewhere");
         workers.record_probe(2, 41_000, 40_000, 2_000);
-        assert_eq!(nodes(&mut workers, 0), [1, 3]);
+        assert_eq!(nodes(&mut workers), [1, 3]);
         workers.record_probe(2, 3_000, 2_000, 2_000);
         workers.record_probe(2, 3_000, 2_000, 2_000);
-        assert_eq!(nodes(&mut workers, 0), [1, 2, 3]);
-    }
-
-    #[test]
-    fn measured_slowness_decays() {
-        let mut workers = table();
-        for _ in 0..50 {
-            workers.record_answer(2, 900_000, 1_000, true);
-        }
-        assert!(workers.records[&2].overhead_us > 500_000);
-        (0..100).for_each(|_| workers.decay());
-        assert!(workers.records[&2].overhead_us < OVERHEAD_US_DEFAULT + SMOOTHING);
+        assert_eq!(nodes(&mut workers), [1, 2, 3]);
     }
 }

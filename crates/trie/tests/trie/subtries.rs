@@ -2,11 +2,8 @@
 
 use crate::common::{Mix, expected_root, random_diff, rng};
 use alloy_primitives::{B256, U256, keccak256};
-use alloy_rlp::{Decodable, Encodable};
-use blockraft_primitives::{Account, MemoryState, PartitionSet};
-use blockraft_trie::{
-    RootStream, StateTrie, SubtrieBuilder, SubtrieRoot, TrieError, assemble_root,
-};
+use blockraft_primitives::{Account, MemoryState};
+use blockraft_trie::{RootStream, StateTrie, SubtrieBuilder, TrieError, assemble_root};
 use std::collections::BTreeMap;
 
 type FlatAccounts = BTreeMap<B256, (Account, BTreeMap<B256, U256>)>;
@@ -43,10 +40,6 @@ fn random_state(seed: u64, count: usize, mix: Mix) -> (MemoryState, StateTrie) {
     (state, trie)
 }
 
-fn all_roots(trie: &mut StateTrie) -> Vec<SubtrieRoot> {
-    trie.subtrie_roots(&PartitionSet::ALL)
-}
-
 #[test]
 fn a_trie_built_from_flat_state_equals_one_made_by_updates() {
     for (seed, count) in [(1, 1), (2, 3), (3, 40), (4, 3_000)] {
@@ -79,7 +72,7 @@ fn streamed_roots_are_those_of_the_subtries() {
             assert_eq!(twice, Err(TrieError::LeafOrder { prefix: key[0], key }));
         }
         let roots: Vec<_> = streams.into_iter().map(RootStream::finish).collect();
-        assert_eq!(roots, all_roots(&mut trie));
+        assert_eq!(roots, trie.subtrie_roots());
     }
 }
 
@@ -121,68 +114,13 @@ fn the_state_root_follows_from_the_roots_of_all_subtries() {
     for (seed, count) in [(10, 0), (11, 1), (12, 2), (13, 20), (14, 2_000)] {
         let mix = Mix { accounts: 5_000, ..Mix::default() };
         let (state, mut trie) = random_state(seed, count, mix);
-        let mut roots = all_roots(&mut trie);
+        let mut roots = trie.subtrie_roots();
         roots.reverse();
         assert_eq!(assemble_root(&roots), Ok(expected_root(&state)));
-        for root in &roots {
-            let mut bytes = Vec::new();
-            root.encode(&mut bytes);
-            assert_eq!(SubtrieRoot::decode(&mut bytes.as_slice()), Ok(root.clone()));
-            assert_eq!(trie.subtrie_root(root.prefix()), *root);
-        }
         assert_eq!(trie.check_root(expected_root(&state)), Ok(()));
         let (got, expected) = (expected_root(&state), B256::repeat_byte(1));
         assert_eq!(trie.check_root(expected), Err(TrieError::RootMismatch { got, expected }));
         roots.pop();
         assert_eq!(assemble_root(&roots), Err(TrieError::IncompleteRoots { got: 255, given: 255 }));
-    }
-}
-
-#[test]
-fn owners_that_hash_only_their_own_subtries_give_one_root() {
-    let mut rng = rng(20);
-    let mix = Mix { accounts: 3_000, ..Mix::default() };
-    let mut state = MemoryState::default();
-    let mut owners = vec![StateTrie::new(); 3];
-    for round in 0..8u8 {
-        let diff = random_diff(&mut rng, &state, &mix, 400);
-        state.apply(&diff);
-        let mut roots = Vec::new();
-        for (index, owner) in owners.iter_mut().enumerate() {
-            owner.update(&diff);
-            // Ownership moves from round to round.
-            let owned: PartitionSet =
-                (0..=255).filter(|p: &u8| (p / 7 + round) as usize % 3 == index).collect();
-            roots.extend(owner.subtrie_roots(&owned));
-        }
-        assert_eq!(assemble_root(&roots), Ok(expected_root(&state)), "round {round}");
-    }
-    for owner in &mut owners {
-        assert_eq!(owner.root(), expected_root(&state));
-    }
-}
-
-#[test]
-fn subtries_that_take_their_changes_later_and_together_come_to_the_same() {
-    let mut rng = rng(21);
-    let mix = Mix { accounts: 2_000, ..Mix::default() };
-    let mut state = MemoryState::default();
-    let mut trie = StateTrie::new();
-    let own: PartitionSet = (0..=255).filter(|p: &u8| p.is_multiple_of(3)).collect();
-    for round in 0..4 {
-        let mut missed = Vec::new();
-        let mut whole = trie.clone();
-        for _ in 0..3 {
-            let diff = random_diff(&mut rng, &state, &mix, 300);
-            state.apply(&diff);
-            whole.update(&diff);
-            trie.push_to(&diff, &own).unwrap();
-            assert_eq!(trie.subtrie_roots(&own), whole.subtrie_roots(&own), "round {round}");
-            missed.push(diff);
-        }
-        for diff in &missed {
-            trie.push_to(diff, &own.others()).unwrap();
-        }
-        assert_eq!(trie.root(), expected_root(&state), "round {round}");
     }
 }

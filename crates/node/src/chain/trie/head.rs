@@ -323,7 +323,7 @@ impl HeadTrie {
     pub(crate) fn subtrie_roots(&self) -> Result<(u64, B256, Vec<SubtrieRoot>), NodeError> {
         let mut slot = self.lock();
         let (number, hash) = self.last_block(&slot);
-        Ok((number, hash, slot.trie()?.subtrie_roots(&blockraft_primitives::PartitionSet::ALL)))
+        Ok((number, hash, slot.trie()?.subtrie_roots()))
     }
 
     /// Persists all applied blocks and reloads the trie from disk.

@@ -56,8 +56,8 @@ pub(super) fn role_event(term: u64, others: &[NodeId]) -> JobEvent {
     JobEvent::Role { leading: Some(term), others: others.to_vec() }
 }
 
-fn tracker(others: &[NodeId]) -> JobTracker<Execution> {
-    let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Auto);
+fn tracker(others: &[NodeId]) -> JobTracker {
+    let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
     assert_eq!(tracker.step(Micros(0), role_event(4, others)), []);
     assert_eq!(tracker.step(Micros(0), JobEvent::Applied { height: 8 }), []);
     tracker
@@ -68,7 +68,7 @@ pub(super) const OPEN_US_MAX: u64 =
     2 * (limits::HEDGE_US_MAX + limits::UNIT_RUN_US_MAX + limits::UNIT_PARENT_WAIT_MS * 1000);
 
 /// Opens a job: units by member, and when the timer is to come.
-fn open(tracker: &mut JobTracker<Execution>, now: Micros) -> (BTreeMap<NodeId, Unit>, Micros) {
+fn open(tracker: &mut JobTracker, now: Micros) -> (BTreeMap<NodeId, Unit>, Micros) {
     let commands = tracker.begin(now, work(4, 9, 600));
     let mut units = BTreeMap::new();
     let mut wake = None;
@@ -94,7 +94,7 @@ fn own_run(job: JobId, took_us: u64) -> JobEvent {
 }
 
 /// Runs the leader's own shares until the job is closed, and returns their numbers.
-fn run_all(tracker: &mut JobTracker<Execution>, now: Micros, job: JobId) -> Vec<u32> {
+fn run_all(tracker: &mut JobTracker, now: Micros, job: JobId) -> Vec<u32> {
     let mut shares = vec![0];
     loop {
         let share = *shares.last().expect("its own");
@@ -112,19 +112,19 @@ fn run_all(tracker: &mut JobTracker<Execution>, now: Micros, job: JobId) -> Vec<
     }
 }
 
-fn units_counted(tracker: &JobTracker<Execution>, name: &str) -> u64 {
+fn units_counted(tracker: &JobTracker, name: &str) -> u64 {
     tracker.counters().units.get(name).copied().unwrap_or(0)
 }
 
-fn keeps(commands: &[JobCommand<Vec<usize>>]) -> Vec<u32> {
-    let keep = |command: &JobCommand<Vec<usize>>| match command {
+fn keeps(commands: &[JobCommand]) -> Vec<u32> {
+    let keep = |command: &JobCommand| match command {
         Keep { share, .. } => Some(*share),
         _ => None,
     };
     commands.iter().filter_map(keep).collect()
 }
 
-fn closes(commands: &[JobCommand<Vec<usize>>]) -> bool {
+fn closes(commands: &[JobCommand]) -> bool {
     commands.iter().any(|command| matches!(command, Close { .. }))
 }
 
@@ -152,13 +152,13 @@ fn a_block_is_shared_out_and_its_job_closed() {
 
 #[test]
 fn why_a_block_is_not_shared_out_is_counted() {
-    let alone = |tracker: &mut JobTracker<Execution>, work: BlockWork, reason: LocalReason| {
+    let alone = |tracker: &mut JobTracker, work: BlockWork, reason: LocalReason| {
         let commands = tracker.begin(Micros(0), work);
         assert_eq!(commands, [RunAlone { reason }]);
         assert_eq!(tracker.counters().decisions[reason.name()], 1);
     };
     alone(
-        &mut JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Off),
+        &mut JobTracker::new(1, CLUSTER, 1, Distribution::Off),
         work(4, 9, 600),
         LocalReason::Off,
     );
@@ -169,10 +169,7 @@ fn why_a_block_is_not_shared_out_is_counted() {
 
 #[test]
 fn a_node_that_never_shares_declines_before_the_block_is_built() {
-    assert_eq!(
-        JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Off).decline(),
-        Some(LocalReason::Off)
-    );
+    assert_eq!(JobTracker::new(1, CLUSTER, 1, Distribution::Off).decline(), Some(LocalReason::Off));
     assert_eq!(tracker(&[]).decline(), Some(LocalReason::Alone));
     assert_eq!(tracker(&[2]).decline(), None);
 }
@@ -267,9 +264,7 @@ fn two_different_answers_raise_an_alarm_and_both_are_kept() {
     let hash = |id: &AdmissionId| *transactions[(id.0 - 100) as usize].tx_hash();
     let evidence = Evidence {
         fence: units[&3].id.fence,
-        subject: EvidenceSubject::Transactions(
-            pool_work(&units[&3]).transactions.iter().map(hash).collect(),
-        ),
+        transactions: pool_work(&units[&3]).transactions.iter().map(hash).collect(),
         answers: [(2, Bytes::from_static(b"one")), (3, Bytes::from_static(b"two"))],
     };
     assert_eq!(commands, [Alarm(Box::new(evidence.clone()))]);
@@ -316,7 +311,7 @@ fn a_deposed_leader_closes_its_job_and_ignores_old_answers() {
 
 #[test]
 fn a_follower_shares_out_a_payload() {
-    let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Auto);
+    let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
     let role = JobEvent::Role { leading: None, others: vec![2, 3] };
     assert_eq!(tracker.step(Micros(0), role), []);
     let own = work(4, 9, 600);
@@ -354,7 +349,7 @@ fn a_wrong_prediction_makes_no_member_slow() {
     for factor in [1, 20] {
         let mut tracker = tracker(&[2, 3]);
         let work = work(4, 9, 600);
-        let cost_us = factor * tracker.kind.planner.cost_ns(&work.transactions[0]) / 1000;
+        let cost_us = factor * tracker.planner.cost_ns(&work.transactions[0]) / 1000;
         let commands = tracker.begin(Micros(0), work);
         let mut own = Vec::new();
         for command in commands {
@@ -371,7 +366,7 @@ fn a_wrong_prediction_makes_no_member_slow() {
         }
         let took_us = cost_us * own.len() as u64;
         tracker.step(Micros(900), own_run(JobId(0), took_us));
-        for lane in tracker.available_workers(Micros(0), Some(4), 9).unwrap() {
+        for lane in tracker.available_workers(Some(4), 9).unwrap() {
             assert!((900..1_100).contains(&lane.slowness_permille), "{factor}: {lane:?}");
         }
     }
@@ -384,8 +379,7 @@ fn deadlines_follow_the_leaders_own_speed() {
         let mut tracker = tracker(&[2, 3]);
         let (_, latest) = open(&mut tracker, Micros(0));
         assert!(latest >= Micros(limits::UNIT_RUN_US_MAX), "it is busy itself until then");
-        let predicted_us =
-            200 * tracker.kind.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+        let predicted_us = 200 * tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
         assert_eq!(tracker.step(now, own_run(JobId(7), 20 * predicted_us)), [], "of another job");
         let commands = tracker.step(now, own_run(JobId(0), times_longer * predicted_us));
         let [Wake { at }] = commands[..] else { panic!("{commands:?}") };
@@ -405,7 +399,7 @@ fn deadlines_follow_the_leaders_own_speed() {
 fn no_member_is_late_while_the_leader_would_need_as_long() {
     let mut tracker = tracker(&[2, 3]);
     open(&mut tracker, Micros(0));
-    let cost_us = tracker.kind.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
     let now = Micros(400_000);
     let took_us = 200 * cost_us;
     let commands = tracker.step(now, own_run(JobId(0), took_us));
@@ -437,9 +431,7 @@ fn no_member_is_late_before_the_leader_has_applied_the_parent() {
     assert_eq!(tracker.step(at.after(patience), JobEvent::Timer), []);
     assert_eq!(run_all(&mut tracker, at.after(patience), JobId(1)), [0, 1]);
     // The next time it is known that members begin later, and the leader does more meanwhile.
-    let lanes = |d: &mut JobTracker<Execution>, height| {
-        d.available_workers(Micros(9_000_000), Some(4), height)
-    };
+    let lanes = |d: &mut JobTracker, height| d.available_workers(Some(4), height);
     tracker.step(Micros(9_000_000), answer(&units[&2], 2, b"x"));
     let [on_head, ahead] = [9, 10].map(|height| lanes(&mut tracker, height).unwrap()[1]);
     assert_eq!(ahead.overhead_ns - on_head.overhead_ns, 350_000_000);
@@ -495,7 +487,7 @@ fn a_stopped_member_is_readmitted_by_a_probe() {
     let lost = JobEvent::Lost { to: 2, unit: units[&2].id };
     assert_eq!(tracker.step(wake, lost), []);
     let alone = |reason| RunAlone { reason };
-    let block = |d: &mut JobTracker<Execution>, at| d.begin(at, work(4, 9, 600));
+    let block = |d: &mut JobTracker, at| d.begin(at, work(4, 9, 600));
     assert_eq!(block(&mut tracker, wake), [alone(LocalReason::Alone)]);
 
     let later = wake.after(2_000_000);
@@ -527,8 +519,8 @@ fn a_late_member_is_readmitted_by_its_answer() {
     tracker.step(Micros(1_000), answer(&units[&2], 2, b"x"));
     tracker.step(wake, JobEvent::Timer);
     let commands = tracker.begin(wake, work(4, 9, 600));
-    let sent = |commands: &[JobCommand<Vec<usize>>]| -> Vec<NodeId> {
-        let to = |command: &JobCommand<Vec<usize>>| match command {
+    let sent = |commands: &[JobCommand]| -> Vec<NodeId> {
+        let to = |command: &JobCommand| match command {
             Send { to, unit } if unit.work.transaction_count() > PROBE_TX_COUNT_MAX => Some(*to),
             _ => None,
         };
@@ -553,7 +545,7 @@ fn a_member_twenty_times_slower_costs_one_wait() {
         let (echo, run_us) = (unit.id, 20 * cost_us);
         UnitAnswer { echo, executor: 3, run_us, result: Bytes::from_static(b"y") }
     };
-    let cost_us = tracker.kind.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
+    let cost_us = tracker.planner.cost_ns(&work(4, 9, 1).transactions[0]) / 1000;
     let cost_of = |unit: &Unit| unit.work.transaction_count() as u64 * cost_us;
     let late = slow(&units[&3], cost_of(&units[&3]));
     tracker.step(wake.after(late.run_us), JobEvent::Answered(late));
@@ -575,7 +567,7 @@ fn a_member_twenty_times_slower_costs_one_wait() {
 
 #[test]
 fn a_measurement_waits_for_a_slow_member_in_every_block() {
-    let mut tracker = JobTracker::<Execution>::for_measuring(1, CLUSTER, 1);
+    let mut tracker = JobTracker::for_measuring(1, CLUSTER, 1);
     tracker.step(Micros(0), JobEvent::Role { leading: None, others: vec![2, 3] });
     for second in 0..4 {
         let (start, end) = (Micros(second * 1_000_000), Micros(second * 1_000_000 + 900_000));

@@ -5,8 +5,8 @@ use crate::partition::PartitionId;
 
 const SECOND_US: u64 = 1_000_000;
 
-fn leader(threads: usize) -> JobTracker<Execution> {
-    let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, threads, Distribution::Always);
+fn leader(threads: usize) -> JobTracker {
+    let mut tracker = JobTracker::new(1, CLUSTER, threads, Distribution::Always);
     tracker.step(Micros(0), role_event(4, &[2, 3]));
     tracker.step(Micros(0), JobEvent::Applied { height: 8 });
     tracker
@@ -15,7 +15,7 @@ fn leader(threads: usize) -> JobTracker<Execution> {
 /// Runs a block to its end, with `respond` in the place of the other members. Returns the executor of each transaction that
 /// has an outcome, and the time at the end.
 fn run_block(
-    tracker: &mut JobTracker<Execution>,
+    tracker: &mut JobTracker,
     mut now: Micros,
     count: u64,
     respond: impl Fn(NodeId, &Unit) -> Option<JobEvent>,
@@ -62,12 +62,12 @@ fn healthy(to: NodeId, unit: &Unit) -> Option<JobEvent> {
     Some(answer(unit, to, b"x"))
 }
 
-fn owners(tracker: &JobTracker<Execution>) -> BTreeSet<NodeId> {
+fn owners(tracker: &JobTracker) -> BTreeSet<NodeId> {
     tracker.map().unwrap().owners().iter().copied().collect()
 }
 
 /// The owner of each transaction of a block in the tracker's present map.
-fn by_map(tracker: &JobTracker<Execution>, count: u64) -> BTreeMap<usize, NodeId> {
+fn by_map(tracker: &JobTracker, count: u64) -> BTreeMap<usize, NodeId> {
     let owner = |from| tracker.map().unwrap().owner(PartitionId::of(sender(from)));
     (0..count).map(owner).enumerate().collect()
 }

@@ -60,7 +60,7 @@ struct World {
     now: Micros,
     term: u64,
     height: u64,
-    tracker: JobTracker<Execution>,
+    tracker: JobTracker,
     executors: BTreeMap<NodeId, Executor>,
     network: Vec<Message>,
     wake: Option<Micros>,
@@ -93,7 +93,7 @@ fn digest(unit: &Unit) -> Bytes {
 
 impl World {
     fn new() -> Self {
-        let mut tracker = JobTracker::<Execution>::new(1, CLUSTER, 1, Distribution::Auto);
+        let mut tracker = JobTracker::new(1, CLUSTER, 1, Distribution::Auto);
         tracker.step(Micros(0), role_event(1, &OTHERS));
         // So heavy that each has several shares of a block.
         let gas_used = (0..600).map(|index| (index, 1_500_000)).collect();
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, command: JobCommand<Vec<usize>>) {
+    fn carry_out(&mut self, command: JobCommand) {
         match command {
             JobCommand::RunAlone { .. } => assert!(self.open.is_none(), "two at once"),
             JobCommand::Send { to, unit } => {
