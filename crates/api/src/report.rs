@@ -126,7 +126,7 @@ pub struct HelpReport {
     pub transactions: u64,
     /// Senders that it recovered for the gateway of another member.
     pub senders: u64,
-    /// Parts of the state that it hashed for blocks of others.
+    /// Always 0: members no longer hash parts of the state for others.
     pub subtries: u64,
 }
 

@@ -104,8 +104,7 @@ pub struct BlockEntry {
     /// Index of the last log entry that the leader's pool had applied when it cut this block.
     /// Replaced transactions are kept until a block with a later index has been applied.
     pub pool_index: u64,
-    /// Where members hashed parts of the state, the roots of its 256 subtries, as the trie crate encodes
-    /// them; empty where the leader hashed alone.
+    /// Always empty in new entries, and ignored. Earlier releases wrote the roots of all subtries here with `--root-sharing`.
     pub subtrie_roots: Bytes,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,

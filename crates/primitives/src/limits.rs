@@ -107,8 +107,6 @@ pub const UNIT_ANSWER_WAIT_MS: u64 = 10_000;
 pub const UNIT_QUEUE_LEN_MAX: usize = 64;
 /// Closed jobs whose late results are still compared.
 pub const CLOSED_JOB_COUNT_MAX: usize = 16;
-/// Changed keys that a member's subtries of other owners may lack before it updates them.
-pub const TRIE_LAG_KEY_COUNT_MAX: usize = 50_000;
 /// Files that a node keeps as evidence of errors in its own state.
 pub const EVIDENCE_FILE_COUNT_MAX: usize = 16;
 /// Disagreements between executors that are kept.

@@ -23,26 +23,6 @@ impl PartitionSet {
         self.0[(partition >> 6) as usize] |= 1 << (partition & 63);
     }
 
-    /// Returns whether this set is a superset of `others`.
-    pub fn contains_all(&self, others: &Self) -> bool {
-        others.0.iter().zip(self.0).all(|(theirs, ours)| theirs & !ours == 0)
-    }
-
-    /// The partitions in both sets.
-    pub fn and(&self, others: &Self) -> Self {
-        Self(std::array::from_fn(|word| self.0[word] & others.0[word]))
-    }
-
-    /// The partitions in at least one of the sets.
-    pub fn or(&self, others: &Self) -> Self {
-        Self(std::array::from_fn(|word| self.0[word] | others.0[word]))
-    }
-
-    /// The partitions that are not in the set.
-    pub fn others(&self) -> Self {
-        Self(self.0.map(|word| !word))
-    }
-
     /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         *self == Self::NONE
@@ -81,11 +61,8 @@ mod tests {
     fn a_set_holds_what_was_put_in() {
         let few = PartitionSet::from_iter([0, 63, 64, 255]);
         assert_eq!(few.iter().collect::<Vec<_>>(), [0, 63, 64, 255]);
-        assert_eq!((few.len(), few.others().len()), (4, 252));
-        assert_eq!(few.or(&few.others()), PartitionSet::ALL);
-        assert_eq!(few.and(&few.others()), PartitionSet::NONE);
-        assert!(PartitionSet::ALL.contains_all(&few) && !few.contains_all(&PartitionSet::ALL));
-        assert!(few.contains_all(&PartitionSet::from_iter([64])) && few.contains(64));
+        assert_eq!((few.len(), PartitionSet::ALL.len()), (4, 256));
+        assert!(few.contains(64));
         assert!(PartitionSet::NONE.is_empty() && !few.is_empty() && !few.contains(65));
     }
 }
