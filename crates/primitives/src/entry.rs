@@ -235,6 +235,11 @@ pub fn is_admit(bytes: &[u8]) -> bool {
     bytes.starts_with(&ADMIT)
 }
 
+/// Returns whether bytes of the log begin a [`LogEntry::Development`].
+pub fn is_development(bytes: &[u8]) -> bool {
+    bytes.starts_with(&DEVELOPMENT)
+}
+
 /// Whether bytes of the log begin a [`LogEntry::NamedPayload`].
 pub fn is_named_payload(bytes: &[u8]) -> bool {
     bytes.starts_with(&NAMED_PAYLOAD)

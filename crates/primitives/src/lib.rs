@@ -28,6 +28,7 @@ mod proof;
 mod rules;
 mod settings;
 mod state;
+mod step;
 mod text;
 mod version;
 
@@ -46,7 +47,7 @@ pub use diff::{AccountChange, AccountDiff, SlotChange, StateDiff};
 pub use entry::{
     AdmitBatch, BlockEntry, DropReason, DroppedTransaction, ENTRY_VERSION, EntryError,
     FIRST_VERSION, LogEntry, decode_diff, decode_receipts, decode_transactions, encode_diff,
-    encode_receipts, encode_transactions, is_admit, is_named_payload, is_new_head,
+    encode_receipts, encode_transactions, is_admit, is_development, is_named_payload, is_new_head,
 };
 pub use fork::{BaseValue, FORK_MARKS, ForkedBlock, ForkedState, localize};
 pub use genesis::{
@@ -68,5 +69,6 @@ pub use settings::{
     SettingsRecord,
 };
 pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
+pub use step::AppliedStep;
 pub use text::{TextError, decode_text};
 pub use version::ClusterVersion;

@@ -42,6 +42,7 @@ use alloy_primitives::{
 };
 use blockraft_primitives::{Account, AdmissionId, PoolChange, PoolRecord, Transaction};
 use departures::Departures;
+use eviction::Capacity;
 use offer::Offers;
 use sender::{Sender, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,6 +63,7 @@ pub struct Pool {
     /// Authority, nonce and transaction id of each authorization in a live transaction, derived from `senders`.
     authorizations: BTreeSet<(Address, u64, AdmissionId)>,
     departures: Departures,
+    capacity: Capacity,
     executable: usize,
     bytes: usize,
     /// Total size of the retired transactions, in bytes.

@@ -1,13 +1,10 @@
 //! The value types of this crate's public API.
 
 use alloy_primitives::{Address, B256, U256};
-use blockraft_primitives::{
-    Account, AdmissionId, AppliedPosition, CommittedBlock, Development, NodeId, PoolChange,
-    PoolRecord, SettingsRecord, limits,
-};
+pub use blockraft_primitives::AppliedStep;
+use blockraft_primitives::{Account, AdmissionId, AppliedPosition, NodeId, PoolRecord, limits};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// The identity of a data directory. Written once by [`crate::init`], never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,28 +38,6 @@ impl Default for StoreOptions {
             map_bytes_max: limits::MDBX_MAP_BYTES_MAX,
             is_durable: true,
         }
-    }
-}
-
-/// One step of the replicated state machine: the effects of one or more log entries.
-#[derive(Clone, Debug)]
-pub struct AppliedStep {
-    /// The state machine's position after this step.
-    pub applied: AppliedPosition,
-    /// The block that joined the chain, if one did: its number is the head's plus one.
-    pub block: Option<CommittedBlock>,
-    /// Changes to the stored pool, in order.
-    pub pool: Vec<PoolChange>,
-    /// The complete settings record, if this step changes a setting.
-    pub settings: Option<Arc<SettingsRecord>>,
-    /// The development state, if this step changes it.
-    pub development: Option<Arc<Development>>,
-}
-
-impl AppliedStep {
-    /// A step that moves the position alone.
-    pub fn blank(applied: AppliedPosition) -> Self {
-        Self { applied, block: None, pool: Vec::new(), settings: None, development: None }
     }
 }
 

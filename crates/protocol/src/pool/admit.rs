@@ -212,8 +212,8 @@ impl Pool {
     }
 
     fn check_capacity(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let full = self.records.len() >= limits::POOL_TX_COUNT_MAX
-            || self.bytes + tx.encode_2718_len() > limits::POOL_BYTES_MAX;
+        let full = self.records.len() >= self.capacity.count
+            || self.bytes + tx.encode_2718_len() > self.capacity.bytes;
         if full { Err(PoolError::PoolFull) } else { Ok(()) }
     }
 }

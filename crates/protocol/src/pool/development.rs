@@ -40,7 +40,8 @@ impl Pool {
             self.records.keys().map(|id| PoolChange::Remove(*id)).collect();
         let mut departures = std::mem::take(&mut self.departures);
         self.transactions().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
-        *self = Self { next_id: self.next_id, departures, ..Self::default() };
+        *self =
+            Self { next_id: self.next_id, departures, capacity: self.capacity, ..Self::default() };
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
         changes

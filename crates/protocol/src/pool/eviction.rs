@@ -17,34 +17,47 @@ pub(super) struct Capacity {
     pub(super) gapped: usize,
 }
 
+impl Default for Capacity {
+    fn default() -> Self {
+        Self {
+            count: limits::POOL_TX_COUNT_MAX,
+            bytes: limits::POOL_BYTES_MAX,
+            gapped: limits::POOL_GAPPED_TX_COUNT_MAX,
+        }
+    }
+}
+
 impl Capacity {
     /// The level above which eviction starts, before admission has to reject everything.
-    const HIGH_WATERMARK: Self = Self {
-        count: limits::POOL_TX_COUNT_MAX / 32 * 31,
-        bytes: limits::POOL_BYTES_MAX / 32 * 31,
-        gapped: limits::POOL_GAPPED_TX_COUNT_MAX,
-    };
+    fn high_watermark(&self) -> Self {
+        Self { count: self.count / 32 * 31, bytes: self.bytes / 32 * 31, ..*self }
+    }
+
     /// The level at which eviction stops.
-    const LOW_WATERMARK: Self = Self {
-        count: limits::POOL_TX_COUNT_MAX / 16 * 15,
-        bytes: limits::POOL_BYTES_MAX / 16 * 15,
-        gapped: limits::POOL_GAPPED_TX_COUNT_MAX / 16 * 15,
-    };
+    fn low_watermark(&self) -> Self {
+        let Self { count, bytes, gapped } = self;
+        Self { count: count / 16 * 15, bytes: bytes / 16 * 15, gapped: gapped / 16 * 15 }
+    }
 }
 
 impl Pool {
+    /// Limits the pool to `count` transactions, a quarter of them behind nonce gaps. Simulators use it to reach eviction quickly.
+    pub fn with_capacity(self, count: usize) -> Self {
+        Self { capacity: Capacity { count, gapped: count / 4, ..self.capacity }, ..self }
+    }
+
     /// Whether a `MakeRoom` entry is due.
     pub fn needs_eviction(&self) -> bool {
-        let Capacity { count, bytes, gapped } = Capacity::HIGH_WATERMARK;
+        let Capacity { count, bytes, gapped } = self.capacity.high_watermark();
         let is_full = self.records.len() > count || self.bytes > bytes;
-        let can_evict = !self.retired.is_empty() || self.exceeds(&Capacity::LOW_WATERMARK);
+        let can_evict = !self.retired.is_empty() || self.exceeds(&self.capacity.low_watermark());
         self.gapped_count() > gapped || (is_full && can_evict)
     }
 
     /// Applies the `MakeRoom` entry at log index `index`. Blocks that are applied later were cut when the leader's pool had
     /// applied `pool_index` at least.
     pub fn make_room(&mut self, index: u64, pool_index: u64) -> Vec<PoolChange> {
-        self.evict_down_to(&Capacity::LOW_WATERMARK, index, pool_index)
+        self.evict_down_to(&self.capacity.low_watermark(), index, pool_index)
     }
 
     pub(super) fn evict_down_to(
@@ -71,8 +84,11 @@ impl Pool {
 
     /// Refuses a transaction that would be the next one evicted.
     pub(super) fn check_rank(&self, tx: &Transaction) -> Result<(), PoolError> {
-        let Some(((least, _), _)) =
-            self.offers.by_fee.first_key_value().filter(|_| self.exceeds(&Capacity::LOW_WATERMARK))
+        let Some(((least, _), _)) = self
+            .offers
+            .by_fee
+            .first_key_value()
+            .filter(|_| self.exceeds(&self.capacity.low_watermark()))
         else {
             return Ok(());
         };

@@ -33,7 +33,8 @@ impl Pool {
         let mut departures = std::mem::take(&mut self.departures);
         // This departure is visible only for transactions that are not readmitted.
         transactions.iter().for_each(|tx| departures.record(*tx.tx_hash(), Departure::Removed));
-        *self = Self { departures, ..Self::restore(kept, self.next_id(), &mut account_of) };
+        let restored = Self::restore(kept, self.next_id(), &mut account_of);
+        *self = Self { departures, capacity: self.capacity, ..restored };
         let transactions = transactions.into_iter().filter(|tx| !tx.is_eip4844()).collect();
         let admitted = self.admit(index, &AdmitBatch { transactions }, account_of, rules);
         changes.extend(admitted.changes);
