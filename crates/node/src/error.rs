@@ -1,7 +1,8 @@
 //! Why a node does not start, or stops.
 
 use alloy_primitives::B256;
-use blockraft_primitives::{AdmissionId, EntryError, NodeId, StateError};
+use blockraft_primitives::{AdmissionId, NodeId, StateError};
+use blockraft_replica::ReplicaError;
 use blockraft_trie::TrieError;
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -92,12 +93,9 @@ pub enum NodeError {
     /// The RPC server.
     #[error(transparent)]
     Rpc(#[from] blockraft_rpc::RpcServerError),
-    /// A committed entry does not decode.
-    #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
-    Entry(#[from] EntryError),
-    /// A committed block names what the pool does not hold.
-    #[error("committed block cannot be applied: {0}")]
-    Pool(#[from] blockraft_protocol::IncludeError),
+    /// An entry cannot be applied, or a block cannot be built.
+    #[error(transparent)]
+    Replica(ReplicaError),
     /// This node's state is not the chain's: it must not serve or lead.
     #[error(
         "state root of block {number} is {got} here, the header says {expected}: this node's state is wrong, it stops"
@@ -110,26 +108,12 @@ pub enum NodeError {
         /// The state root in the header.
         expected: B256,
     },
-    /// A fork has begun whose rules this release does not have.
-    #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
-    MissingFork {
-        /// Its key of a genesis file.
-        fork: String,
-    },
     /// An earlier failure left the trie half way.
     #[error("the state trie is not usable after an earlier failure: this node must start again")]
     TrieLost,
     /// The running node detected that its state has diverged.
     #[error("{0}")]
     Diverged(String),
-    /// The head is not what a block was to be built on.
-    #[error("the head is {got}, the block was to be built on {expected}")]
-    HeadMoved {
-        /// The head.
-        got: B256,
-        /// The parent asked for.
-        expected: B256,
-    },
     /// The data directory belongs to another member.
     #[error("the data directory is node {got}'s, the configuration says node {expected}")]
     WrongNodeId {
@@ -193,6 +177,15 @@ pub enum NodeError {
     /// The cluster did not come up.
     #[error("no leader was elected within {0} s")]
     NoLeader(u64),
+}
+
+impl From<ReplicaError> for NodeError {
+    fn from(error: ReplicaError) -> Self {
+        match error {
+            ReplicaError::State(error) => Self::State(error),
+            error => Self::Replica(error),
+        }
+    }
 }
 
 impl NodeError {

@@ -4,6 +4,7 @@ use crate::HandlerError;
 use blockraft_primitives::{AppliedPosition, LogPosition, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::any::Any;
 
 /// The replicated state machine. `apply` and [`crate::PulledState::install`] are called on one worker thread, one after the other; the
 /// other methods at any time, also while `apply` runs. All but `applied` and `persisted` may block.
@@ -14,7 +15,7 @@ pub trait Application: Send + Sync + 'static {
     fn applied(&self) -> AppliedPosition;
 
     /// Applies committed entries: contiguous, in log order, one response for each.
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError>;
+    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError>;
 
     /// Returns whether applying these entries is faster than a round trip to the worker thread. They are then applied on Raft's own
     /// task. This method must not block.
@@ -55,21 +56,24 @@ pub enum Payload {
     Entry(Bytes),
 }
 
-/// The answer to an entry's proposer, once it is applied.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ApplyResponse {
-    /// Nothing: blank and membership entries.
-    #[default]
-    None,
-    /// The pool's verdicts on an `Admit` batch, encoded by the application.
-    Admit(Bytes),
-    /// A `Block` entry.
-    Block {
-        /// False when the block did not fit the chain (its proposer was not up to date).
-        accepted: bool,
-    },
-    /// The result of a command, encoded by the application.
-    Answer(Bytes),
+/// The application's response to the proposer of an entry. It never leaves the process, and its type is the application's own.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Output {
+    // openraft requires serde of this type, and never uses it.
+    #[serde(skip)]
+    response: Option<Box<dyn Any + Send + Sync>>,
+}
+
+impl Output {
+    /// Wraps a response. The default is no response.
+    pub fn new(response: impl Any + Send + Sync) -> Self {
+        Self { response: Some(Box::new(response)) }
+    }
+
+    /// Returns the response, if there is one of this type.
+    pub fn downcast<T: Any>(self) -> Option<T> {
+        self.response?.downcast().ok().map(|response| *response)
+    }
 }
 
 /// The state machine failed. Always fatal: the node stops and another one leads.

@@ -49,7 +49,7 @@ mod survivor;
 mod transport;
 mod types;
 
-pub use application::{Application, ApplicationError, AppliedEntry, ApplyResponse, Payload};
+pub use application::{Application, ApplicationError, AppliedEntry, Output, Payload};
 pub use codec::{application_entry, application_part};
 pub use config::RaftConfig;
 pub use error::{BarrierError, MembershipChangeError, ProposeError, RaftError, TransferError};

@@ -4,7 +4,7 @@
 //! to it holds one piece of work: openraft waits, and what it reads ahead stays bounded.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, LogDevice, Payload, PulledState,
+    Application, ApplicationError, AppliedEntry, LogDevice, Output, Payload, PulledState,
     RaftError, Spawner,
     codec::{decode, encode, entry_bytes},
     config::{APPLY_BYTES_MAX, APPLY_ENTRY_COUNT_MAX},
@@ -54,7 +54,7 @@ impl fmt::Debug for StateMachine {
 }
 
 enum Work {
-    Apply { entries: Vec<AppliedEntry>, done: oneshot::Sender<io::Result<Vec<ApplyResponse>>> },
+    Apply { entries: Vec<AppliedEntry>, done: oneshot::Sender<io::Result<Vec<Output>>> },
     Install { snapshot: SnapshotData, done: oneshot::Sender<io::Result<AppliedPosition>> },
 }
 
@@ -129,7 +129,7 @@ impl Worker {
         installed.map_err(|error| fail(&self.failure, error))
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<ApplyResponse>> {
+    fn apply(&self, entries: Vec<AppliedEntry>) -> io::Result<Vec<Output>> {
         let count = entries.len();
         let started = Instant::now();
         let responses =

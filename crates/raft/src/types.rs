@@ -6,13 +6,13 @@ use openraft::vote::leader_id_std;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-use crate::ApplyResponse;
+use crate::Output;
 
 openraft::declare_raft_types!(
     /// openraft as BlockRaFT uses it: one leader a term, opaque entries.
     pub(crate) TypeConfig:
         D = EntryData,
-        R = ApplyResponse,
+        R = Output,
         NodeId = NodeId,
         Node = Member,
         LeaderId = leader_id_std::LeaderId<u64, NodeId>,

@@ -1,12 +1,10 @@
-//! The wall clocks of simulated machines, and how members compare them, as `node/src/cluster/fitness.rs`
-//! does. Clock values are offsets from the true time, in milliseconds.
+//! The wall clocks of simulated machines, and the messages by which members compare them. The protocol's `judge_clock` decides
+//! the result. Clock values are offsets from the true time, in milliseconds.
 
-use crate::{
-    Mutant,
-    node::{Context, Effect, Node, NodeEvent, Packet},
-};
+use crate::node::{Context, Effect, Node, NodeEvent, Packet};
 use blockraft_primitives::{NodeId, limits::PEER_ANSWER_WAIT_MS};
-use blockraft_protocol::{ClockVerdict, Event, is_clock_confirmed, judge_clock};
+use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
+use blockraft_replica::Input;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time between two comparisons.
@@ -129,10 +127,7 @@ impl Node {
     pub(crate) fn judge(&mut self, round: u64, ctx: &mut Context<'_>) {
         let Some(comparison) = self.clock.comparison.take_if(|c| c.round == round) else { return };
         let ahead: Vec<i64> = comparison.answers.values().copied().collect();
-        let verdict = match self.mutant {
-            Some(Mutant::OwnClock) => ClockVerdict::Right,
-            _ => judge_clock(&ahead, comparison.others.len() + 1),
-        };
+        let verdict = judge_clock(&ahead, comparison.others.len() + 1);
         let was_fit = self.clock.is_fit;
         match verdict {
             ClockVerdict::Right => {
@@ -144,13 +139,15 @@ impl Node {
         }
         let is_fit = self.clock.is_fit;
         if !is_fit || !was_fit {
-            ctx.schedule(0..=2, NodeEvent::Leader(Event::Fitness { is_fit }));
+            ctx.schedule(0..=2, NodeEvent::Producer(Input::Fitness { is_fit }));
         }
         match comparison.term {
             Some(term) if verdict == ClockVerdict::Unknown => {
                 ctx.schedule(RETRY_MS..=RETRY_MS, NodeEvent::Barrier { term });
             }
-            Some(term) => ctx.schedule(2..=5, NodeEvent::CaughtUp { term, is_fit }),
+            Some(term) => {
+                ctx.schedule(2..=5, NodeEvent::Producer(Input::CaughtUp { term, is_fit }))
+            }
             None => {}
         }
     }

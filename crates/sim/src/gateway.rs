@@ -1,12 +1,13 @@
-//! Receives raw transactions from clients and forwards them to the leader, as `node/src/blocks/gateway.rs` does.
+//! Receives raw transactions from clients and carries them to the leader. The `replica` crate's `Forwarding` decides on retries.
 
 use crate::{
-    node::{ClientAnswer, Context, Effect, Node, NodeEvent, Packet},
-    producer::{Submitter, Verdicts},
+    node::{Context, Effect, Node, NodeEvent, Packet},
+    producer::Submitter,
 };
-use alloy_primitives::{B256, Bytes};
+use alloy_primitives::Bytes;
 use blockraft_primitives::{AdmitBatch, Transaction, limits::LEADER_WAIT_MS};
-use blockraft_protocol::{PoolError, Refusal, Request, Response, decode};
+use blockraft_protocol::{Refusal, Request, Response, decode};
+use blockraft_replica::{Forwarding, Verdicts, admission_rules, is_known};
 use std::collections::BTreeMap;
 
 /// How long a forwarded batch waits for a response.
@@ -33,19 +34,20 @@ impl Gateway {
 struct Batch {
     transactions: Vec<Transaction>,
     deadline: u64,
+    forwarding: Forwarding,
 }
 
 impl Node {
     /// Handles raw transactions from a client.
     pub(crate) fn on_raw_transactions(&mut self, raws: &[Bytes], ctx: &mut Context<'_>) {
-        let mut rules = self.chain.rules();
+        let mut rules = admission_rules(&self.chain);
         // The workload's signatures name their senders.
         rules.chain.any_sender = true;
         let mut transactions = Vec::new();
         for raw in raws {
             match decode(raw, &rules) {
-                Ok(tx) if self.chain.is_known(tx.tx_hash()) => {
-                    answer(*tx.tx_hash(), ClientAnswer::Taken, ctx);
+                Ok(tx) if is_known(&self.chain, tx.tx_hash()) => {
+                    ctx.out.push(Effect::Answer { hash: *tx.tx_hash(), result: Ok(()) });
                 }
                 Ok(tx) => transactions.push(tx),
                 Err(error) => ctx.observer.fail("workload", error.to_string()),
@@ -54,8 +56,8 @@ impl Node {
         if !transactions.is_empty() {
             let batch = self.gateway.next_batch;
             self.gateway.next_batch += 1;
-            let deadline = ctx.now + LEADER_WAIT_MS;
-            self.gateway.batches.insert(batch, Batch { transactions, deadline });
+            let (deadline, forwarding) = (ctx.now + LEADER_WAIT_MS, Forwarding::default());
+            self.gateway.batches.insert(batch, Batch { transactions, deadline, forwarding });
             self.offer(batch, ctx);
         }
         self.flush(ctx);
@@ -95,45 +97,19 @@ impl Node {
 
     pub(crate) fn finish(&mut self, attempt: u64, verdicts: Verdicts, ctx: &mut Context<'_>) {
         let Some(id) = self.gateway.attempts.remove(&attempt) else { return };
-        let Some(batch) = self.gateway.batches.get(&id) else { return };
-        match verdicts {
-            Ok(verdicts) => {
-                let batch = self.gateway.batches.remove(&id).expect("it was just there");
-                self.answer_all(&batch.transactions, verdicts, ctx);
+        let Some(mut batch) = self.gateway.batches.remove(&id) else { return };
+        let Batch { transactions, deadline, forwarding } = &mut batch;
+        match forwarding.on_response(&self.chain, transactions, verdicts, ctx.now >= *deadline) {
+            Some(results) => {
+                let hashes = transactions.iter().map(|tx| *tx.tx_hash());
+                ctx.out.extend(
+                    hashes.zip(results).map(|(hash, result)| Effect::Answer { hash, result }),
+                );
             }
-            Err(Refusal::NotLeader { .. } | Refusal::OutcomeUnknown)
-                if ctx.now < batch.deadline =>
-            {
+            None => {
+                self.gateway.batches.insert(id, batch);
                 ctx.schedule(25..=50, NodeEvent::Offer { batch: id });
             }
-            Err(_) => {
-                let batch = self.gateway.batches.remove(&id).expect("it was just there");
-                for hash in batch.transactions.iter().map(|tx| *tx.tx_hash()) {
-                    let known = self.chain.is_known(&hash);
-                    let told = if known { ClientAnswer::Taken } else { ClientAnswer::TryAgain };
-                    answer(hash, told, ctx);
-                }
-            }
         }
     }
-
-    fn answer_all(
-        &self,
-        transactions: &[Transaction],
-        verdicts: Vec<Result<(), PoolError>>,
-        ctx: &mut Context<'_>,
-    ) {
-        for (tx, verdict) in transactions.iter().zip(verdicts) {
-            let hash = *tx.tx_hash();
-            let told = match verdict {
-                Ok(()) | Err(PoolError::AlreadyKnown) => ClientAnswer::Taken,
-                Err(error) => ClientAnswer::Refused(error),
-            };
-            answer(hash, told, ctx);
-        }
-    }
-}
-
-fn answer(hash: B256, answer: ClientAnswer, ctx: &mut Context<'_>) {
-    ctx.out.push(Effect::Answer { hash, answer });
 }

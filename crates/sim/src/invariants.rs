@@ -4,7 +4,7 @@
 use crate::chain::Chain;
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, SealedBlock, Settings};
-use blockraft_protocol::Pool;
+use blockraft_replica::{ChainView, Rejection};
 use std::sync::Arc;
 
 mod log_is_held;
@@ -12,6 +12,7 @@ mod no_acked_tx_lost;
 mod nonces_contiguous;
 mod one_block_at_a_height;
 mod one_leader_per_term;
+mod only_valid_blocks;
 mod pools_equal;
 mod progress;
 mod serial_equivalence;
@@ -41,21 +42,28 @@ pub(crate) enum Fact<'a> {
         node: NodeId,
         index: u64,
         pool: Fingerprint,
-        /// Log index of the last revert.
-        turn: u64,
+        /// The log index of the last test method.
+        epoch: u64,
         head: (u64, B256),
     },
-    /// A transaction left the pool because a newer one has its nonce.
-    Replaced {
+    /// A transaction left the pool or the chain, and the member has recorded the reason.
+    Departed {
         hash: B256,
     },
-    /// A block explicitly dropped the transaction from the pool.
-    Dropped {
+    /// A simulated hardware fault made the leader build an invalid block.
+    BlockCorrupted {
         hash: B256,
+    },
+    /// A committed block on the head was refused as invalid.
+    BlockRefused {
+        hash: B256,
+        rejection: &'a Rejection,
+        /// Whether the block was logged in the term in which it was built.
+        is_of_its_term: bool,
     },
     BlockApplied {
         block: &'a Arc<SealedBlock>,
-        turn: u64,
+        epoch: u64,
         /// The true time.
         unix_ms: u64,
     },
@@ -66,17 +74,17 @@ pub(crate) enum Fact<'a> {
     },
     /// A committed block was left out because it does not build on the head.
     BlockLeftOut {
-        turn: u64,
+        epoch: u64,
         number: u64,
         hash: B256,
         parent: B256,
-        built_in_term: u64,
-        logged_in_term: u64,
+        /// Whether the block was logged in the term in which it was built.
+        is_of_its_term: bool,
     },
-    /// A leader failed to build a block. `turn` is the log index of the last revert.
+    /// A leader failed to build a block. `epoch` is the log index of the last test method.
     BuildFailed {
         term: u64,
-        turn: u64,
+        epoch: u64,
         height: u64,
     },
     /// The settings after a log entry, and the block that it brought.
@@ -130,6 +138,7 @@ impl Invariants {
         Self(vec![
             Box::new(one_leader_per_term::OneLeaderPerTerm::default()),
             Box::new(one_block_at_a_height::OneBlockAtAHeight::default()),
+            Box::new(only_valid_blocks::OnlyValidBlocks::default()),
             Box::new(nonces_contiguous::NoncesContiguous::default()),
             Box::new(pools_equal::PoolsEqual::default()),
             Box::new(no_acked_tx_lost::NoAckedTxLost::default()),
@@ -152,6 +161,5 @@ impl Invariants {
 
 /// Whether every node's pool holds the transaction.
 fn in_every_pool(nodes: &[&Chain], hash: &B256) -> bool {
-    let holds = |pool: &Pool| pool.by_hash(hash).is_some();
-    nodes.iter().all(|node| holds(&node.pool))
+    nodes.iter().all(|node| node.pool().by_hash(hash).is_some())
 }

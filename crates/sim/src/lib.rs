@@ -1,16 +1,15 @@
 //! A deterministic simulator that runs a whole cluster in one thread, from one seed.
 //!
-//! **Public API**: [`run`] runs one seed and returns the outcome. The real pure crates run: the protocol's `Leader`
-//! and `Pool`, block building and serial execution, the state trie, and the encodings of log entries, pool
-//! records and messages. Raft, disks, network, clocks and clients are simulated; the shell between
-//! (`node.rs`, `producer.rs`, `gateway.rs`, `chain.rs`) mirrors the `node` crate, in minimal form.
+//! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's `replica` crate, with the real
+//! pool, executor, trie and encodings. This crate supplies what surrounds it: Raft, disks, the network, clocks and clients.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
 //! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
-//! month, proposals without a known outcome, and in every fourth seed reverts), then the faults stop, and the cluster must settle.
+//! month, proposals without a known outcome, corrupted blocks, in every third seed a small pool, and in every fourth reverts), then
+//! the faults stop, and the cluster must settle.
 //!
 //! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the same trace, bit for bit.
-//! [`Mutant`]s are bugs planted into the simulated shell: a simulator that does not find them would not find real ones.
+//! [`Mutant`]s are bugs planted in the `replica` crate: a simulator that does not find them would not find real ones.
 
 mod chain;
 mod clocks;
@@ -20,48 +19,19 @@ mod invariants;
 mod members;
 mod network;
 mod node;
+mod observer;
+mod operator;
 mod producer;
 mod raft;
 mod rng;
+mod store;
 mod trace;
 mod transfer;
 mod workload;
 mod world;
 
+pub use blockraft_replica::Mutant;
 use world::World;
-
-/// A bug in the simulated shell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
-    /// A client gets its hash when the batch is proposed, not when it is applied.
-    AckBeforeCommit,
-    /// A new leader builds blocks before it has applied all committed entries.
-    NoBarrier,
-    /// A block whose outcome is unknown is treated as not proposed, so another is built in its place.
-    SecondBlock,
-    /// A block is executed on the head's state, although its parent is a block that is not applied yet.
-    StateOfTheHead,
-    /// A block is proposed before its parent.
-    ChildBeforeParent,
-    /// A node starts with an empty pool.
-    PoolNotRestored,
-    /// A leader builds blocks with its own genesis file's settings, ignoring the log.
-    OwnSettings,
-    /// The producer compares heads, and misses a revert that leaves the head where it saw it last.
-    TurnsIgnored,
-    /// A leader uses its own wall clock, ignoring the other members' clocks.
-    OwnClock,
-    /// Log entries count as durable before they are synced.
-    TailLostAfterAck,
-    /// A machine that lost its log rejoins under its old id and votes immediately, because the
-    /// first append suggested that it lacks nothing.
-    OldIdWithoutLog,
-    /// A machine that lost its log rejoins under its old id. It waits for the log before it votes,
-    /// but elects itself when it replays a membership in which it was the only voter.
-    OldIdLeadsInReplay,
-    /// Members compact their logs regardless of a transfer's holds.
-    HoldsIgnored,
-}
 
 /// The options of a run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,6 +55,10 @@ pub struct Summary {
     pub unwound: u64,
     /// Number of blocks that were applied again after a revert, with the same hash.
     pub repeated: usize,
+    /// Transactions that were evicted from the pool.
+    pub evicted: usize,
+    /// Committed blocks that were refused as invalid.
+    pub refused: usize,
     /// The last Raft term.
     pub terms: u64,
     /// Disks that were lost.

@@ -5,7 +5,6 @@
 //! It replaces openraft and is not itself under test. The invariants `one_leader_per_term` and `pools_equal` check its safety.
 
 use crate::{
-    Mutant,
     members::{LeaderView, Members},
     rng::Rng,
 };
@@ -87,7 +86,6 @@ enum Role {
 #[derive(Debug)]
 pub(crate) struct Raft {
     id: NodeId,
-    mutant: Option<Mutant>,
     /// Logs that this machine has lost; part of its next id.
     logs_lost: u64,
     // Durable.
@@ -98,8 +96,6 @@ pub(crate) struct Raft {
     base_members: Rc<Members>,
     entries: VecDeque<Entry>,
     synced: u64,
-    /// Mutant: the last entry that a member under an old id needs before it takes part in elections.
-    needs: Option<u64>,
     // Volatile.
     /// Index and content of the last membership in the log, committed or not.
     members: (u64, Rc<Members>),
@@ -131,13 +127,12 @@ impl fmt::Display for Raft {
 
 impl Raft {
     /// Creates a member, whose log is empty unless it founds the cluster.
-    pub(crate) fn new(id: NodeId, founded: Option<Members>, mutant: Option<Mutant>) -> Self {
+    pub(crate) fn new(id: NodeId, founded: Option<Members>) -> Self {
         let found =
             |members| Entry { term: 0, payload: Bytes::new(), members: Some(Rc::new(members)) };
         let entries: VecDeque<Entry> = founded.map(found).into_iter().collect();
         let mut raft = Self {
             id,
-            mutant,
             logs_lost: 0,
             term: 0,
             voted_for: None,
@@ -145,7 +140,6 @@ impl Raft {
             base_members: Rc::default(),
             synced: entries.len() as u64,
             entries,
-            needs: None,
             members: Default::default(),
             role: Role::Follower,
             leader: None,
@@ -167,14 +161,8 @@ impl Raft {
     /// Simulates the loss of the disk. A Raft id belongs to one log, so the member gets a new id.
     pub(crate) fn wipe(&mut self) {
         let logs_lost = self.logs_lost + 1;
-        let forgetful =
-            matches!(self.mutant, Some(Mutant::OldIdWithoutLog | Mutant::OldIdLeadsInReplay));
-        let id = match forgetful {
-            true => self.id,
-            false => raft_id(node_number(self.id), logs_lost).expect("machines are few"),
-        };
-        let needs = (self.mutant == Some(Mutant::OldIdLeadsInReplay)).then_some(u64::MAX);
-        *self = Self { logs_lost, needs, ..Self::new(id, None, self.mutant) };
+        let id = raft_id(node_number(self.id), logs_lost).expect("machines are few");
+        *self = Self { logs_lost, ..Self::new(id, None) };
     }
 
     pub(crate) fn id(&self) -> NodeId {
@@ -220,7 +208,7 @@ impl Raft {
 
     /// The last entry that may be applied: committed, and durable here.
     pub(crate) fn apply_limit(&self) -> u64 {
-        self.commit.min(self.durable_index())
+        self.commit.min(self.synced)
     }
 
     pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
@@ -229,11 +217,6 @@ impl Raft {
 
     fn term_at(&self, index: u64) -> Option<u64> {
         if index == self.base.0 { Some(self.base.1) } else { self.entry(index).map(|e| e.term) }
-    }
-
-    fn durable_index(&self) -> u64 {
-        let trusts_unsynced = self.mutant == Some(Mutant::TailLostAfterAck);
-        if trusts_unsynced { self.last_index() } else { self.synced }
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
@@ -309,7 +292,7 @@ impl Raft {
                     .for_each(|machine| self.send(machine, Message::Introduction));
             }
         } else if self.members().is_sole_voter(self.id)
-            || self.members().is_voter(self.id) && now >= self.election_at && !self.lacks_entries()
+            || self.members().is_voter(self.id) && now >= self.election_at
         {
             self.campaign(now, rng);
         }
@@ -319,11 +302,6 @@ impl Raft {
     /// that added it was lost. A real leader still finds it, at the address of its previous id.
     fn is_left_out(&self, now: u64) -> bool {
         !self.members().is_voter(self.id) && now >= self.election_at
-    }
-
-    /// Mutant: returns whether a member under an old id is still catching up on the log.
-    fn lacks_entries(&self) -> bool {
-        self.needs.is_some_and(|needed| self.last_index() < needed)
     }
 
     /// Proposes the next membership change, once the previous one is committed.
@@ -416,13 +394,13 @@ impl Raft {
     }
 
     fn acknowledge(&mut self, leader: NodeId) {
-        let index = self.verified.min(self.durable_index());
+        let index = self.verified.min(self.synced);
         self.send(leader, Message::Appended { matches: true, index });
     }
 
     fn advance_commit(&mut self) {
         let durable = |id| match id == self.id {
-            true => self.durable_index(),
+            true => self.synced,
             false => self.matched.get(&id).copied().unwrap_or_default(),
         };
         let on_quorum = |voters: &BTreeSet<NodeId>| {
@@ -467,7 +445,6 @@ impl Raft {
         match message {
             Message::Campaign { last_term, last_index } => {
                 let granted = current
-                    && !self.lacks_entries()
                     && self.voted_for.is_none_or(|voted| voted == from)
                     && (last_term, last_index) >= (self.last_term(), self.last_index());
                 if granted {
@@ -491,9 +468,6 @@ impl Raft {
                 }
                 self.follow(term, Some(from));
                 self.reset_election(now, rng);
-                if self.needs == Some(u64::MAX) {
-                    self.needs = Some(commit);
-                }
                 self.append_entries(from, (prev_index, prev_term), entries, commit);
             }
             Message::Appended { matches, index } => {
@@ -553,12 +527,7 @@ impl Raft {
         // Pulled state may be ahead of a deposed leader.
         let index = index.min(end - 1);
         let next = self.next.get(&from).copied().unwrap_or(end);
-        let mut matched = self.matched.get(&from).copied().unwrap_or_default();
-        if !matches && index < matched && self.mutant.is_some() {
-            // A member under an old id has lost its log.
-            matched = index;
-            self.matched.insert(from, index);
-        }
+        let matched = self.matched.get(&from).copied().unwrap_or_default();
         if matches {
             self.matched.insert(from, matched.max(index));
             let next = next.max(index + 1);

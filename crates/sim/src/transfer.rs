@@ -2,12 +2,12 @@
 //! All members retain their logs while that is in progress.
 
 use crate::{
-    Mutant,
-    chain::DiskState,
+    chain::Failure,
     invariants::Fact,
     members::Members,
     node::{Context, Effect, Node, Packet},
     raft::MACHINE_COUNT_MAX,
+    store::Disk,
 };
 use blockraft_primitives::NodeId;
 use std::{collections::BTreeMap, rc::Rc};
@@ -22,7 +22,7 @@ const PULL_TIMEOUT_MS: u64 = 100;
 pub(crate) enum TransferMessage {
     Pull,
     State {
-        stored: Rc<DiskState>,
+        stored: Rc<Disk>,
         members: Rc<Members>,
     },
     /// Asks the receiver to retain the log after this index.
@@ -41,7 +41,7 @@ pub(crate) struct Transfer {
 
 #[derive(Debug)]
 struct Download {
-    stored: Rc<DiskState>,
+    stored: Rc<Disk>,
     members: Rc<Members>,
     /// The time at which the download is complete and verified.
     ready_at: u64,
@@ -56,15 +56,16 @@ impl Transfer {
 
 impl Node {
     /// Handles the leader's notice that its log is compacted up to `index`.
-    pub(crate) fn on_offer(&mut self, index: u64, ctx: &mut Context<'_>) -> Result<(), String> {
-        if self.chain.position.0 >= index {
+    pub(crate) fn on_offer(&mut self, index: u64, ctx: &mut Context<'_>) -> Result<(), Failure> {
+        if self.chain.index() >= index {
             self.transfer.download = None;
             self.raft.mark_applied(index);
             return Ok(());
         }
         let (now, term) = (ctx.now, self.raft.term());
-        self.transfer.download.take_if(|download| download.stored.position.0 < index);
-        let is_ready = |it: &mut Download| it.ready_at <= now && it.stored.position.1 <= term;
+        self.transfer.download.take_if(|download| download.stored.ledger.position().0 < index);
+        let is_ready =
+            |it: &mut Download| it.ready_at <= now && it.stored.ledger.position().1 <= term;
         if let Some(Download { stored, members, .. }) = self.transfer.download.take_if(is_ready) {
             return self.install(&stored, members, ctx);
         }
@@ -85,8 +86,8 @@ impl Node {
     ) {
         match message {
             TransferMessage::Pull => {
-                let stored = Rc::new(self.chain.stored.clone());
-                let members = self.raft.members_at(stored.position.0);
+                let stored = Rc::new(self.chain.disk.clone());
+                let members = self.raft.members_at(stored.ledger.position().0);
                 let packet = Packet::Transfer(TransferMessage::State { stored, members });
                 ctx.out.push(Effect::Send { to: from, packet });
             }
@@ -107,8 +108,7 @@ impl Node {
 
     /// Compacts the log up to `wanted`, but not past an active hold.
     pub(crate) fn cut_log(&mut self, wanted: u64, ctx: &mut Context<'_>) {
-        let obeys = self.mutant != Some(Mutant::HoldsIgnored);
-        let holds = self.transfer.holds.values().filter(|(_, until)| obeys && *until > ctx.now);
+        let holds = self.transfer.holds.values().filter(|(_, until)| *until > ctx.now);
         let index = holds.map(|(index, _)| *index).fold(wanted, u64::min);
         ctx.observer.observe(&Fact::Cut {
             process: (self.id, self.incarnation),
@@ -120,7 +120,7 @@ impl Node {
 
     fn renew_hold(&self, ctx: &mut Context<'_>) {
         let Some(download) = &self.transfer.download else { return };
-        let packet = Packet::Transfer(TransferMessage::Hold(download.stored.position.0));
+        let packet = Packet::Transfer(TransferMessage::Hold(download.stored.ledger.position().0));
         ctx.out
             .extend((0..MACHINE_COUNT_MAX).map(|to| Effect::Send { to, packet: packet.clone() }));
     }

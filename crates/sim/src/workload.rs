@@ -24,10 +24,16 @@ const GENESIS: &str = include_str!("../../../genesis/dev.json");
 const GWEI: u128 = 1_000_000_000;
 
 /// The genesis of a run.
-pub(crate) fn genesis(accounts: &[Address], block_time_ms: u64, gasless: bool) -> ClusterGenesis {
+pub(crate) fn genesis(
+    accounts: &[Address],
+    block_time_ms: u64,
+    gasless: bool,
+    development: bool,
+) -> ClusterGenesis {
     let mut json: serde_json::Value = serde_json::from_str(GENESIS).expect("the file is JSON");
-    json["config"]["blockraft"] =
-        serde_json::json!({ "blockTimeMs": block_time_ms, "shards": 1, "gasless": gasless });
+    json["config"]["blockraft"] = serde_json::json!({
+        "blockTimeMs": block_time_ms, "shards": 1, "gasless": gasless, "development": development,
+    });
     let mut put = |address: Address, account| json["alloc"][address.to_string()] = account;
     for account in accounts {
         put(*account, serde_json::json!({ "balance": "0x21e19e0c9bab2400000" }));

@@ -2,27 +2,34 @@
 
 use crate::{
     Mutant, Options,
+    chain::{ChainConfig, Failure},
     faults::{self, CLOCK_ERROR_MS_MAX, Fault},
-    invariants::{Fact, FinalState, Invariants},
+    invariants::{Fact, FinalState},
     members::Members,
     network::Network,
-    node::{ClientAnswer, Context, Effect, Node, NodeEvent, Observer, Packet},
+    node::{Context, Effect, Node, NodeEvent, Packet},
+    observer::Observer,
     rng::Rng,
-    trace::Trace,
     workload::{RawTransaction, Workload, genesis, genesis_of},
 };
+use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::{ClusterGenesis, NodeId, node_number, raft_id};
+use blockraft_primitives::{
+    ClusterGenesis, NodeId, Transaction, limits::POOL_TX_COUNT_MAX, node_number, raft_id,
+};
 use blockraft_protocol::PoolError;
+use blockraft_replica::{ChainView, SubmitFailure, is_known};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    rc::Rc,
+    sync::Arc,
 };
 
 /// When faults stop.
 const FAULTS_END_MS: u64 = 5_000;
 /// When the cluster must have settled.
 const END_MS: u64 = 40_000;
+/// The capacity of a pool that the workload overflows.
+const SMALL_POOL_CAPACITY: usize = 32;
 
 #[derive(Debug)]
 enum Event {
@@ -52,7 +59,7 @@ enum Event {
     },
     Answer {
         hash: B256,
-        answer: ClientAnswer,
+        result: Result<(), SubmitFailure>,
     },
     Fault,
     StopFaults,
@@ -79,7 +86,7 @@ enum SubmissionState {
 pub(crate) struct World {
     now: u64,
     rng: Rng,
-    genesis: Rc<ClusterGenesis>,
+    genesis: ClusterGenesis,
     nodes: Vec<Node>,
     network: Network,
     workload: Workload,
@@ -88,7 +95,6 @@ pub(crate) struct World {
     next_event: u64,
     pub(crate) observer: Observer,
     blocks_after_faults: Option<u64>,
-    reverts: bool,
     quiet: bool,
     founders: u64,
     wipes: u64,
@@ -100,7 +106,11 @@ impl World {
         let mut rng = Rng::new(seed);
         let workload = Workload::new(rng.within(2..=6));
         let block_time_ms = [0, 0, 0, 100, 1000][rng.index(5)];
-        let genesis = Rc::new(genesis(&workload.addresses(), block_time_ms, rng.chance(300)));
+        // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that only grow.
+        let reverts =
+            seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::RevertsIgnored));
+        let genesis = genesis(&workload.addresses(), block_time_ms, rng.chance(300), reverts);
+        let pool_capacity = if seed % 3 == 1 { SMALL_POOL_CAPACITY } else { POOL_TX_COUNT_MAX };
         let machines = [3, 3, 5][rng.index(3)];
         let id = |machine| raft_id(machine, 0).expect("machines are few");
         // Some clusters start with one member and add the others later.
@@ -108,8 +118,9 @@ impl World {
         let log_kept = [15, 2000][rng.index(2)];
         let node = |machine| {
             let founded = (machine == 0).then(|| Members::founders((0..founders).map(id)));
-            let own = Rc::new(genesis_of(&genesis, machine));
-            Node::new(id(machine), founded, log_kept, own, options.mutant)
+            let genesis = Arc::new(genesis_of(&genesis, machine));
+            let config = ChainConfig { genesis, pool_capacity, mutant: options.mutant };
+            Node::new(id(machine), founded, log_kept, config)
         };
         let nodes = (0..machines).map(node).collect::<Result<_, _>>();
         let network = Network::new(&mut rng);
@@ -121,16 +132,8 @@ impl World {
             submissions: BTreeMap::new(),
             queue: BTreeMap::new(),
             next_event: 0,
-            observer: Observer {
-                invariants: Invariants::new(),
-                trace: Trace::new(options.whole_trace),
-                pipelined: 0,
-                applied_at: BTreeSet::new(),
-                violation: None,
-            },
+            observer: Observer::new(options.whole_trace),
             blocks_after_faults: None,
-            // Other planted bugs are looked for on chains that only grow.
-            reverts: seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::TurnsIgnored)),
             quiet: false,
             founders,
             wipes: 0,
@@ -210,7 +213,7 @@ impl World {
             }
             Event::Burst => self.burst(),
             Event::Try { hash } => self.try_again(hash),
-            Event::Answer { hash, answer } => self.on_answer(hash, answer),
+            Event::Answer { hash, result } => self.on_answer(hash, result),
             Event::Fault if self.blocks_after_faults.is_none() => {
                 let fault = Fault::draw(&mut self.rng, &self.nodes);
                 self.inject(fault);
@@ -220,6 +223,7 @@ impl World {
             Event::Fault => {}
             Event::StopFaults => self.stop_faults(),
             Event::CheckSettled => {
+                self.resend_removed();
                 self.quiet |= self.is_settled();
                 self.schedule(100, Event::CheckSettled);
             }
@@ -234,14 +238,13 @@ impl World {
     fn with_node(
         &mut self,
         id: NodeId,
-        act: impl FnOnce(&mut Node, &mut Context<'_>) -> Result<(), String>,
+        act: impl FnOnce(&mut Node, &mut Context<'_>) -> Result<(), Failure>,
     ) {
         let mut ctx = Context {
             now: self.now,
             rng: &mut self.rng,
             observer: &mut self.observer,
             faulty: self.blocks_after_faults.is_none(),
-            reverts: self.reverts,
             quiet: self.quiet,
             out: Vec::new(),
         };
@@ -266,11 +269,11 @@ impl World {
                         self.schedule(delay, Event::Packet { from, to, packet });
                     }
                 }
-                Effect::Answer { hash, answer } => {
+                Effect::Answer { hash, result } => {
                     // A client's connection breaks now and then.
                     if self.blocks_after_faults.is_some() || !self.rng.chance(50) {
                         let delay = self.rng.within(1..=10);
-                        self.schedule(delay, Event::Answer { hash, answer });
+                        self.schedule(delay, Event::Answer { hash, result });
                     }
                 }
             }
@@ -317,17 +320,38 @@ impl World {
         }
     }
 
-    fn on_answer(&mut self, hash: B256, answer: ClientAnswer) {
+    /// Sends evicted and reverted transactions again while their nonces are unused, as a wallet does.
+    fn resend_removed(&mut self) {
+        let is_missing = |tx: &Transaction, node: &Node| {
+            let account = node.chain.ledger.state.accounts.get(&tx.signer());
+            account.is_none_or(|account| account.nonce <= tx.nonce())
+                && !is_known(&node.chain, tx.tx_hash())
+        };
+        let removed = self.observer.removed.iter();
+        let missing = removed.filter(|(_, tx)| self.nodes.iter().any(|node| is_missing(tx, node)));
+        for hash in missing.map(|(hash, _)| *hash).collect::<Vec<_>>() {
+            let submission = self.submissions.get_mut(&hash).expect("a client has sent it");
+            if std::mem::replace(&mut submission.state, SubmissionState::Open)
+                != SubmissionState::Open
+            {
+                self.schedule(0, Event::Try { hash });
+            }
+        }
+    }
+
+    fn on_answer(&mut self, hash: B256, result: Result<(), SubmitFailure>) {
         let Some(submission) = self.submissions.get_mut(&hash) else { return };
-        match answer {
-            ClientAnswer::Taken => {
+        match result {
+            Ok(()) => {
                 submission.state = SubmissionState::Acked;
                 self.observer.observe(&Fact::Acked { hash });
             }
-            ClientAnswer::Refused(error) => {
+            Err(SubmitFailure::Refused(error)) => {
                 use PoolError as E;
                 let for_good = matches!(error, E::NonceTooLow { .. } | E::ReplacementUnderpriced);
-                if !for_good && !matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. }) {
+                let for_now =
+                    matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. } | E::PoolFull);
+                if !for_good && !for_now {
                     self.observer.fail("workload", format!("{hash}: {error}"));
                 }
                 if for_good && submission.state == SubmissionState::Open {
@@ -337,7 +361,7 @@ impl World {
                     self.observer.observe(&Fact::Refused { hash, error: error.to_string() });
                 }
             }
-            ClientAnswer::TryAgain => {}
+            Err(_) => {}
         }
     }
 
@@ -409,7 +433,7 @@ impl World {
     fn stop_faults(&mut self) {
         self.observer.trace.line(self.now, 9, || "faults stop".to_owned());
         self.network.heal();
-        let counts = self.nodes.iter().map(|node| node.chain.history.applied_count);
+        let counts = self.nodes.iter().map(|node| node.chain.ledger.appended_count);
         self.blocks_after_faults = counts.max();
         for node in 0..self.nodes.len() as u64 {
             let at = &mut self.nodes[node as usize];
@@ -435,23 +459,23 @@ impl World {
         let grown = self.blocks_after_faults.unwrap_or_default() + 1;
         let done = |node: &Node| {
             let chain = &node.chain;
-            node.running && chain.pool.status() == (0, 0) && chain.history.applied_count >= grown
+            node.running && chain.pool().status() == (0, 0) && chain.ledger.appended_count >= grown
         };
         self.open_count() == 0 && self.nodes.iter().all(done)
     }
 
     /// Whether all nodes have the same log and have applied all of it.
     fn is_log_applied(&self) -> bool {
-        let position = self.nodes[0].chain.position;
-        self.nodes
-            .iter()
-            .all(|node| node.chain.position == position && node.raft.last_index() == position.0)
+        let position = self.nodes[0].chain.ledger.position();
+        self.nodes.iter().all(|node| {
+            node.chain.ledger.position() == position && node.raft.last_index() == position.0
+        })
     }
 
     fn end(&mut self) {
         for node in &self.nodes {
             let (raft, applied, pool) =
-                (&node.raft, node.chain.position.0, node.chain.pool.status());
+                (&node.raft, node.chain.index(), node.chain.pool().status());
             let line = || format!("ends as {raft}, applied {applied}, pool {pool:?}");
             self.observer.trace.line(self.now, node.id, line);
         }
@@ -472,10 +496,12 @@ impl World {
         let distinct: BTreeSet<_> = applied.iter().map(|(hash, _)| hash).collect();
         crate::Summary {
             blocks: chain.head().number,
-            transactions: chain.blocks.iter().map(|block| block.transactions.len()).sum(),
+            transactions: chain.ledger.blocks.iter().map(|block| block.transactions.len()).sum(),
             pipelined: self.observer.pipelined,
-            unwound: chain.history.applied_count - chain.head().number,
+            unwound: chain.ledger.appended_count - chain.head().number,
             repeated: applied.len() - distinct.len(),
+            evicted: self.observer.evicted.len(),
+            refused: self.observer.refused_at.len(),
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
             wipes: self.wipes,
             wrong_clocks: self.wrong_clocks,

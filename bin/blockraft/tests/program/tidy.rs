@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Low to high: a crate may depend on those before it.
-const ORDER: [&str; 16] = [
+const ORDER: [&str; 17] = [
     "blockraft-keccak",
     "blockraft-recovery",
     "blockraft-primitives",
@@ -16,6 +16,7 @@ const ORDER: [&str; 16] = [
     "blockraft-validation",
     "blockraft-execution",
     "blockraft-protocol",
+    "blockraft-replica",
     "blockraft-fork",
     "blockraft-storage",
     "blockraft-raft",
@@ -50,8 +51,17 @@ const HOMES: [(&str, &[&str]); 6] = [
 ];
 
 /// Crates that decide and do not act.
-const PURE: [&str; 8] =
-    ["keccak", "recovery", "primitives", "trie", "validation", "execution", "protocol", "sim"];
+const PURE: [&str; 9] = [
+    "keccak",
+    "recovery",
+    "primitives",
+    "trie",
+    "validation",
+    "execution",
+    "protocol",
+    "replica",
+    "sim",
+];
 
 /// Files that may have unsafe code, each with a decision that says why (0002).
 const UNSAFE: [&str; 2] = ["crates/keccak/src/lanes.rs", "crates/recovery/src/lanes.rs"];

@@ -25,6 +25,7 @@ use blockraft_primitives::{
 };
 use blockraft_protocol::{AdmissionRules, PoolError, Refusal, SubmissionRules};
 use blockraft_raft::RaftStatus;
+use blockraft_replica::{Forwarding, SubmitFailure, admission_rules, least_fee};
 use futures::{
     future::{BoxFuture, FutureExt, join_all},
     stream::{FuturesOrdered, FuturesUnordered, StreamExt},
@@ -36,7 +37,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Batches that are being decoded or wait for their turn to be sent.
+/// Batches that are being decoded or wait to be sent.
 const DECODING_COUNT_MAX: usize = 8;
 /// Pause before a batch is offered again after a leader was lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
@@ -108,7 +109,7 @@ struct DeferredBatch {
 impl Gateway {
     /// Runs until every sender of submissions is gone.
     pub(crate) async fn run(self, mut submissions: mpsc::Receiver<Submission>) {
-        let blob_turn = Semaphore::new(1);
+        let blob_permits = Semaphore::new(1);
         let mut decoding = FuturesOrdered::new();
         let mut under_way = FuturesUnordered::<BoxFuture<'_, ()>>::new();
         let mut waiting = None;
@@ -131,16 +132,16 @@ impl Gateway {
                     tokio::task::yield_now().await;
                 }
                 // Submissions that arrive while all cores are busy recovering senders are merged: one batch is faster than many.
-                turn = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
+                permit = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
-                    let mut batch = gather(first, &mut submissions);
+                    let mut batch = merge_waiting(first, &mut submissions);
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
                         .set(submissions.len() as f64);
                     for with_blobs in batch.extract_if(.., |submission| has_blobs(submission)) {
-                        under_way.push(self.admit_blobs(with_blobs, &blob_turn).boxed());
+                        under_way.push(self.admit_blobs(with_blobs, &blob_permits).boxed());
                     }
                     if !batch.is_empty() {
-                        decoding.push_back(self.decode(batch, turn));
+                        decoding.push_back(self.decode(batch, permit));
                     }
                 }
             }
@@ -151,22 +152,22 @@ impl Gateway {
     async fn decode(
         &self,
         batch: Vec<Submission>,
-        turn: CorePermit,
+        permit: CorePermit,
     ) -> (DecodedBatch, Option<DeferredBatch>) {
         let (rules, received) = (self.rules(), self.chain.timelines.now());
         let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
-        let (results, recovered_by) = self.recovery.decode(raw, rules, turn).await;
+        let (results, recovered_by) = self.recovery.decode(raw, rules, permit).await;
         let (decoded, transactions) = answer_refusals(batch, results);
         self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
         (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))
     }
 
     /// Admits a request with blobs, in the order of such requests and apart from all others.
-    async fn admit_blobs(&self, submission: Submission, blob_turn: &Semaphore) {
-        let turn = blob_turn.acquire().await;
+    async fn admit_blobs(&self, submission: Submission, blob_permits: &Semaphore) {
+        let permit = blob_permits.acquire().await;
         let (decoded, deferred) = self.decode(vec![submission], None).await;
         let offered = self.offer(decoded).await;
-        drop(turn);
+        drop(permit);
         self.finish_all(offered).await;
         if let Some(deferred) = deferred {
             self.reconsider(deferred).await;
@@ -175,9 +176,9 @@ impl Gateway {
 
     /// Returns this node's rules for stateless transaction validation.
     fn rules(&self) -> AdmissionRules {
-        let mut rules = self.chain.rules();
+        let mut rules = admission_rules(&*self.chain);
         rules.submission = self.submission;
-        rules.base_fee = self.chain.least_fee();
+        rules.base_fee = least_fee(&*self.chain);
         rules
     }
 
@@ -194,8 +195,8 @@ impl Gateway {
             .unzip();
         let mut results: Vec<_> = Vec::new();
         if rules != doubtful.rules {
-            let turn = self.recovery.turn().await;
-            (results, _) = self.recovery.decode(raw, rules, turn).await;
+            let permit = self.recovery.turn().await;
+            (results, _) = self.recovery.decode(raw, rules, permit).await;
         }
         let mut results = results.into_iter();
         for (error, reply) in refused {
@@ -280,57 +281,46 @@ impl Gateway {
     /// Waits for the verdicts, offering the batch again for as long as a write may wait.
     async fn finish(&self, part: DecodedBatch, first_try: PendingVerdicts) {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        let mut pending = first_try;
-        let mut maybe_proposed = false;
+        let (mut pending, mut forwarding) = (first_try, Forwarding::default());
         loop {
             // A leader that has lost its majority may hold a batch for as long as that lasts.
-            let answer = timeout_at(deadline, pending).await;
-            match answer.unwrap_or(Err(Refusal::OutcomeUnknown)) {
-                Ok(verdicts) => return self.answer(part, verdicts, deadline).await,
-                Err(Refusal::NotLeader { .. }) => {}
-                Err(Refusal::OutcomeUnknown) => maybe_proposed = true,
-                Err(Refusal::QueueFull | Refusal::BatchTooLarge) => {
-                    return refuse(part, || SubmitError::Busy);
-                }
-                Err(Refusal::StateRead) => return refuse(part, || SubmitError::StateRead),
-            }
-            if Instant::now() >= deadline {
-                break;
+            let response = timeout_at(deadline, pending).await;
+            let response = response.unwrap_or(Err(Refusal::OutcomeUnknown));
+            let (chain, is_late) = (&*self.chain, Instant::now() >= deadline);
+            if let Some(results) =
+                forwarding.on_response(chain, &part.transactions, response, is_late)
+            {
+                return self.respond(part, results, deadline).await;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             pending = self.start(&part.transactions).await;
         }
-        for (tx, reply) in part.transactions.iter().zip(part.replies) {
-            let error = if self.chain.is_known(tx.tx_hash()) {
-                reply.send(Ok(*tx.tx_hash()));
-                continue;
-            } else if maybe_proposed {
-                SubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
-            } else {
-                self.no_leader()
-            };
-            reply.send(Err(error));
-        }
     }
 
-    /// Responds with the leader's verdicts. A hash is given only once this member has the transaction: the client's next
+    /// Responds to the clients of a batch. A hash is returned only once this member has the transaction, because the client's next
     /// request asks for it, or for the nonce after it.
-    async fn answer(
+    async fn respond(
         &self,
         part: DecodedBatch,
-        verdicts: Vec<Result<(), PoolError>>,
+        results: Vec<Result<(), SubmitFailure>>,
         deadline: Instant,
     ) {
         let (mut accepted, mut replies) = (Vec::new(), Vec::new());
-        for ((tx, reply), verdict) in part.transactions.into_iter().zip(part.replies).zip(verdicts)
-        {
-            match verdict {
-                Ok(()) | Err(PoolError::AlreadyKnown) => {
-                    accepted.push(tx);
-                    replies.push(reply);
+        for ((tx, reply), result) in part.transactions.into_iter().zip(part.replies).zip(results) {
+            let Err(failure) = result else {
+                accepted.push(tx);
+                replies.push(reply);
+                continue;
+            };
+            reply.send(Err(match failure {
+                SubmitFailure::Refused(error) => error.into(),
+                SubmitFailure::Busy => SubmitError::Busy,
+                SubmitFailure::StateRead => SubmitError::StateRead,
+                SubmitFailure::NoLeader => self.no_leader(),
+                SubmitFailure::OutcomeUnknown => {
+                    SubmitError::OutcomeUnknown { hash: *tx.tx_hash() }
                 }
-                Err(error) => reply.send(Err(error.into())),
-            }
+            }));
         }
         let is_applied = self.wait_until_applied(&accepted, deadline).await;
         for (tx, reply) in accepted.iter().zip(replies) {
@@ -347,7 +337,7 @@ impl Gateway {
             progress.mark_unchanged();
             // The last transaction is usually in the latest entry, so one lookup suffices.
             while let Some((last, before)) = accepted.split_last()
-                && self.chain.has(last)
+                && self.chain.are_known(std::slice::from_ref(last)) == [true]
             {
                 accepted = before;
             }
@@ -366,15 +356,8 @@ fn has_blobs(submission: &Submission) -> bool {
     submission.raw.iter().any(|raw| raw.first() == Some(&EIP4844_TX_TYPE_ID))
 }
 
-/// Responds to all transactions of a batch that the leader did not check.
-fn refuse(part: DecodedBatch, error: fn() -> SubmitError) {
-    for reply in part.replies {
-        reply.send(Err(error()));
-    }
-}
-
 /// Joins the submissions that have arrived, up to about the size of a log entry.
-fn gather(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
+fn merge_waiting(first: Submission, more: &mut mpsc::Receiver<Submission>) -> Vec<Submission> {
     let mut count = first.raw.len();
     let mut batch = vec![first];
     while count < ADMIT_TX_COUNT_MAX

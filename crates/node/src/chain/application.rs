@@ -2,17 +2,19 @@
 
 use crate::{
     chain::{
-        Chain, Outcome,
+        Chain,
         donor::DonorService,
         gap::{Gap, is_pruned},
         persister::{Persistence, has_room},
     },
     error::NodeError,
 };
-use blockraft_primitives::{AppliedPosition, NodeId, is_admit, limits::OVERLAY_BLOCK_COUNT_MAX};
-use blockraft_protocol::Response;
+use blockraft_primitives::{
+    AppliedPosition, DevelopmentCommand, LogEntry, NodeId, is_admit, is_development,
+    limits::OVERLAY_BLOCK_COUNT_MAX,
+};
 use blockraft_raft::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload, members_at,
+    Application, ApplicationError, AppliedEntry, HandlerError, Output, Payload, members_at,
 };
 use blockraft_storage::transfer::Staged;
 use bytes::Bytes;
@@ -20,8 +22,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of `Admit` entries that are applied without a change of thread: about 30 transfers.
-const QUICK_ADMIT_BYTES_MAX: usize = 4096;
+/// Bytes of entries that are applied without a change of thread: about 30 transfers.
+const QUICK_BYTES_MAX: usize = 4096;
 /// Bytes of skipped entries that are read from the log at once.
 const REPLAY_BYTES_MAX: usize = 4 << 20;
 /// Pause between two checks that the log has written the skipped entries.
@@ -94,12 +96,12 @@ impl ChainApplication {
     }
 
     /// Applies an entry. From the first one that needs a pruned block on, entries are skipped until the state is pulled.
-    fn apply_or_skip(&self, entry: AppliedEntry) -> Result<ApplyResponse, NodeError> {
+    fn apply_or_skip(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
         let (store, position) = (&self.chain.store, entry.position);
         let index = position.index;
         if self.gap.skipped().is_some() {
             self.gap.skip(index);
-            return Ok(ApplyResponse::None);
+            return Ok(Output::default());
         }
         self.persistence.wait_for_room(store);
         let response = match self.apply_entry(entry) {
@@ -108,13 +110,13 @@ impl ChainApplication {
                 if !members_at(&applied)?.into_keys().eq([store.identity().node_id]) {
                     tracing::warn!(index, %error, "the chain unwinds below this member's history");
                     self.gap.skip(index);
-                    return Ok(ApplyResponse::None);
+                    return Ok(Output::default());
                 }
                 // The only member has no donor. A later member could apply the entry, so it must never replay this log.
                 store.set_unlogged()?;
                 tracing::error!(index, %error, "log entry refused: it unwinds below the history");
                 self.chain.apply_blank(AppliedPosition { position: Some(position), ..applied });
-                ApplyResponse::None
+                Output::default()
             }
             response => response?,
         };
@@ -123,7 +125,22 @@ impl ChainApplication {
         Ok(response)
     }
 
-    fn apply_entry(&self, entry: AppliedEntry) -> Result<ApplyResponse, NodeError> {
+    /// Returns the length of an entry whose cost is proportional to it: an admission, or a test method that only records its
+    /// arguments. An edit of a fork may wait for the upstream, so it does not qualify.
+    fn quick_len(&self, entry: &AppliedEntry) -> Option<usize> {
+        use DevelopmentCommand::{Edit, Mine, Set};
+        let Payload::Entry(bytes) = &entry.payload else { return None };
+        let is_small_command = || {
+            bytes.len() <= QUICK_BYTES_MAX
+                && is_development(bytes)
+                && self.chain.fork().is_none()
+                && matches!(LogEntry::decode(bytes), Ok(LogEntry::Development(entry))
+                    if matches!(entry.command, Edit(_) | Set(_) | Mine { .. }))
+        };
+        (is_admit(bytes) || is_small_command()).then_some(bytes.len())
+    }
+
+    fn apply_entry(&self, entry: AppliedEntry) -> Result<Output, NodeError> {
         let mut applied = self.chain.store.applied();
         applied.position = Some(entry.position);
         match entry.payload {
@@ -133,20 +150,10 @@ impl ChainApplication {
                 self.chain.apply_blank(applied);
             }
             Payload::Entry(bytes) => {
-                return Ok(match self.chain.apply(applied, &bytes)? {
-                    Outcome::Admitted(verdicts) => {
-                        ApplyResponse::Admit(Response::Verdicts(verdicts).encode().into())
-                    }
-                    Outcome::Block { accepted } => ApplyResponse::Block { accepted },
-                    Outcome::Logged(index) => ApplyResponse::Answer(index.to_string().into()),
-                    Outcome::Developed(reply) => {
-                        let reply = serde_json::to_vec(&reply).expect("a reply is plain data");
-                        ApplyResponse::Answer(reply.into())
-                    }
-                });
+                return self.chain.apply(entry.position, &bytes).map(Output::new);
             }
         }
-        Ok(ApplyResponse::None)
+        Ok(Output::default())
     }
 }
 
@@ -155,7 +162,7 @@ impl Application for ChainApplication {
         self.chain.store.applied()
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError> {
+    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError> {
         let _applying = self.gap.lock();
         let responses: Result<Vec<_>, _> =
             entries.into_iter().map(|entry| self.apply_or_skip(entry)).collect();
@@ -167,12 +174,8 @@ impl Application for ChainApplication {
     }
 
     fn is_quick(&self, entries: &[AppliedEntry]) -> bool {
-        let admit_len = |entry: &AppliedEntry| match &entry.payload {
-            Payload::Entry(bytes) if is_admit(bytes) => Some(bytes.len()),
-            _ => None,
-        };
-        let bytes: Option<usize> = entries.iter().map(admit_len).sum();
-        bytes.is_some_and(|bytes| bytes <= QUICK_ADMIT_BYTES_MAX)
+        let bytes: Option<usize> = entries.iter().map(|entry| self.quick_len(entry)).sum();
+        bytes.is_some_and(|bytes| bytes <= QUICK_BYTES_MAX)
             && self.gap.is_idle()
             && has_room(&self.chain.store)
             && !self.chain.pool.is_locked()

@@ -1,18 +1,13 @@
-//! Blocks of a fork: their base values are fetched in bulk before they are built, and their changes are stored with marks.
+//! The base of a fork: replacing it with the chain, and fetching a block's base values in bulk before the block is built.
 
-use super::{
-    BlockBuilder, Chain, restore_pool,
-    unapplied::{UnappliedBlock, state_after},
-};
+use super::{BlockBuilder, Chain, apply::Stored};
 use crate::error::NodeError;
 use alloy_primitives::Address;
 use blockraft_execution::{BuildInput, ExecutionError, RingBuffers, build};
 use blockraft_fork::{Base, Key, Origin, Trial};
-use blockraft_primitives::{
-    AdmissionId, AppliedPosition, ClusterGenesis, SettingsRecord, StateDiff, StateError,
-    StateReader, Transaction, limits::FORK_BUILD_WAIT_MS, localize,
-};
-use blockraft_storage::{AppliedStep, StateView, transfer::Staged};
+use blockraft_primitives::limits::FORK_BUILD_WAIT_MS;
+use blockraft_replica::{Applied, BlockPlan, Restart, state_after};
+use blockraft_storage::{StateView, transfer::Staged};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 impl Chain {
@@ -24,15 +19,6 @@ impl Chain {
     /// Notes the base that the store has been given.
     pub(crate) fn set_fork(&self, base: Option<Base>) {
         *self.base.write() = base;
-    }
-
-    /// Returns a block's changes as this chain stores them. `before` is the state that the block ran on.
-    pub(super) fn stored_changes(
-        &self,
-        diff: StateDiff,
-        before: &impl StateReader,
-    ) -> Result<StateDiff, StateError> {
-        if self.fork().is_some() { localize(diff, before) } else { Ok(diff) }
     }
 
     /// Switches the store to pulled state. If a reset has moved the fork to another block, the base is replaced with it.
@@ -50,19 +36,11 @@ impl Chain {
         Ok(())
     }
 
-    /// Replaces the chain with a new one, or returns the reason why it cannot. A temporary fork's base comes from `next_base`,
+    /// Replaces the chain with a new one, or refuses if its base is missing. A temporary fork's base comes from `next_base`,
     /// which keeps URLs out of the log. A persistent fork keeps its upstream, so that the entry also applies after a crash.
-    pub(super) fn restart(
-        &self,
-        applied: AppliedPosition,
-        (index, now_ms): (u64, u64),
-        genesis: &str,
-    ) -> Result<Option<String>, NodeError> {
-        let genesis = match ClusterGenesis::from_stored_json(genesis.as_bytes()) {
-            Ok(genesis) => genesis,
-            Err(error) => return Ok(Some(error.to_string())),
-        };
-        let (staged, origin) = (self.next_base.lock().take(), Origin::of_genesis(&genesis));
+    pub(super) fn restart(&self, restart: Restart) -> Result<Stored, NodeError> {
+        let refuse = |reason| Ok(self.update(restart.refusal(reason)));
+        let (staged, origin) = (self.next_base.lock().take(), Origin::of_genesis(&restart.genesis));
         let is_staged = staged.as_ref().map(|base| base.origin().hash)
             == origin.as_ref().map(|origin| origin.hash);
         let (base, hand_over) = match (self.fork().filter(Base::is_lasting), origin) {
@@ -76,50 +54,38 @@ impl Chain {
                 );
                 (Some(base), Some((old, unlogged)))
             }
-            (Some(_), None) => return Ok(Some("a fork that lasts stays a fork".to_owned())),
+            (Some(_), None) => return refuse("a fork that lasts stays a fork"),
             (None, _) if is_staged => (staged, None),
-            (None, _) => return Ok(Some("another reset came in between".to_owned())),
+            (None, _) => return refuse("another reset came in between"),
         };
-        let settings = SettingsRecord {
-            version: self.store.settings().record().version,
-            index,
-            genesis: Some(genesis.agreed_options()),
-            changes: Vec::new(),
-        };
-        let development = self.store.development().after_restart(index, now_ms, &genesis.header);
-        let step = AppliedStep {
-            settings: Some(Arc::new(settings)),
-            development: Some(Arc::new(development)),
-            ..AppliedStep::blank(applied)
-        };
-        let _change = self.store.begin_head_change();
         let mut trie = self.trie.lock();
         let mut pool = self.pool.write();
-        self.store.restart(genesis, step, base.clone().map(|base| Arc::new(base) as _))?;
+        let Applied { step, event, result } = restart.update.apply(self, &mut pool);
+        self.store.restart(restart.genesis, step, base.clone().map(|base| Arc::new(base) as _))?;
         self.set_fork(base);
         if let Some((old, unlogged)) = hand_over {
             old.hand_over(unlogged);
         }
         self.trie.reopen(&mut trie)?;
-        *pool = restore_pool(&self.store)?;
-        Ok(None)
+        *pool = self.stored_pool()?;
+        Ok((event, result))
     }
 }
 
 impl BlockBuilder {
     /// Prefetches the base values that a block's candidates read. Senders whose values do not arrive in time are put on hold. Their
-    /// transactions, and those of senders already on hold, are removed from `offered`.
+    /// transactions, and those of senders already on hold, are excluded from the plan.
     pub(super) fn fetch_base_values(
         &self,
         base: &Base,
-        input: BuildInput<'_>,
-        (view, unapplied): (&StateView, &[Arc<UnappliedBlock>]),
-        offered: &mut Vec<(AdmissionId, Transaction)>,
+        view: &StateView,
+        plan: &mut BlockPlan<'_>,
     ) -> Result<(), NodeError> {
+        let (input, unapplied) = (plan.input(), plan.unapplied);
         let missing_in = |trial: &Arc<Trial>,
                           is_wanted: &dyn Fn(Address) -> bool|
          -> Result<Vec<Key>, NodeError> {
-            let wanted = offered.iter().map(|(_, tx)| tx).filter(|tx| is_wanted(tx.signer()));
+            let wanted = input.candidates.iter().filter(|tx| is_wanted(tx.signer()));
             let candidates: Vec<_> = wanted.cloned().collect();
             let state = state_after(view.clone().with_base(trial.clone()), unapplied);
             let input = BuildInput { candidates: &candidates, ..input };
@@ -140,7 +106,7 @@ impl BlockBuilder {
         let missing_for =
             |is_wanted: &dyn Fn(Address) -> bool| missing_in(&Trial::new(base), is_wanted);
         let mut held: BTreeSet<Address> = base.held().into_keys().collect();
-        let trial = Trial::of_block(base, offered.len());
+        let trial = Trial::of_block(base, input.candidates.len());
         loop {
             let missing = missing_in(&trial, &|sender| !held.contains(&sender))?;
             let Err(error) = base.fetch_within(&missing, Duration::from_millis(FORK_BUILD_WAIT_MS))
@@ -153,9 +119,10 @@ impl BlockBuilder {
             if !missing_for(&|_| false)?.is_empty() {
                 return Err(error.into());
             }
-            let senders: BTreeSet<Address> = offered
+            let senders: BTreeSet<Address> = input
+                .candidates
                 .iter()
-                .map(|(_, tx)| tx.signer())
+                .map(|tx| tx.signer())
                 .filter(|sender| !held.contains(sender))
                 .collect();
             let mut lacking = Vec::new();
@@ -172,7 +139,7 @@ impl BlockBuilder {
                 held.insert(sender);
             }
         }
-        offered.retain(|(_, tx)| !held.contains(&tx.signer()));
+        plan.exclude(|tx| held.contains(&tx.signer()), None);
         Ok(())
     }
 }

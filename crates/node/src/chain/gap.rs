@@ -80,9 +80,5 @@ impl Gap {
 
 /// Whether an error means that this member has pruned a block or a state.
 pub(super) fn is_pruned(error: &NodeError) -> bool {
-    matches!(
-        error,
-        NodeError::State(StateError::Pruned { .. })
-            | NodeError::Storage(StorageError::BlockPruned { .. })
-    )
+    matches!(error, NodeError::State(StateError::Pruned { .. }))
 }

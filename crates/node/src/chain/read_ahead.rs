@@ -6,7 +6,7 @@
 use crate::clock::Stopwatch;
 use alloy_consensus::Transaction as _;
 use alloy_primitives::{Address, U256};
-use blockraft_primitives::{StateDiff, StateReader, Transaction};
+use blockraft_primitives::{AdmitBatch, LogEntry, StateDiff, StateReader, Transaction};
 use blockraft_raft::Spawner;
 use blockraft_storage::{Store, page_read_count};
 use parking_lot::Mutex;
@@ -79,10 +79,12 @@ impl ReadAhead {
         self.request(transactions.len(), keys);
     }
 
-    /// Reads the recipients of transactions.
-    pub(super) fn recipients(&self, transactions: &[Transaction]) {
-        let keys = transactions.iter().filter_map(|tx| Some((tx.to()?, None)));
-        self.request(transactions.len(), keys);
+    /// Reads the senders and recipients of the transactions that an entry admits.
+    pub(super) fn entry(&self, entry: &LogEntry) {
+        let LogEntry::Admit(AdmitBatch { transactions }) = entry else { return };
+        self.senders(transactions);
+        let recipients = transactions.iter().filter_map(|tx| Some((tx.to()?, None)));
+        self.request(transactions.len(), recipients);
     }
 
     /// Reads the keys that a block changes.

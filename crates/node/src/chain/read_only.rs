@@ -1,7 +1,7 @@
 //! Read-only chains: imported chains that a cluster must not extend.
 
-use crate::observe::origin::EXTRA_DATA_PREFIX;
 use blockraft_api::{Submission, SubmitError};
+use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use tokio::sync::mpsc;
 
@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 pub fn is_read_only(store: &Store) -> bool {
     let head = store.head();
     let cluster = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
-    !cluster && head.number > 0 && !head.extra_data.starts_with(EXTRA_DATA_PREFIX)
+    !cluster && head.number > 0 && !Origin::is_marked(&head)
 }
 
 /// Refuses every transaction, until all senders are gone.

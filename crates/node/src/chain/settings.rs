@@ -1,41 +1,12 @@
-//! Applies the replicated settings to the state machine and reports the settings in force.
+//! Logs the replicated settings and their changes.
 
-use super::{Chain, Outcome, contracts};
-use blockraft_primitives::{AppliedPosition, ClusterOptions, SettingsContent, SettingsEntry};
-use blockraft_storage::AppliedStep;
-use std::sync::Arc;
+use super::{Chain, contracts};
+use blockraft_primitives::{ClusterOptions, SettingsContent};
 
 impl Chain {
-    /// Returns the time of the last fork that has activated by the wall clock since `since_ms`. On a development chain, the chain's
-    /// own clock must also have reached it, and blocks must be produced automatically.
-    pub(crate) fn fork_begun(&self, since_ms: u64, now_ms: u64) -> Option<u64> {
-        let chain_time = self.store.development().controls.timestamp(now_ms, &self.store.head(), 0);
-        let begun = since_ms / 1000..=chain_time.min(now_ms / 1000);
-        let times = self.store.settings().forks().into_iter();
-        let times = times.filter(|(key, at)| key.ends_with("Time") && begun.contains(at));
-        times.map(|(_, at)| at).max().filter(|_| !self.pace().on_demand)
-    }
-
-    pub(super) fn apply_settings(
-        &self,
-        applied: AppliedPosition,
-        index: u64,
-        entry: &SettingsEntry,
-    ) -> Outcome {
-        // Block building takes the same lock, so a block sees the pool and settings of the same log index.
-        let pool = self.pool.write();
-        let settings = match self.store.settings().apply(entry, index, &self.store.head()) {
-            Ok(settings) => settings,
-            Err(reason) => {
-                tracing::warn!(%reason, "settings entry ignored");
-                self.apply_blank(applied);
-                return Outcome::Block { accepted: false };
-            }
-        };
-        let settings = Some(Arc::new(settings.record().clone()));
-        self.store.apply(AppliedStep { settings, ..AppliedStep::blank(applied) });
-        drop(pool);
-        match &entry.content {
+    /// Logs the content of a settings entry that has been applied.
+    pub(super) fn log_settings_change(&self, content: &SettingsContent) {
+        match content {
             SettingsContent::Change(change) => {
                 let change = serde_json::to_string(change).expect("settings are plain data");
                 tracing::info!(change, "settings changed");
@@ -46,7 +17,6 @@ impl Chain {
             SettingsContent::Genesis(_) => self.report_settings(),
             SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
         }
-        Outcome::Block { accepted: true }
     }
 
     /// Logs the settings in force and any differences from this node's genesis file and flags.
@@ -63,10 +33,10 @@ impl Chain {
         );
         // A flag applies unless an operator has changed that setting.
         let mut flags = holds.clone();
-        if let (Some(block_time_ms), Some(_)) = (self.options.block_time_ms, set.block_time_ms) {
+        if let (Some(block_time_ms), Some(_)) = (self.local.block_time_ms, set.block_time_ms) {
             flags.block_time_ms = block_time_ms;
         }
-        if let (Some(fee_recipient), Some(_)) = (self.options.fee_recipient, set.fee_recipient) {
+        if let (Some(fee_recipient), Some(_)) = (self.local.fee_recipient, set.fee_recipient) {
             flags.fee_recipient = fee_recipient;
         }
         for (source, said) in [("genesis file", own), ("command line", flags)] {

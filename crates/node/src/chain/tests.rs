@@ -1,6 +1,6 @@
 //! Tests of the state machine against a from-scratch root, over random blocks.
 
-use super::{BlockBuilder, BlockOptions, BuildOrder, Chain, Outcome, Proposal, UnappliedBlock};
+use super::{BlockBuilder, BlockOptions, Chain};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope, transaction::Recovered};
 use alloy_genesis::Genesis;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex, keccak256};
@@ -8,10 +8,11 @@ use alloy_signer::SignerSync;
 use alloy_signer_local::PrivateKeySigner;
 use alloy_trie::{TrieAccount, root::state_root_unhashed, root::storage_root_unhashed};
 use blockraft_primitives::{
-    AccountChange, AccountDiff, AccountProof, AdmitBatch, AppliedPosition, ClusterGenesis,
-    LogPosition, MemoryState, StateDiff, Transaction, network,
+    AccountChange, AccountDiff, AccountProof, AdmitBatch, ClusterGenesis, LogPosition, MemoryState,
+    StateDiff, Transaction, network,
 };
 use blockraft_protocol::PendingNonces;
+use blockraft_replica::{BuildOrder, EntryResult, LocalOptions, Origin, Proposal, UnappliedBlock};
 use blockraft_storage::{Identity, LogRecord, Store};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
@@ -108,11 +109,9 @@ pub(crate) fn open(path: &Path) -> Arc<Chain> {
 
 fn open_within(path: &Path, memory_bytes_max: usize) -> (Arc<Chain>, Arc<BlockBuilder>) {
     let store = Store::open(path).unwrap();
-    let options = BlockOptions {
-        fee_recipient: Some(Address::repeat_byte(0xfe)),
-        threads: Some(2),
-        ..BlockOptions::default()
-    };
+    let local =
+        LocalOptions { fee_recipient: Some(Address::repeat_byte(0xfe)), block_time_ms: None };
+    let options = BlockOptions { local, threads: Some(2) };
     super::open(store, options, memory_bytes_max).unwrap()
 }
 
@@ -159,10 +158,9 @@ impl World {
         }
     }
 
-    fn applied(&mut self) -> AppliedPosition {
+    fn next_position(&mut self) -> LogPosition {
         self.index += 1;
-        let position = LogPosition { term: 1, leader: 1, index: self.index };
-        AppliedPosition { position: Some(position), ..self.chain.store.applied() }
+        LogPosition { term: 1, leader: 1, index: self.index }
     }
 
     fn sign(&mut self, to: Address, value: u64, input: Vec<u8>) -> Transaction {
@@ -220,10 +218,10 @@ impl World {
         let count = self.rng.random_range(0..12);
         let transactions = (0..count).map(|_| self.random_transaction()).collect();
         let entry = AdmitBatch { transactions }.encode_entry();
-        let applied = self.applied();
+        let position = self.next_position();
         self.log(&entry);
-        match self.chain.apply(applied, &entry).unwrap() {
-            Outcome::Admitted(verdicts) => {
+        match self.chain.apply(position, &entry).unwrap() {
+            EntryResult::Admitted(verdicts) => {
                 assert!(verdicts.iter().all(Result::is_ok), "{verdicts:?}")
             }
             _ => unreachable!("an Admit entry"),
@@ -237,16 +235,13 @@ impl World {
 
     /// The block after some that are not applied.
     fn build_on(&self, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> Proposal {
-        self.builder.build(&order_on(&self.chain, unapplied, seconds)).unwrap()
+        self.builder.build(&order_on(&self.chain, unapplied, seconds)).unwrap().0
     }
 
     pub(crate) fn apply_block(&mut self, entry: &[u8]) {
-        let applied = self.applied();
+        let position = self.next_position();
         self.log(entry);
-        match self.chain.apply(applied, entry).unwrap() {
-            Outcome::Block { accepted } => assert!(accepted),
-            _ => unreachable!("a Block entry"),
-        }
+        assert!(self.chain.apply(position, entry).unwrap().is_accepted());
         let blockraft_primitives::LogEntry::Block(block) =
             blockraft_primitives::LogEntry::decode(entry).unwrap()
         else {
@@ -274,8 +269,9 @@ fn order_on(chain: &Chain, unapplied: &[Arc<UnappliedBlock>], seconds: u64) -> B
         parent: parent.hash(),
         timestamp: parent.timestamp + seconds,
         now_ms: 1000 * (parent.timestamp + seconds),
-        term: seconds,
-        proposer: seconds,
+        origin: Origin { term: seconds, proposer: seconds },
+        local: chain.local,
+        command_index: 0,
         unapplied: unapplied.to_vec(),
         in_flight: Arc::new(in_flight),
         time_max: None,
@@ -355,8 +351,8 @@ fn admit_many(world: &mut World, count: u64) {
         transactions.push(world.sign(Address::left_padding_from(&[7, n as u8]), 1, Vec::new()));
     }
     let entry = AdmitBatch { transactions }.encode_entry();
-    let applied = world.applied();
-    world.chain.apply(applied, &entry).unwrap();
+    let position = world.next_position();
+    world.chain.apply(position, &entry).unwrap();
 }
 
 #[test]
@@ -416,8 +412,7 @@ fn a_proof_that_is_asked_for_while_blocks_are_applied_is_of_the_block_asked_for(
         for entry in entries.iter().flatten() {
             world.index += 1;
             let position = LogPosition { term: 1, leader: 1, index: world.index };
-            let applied = AppliedPosition { position: Some(position), ..chain.store.applied() };
-            chain.apply(applied, entry).unwrap();
+            chain.apply(position, entry).unwrap();
         }
     });
 }
@@ -427,11 +422,11 @@ fn entries_of(mut world: World, blocks: usize) -> Vec<[Bytes; 2]> {
     let entries = (0..blocks).map(|_| {
         let transactions = (0..4).map(|_| world.random_transaction()).collect();
         let admit = AdmitBatch { transactions }.encode_entry();
-        let applied = world.applied();
-        world.chain.apply(applied, &admit).unwrap();
+        let position = world.next_position();
+        world.chain.apply(position, &admit).unwrap();
         let block = world.build().entry;
-        let applied = world.applied();
-        world.chain.apply(applied, &block).unwrap();
+        let position = world.next_position();
+        world.chain.apply(position, &block).unwrap();
         [admit, block]
     });
     entries.collect()
@@ -574,15 +569,14 @@ fn a_block_is_built_while_its_parent_is_applied_and_proofs_are_made() {
         world.index += 1;
         let position = LogPosition { term: 1, leader: 1, index: world.index };
         let (chain, builder) = (&world.chain, &world.builder);
-        let applied = AppliedPosition { position: Some(position), ..chain.store.applied() };
         proposal = std::thread::scope(|scope| {
-            let built = scope.spawn(|| builder.build(&order).unwrap());
+            let built = scope.spawn(|| builder.build(&order).unwrap().0);
             let proved = scope.spawn(|| {
                 let head = chain.store.head();
                 let proof = chain.prove(head.number, address, &[], &|| false).unwrap();
                 verify(&proof, address, head.state_root);
             });
-            chain.apply(applied, &proposal.entry).unwrap();
+            chain.apply(position, &proposal.entry).unwrap();
             proved.join().unwrap();
             built.join().unwrap()
         });

@@ -5,9 +5,10 @@ use alloy_consensus::{Header, Sealed};
 use blockraft_execution::{
     BlockAttributes, BlockInput, encode_outcomes, execute_share, next_header,
 };
-use blockraft_primitives::{ChainSpec, Settings, StateReader, Transaction};
+use blockraft_primitives::{ChainSpec, StateReader, Transaction};
 use blockraft_protocol::{ExecutorPosition, Fence, PoolWork, Unit, UnitRefusal, UnitWork};
 use blockraft_raft::RaftStatus;
+use blockraft_replica::{Origin, block_attributes};
 
 impl Chain {
     /// This member's position, which decides which units it may do.
@@ -60,7 +61,7 @@ impl BlockBuilder {
                 let transactions = self.find_transactions(work)?;
                 let settings = self.chain.store.settings();
                 let spec = settings.spec();
-                let attributes = self.attributes_of(&settings, fence, work, &parent);
+                let attributes = self.attributes_of(fence, work, &parent);
                 run(&view, spec, &next_header(spec, &parent, &attributes), &transactions)
             }
             UnitWork::Payload(work) => {
@@ -70,18 +71,18 @@ impl BlockBuilder {
         }
     }
 
-    /// The block's attributes as its leader has them. Settings that may differ between members come with the unit.
+    /// Returns the block's attributes as its leader has them. Options that may differ between members come with the unit.
     fn attributes_of(
         &self,
-        settings: &Settings,
         fence: &Fence,
         work: &PoolWork,
         parent: &Sealed<Header>,
     ) -> BlockAttributes {
+        let (chain, origin) = (&*self.chain, Origin { term: fence.term, proposer: fence.leader });
         BlockAttributes {
             fee_recipient: work.fee_recipient,
             gas_limit: work.gas_limit,
-            ..self.attributes(settings, parent, (work.timestamp, fence.term, fence.leader))
+            ..block_attributes(chain, &chain.local, parent, work.timestamp, origin)
         }
     }
 

@@ -16,7 +16,8 @@ use blockraft_primitives::{
     ClusterOptions, ClusterVersion, LogEntry, NodeId, SettingsChange, SettingsContent,
     SettingsEntry, limits::LEADER_WAIT_MS, node_number,
 };
-use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
+use blockraft_raft::{HandlerError, ProposeError};
+use blockraft_replica::EntryResult;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -273,7 +274,7 @@ impl SettingsService {
         let after = self.chain.store.settings().record().index;
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
         let applied = self.peers.raft.propose(entry.into()).await?;
-        Ok(applied == ApplyResponse::Block { accepted: true })
+        Ok(applied.downcast().is_some_and(|result: EntryResult| result.is_accepted()))
     }
 
     async fn show(&self) -> ClusterSettings {

@@ -8,8 +8,9 @@ use super::{
     faults::{Fault, Faults},
     introduction::{Introducer, Introduction, Usage},
 };
-use crate::{error::NodeError, observe::origin::EXTRA_DATA_PREFIX};
+use crate::error::NodeError;
 use blockraft_primitives::{AdmissionId, node_number};
+use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::sleep};
@@ -149,7 +150,7 @@ fn leaderless(rival: u64) -> String {
 /// Whether a cluster has built the chain, so that none of it was imported. The head decides if block 1 is no longer stored.
 pub(crate) fn is_own_chain(store: &Store) -> bool {
     let first = store.header(1).unwrap_or_else(|_| Some(store.head()));
-    first.is_none_or(|first| first.extra_data.starts_with(EXTRA_DATA_PREFIX))
+    first.is_none_or(|first| Origin::is_marked(&first))
 }
 
 #[cfg(test)]

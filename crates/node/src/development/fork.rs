@@ -15,7 +15,8 @@ use blockraft_primitives::{
     limits::{FORK_ENTRY_BYTES, LEADER_WAIT_MS, UPSTREAM_REQUEST_COUNT_MAX},
     node_number,
 };
-use blockraft_raft::{ApplyResponse, HandlerError, RaftNode};
+use blockraft_raft::{HandlerError, RaftNode};
+use blockraft_replica::EntryResult;
 use blockraft_storage::{Store, transfer};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -161,8 +162,8 @@ async fn log(mut values: Vec<BaseValue>, origin_tag: BaseValue, peers: &Peers) {
 }
 
 async fn propose(raft: &RaftNode, values: Vec<BaseValue>) -> Option<u64> {
-    match raft.propose(LogEntry::BaseValues(values).encode().into()).await {
-        Ok(ApplyResponse::Answer(index)) => wire::from_json(&index).ok(),
+    match raft.propose(LogEntry::BaseValues(values).encode().into()).await.ok()?.downcast()? {
+        EntryResult::Accepted { index } => Some(index),
         _ => None,
     }
 }

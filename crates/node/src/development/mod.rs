@@ -15,7 +15,8 @@ use blockraft_primitives::{
     DevelopmentCommand, DevelopmentEntry, DevelopmentOutcome, DevelopmentReply, LogEntry,
     limits::{DEVELOPMENT_UNWOUND_BLOCK_COUNT_MAX, LEADER_WAIT_MS},
 };
-use blockraft_raft::{ApplyResponse, HandlerError, ProposeError};
+use blockraft_raft::{HandlerError, Output, ProposeError};
+use blockraft_replica::{EntryResult, Tip, unwind_refusal};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
@@ -113,7 +114,7 @@ impl DevelopmentService {
             return Answer::NotLeader;
         }
         let (now_ms, command) = (self.clock.now().unix_ms, self.with_history(command));
-        let refusal = || self.chain.too_far_back(&command, 0);
+        let refusal = || unwind_refusal(&*self.chain, &command);
         // A member of an earlier release would fail on the entry. The barrier confirms that this member leads and is up to date.
         if refusal().is_some() {
             if self.peers.raft.barrier().await.is_err() {
@@ -126,10 +127,8 @@ impl DevelopmentService {
             }
         }
         let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command })).encode();
-        match self.peers.raft.propose(entry.into()).await {
-            Ok(ApplyResponse::Answer(reply)) => {
-                serde_json::from_slice(&reply).map_or(Answer::Unknown, Answer::Applied)
-            }
+        match self.peers.raft.propose(entry.into()).await.map(Output::downcast) {
+            Ok(Some(EntryResult::Development(reply))) => Answer::Applied(reply),
             Err(ProposeError::NotLeader { .. }) => Answer::NotLeader,
             Ok(_) | Err(_) => Answer::Unknown,
         }
@@ -156,8 +155,8 @@ impl DevelopmentService {
         applied.map_err(|_| DevelopmentError::Behind)?;
         // A revert cancels the requested blocks, so the head may never reach `until`.
         let is_mining = || {
-            let tip = self.chain.tip();
-            tip.header.number < until && tip.owed > 0
+            let tip = Tip::of(&*self.chain);
+            tip.header.number < until && tip.requested_blocks > 0
         };
         while is_mining() {
             if !matches!(timeout(STANDSTILL, progress.changed()).await, Ok(Ok(()))) {

@@ -5,6 +5,7 @@ use alloy_consensus::{Header, Sealed};
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{Account, StateError, StateReader};
 use blockraft_protocol::{Branch, Candidate};
+use blockraft_replica::ReplicaError;
 use blockraft_storage::StateView;
 
 /// The committed state at the branch's ancestor, read through the payloads' diffs.
@@ -60,6 +61,7 @@ pub(super) fn tip_header(chain: &Chain, branch: &Branch) -> Result<Sealed<Header
         return Ok(payload.header.clone());
     }
     let (number, expected) = branch.ancestor;
-    let moved = || NodeError::HeadMoved { got: chain.store.head().hash(), expected };
+    let moved =
+        || NodeError::Replica(ReplicaError::HeadMoved { got: chain.store.head().hash(), expected });
     chain.store.header(number)?.filter(|header| header.hash() == expected).ok_or_else(moved)
 }

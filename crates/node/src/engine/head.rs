@@ -12,6 +12,7 @@ use blockraft_primitives::{
     limits::{BLOCK_ENTRY_BYTES_MAX, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, HeadGoal, HeadPlan, plan_head};
+use blockraft_replica::ReplicaError;
 use tokio::time::Instant;
 
 /// A change of the head that is due.
@@ -75,7 +76,7 @@ impl Engine {
             }
             let parent = match tip_header(&self.chain, &branch) {
                 Ok(header) => header,
-                Err(NodeError::HeadMoved { .. }) => continue,
+                Err(NodeError::Replica(ReplicaError::HeadMoved { .. })) => continue,
                 Err(error) => return Err(internal(error)),
             };
             let is_valid = |request: &&PayloadRequest| request.timestamp > parent.timestamp;

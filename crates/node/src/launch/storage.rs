@@ -10,6 +10,7 @@ use crate::{
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
 use blockraft_raft::Spawner;
+use blockraft_replica::LocalOptions;
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
@@ -56,8 +57,10 @@ pub(super) async fn open(
             );
         }
         let block_options = BlockOptions {
-            block_time_ms: config.blocks.block_time_ms,
-            fee_recipient: config.blocks.fee_recipient,
+            local: LocalOptions {
+                block_time_ms: config.blocks.block_time_ms,
+                fee_recipient: config.blocks.fee_recipient,
+            },
             threads: config.blocks.threads,
         };
         if config.rpc.test_key.is_some() && chain_mode(&config, &store) != ChainMode::Development {

@@ -16,7 +16,7 @@ use crate::{
     blocks::{
         executor::{Executor, ExecutorHandle},
         gateway::Gateway,
-        producer::{Producer, ProducerHandle},
+        producer::{ProducerHandle, ProducerTask},
         trusted_setup,
     },
     chain::{BlockBuilder, Chain, ChainMode, persister::Persistence, read_only},
@@ -336,7 +336,7 @@ impl Launcher<'_> {
     /// Starts the task that admits transactions and builds blocks while this node leads.
     fn start_producer(&self, fitness: &Arc<Fitness>) -> ProducerHandle {
         let (handle, queue) = ProducerHandle::channel();
-        let producer = Producer::new(
+        let producer = ProducerTask::new(
             self.builder.clone(),
             self.peers.raft.clone(),
             self.peers.own_id(),

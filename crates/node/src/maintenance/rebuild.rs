@@ -5,6 +5,7 @@ use crate::error::NodeError;
 use alloy_consensus::Header;
 use blockraft_execution::execute_block;
 use blockraft_primitives::{LogEntry, SealedBlock, StateDiff};
+use blockraft_replica::ReplicaError;
 use blockraft_storage::transfer;
 use serde::Serialize;
 use std::{
@@ -233,7 +234,7 @@ fn blocks_in(index: u64, record: &bytes::Bytes) -> Result<Vec<(Header, StateDiff
     let entry = blockraft_raft::application_entry(record)
         .map_err(|source| NodeError::LogRecord { index, source })?;
     let Some(entry) = entry else { return Ok(Vec::new()) };
-    Ok(match LogEntry::decode(&entry)? {
+    Ok(match LogEntry::decode(&entry).map_err(ReplicaError::from)? {
         LogEntry::Block(entry) => vec![(entry.header, Arc::unwrap_or_clone(entry.diff))],
         LogEntry::Payload(entry) => vec![(entry.header, entry.diff)],
         LogEntry::NewHead(entry) => {

@@ -1,7 +1,6 @@
 //! Metrics and timelines recorded by the other modules.
 
 pub(crate) mod dispatch;
-pub(crate) mod origin;
 pub(crate) mod shared_work;
 pub(crate) mod telemetry;
 pub(crate) mod timeline;

@@ -7,10 +7,7 @@ mod report;
 
 use crate::{
     clock::MicroClock,
-    observe::{
-        dispatch::{Dispatch, PlannedMap},
-        origin::origin_of,
-    },
+    observe::dispatch::{Dispatch, PlannedMap},
 };
 use alloy_primitives::{B256, map::B256Map};
 use blockraft_api::{LocalReason, StageTimes, TxTimeline};
@@ -20,6 +17,7 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::PartitionId;
+use blockraft_replica::Origin;
 use parking_lot::Mutex;
 use report::Elections;
 use std::{
@@ -238,7 +236,7 @@ impl Timelines {
             let known = self.arrivals.lock();
             block.transactions.iter().map(|tx| known.get(tx.tx_hash())).collect()
         };
-        let origin = origin_of(&block.header);
+        let origin = Origin::of(&block.header);
         // This node may have executed another block on the same parent.
         let dispatch = self.take_dispatch(block.header.parent_hash).filter(|dispatch| {
             (build.is_some() || origin.is_none())
@@ -257,8 +255,8 @@ impl Timelines {
             timestamp: block.header.timestamp,
             gas_used: block.header.gas_used,
             gas_limit: block.header.gas_limit,
-            builder: origin.map(|(_, builder)| builder),
-            term: origin.map(|(term, _)| term),
+            builder: origin.map(|origin| origin.proposer),
+            term: origin.map(|origin| origin.term),
             dispatch,
             build,
             committed,
@@ -363,7 +361,6 @@ fn record_stages(build: &BuildStages, committed: Micros) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::origin::extra_data;
     use alloy_consensus::{Signed, TxEnvelope, TxLegacy, transaction::Recovered};
     use alloy_primitives::{Address, Signature};
     use std::sync::Arc;
@@ -380,7 +377,8 @@ mod tests {
         term: Option<u64>,
         transactions: Vec<Transaction>,
     ) -> SealedBlock {
-        let extra_data = term.map_or_else(Default::default, |term| extra_data(term, 1));
+        let extra_data =
+            term.map_or_else(Default::default, |term| Origin { term, proposer: 1 }.extra_data());
         let header = alloy_consensus::Header { number, extra_data, ..Default::default() };
         SealedBlock {
             header: alloy_consensus::Sealable::seal_slow(header),

@@ -8,8 +8,9 @@ use blockraft_primitives::{
     node_number,
 };
 use blockraft_protocol::{PoolError, Refusal, Request, Response};
-use blockraft_raft::{ApplyResponse, BarrierError, Plane, ProposeError, RaftNode};
+use blockraft_raft::{BarrierError, Plane, ProposeError, RaftNode};
 use blockraft_recovery::SignedHash;
+use blockraft_replica::EntryResult;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use std::time::Duration;
@@ -137,9 +138,9 @@ pub(crate) async fn barrier_here(raft: &RaftNode) -> Response {
 /// Serves [`Request::Propose`] on this node.
 pub(crate) async fn propose_here(raft: &RaftNode, entry: Bytes) -> Response {
     match raft.propose(entry).await {
-        Ok(applied) => {
-            Response::Proposed { accepted: applied == ApplyResponse::Block { accepted: true } }
-        }
+        Ok(applied) => Response::Proposed {
+            accepted: applied.downcast().is_some_and(|result: EntryResult| result.is_accepted()),
+        },
         Err(ProposeError::NotLeader { leader }) => Response::Refused(Refusal::NotLeader { leader }),
         Err(_) => Response::Refused(Refusal::OutcomeUnknown),
     }

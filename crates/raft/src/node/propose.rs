@@ -2,7 +2,7 @@
 
 use super::RaftNode;
 use crate::{
-    ApplyResponse, BarrierError, ProposeError, metric,
+    BarrierError, Output, ProposeError, metric,
     types::{EntryData, TypeConfig},
 };
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use std::{
 /// A proposal that Raft has accepted; resolves when the entry is applied here or abandoned.
 #[must_use = "a proposal's outcome tells whether it was committed"]
 pub struct Proposal {
-    outcome: BoxFuture<'static, Result<ApplyResponse, ProposeError>>,
+    outcome: BoxFuture<'static, Result<Output, ProposeError>>,
 }
 
 impl fmt::Debug for Proposal {
@@ -33,7 +33,7 @@ impl fmt::Debug for Proposal {
 }
 
 impl Future for Proposal {
-    type Output = Result<ApplyResponse, ProposeError>;
+    type Output = Result<Output, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.outcome.poll_unpin(cx)
@@ -44,7 +44,7 @@ impl RaftNode {
     /// Proposes an entry and waits until it was committed and applied here. No deadline: a leader
     /// that lost its quorum keeps a proposal that it took until the quorum is back or another leads.
     /// A caller that gives up must count the outcome as unknown.
-    pub async fn propose(&self, entry: Bytes) -> Result<ApplyResponse, ProposeError> {
+    pub async fn propose(&self, entry: Bytes) -> Result<Output, ProposeError> {
         self.propose_ff(entry).await?.await
     }
 

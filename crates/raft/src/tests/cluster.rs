@@ -2,7 +2,7 @@
 
 use super::harness::{Echo, TestNode, applied, cluster, config, item, leader, members};
 use crate::{
-    ApplyResponse, Plane, ProposeError, RaftConfig, RaftStatus, Role,
+    Plane, ProposeError, RaftConfig, RaftStatus, Role,
     network::{APPEND, encode_append},
     types::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote},
 };
@@ -21,7 +21,7 @@ async fn propose_all(node: &TestNode, range: std::ops::Range<u64>) {
         proposals.push(node.raft.propose_ff(item(n)).await.unwrap());
     }
     for (n, proposal) in range.zip(proposals) {
-        assert_eq!(proposal.await, Ok(ApplyResponse::Admit(item(n))));
+        assert_eq!(proposal.await.unwrap().downcast(), Some(item(n)));
     }
 }
 
@@ -259,7 +259,7 @@ async fn follower_refuses_proposals_and_names_the_leader() {
     let leader = leader(&nodes).await;
     let follower = nodes.values().find(|node| node.id != leader).unwrap();
     let refused = follower.raft.propose(item(0)).await;
-    assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(leader) }));
+    assert_eq!(refused.map(drop), Err(ProposeError::NotLeader { leader: Some(leader) }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,7 +272,7 @@ async fn large_entries_are_replicated_within_the_byte_limit() {
         proposals.push(nodes[&leader].raft.propose_ff(large.clone()).await.unwrap());
     }
     for proposal in proposals {
-        assert_eq!(proposal.await, Ok(ApplyResponse::Admit(large.clone())));
+        assert_eq!(proposal.await.unwrap().downcast(), Some(large.clone()));
     }
     let last = nodes[&leader].raft.barrier().await.unwrap();
     applied(&nodes, last).await;

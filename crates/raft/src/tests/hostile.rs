@@ -1,7 +1,7 @@
 //! Malformed network input on the Raft port does not harm the cluster.
 
 use super::harness::{CLUSTER, TestNode, cluster, config, item, leader};
-use crate::{ApplyResponse, PROTOCOL_VERSION};
+use crate::PROTOCOL_VERSION;
 use blockraft_primitives::limits;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -76,6 +76,6 @@ async fn garbage_strangers_and_giant_frames_harm_nothing() {
         }
     }
 
-    assert_eq!(node.raft.propose(item(1)).await, Ok(ApplyResponse::Admit(item(1))));
+    assert_eq!(node.raft.propose(item(1)).await.unwrap().downcast(), Some(item(1)));
     assert_eq!(node.raft.status().borrow().leader, Some(leader));
 }

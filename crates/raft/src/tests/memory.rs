@@ -1,7 +1,7 @@
 //! A correct in-memory application, and a log device with fault injection.
 
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, LogDevice, Payload,
+    Application, ApplicationError, AppliedEntry, HandlerError, LogDevice, Output, Payload,
     PulledState,
 };
 use blockraft_primitives::{AppliedPosition, NodeId};
@@ -89,7 +89,7 @@ impl Application for MemoryApplication {
         self.live.lock().applied.clone()
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError> {
+    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError> {
         if self.broken.load(Ordering::Relaxed) {
             return Err(ApplicationError::new("apply", "broken on purpose"));
         }
@@ -101,14 +101,14 @@ impl Application for MemoryApplication {
             }
             live.applied.position = Some(entry.position);
             responses.push(match entry.payload {
-                Payload::Blank => ApplyResponse::None,
+                Payload::Blank => Output::default(),
                 Payload::Membership(bytes) => {
                     live.applied.membership = bytes;
-                    ApplyResponse::None
+                    Output::default()
                 }
                 Payload::Entry(bytes) => {
                     live.items.push(bytes.clone());
-                    ApplyResponse::Admit(bytes)
+                    Output::new(bytes)
                 }
             });
             if self.gaps || entry.position.index % WRITE_BEHIND == 0 {

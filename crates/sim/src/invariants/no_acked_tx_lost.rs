@@ -1,5 +1,6 @@
 //! An acknowledged transaction ends up in exactly one block, or stays in every pool. The only exceptions are recorded
-//! ones: it was replaced by its sender, its nonce was used by another transaction, or a block dropped it.
+//! ones: it was replaced by its sender, its nonce was used by another transaction, a block dropped it, it was evicted, or
+//! a test method reverted it.
 //!
 //! Resubmission is idempotent on any node: a transaction that was acknowledged and included is never rejected later.
 
@@ -24,7 +25,7 @@ impl Invariant for NoAckedTxLost {
             Fact::Acked { hash } => {
                 self.acked.insert(*hash);
             }
-            Fact::Replaced { hash } | Fact::Dropped { hash } => {
+            Fact::Departed { hash } => {
                 self.excused.insert(*hash);
             }
             Fact::Refused { hash, error } if self.acked.contains(hash) => {
@@ -33,7 +34,7 @@ impl Invariant for NoAckedTxLost {
             Fact::End(end) => {
                 let Some(chain) = end.nodes.first() else { return Ok(()) };
                 let mut included = BTreeMap::<B256, u64>::new();
-                for tx in chain.blocks.iter().flat_map(|block| &block.transactions) {
+                for tx in chain.ledger.blocks.iter().flat_map(|block| &block.transactions) {
                     *included.entry(*tx.tx_hash()).or_default() += 1;
                 }
                 for hash in &self.acked {

@@ -11,17 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct OneBlockAtAHeight {
-    /// Block hashes by log index of the last revert, and height.
+    /// Block hashes by log index of the last test method, and height.
     blocks: BTreeMap<(u64, u64), B256>,
-    /// Parents of blocks that were left out because the parent was not applied yet, with the index of the last revert.
+    /// Parents of blocks that were left out because the parent was not applied yet, with the index of the last test method.
     missing: BTreeSet<(u64, B256)>,
-    /// Outdated blocks and their proposed descendants.
+    /// Outdated or refused blocks, and their proposed descendants.
     outdated: BTreeSet<B256>,
 }
 
 impl OneBlockAtAHeight {
-    fn compare(&mut self, turn: u64, number: u64, hash: B256) -> Result<(), String> {
-        let first = *self.blocks.entry((turn, number)).or_insert(hash);
+    fn compare(&mut self, epoch: u64, number: u64, hash: B256) -> Result<(), String> {
+        let first = *self.blocks.entry((epoch, number)).or_insert(hash);
         if first == hash {
             return Ok(());
         }
@@ -36,17 +36,17 @@ impl Invariant for OneBlockAtAHeight {
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
-            Fact::BlockApplied { block, turn, .. }
-                if self.missing.contains(&(turn, block.hash())) =>
+            Fact::BlockApplied { block, epoch, .. }
+                if self.missing.contains(&(epoch, block.hash())) =>
             {
                 let (number, hash) = (block.number(), block.hash());
                 Err(format!("a block was proposed before block {number} ({hash}), its parent"))
             }
-            Fact::BlockApplied { block, turn, .. } => {
-                self.compare(turn, block.number(), block.hash())
+            Fact::BlockApplied { block, epoch, .. } => {
+                self.compare(epoch, block.number(), block.hash())
             }
-            Fact::At { turn, head: (number, hash), .. } => self.compare(turn, number, hash),
-            Fact::BlockOutdated { hash } => {
+            Fact::At { epoch, head: (number, hash), .. } => self.compare(epoch, number, hash),
+            Fact::BlockOutdated { hash } | Fact::BlockRefused { hash, .. } => {
                 self.outdated.insert(hash);
                 Ok(())
             }
@@ -55,17 +55,13 @@ impl Invariant for OneBlockAtAHeight {
                 Ok(())
             }
             // A block that was built before an election and proposed after it is left out by design.
-            Fact::BlockLeftOut { turn, number, hash, parent, built_in_term, logged_in_term }
-                if built_in_term == logged_in_term =>
-            {
-                if number.checked_sub(1).and_then(|n| self.blocks.get(&(turn, n))) != Some(&parent)
+            Fact::BlockLeftOut { epoch, number, hash, parent, is_of_its_term: true } => {
+                if number.checked_sub(1).and_then(|n| self.blocks.get(&(epoch, n))) != Some(&parent)
                 {
-                    self.missing.insert((turn, parent));
+                    self.missing.insert((epoch, parent));
                     return Ok(());
                 }
-                Err(format!(
-                    "a second block {number} ({hash}) was proposed in term {logged_in_term}"
-                ))
+                Err(format!("a second block {number} ({hash}) was proposed in one term"))
             }
             _ => Ok(()),
         }

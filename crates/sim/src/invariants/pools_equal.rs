@@ -3,6 +3,7 @@
 
 use super::{Fact, Invariant};
 use blockraft_protocol::Pool;
+use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -60,8 +61,8 @@ impl Invariant for PoolsEqual {
             }
             Fact::End(end) => {
                 for pair in end.nodes.windows(2) {
-                    if pair[0].position == pair[1].position && pair[0].pool != pair[1].pool {
-                        return Err(format!("pools differ at {:?}", pair[0].position));
+                    if pair[0].index() == pair[1].index() && *pair[0].pool() != *pair[1].pool() {
+                        return Err(format!("pools differ at index {}", pair[0].index()));
                     }
                 }
             }

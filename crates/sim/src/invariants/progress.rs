@@ -3,6 +3,7 @@
 //! unwound block; the next election would hide that, so it is checked at once.
 
 use super::{Fact, Invariant};
+use blockraft_replica::ChainView;
 use std::collections::BTreeMap;
 
 /// Number of builds that may fail at one head: those that were started before the head changed.
@@ -10,7 +11,7 @@ const FAILED_BUILDS_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Failure counts by term, log index of the last revert, and height.
+    /// Failure counts by term, log index of the last test method, and height.
     failed_builds: BTreeMap<(u64, u64, u64), u32>,
 }
 
@@ -20,11 +21,11 @@ impl Invariant for Progress {
     }
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        if let Fact::BuildFailed { term, turn: turn @ 1.., height } = *fact {
-            let count = self.failed_builds.entry((term, turn, height)).or_default();
+        if let Fact::BuildFailed { term, epoch: epoch @ 1.., height } = *fact {
+            let count = self.failed_builds.entry((term, epoch, height)).or_default();
             *count += 1;
             if *count > FAILED_BUILDS_MAX {
-                return Err(format!("no block is built on {height} after the revert at {turn}"));
+                return Err(format!("no block is built on {height} after the revert at {epoch}"));
             }
         }
         let Fact::End(end) = fact else { return Ok(()) };
@@ -39,19 +40,20 @@ impl Invariant for Progress {
                     head.number, first.number
                 ));
             }
-            if chain.history.applied_count <= end.blocks_after_faults {
+            if chain.ledger.appended_count <= end.blocks_after_faults {
                 return Err(format!("no block after the first {}", end.blocks_after_faults));
             }
             for (sender, planned_nonces) in &end.planned_nonces {
-                let nonce = chain.state.accounts.get(sender).map_or(0, |account| account.nonce);
+                let nonce =
+                    chain.ledger.state.accounts.get(sender).map_or(0, |account| account.nonce);
                 if nonce != *planned_nonces {
                     return Err(format!(
                         "{sender} has used nonces to {nonce}, not {planned_nonces}"
                     ));
                 }
             }
-            if chain.pool.status() != (0, 0) {
-                return Err(format!("node {node}: the pool still has {:?}", chain.pool.status()));
+            if chain.pool().status() != (0, 0) {
+                return Err(format!("node {node}: the pool still has {:?}", chain.pool().status()));
             }
         }
         Ok(())

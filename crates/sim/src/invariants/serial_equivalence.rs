@@ -18,7 +18,7 @@ impl Invariant for SerialEquivalence {
         let Fact::End(end) = fact else { return Ok(()) };
         let state = replay(end)?;
         for (node, chain) in end.nodes.iter().enumerate() {
-            if chain.state != state {
+            if *chain.ledger.state != state {
                 return Err(format!("node {node}: the state is not that of serial execution"));
             }
         }
@@ -33,7 +33,7 @@ fn replay(end: &FinalState<'_>) -> Result<MemoryState, String> {
     state.apply(&allocation);
     state.block_hashes.insert(0, end.genesis.hash());
     trie.update(&allocation);
-    for block in end.nodes.first().into_iter().flat_map(|node| &node.blocks) {
+    for block in end.nodes.first().into_iter().flat_map(|node| &node.ledger.blocks) {
         let number = block.number();
         let executed =
             execute_block(&end.genesis.spec, &state, &block.header, &block.transactions, &[], &[])

@@ -31,6 +31,7 @@ fn every_invariant_holds_for_every_seed() {
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
     let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
+    let (mut evicted, mut refused) = (0, 0);
     let mut first_failure = None;
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
@@ -44,13 +45,15 @@ fn every_invariant_holds_for_every_seed() {
         terms += outcome.summary.terms;
         unwound += outcome.summary.unwound;
         repeated += outcome.summary.repeated;
+        evicted += outcome.summary.evicted as u64;
+        refused += outcome.summary.refused as u64;
         wipes += outcome.summary.wipes;
         wrong_clocks += outcome.summary.wrong_clocks;
     }
     eprintln!(
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
          {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong, \
-         {unwound} blocks unwound, {repeated} repeated"
+         {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted"
     );
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
@@ -58,6 +61,7 @@ fn every_invariant_holds_for_every_seed() {
     // Check that the runs actually exercised the faults.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
+    assert!(evicted > count && refused > count / 4);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 

@@ -2,12 +2,13 @@
 //! trie.
 
 use super::{DEPLOYER, INIT, RUNTIME, World, open, root_from_scratch};
-use crate::chain::{Chain, Outcome};
+use crate::chain::Chain;
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use blockraft_primitives::{
-    AccountEdit, AdmitBatch, AppliedPosition, Control, DevelopmentCommand as Command,
-    DevelopmentEntry, DevelopmentOutcome, LogEntry, SettingsContent, SettingsEntry, StateReader,
+    AccountEdit, AdmitBatch, Control, DevelopmentCommand as Command, DevelopmentEntry,
+    DevelopmentOutcome, LogEntry, SettingsContent, SettingsEntry, StateReader,
 };
+use blockraft_replica::EntryResult;
 use blockraft_storage::{Sealing, Store, StoreOptions};
 use rand::{Rng, seq::IndexedRandom};
 use std::{path::Path, sync::Arc};
@@ -38,16 +39,14 @@ impl Cluster {
         options.development = true;
         let entry = SettingsEntry { after: 0, content: SettingsContent::Genesis(options) };
         let outcome = self.apply(&LogEntry::Settings(Box::new(entry)).encode());
-        assert!(matches!(outcome, Outcome::Block { accepted: true }));
+        assert!(outcome.is_accepted());
     }
 
     /// Applies an entry on both members.
-    fn apply(&mut self, entry: &[u8]) -> Outcome {
-        let applied = self.world.applied();
-        let position = applied.position;
-        let outcome = self.world.chain.apply(applied, entry).unwrap();
-        let applied = AppliedPosition { position, ..self.follower.store.applied() };
-        let same = self.follower.apply(applied, entry).unwrap();
+    fn apply(&mut self, entry: &[u8]) -> EntryResult {
+        let position = self.world.next_position();
+        let outcome = self.world.chain.apply(position, entry).unwrap();
+        let same = self.follower.apply(position, entry).unwrap();
         assert_eq!(format!("{outcome:?}"), format!("{same:?}"));
         outcome
     }
@@ -56,7 +55,7 @@ impl Cluster {
         let now_ms = 1000 * self.world.chain.store.head().timestamp;
         let entry = LogEntry::Development(Box::new(DevelopmentEntry { now_ms, command }));
         match self.apply(&entry.encode()) {
-            Outcome::Developed(reply) => reply.outcome,
+            EntryResult::Development(reply) => reply.outcome,
             other => unreachable!("{other:?}"),
         }
     }
@@ -85,10 +84,7 @@ impl Cluster {
             let command = self.random_edit();
             self.command(command);
         }
-        match self.apply(&proposal.entry) {
-            Outcome::Block { accepted } => assert_eq!(accepted, !is_late),
-            other => unreachable!("{other:?}"),
-        }
+        assert_eq!(self.apply(&proposal.entry).is_accepted(), !is_late);
         self.blocks += usize::from(!is_late);
         self.refused_blocks += usize::from(is_late);
         if !is_late && self.world.rng.random_range(0..4) == 0 {

@@ -13,14 +13,14 @@ fn a_block_is_cut_below_the_limit_of_an_entry() {
     let whole = world.build();
     let all = whole.content.transactions.len();
     let limit = usize::midpoint(empty, whole.entry.len());
-    Arc::get_mut(&mut world.builder).unwrap().entry_bytes_max = limit;
+    Arc::get_mut(&mut world.builder).unwrap().limits.entry_bytes_max = limit;
     let cut = world.build();
     assert!(cut.entry.len() <= limit);
     assert!((1..all).contains(&cut.content.transactions.len()));
     world.apply_block(&cut.entry);
 
     // No transaction fits: each leaves the pool with a block of its own, and the chain keeps advancing.
-    Arc::get_mut(&mut world.builder).unwrap().entry_bytes_max = empty;
+    Arc::get_mut(&mut world.builder).unwrap().limits.entry_bytes_max = empty;
     while world.chain.pool.read().status().0 > 0 {
         let proposal = world.build();
         assert_eq!((proposal.content.transactions.len(), proposal.content.dropped.len()), (0, 1));
@@ -37,7 +37,7 @@ fn a_block_is_cut_until_its_receipts_fit_into_a_response_but_keeps_one_transacti
         world.admit_some();
     }
     for (limit, counts) in [(12_000, 2..=10), (0, 1..=1)] {
-        Arc::get_mut(&mut world.builder).unwrap().receipts_bytes_max = limit;
+        Arc::get_mut(&mut world.builder).unwrap().limits.receipts_bytes_max = limit;
         let count = world.build().content.transactions.len();
         assert!(counts.contains(&count), "{count} within {limit} bytes");
     }

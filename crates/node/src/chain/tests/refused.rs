@@ -5,11 +5,11 @@ use blockraft_primitives::{
     AdmissionId, BlockEntry, ClusterVersion, LogEntry, SettingsChange, SettingsContent,
     SettingsEntry,
 };
+use blockraft_replica::{BlockFault, Rejection};
 
 fn is_accepted(world: &mut World, entry: &[u8]) -> bool {
-    let applied = world.applied();
-    let outcome = world.chain.apply(applied, entry).unwrap();
-    matches!(outcome, Outcome::Block { accepted: true })
+    let position = world.next_position();
+    world.chain.apply(position, entry).unwrap().is_accepted()
 }
 
 fn set(world: &mut World, content: SettingsContent) {
@@ -46,9 +46,12 @@ fn a_block_that_breaks_the_settings_or_the_forks_is_refused() {
     for (row, edit) in edits.into_iter().enumerate() {
         let mut block = BlockEntry::clone(&proposal.content);
         edit(&mut block);
-        let head = world.chain.store.head();
-        assert!(world.chain.check_block(&world.chain.store.settings(), &head, &block).is_err());
-        assert!(!is_accepted(&mut world, &block.encode_entry()), "row {row}");
+        let position = world.next_position();
+        let result = world.chain.apply(position, &block.encode_entry()).unwrap();
+        let EntryResult::Rejected(Rejection::Invalid { fault, .. }) = result else {
+            panic!("row {row}: {result:?}")
+        };
+        assert!(matches!(fault, BlockFault::Header(_) | BlockFault::Pool(_)), "row {row}: {fault}");
     }
     assert!(!is_accepted(&mut world, &proposal.entry[..proposal.entry.len() / 2]));
     world.apply_block(&proposal.entry);
@@ -96,8 +99,8 @@ fn an_entry_of_a_newer_release_is_never_skipped() {
     let mut world = World::new(&dir.path().join("data"), &[("shanghai", 0)], 1);
     let setting = b"\x04\x05{\"after\":0,\"content\":{\"change\":{\"later\":1}}}";
     for entry in [&[99, 1][..], &[4, 99], setting] {
-        let applied = world.applied();
-        let error = world.chain.apply(applied, entry).unwrap_err().to_string();
+        let position = world.next_position();
+        let error = world.chain.apply(position, entry).unwrap_err().to_string();
         assert!(error.contains("may need a newer release"), "{error}");
     }
 }

@@ -11,15 +11,13 @@ use super::{
     past::{LazyPool, PastTries},
     undo::{removes_unnamed_storage, values_at},
 };
-use crate::{
-    chain::unapplied::{UnappliedBlock, above_head},
-    error::NodeError,
-};
+use crate::error::NodeError;
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use blockraft_primitives::{
     DiffIndex, DiffLayer, LayeredState, StateDiff, StateError, limits::ENGINE_PAYLOAD_KEY_COUNT_MAX,
 };
+use blockraft_replica::{UnappliedBlock, above_head};
 use blockraft_storage::Store;
 use blockraft_trie::{StateTrie, SubtrieRoot};
 use parking_lot::{Condvar, Mutex, MutexGuard};

@@ -7,7 +7,7 @@ use super::{
     rng,
 };
 use crate::{
-    Application, ApplicationError, AppliedEntry, ApplyResponse, HandlerError, Payload,
+    Application, ApplicationError, AppliedEntry, HandlerError, Output, Payload,
     codec::{decode, encode},
 };
 use blockraft_primitives::{AppliedPosition, NodeId};
@@ -115,9 +115,9 @@ impl Application for Ledger {
         self.0.lock().live.applied.clone()
     }
 
-    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<ApplyResponse>, ApplicationError> {
+    fn apply(&self, entries: Vec<AppliedEntry>) -> Result<Vec<Output>, ApplicationError> {
         let Store { live, durable, .. } = &mut *self.0.lock();
-        let responses = vec![ApplyResponse::None; entries.len()];
+        let responses = entries.iter().map(|_| Output::default()).collect();
         for AppliedEntry { position, payload } in entries {
             assert_eq!(position.index, live.items.len() as u64, "entries are contiguous");
             let mut item = Item { term: position.term, write: None };

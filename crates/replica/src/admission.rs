@@ -1,0 +1,95 @@
+//! Checks transactions against the pool and the head's state.
+
+use crate::{
+    ChainView, Mutant, admission_rules,
+    step::PoolUpdate,
+    view::{head_state, with_accounts},
+};
+use alloy_consensus::Transaction as _;
+use alloy_eips::eip7702::constants::EIP7702_DELEGATION_DESIGNATOR;
+use alloy_primitives::{
+    B256,
+    map::{AddressMap, Entry},
+};
+use blockraft_primitives::{Account, AdmitBatch, PoolRecord, StateError, StateReader, Transaction};
+use blockraft_protocol::{Pool, PrecheckedBatch};
+
+/// Rebuilds the pool from the records that were stored with the applied position.
+pub fn restore_pool(
+    chain: &impl ChainView,
+    mut records: Vec<PoolRecord>,
+) -> Result<Pool, StateError> {
+    if chain.mutant() == Some(Mutant::PoolNotRestored) {
+        records.clear();
+    }
+    let next_id = chain.applied().next_admission;
+    with_accounts(&head_state(chain)?, |account_of| Pool::restore(records, next_id, account_of))
+}
+
+/// Separates the transactions that the pool would certainly refuse from those that the leader proposes.
+pub fn precheck(
+    chain: &impl ChainView,
+    transactions: Vec<Transaction>,
+) -> Result<PrecheckedBatch, StateError> {
+    let (state, rules) = (head_state(chain)?, admission_rules(chain));
+    let accounts = senders_of(&state, &transactions)?;
+    // If the code cannot be read here, execution checks the sender instead.
+    let is_contract = |account: &Account| {
+        !rules.chain.any_sender
+            && state.code(account.code_hash).is_ok_and(|code| !is_delegation(&code))
+    };
+    Ok(chain.pool().precheck(transactions, |sender| accounts[&sender], is_contract, &rules))
+}
+
+/// Reads what the pool needs to admit a committed batch.
+pub(crate) fn prepare(chain: &impl ChainView, batch: AdmitBatch) -> Result<PoolUpdate, StateError> {
+    let accounts = senders_of(&head_state(chain)?, &batch.transactions)?;
+    Ok(PoolUpdate::Admit { batch, accounts, rules: admission_rules(chain) })
+}
+
+/// Returns whether the transaction is in the pool or in a block.
+pub fn is_known(chain: &impl ChainView, hash: &B256) -> bool {
+    let is_pooled = chain.pool().by_hash(hash).is_some();
+    is_pooled || chain.is_included(hash)
+}
+
+/// Returns [`is_known`] for each transaction. It searches the chain only for those whose nonce is used, which is much faster.
+pub fn are_known(chain: &impl ChainView, transactions: &[Transaction]) -> Vec<bool> {
+    let mut known: Vec<bool> = {
+        let pool = chain.pool();
+        transactions.iter().map(|tx| pool.by_hash(tx.tx_hash()).is_some()).collect()
+    };
+    if !known.contains(&false) {
+        return known;
+    }
+    // The state is opened after the pool was read, so it shows any transaction that has since moved from the pool to a block.
+    let Ok(state) = head_state(chain) else { return known };
+    let mut nonces = AddressMap::<u64>::default();
+    for (tx, known) in transactions.iter().zip(&mut known).filter(|(_, known)| !**known) {
+        let nonce = nonces.entry(tx.signer()).or_insert_with(|| match state.account(tx.signer()) {
+            Ok(account) => account.map_or(0, |account| account.nonce),
+            Err(_) => u64::MAX,
+        });
+        *known = tx.nonce() < *nonce && chain.is_included(tx.tx_hash());
+    }
+    known
+}
+
+/// Reads the account of each sender once.
+fn senders_of(
+    state: &impl StateReader,
+    transactions: &[Transaction],
+) -> Result<AddressMap<Account>, StateError> {
+    let mut accounts = AddressMap::default();
+    for tx in transactions {
+        if let Entry::Vacant(entry) = accounts.entry(tx.signer()) {
+            entry.insert(state.account(tx.signer())?.unwrap_or_default());
+        }
+    }
+    Ok(accounts)
+}
+
+/// Returns whether the code is an EIP-7702 delegation designator. A delegated account may still send transactions.
+fn is_delegation(code: &[u8]) -> bool {
+    code.len() == 23 && code.starts_with(&EIP7702_DELEGATION_DESIGNATOR)
+}

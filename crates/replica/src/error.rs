@@ -1,0 +1,30 @@
+//! The errors of this crate.
+
+use alloy_primitives::B256;
+use blockraft_primitives::{EntryError, StateError};
+
+/// A reason why this member cannot apply an entry or build a block. Unlike a [`Rejection`](crate::Rejection), it may differ between
+/// members.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaError {
+    /// The chain or its state could not be read.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// A committed entry has a version or a field that this release does not know.
+    #[error("a committed log entry cannot be read, and may need a newer release: {0}")]
+    Entry(#[from] EntryError),
+    /// A fork is active whose rules this release does not have.
+    #[error("`{fork}` has begun, and this release cannot run it: install one that can")]
+    MissingFork {
+        /// The fork's key in a genesis file.
+        fork: String,
+    },
+    /// The parent of a new block is neither the head nor a descendant of it.
+    #[error("the head is {got}, the block was to be built on {expected}")]
+    HeadMoved {
+        /// The hash of the head.
+        got: B256,
+        /// The hash of the requested parent.
+        expected: B256,
+    },
+}

@@ -1,0 +1,106 @@
+//! The results of applying an entry, for its proposer and for observers of the chain.
+
+use crate::Origin;
+use alloy_consensus::Header;
+use alloy_primitives::B256;
+use blockraft_primitives::{
+    DevelopmentReply, EntryError, SealedBlock, SettingsContent, SettingsError, Transaction,
+};
+use blockraft_protocol::{IncludeError, PoolError};
+use std::sync::Arc;
+
+/// The response to the proposer of an entry.
+#[derive(Debug)]
+pub enum EntryResult {
+    /// The entry took effect.
+    Accepted {
+        /// The entry's log index.
+        index: u64,
+    },
+    /// The entry changed nothing.
+    Rejected(Rejection),
+    /// The pool's verdict on each transaction of an `Admit` entry.
+    Admitted(Vec<Result<(), PoolError>>),
+    /// The outcome of a test method's command.
+    Development(DevelopmentReply),
+}
+
+impl EntryResult {
+    /// Returns whether this is [`Self::Accepted`].
+    pub fn is_accepted(&self) -> bool {
+        matches!(self, Self::Accepted { .. })
+    }
+}
+
+/// The reason why a committed entry changes nothing. It follows from replicated state, so all members reject the same entries.
+#[derive(Debug, thiserror::Error)]
+pub enum Rejection {
+    /// No release can decode the entry.
+    #[error("log entry refused: {0}")]
+    Malformed(EntryError),
+    /// The block was built before a test method or a change of settings was applied. Its leader builds it again.
+    #[error("block left out: it was made before the settings or a client changed the chain")]
+    Stale,
+    /// The block's parent is not the head, typically because its leader was deposed.
+    #[error("block left out: it does not build on the head")]
+    NotOnHead,
+    /// The block is invalid, which indicates a fault of its leader.
+    #[error("block refused: {fault}")]
+    Invalid {
+        /// The leader that built the block.
+        origin: Option<Origin>,
+        /// The rule that the block breaks.
+        fault: BlockFault,
+    },
+    /// A consensus client's entry was made for another head.
+    #[error("payload or forkchoice left out: it does not name the head")]
+    OtherHead,
+    /// The settings are outdated or invalid.
+    #[error("settings entry ignored: {0}")]
+    Settings(SettingsError),
+}
+
+impl Rejection {
+    pub(crate) fn invalid(header: &Header, fault: BlockFault) -> Self {
+        Self::Invalid { origin: Origin::of(header), fault }
+    }
+}
+
+/// A rule that a leader's block breaks.
+#[derive(Debug, thiserror::Error)]
+pub enum BlockFault {
+    /// The block includes a transaction that does not fit the pool.
+    #[error(transparent)]
+    Pool(IncludeError),
+    /// The named header field violates the settings or the rules of the fork.
+    #[error("its {0} does not follow the settings and forks in force")]
+    Header(&'static str),
+    /// The block's changes do not produce the state root in its header.
+    #[error("its changes give the state root {got}, the header says {expected}")]
+    WrongRoot {
+        /// The root after the changes.
+        got: B256,
+        /// The root in the header.
+        expected: B256,
+    },
+}
+
+/// A change that subscribers, logs and metrics are notified of after it has been stored.
+#[derive(Debug)]
+pub enum ChainEvent {
+    /// An `Admit` entry was applied.
+    Admitted {
+        /// The transactions that entered the pool.
+        entered: Vec<Transaction>,
+        /// The transactions that became executable, including older ones whose nonce gap was closed.
+        executable: Vec<Transaction>,
+    },
+    /// A `MakeRoom` entry retired or removed this number of pool records.
+    Evicted(usize),
+    /// A block became the head.
+    BlockAdded(Arc<SealedBlock>),
+    /// Blocks were unwound. They are listed oldest first.
+    BlocksRemoved(Vec<Arc<SealedBlock>>),
+    /// The settings changed.
+    SettingsChanged(Box<SettingsContent>),
+}

@@ -1,0 +1,529 @@
+//! Decides what a member proposes while it leads.
+//!
+//! [`Producer`] connects the protocol's [`Leader`] to the chain. It derives the leader's events from the chain and the pool, keeps
+//! the blocks and submissions in flight, and turns the leader's commands into log entries, build orders and responses.
+
+use crate::{
+    BuildOrder, ChainView, EntryResult, LocalOptions, Mutant, NextBlockContext, Origin, Proposal,
+    Tip, UnappliedBlock, is_known, next_block::next_base_fee, view::applied_index,
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_eips::eip1559::MIN_PROTOCOL_BASE_FEE;
+use alloy_primitives::{B256, Bytes};
+use blockraft_primitives::{
+    AdmitBatch, ClusterVersion, LogEntry, NodeId, Tick,
+    limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
+};
+use blockraft_protocol::{
+    AdmissionTimes, AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace,
+    PendingNonces, PoolError, PrecheckedBatch, ProposalFailure, Refusal, Ticket,
+};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The leader's response to a batch: a verdict on each transaction, or the reason why the batch was not admitted.
+pub type Verdicts = Result<Vec<Result<(), PoolError>>, Refusal>;
+
+/// Identifies a proposed entry whose outcome the producer needs.
+#[derive(Clone, Copy, Debug)]
+pub enum ProposalId {
+    /// An `Admit` entry.
+    Admit(AdmitId),
+    /// A `Block` entry.
+    Block(BuildId),
+}
+
+/// An input of the [`Producer`]. `C` identifies the gateway that waits for a batch.
+#[derive(Debug)]
+pub enum Input<C> {
+    /// Raft's state has changed.
+    Role {
+        /// The term in which this member leads, if it does.
+        term: Option<u64>,
+        /// The leader, if known.
+        leader: Option<NodeId>,
+    },
+    /// The barrier of a term was passed, and the member's clock was compared with a majority's.
+    CaughtUp {
+        /// The barrier's term.
+        term: u64,
+        /// Whether the member is fit to lead.
+        is_fit: bool,
+    },
+    /// A term ended before its barrier was passed.
+    BarrierFailed {
+        /// The barrier's term.
+        term: u64,
+        /// The leader, if known.
+        leader: Option<NodeId>,
+    },
+    /// The member's fitness to lead was checked.
+    Fitness {
+        /// Whether its clock is right and its disks have room.
+        is_fit: bool,
+    },
+    /// Clients can now reach this member.
+    Serving,
+    /// One or more entries were applied.
+    Applied,
+    /// A gateway submitted a batch, which has passed [`precheck`](crate::precheck).
+    Submitted(C, PrecheckedBatch),
+    /// A build has ended, with a block or with a failure.
+    Built(BuildId, Option<Proposal>),
+    /// A proposed entry was applied on this member, or its proposal has failed.
+    Outcome(ProposalId, Result<EntryResult, ProposalFailure>),
+    /// The time of the last [`Action::Wake`] has come.
+    Timer,
+    /// Sent about twice a second, for the checks that depend on time alone.
+    Tick,
+}
+
+/// An output of the [`Producer`]. The caller carries actions out in order.
+#[derive(Debug)]
+pub enum Action<C> {
+    /// Wait until all committed entries are applied, and report [`Input::CaughtUp`] or [`Input::BarrierFailed`].
+    Barrier {
+        /// The term that begins.
+        term: u64,
+    },
+    /// Append an entry to the Raft log.
+    Propose {
+        /// If present, the caller reports [`Input::Outcome`] with it.
+        id: Option<ProposalId>,
+        /// The encoded entry.
+        bytes: Bytes,
+        /// The same entry, which this member can apply without decoding it.
+        entry: LogEntry,
+    },
+    /// Build a block and report [`Input::Built`].
+    Build(BuildId, BuildOrder),
+    /// Remove the changes of the block with this hash, and of its descendants, from the trie.
+    Abandon(B256),
+    /// Send a gateway the verdicts on its batch.
+    Respond(C, PendingVerdicts),
+    /// Tell a gateway that its batch was not admitted.
+    Refuse(C, Refusal),
+    /// Report [`Input::Timer`] at this time. It replaces any earlier timer.
+    Wake(Tick),
+    /// Transfer leadership, because this member cannot make progress.
+    StepDown {
+        /// The term to give up.
+        term: u64,
+    },
+}
+
+/// The verdicts on a batch before they are merged. Merging searches the chain for each refused transaction, so it may be slow.
+#[derive(Debug)]
+pub struct PendingVerdicts {
+    batch: PrecheckedBatch,
+    /// The pool's verdicts on the transactions that were proposed.
+    proposed: Vec<Result<(), PoolError>>,
+}
+
+impl PendingVerdicts {
+    /// Returns the number of refused transactions.
+    pub fn refused_count(&self) -> usize {
+        self.batch.refused_count() + self.proposed.iter().filter(|v| v.is_err()).count()
+    }
+
+    /// Returns one verdict for each transaction of the batch.
+    pub fn merge(self, chain: &impl ChainView) -> Vec<Result<(), PoolError>> {
+        self.batch.verdicts(self.proposed, |hash| is_known(chain, hash))
+    }
+}
+
+/// The state machine that admits transactions and produces blocks while its member leads.
+#[derive(Debug)]
+pub struct Producer<C> {
+    leader: Leader,
+    /// This member's number, which its blocks record.
+    proposer: NodeId,
+    local: LocalOptions,
+    /// The wall clock at the start, in milliseconds since 1970.
+    started_ms: u64,
+    /// The term in which this member leads, according to Raft.
+    term: Option<u64>,
+    seen: SeenChain,
+    /// The time of the last fork that was activated since the start. Admission and gas estimates follow the head's rules, so an
+    /// idle chain gets one block of that fork.
+    fork_time: Option<u64>,
+    /// The block that was built last, until it is proposed or discarded.
+    built: Option<(BuildId, Proposal)>,
+    /// The blocks that are proposed and not applied, oldest first.
+    proposed: Vec<(BuildId, Arc<UnappliedBlock>)>,
+    /// The nonces that `proposed` uses.
+    in_flight: Arc<PendingNonces>,
+    waiting: BTreeMap<Ticket, (C, PrecheckedBatch)>,
+    next_ticket: Ticket,
+    admission_times: AdmissionTimes,
+    /// The proposal that [`Mutant::ChildBeforeParent`] holds back.
+    delayed: Option<Action<C>>,
+}
+
+/// The chain as it was last reported to the [`Leader`].
+#[derive(Debug)]
+struct SeenChain {
+    head: Head,
+    command_index: u64,
+    requested_blocks: u64,
+    /// The intervals between blocks, or `None` if blocks come from outside the cluster.
+    pace: Option<Pace>,
+}
+
+/// The chain, the time and the collected actions of one [`Producer::step`].
+struct Context<'a, V, C> {
+    chain: &'a V,
+    now: ClockReading,
+    actions: Vec<Action<C>>,
+}
+
+impl<C> Producer<C> {
+    /// Creates the producer of a member that starts at `now`. Unless `builds_blocks` is set, it only admits transactions.
+    pub fn new(
+        chain: &impl ChainView,
+        now: ClockReading,
+        proposer: NodeId,
+        local: LocalOptions,
+        builds_blocks: bool,
+    ) -> Self {
+        let head = head_of(&chain.head());
+        let leader = Leader::new(0, head).with_start_delay();
+        let pace = builds_blocks.then(Pace::default);
+        Self {
+            leader: if builds_blocks { leader } else { leader.without_blocks() },
+            proposer,
+            local,
+            started_ms: now.unix_ms,
+            term: None,
+            seen: SeenChain { head, command_index: 0, requested_blocks: 0, pace },
+            fork_time: None,
+            built: None,
+            proposed: Vec::new(),
+            in_flight: Arc::default(),
+            waiting: BTreeMap::new(),
+            next_ticket: 0,
+            admission_times: AdmissionTimes::default(),
+            delayed: None,
+        }
+    }
+
+    /// Returns the term in which this member leads and has passed its barrier.
+    pub fn leading_term(&self) -> Option<u64> {
+        self.leader.leading_term()
+    }
+
+    /// Returns the number of blocks that are proposed and not applied.
+    pub fn proposed_count(&self) -> usize {
+        self.proposed.len()
+    }
+
+    /// Handles one input, and returns the actions that follow from it.
+    pub fn step(
+        &mut self,
+        chain: &impl ChainView,
+        now: ClockReading,
+        input: Input<C>,
+    ) -> Vec<Action<C>> {
+        let cx = &mut Context { chain, now, actions: Vec::new() };
+        match input {
+            Input::Role { term, leader } => self.on_role(cx, term, leader),
+            Input::CaughtUp { term, is_fit } => {
+                self.on_fitness(cx, is_fit);
+                self.notify(cx, Event::CaughtUp { term });
+            }
+            Input::BarrierFailed { term, leader } => {
+                self.notify(cx, Event::BarrierFailed { term, leader });
+            }
+            Input::Fitness { is_fit } => self.on_fitness(cx, is_fit),
+            Input::Serving => self.notify(cx, Event::Serving),
+            Input::Applied => self.on_applied(cx),
+            Input::Submitted(client, batch) => self.on_submitted(cx, client, batch),
+            Input::Built(build, proposal) => self.on_built(cx, build, proposal),
+            Input::Outcome(ProposalId::Admit(admit), outcome) => {
+                self.notify(cx, admit_event(admit, outcome));
+            }
+            Input::Outcome(ProposalId::Block(build), outcome) => self.on_block(cx, build, outcome),
+            Input::Timer => self.notify(cx, Event::Timer),
+            Input::Tick => self.on_tick(cx),
+        }
+        std::mem::take(&mut cx.actions)
+    }
+
+    fn on_role<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        term: Option<u64>,
+        leader: Option<NodeId>,
+    ) {
+        if std::mem::replace(&mut self.term, term) != term {
+            self.retain_proposed(|_, _| false);
+        }
+        self.notify(cx, term.map_or(Event::Deposed { leader }, |term| Event::Elected { term }));
+    }
+
+    fn on_fitness<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, is_fit: bool) {
+        let is_fit = is_fit || cx.chain.mutant() == Some(Mutant::FitnessIgnored);
+        self.notify(cx, Event::Fitness { is_fit });
+    }
+
+    fn on_applied<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        self.follow_chain(cx);
+        if self.leading_term().is_some() && self.has_executable(cx.chain) {
+            self.notify(cx, Event::PoolReady);
+        }
+        self.check_room(cx);
+    }
+
+    fn on_submitted<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        client: C,
+        batch: PrecheckedBatch,
+    ) {
+        self.check_room(cx);
+        let (ticket, transactions) = (self.next_ticket, batch.passed.clone());
+        self.next_ticket += 1;
+        self.waiting.insert(ticket, (client, batch));
+        self.notify(cx, Event::Submitted { ticket, transactions });
+    }
+
+    fn on_built<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        build: BuildId,
+        proposal: Option<Proposal>,
+    ) {
+        self.follow_commands(cx);
+        let Some(proposal) = proposal else { return self.notify(cx, Event::BuildFailed { build }) };
+        let (head, empty) = (head_of(&proposal.block.header), proposal.is_empty);
+        self.built = Some((build, proposal));
+        self.notify(cx, Event::BlockBuilt { build, head, empty });
+    }
+
+    fn on_block<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        build: BuildId,
+        outcome: Result<EntryResult, ProposalFailure>,
+    ) {
+        let failure = match outcome {
+            // The leader learns of an accepted block from the change of the head.
+            Ok(EntryResult::Accepted { .. }) => return,
+            Err(failure) if cx.chain.mutant() != Some(Mutant::SecondBlock) => failure,
+            Ok(_) | Err(_) => ProposalFailure::NotProposed { leader: None },
+        };
+        self.follow_commands(cx);
+        self.notify(cx, Event::ProposalFailed { build, failure });
+    }
+
+    fn on_tick<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        cx.actions.extend(self.delayed.take());
+        self.fork_time = self.activated_fork(cx.chain, cx.now.unix_ms);
+        // On a fork, transactions that waited for base values may be executable now.
+        if cx.chain.is_fork() {
+            self.on_applied(cx)
+        } else {
+            self.follow_chain(cx)
+        }
+        let next_id = cx.chain.applied().next_admission;
+        if let Some(below) = self.admission_times.advance(cx.now.tick, next_id)
+            && self.leading_term().is_some()
+            && cx.chain.settings().version() >= ClusterVersion::V2
+            && cx.chain.pool().has_expired(below)
+        {
+            // If this entry is lost, the next sample produces another.
+            cx.actions.push(propose_untracked(LogEntry::Expire { below }));
+        }
+    }
+
+    /// Returns the time of the last fork that the wall clock has reached since the start. On a development chain, the chain's own
+    /// clock must have reached it too, and blocks must be produced automatically.
+    fn activated_fork(&self, chain: &impl ChainView, now_ms: u64) -> Option<u64> {
+        let chain_time = chain.development().controls.timestamp(now_ms, &chain.head(), 0);
+        let elapsed = self.started_ms / 1000..=chain_time.min(now_ms / 1000);
+        let forks = chain.settings().forks().into_iter();
+        let forks = forks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
+        let is_automatic = |_: &u64| !NextBlockContext::of(chain, &self.local).pace().on_demand;
+        forks.map(|(_, at)| at).max().filter(is_automatic)
+    }
+
+    /// Reports a new command of a test method before the result of a build or a proposal. A block that the command has made stale
+    /// must be neither proposed nor counted as a failure.
+    fn follow_commands<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        if Tip::of(cx.chain).command_index != self.seen.command_index
+            && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
+        {
+            self.follow_chain(cx);
+        }
+    }
+
+    /// Reports changes of the block intervals, the number of requested blocks and the head to the leader.
+    fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        let (tip, pace) = (Tip::of(cx.chain), NextBlockContext::of(cx.chain, &self.local).pace());
+        let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
+        let (head, owed) =
+            (head_of(&tip.header), tip.requested_blocks.max(needs_fork_block.into()));
+        if self.seen.pace.is_some_and(|seen| seen != pace) {
+            self.seen.pace = Some(pace);
+            self.notify(cx, Event::Pace(pace));
+        }
+        if self.seen.command_index != tip.command_index
+            && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
+        {
+            let command_index = tip.command_index;
+            self.seen = SeenChain { head, command_index, requested_blocks: owed, ..self.seen };
+            self.retain_proposed(|_, _| false);
+            return self.notify(cx, Event::ChainTurned { head, owed });
+        }
+        if std::mem::replace(&mut self.seen.requested_blocks, owed) != owed {
+            self.notify(cx, Event::Owed { blocks: owed });
+        }
+        if std::mem::replace(&mut self.seen.head, head) != head {
+            self.retain_proposed(|_, block| block.header.number > head.number);
+            self.notify(cx, Event::BlockApplied { head });
+        }
+    }
+
+    /// Returns whether the pool may hold a transaction for the next block, or one that empty blocks would make includable.
+    fn has_executable(&self, chain: &impl ChainView) -> bool {
+        let base_fee = match self.proposed.last() {
+            Some((_, block)) => next_base_fee(chain, &block.header),
+            None => next_base_fee(chain, &chain.head()),
+        };
+        let reachable_fee = base_fee.unwrap_or(0).min(MIN_PROTOCOL_BASE_FEE);
+        let taken: usize = self.proposed.iter().map(|(_, block)| block.transactions.len()).sum();
+        let pool = chain.pool();
+        pool.status().0 > taken && pool.has_executable(reachable_fee.into())
+    }
+
+    fn check_room<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
+        if self.leading_term().is_some() && cx.chain.pool().needs_eviction() {
+            self.notify(cx, Event::PoolCrowded);
+        }
+    }
+
+    /// Passes an event to the leader, and translates the resulting commands.
+    fn notify<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, event: Event) {
+        for command in self.leader.step(cx.now, event) {
+            match command {
+                Command::Barrier { term } if cx.chain.mutant() == Some(Mutant::NoBarrier) => {
+                    self.notify(cx, Event::CaughtUp { term });
+                }
+                Command::Barrier { term } => cx.actions.push(Action::Barrier { term }),
+                Command::ProposeAdmit { admit, batch } => self.propose_batch(cx, admit, batch),
+                Command::BuildBlock { build, parent, timestamp } => {
+                    let order = self.order(cx.now, build, parent, timestamp);
+                    cx.actions.push(Action::Build(build, order));
+                }
+                Command::ProposeBlock { build } => self.propose_block(cx, build),
+                Command::DiscardBlock { build } => cx.actions.extend(self.discard(build)),
+                Command::Reply { ticket, verdicts } => {
+                    cx.actions.extend(self.waiting.remove(&ticket).map(|(client, batch)| {
+                        Action::Respond(client, PendingVerdicts { batch, proposed: verdicts })
+                    }));
+                }
+                Command::Refuse { tickets, refusal } => {
+                    let refused = tickets.iter().filter_map(|ticket| self.waiting.remove(ticket));
+                    cx.actions.extend(refused.map(|(client, _)| Action::Refuse(client, refusal)));
+                }
+                Command::Wake { at } => cx.actions.push(Action::Wake(at)),
+                Command::MakeRoom { is_idle } => {
+                    // A block in flight may refer to any retired transaction, so none is discarded unless the leader is idle.
+                    let may_discard =
+                        is_idle || cx.chain.mutant() == Some(Mutant::EvictionIgnoresProposals);
+                    let pool_index = if may_discard { applied_index(cx.chain) } else { 0 };
+                    cx.actions.push(propose_untracked(LogEntry::MakeRoom { pool_index }));
+                }
+                Command::StepDown { term } => cx.actions.push(Action::StepDown { term }),
+            }
+        }
+    }
+
+    fn propose_batch<V: ChainView>(
+        &mut self,
+        cx: &mut Context<'_, V, C>,
+        admit: AdmitId,
+        batch: AdmitBatch,
+    ) {
+        let (bytes, count) = (batch.encode_entry(), batch.transactions.len());
+        let (id, entry) = (Some(ProposalId::Admit(admit)), LogEntry::Admit(batch));
+        cx.actions.push(Action::Propose { id, bytes, entry });
+        if cx.chain.mutant() == Some(Mutant::AckBeforeCommit) {
+            self.notify(cx, Event::AdmitApplied { admit, verdicts: vec![Ok(()); count] });
+        }
+    }
+
+    fn order(&self, now: ClockReading, build: BuildId, parent: Head, timestamp: u64) -> BuildOrder {
+        assert_eq!(self.leading_term(), Some(build.term), "no block is built before the barrier");
+        // A block that a client requested has no time limit, because it must include every transaction that fits.
+        let timed = self.seen.pace.filter(|p| !p.on_demand && self.seen.requested_blocks == 0);
+        let run_ms = timed.map(|pace| pace.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));
+        BuildOrder {
+            parent: parent.hash,
+            timestamp,
+            now_ms: now.unix_ms,
+            origin: Origin { term: build.term, proposer: self.proposer },
+            local: self.local,
+            unapplied: self.proposed.iter().map(|(_, block)| block.clone()).collect(),
+            in_flight: self.in_flight.clone(),
+            command_index: self.seen.command_index,
+            time_max: run_ms.map(Duration::from_millis),
+        }
+    }
+
+    fn propose_block<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>, build: BuildId) {
+        let built = self.built.take_if(|(id, _)| *id == build);
+        let (_, Proposal { block, entry: bytes, content, .. }) =
+            built.expect("the leader proposes a block in the step that reports it");
+        let parent = block.header.parent_hash;
+        assert!(
+            self.proposed.iter().all(|(_, other)| other.header.parent_hash != parent),
+            "a second block is proposed on a parent only after the log has refused the first"
+        );
+        self.proposed.push((build, block));
+        self.retain_proposed(|_, _| true);
+        let (id, entry) = (Some(ProposalId::Block(build)), LogEntry::Block(content));
+        let action = Action::Propose { id, bytes, entry };
+        if cx.chain.mutant() == Some(Mutant::ChildBeforeParent) && self.delayed.is_none() {
+            self.delayed = Some(action);
+        } else {
+            cx.actions.extend([action].into_iter().chain(self.delayed.take()));
+        }
+    }
+
+    /// Forgets a block that will not join the chain, whether or not it was proposed.
+    fn discard(&mut self, build: BuildId) -> Option<Action<C>> {
+        let built = self.built.take_if(|(id, _)| *id == build).map(|(_, built)| built.block);
+        let proposed = self.proposed.iter().find(|(id, _)| *id == build).map(|(_, block)| block);
+        let hash = built.as_ref().or(proposed)?.header.hash();
+        self.retain_proposed(|id, _| id != build);
+        Some(Action::Abandon(hash))
+    }
+
+    /// Removes proposed blocks, and recomputes the nonces of the remaining ones.
+    fn retain_proposed(&mut self, is_kept: impl Fn(BuildId, &UnappliedBlock) -> bool) {
+        self.proposed.retain(|(build, block)| is_kept(*build, block));
+        let mut in_flight = PendingNonces::new();
+        for (_, block) in &self.proposed {
+            in_flight.add(&block.transactions);
+            in_flight.add_dropped(&block.dropped);
+        }
+        self.in_flight = Arc::new(in_flight);
+    }
+}
+
+/// Returns the action that proposes an entry whose outcome is not needed.
+fn propose_untracked<C>(entry: LogEntry) -> Action<C> {
+    Action::Propose { id: None, bytes: entry.encode(), entry }
+}
+
+fn admit_event(admit: AdmitId, outcome: Result<EntryResult, ProposalFailure>) -> Event {
+    match outcome {
+        Ok(EntryResult::Admitted(verdicts)) => Event::AdmitApplied { admit, verdicts },
+        Ok(_) => Event::AdmitFailed { admit, failure: ProposalFailure::Unknown },
+        Err(failure) => Event::AdmitFailed { admit, failure },
+    }
+}
+
+fn head_of(header: &Sealed<Header>) -> Head {
+    Head { number: header.number, hash: header.hash(), timestamp: header.timestamp }
+}

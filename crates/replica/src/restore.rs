@@ -1,0 +1,93 @@
+//! Appends the blocks of a saved state to a development chain, without executing them.
+
+use crate::{
+    Append, ChainView, ReplicaError, Step, Update,
+    step::Body,
+    view::{head_state, stored_changes},
+};
+use alloy_consensus::Header;
+use alloy_primitives::B256;
+use alloy_rlp::Decodable;
+use blockraft_primitives::{
+    DevelopmentOutcome, LogPosition, PayloadEntry, RestoredBlock, StateDiff, changes_of,
+    decode_receipts, decode_transactions,
+};
+use std::collections::VecDeque;
+
+/// A block of a saved state whose state root is not known yet.
+#[derive(Debug)]
+pub struct Restore {
+    position: LogPosition,
+    block: PayloadEntry,
+}
+
+impl Restore {
+    /// Returns the block's changes on top of the head.
+    pub fn diff(&self) -> &StateDiff {
+        &self.block.diff
+    }
+
+    /// Returns the step that appends the block, given the root after [`Self::diff`]. The block keeps its saved hash if its parent
+    /// and its changes are those of the saved chain.
+    pub fn with_root(self, root: B256) -> Append {
+        let Self { position, mut block } = self;
+        block.header.state_root = root;
+        let hash = block.header.hash_slow();
+        Append { position, is_last: false, hash, body: Body::Restored(block) }
+    }
+}
+
+/// Returns the step for the first of `blocks` that is above the head. After the last block, or at an invalid one, returns the
+/// entry's last step.
+pub(crate) fn next_step(
+    chain: &impl ChainView,
+    position: LogPosition,
+    blocks: &mut VecDeque<RestoredBlock>,
+) -> Result<Step, ReplicaError> {
+    let (head, development) = (chain.head(), chain.development());
+    let finish = |outcome| {
+        let after = development.with_controls(position.index, development.controls.clone());
+        Ok(Update { development: Some(after), ..Update::command(position, outcome) }.into())
+    };
+    let mut remaining = std::iter::from_fn(|| blocks.pop_front());
+    let Some(saved) = remaining.find(|block| block.header.number > head.number) else {
+        return finish(DevelopmentOutcome::Done);
+    };
+    let mut block = match decode(&saved, &head) {
+        Ok(block) => block,
+        Err(problem) => {
+            let reason = format!("block {} {problem}", saved.header.number);
+            return finish(DevelopmentOutcome::Refused(reason));
+        }
+    };
+    let state = head_state(chain)?;
+    let changes = changes_of(&state, &saved.edits)?;
+    let diff = match development.edits_on(head.number) {
+        Some(edits) => edits.diff().followed_by(&changes),
+        None => changes,
+    };
+    block.header.parent_hash = head.hash();
+    block.diff = stored_changes(chain, diff, &state)?;
+    Ok(Step::Restore(Box::new(Restore { position, block })))
+}
+
+/// Validates the fields that storage and RPC responses rely on, and returns the block without its changes.
+fn decode(block: &RestoredBlock, parent: &Header) -> Result<PayloadEntry, &'static str> {
+    let header = block.header.clone();
+    if header.number != parent.number + 1 {
+        return Err("does not follow the last block");
+    }
+    if Header::decode(&mut alloy_rlp::encode(&header).as_slice()).as_ref() != Ok(&header) {
+        return Err("has a header with fields of a fork and without those of an earlier one");
+    }
+    let transactions = decode_transactions(&mut block.transactions.as_ref());
+    let transactions = transactions.map_err(|_| "has malformed transactions")?;
+    let receipts = decode_receipts(&block.receipts).map_err(|_| "has malformed receipts")?;
+    let is_sorted = receipts.is_sorted_by_key(|receipt| receipt.cumulative_gas_used);
+    if receipts.len() != transactions.len() || !is_sorted {
+        return Err("has receipts that do not fit its transactions");
+    }
+    let withdrawals = header.withdrawals_root.map(|_| Vec::new());
+    let diff = StateDiff::default();
+    Ok(PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list: None })
+}

@@ -1,0 +1,351 @@
+//! The atomic steps of the state machine.
+//!
+//! A step that changes the pool has an `apply` method. The caller holds the pool's write lock from that call until it has stored the
+//! result, so a transaction is always in the pool or in the chain. These methods never call [`ChainView::pool`].
+
+use crate::{
+    BlockFault, ChainEvent, ChainView, EntryResult, Rejection, Restore, view::with_accounts,
+};
+use alloy_consensus::{Header, Sealed};
+use alloy_eips::eip4895::Withdrawals;
+use alloy_primitives::{Address, B256, map::AddressMap};
+use blockraft_primitives::{
+    Account, AdmissionId, AdmitBatch, AppliedPosition, AppliedStep, BaseValue, BlockEntry,
+    ClusterGenesis, CommittedBlock, Development, DevelopmentOutcome, DevelopmentReply, Finality,
+    LogPosition, NamedPayload, PayloadBuild, PayloadEntry, SealedBlock, SettingsRecord, StateDiff,
+    StateError, Transaction,
+};
+use blockraft_protocol::{AdmissionRules, Pool};
+use std::sync::Arc;
+
+/// One step of an entry.
+#[derive(Debug)]
+pub enum Step {
+    /// Change the pool, the settings or the development state, and keep the head.
+    Update(Box<Update>),
+    /// Move the trie to a new block, then append the block.
+    Append(Box<Append>),
+    /// Compute the state root of a block of a saved state, then append the block.
+    Restore(Box<Restore>),
+    /// Move the trie back to an ancestor, then unwind the chain to it.
+    Unwind(Box<Unwind>),
+    /// Replace the whole chain.
+    Restart(Box<Restart>),
+    /// Store values of a fork's base. The first value of a key stands.
+    BaseValues(Vec<BaseValue>),
+    /// Store the safe and finalized blocks together with the next step.
+    Finality(Finality),
+    /// Keep a payload that a consensus client may make the head.
+    Payload(Box<NamedPayload>),
+    /// Keep a consensus client's request to build a payload.
+    Build(Box<PayloadBuild>),
+}
+
+impl From<Update> for Step {
+    fn from(update: Update) -> Self {
+        Self::Update(Box::new(update))
+    }
+}
+
+/// The effects of a step.
+#[derive(Debug)]
+pub struct Applied {
+    /// The changes to store.
+    pub step: AppliedStep,
+    /// The notification to send once they are stored.
+    pub event: Option<ChainEvent>,
+    /// The response to the proposer, or `None` if the entry has more steps.
+    pub result: Option<EntryResult>,
+}
+
+/// The last step of an entry that does not move the head.
+#[derive(Debug)]
+pub struct Update {
+    pub(crate) position: LogPosition,
+    pub(crate) pool: PoolUpdate,
+    pub(crate) settings: Option<Arc<SettingsRecord>>,
+    pub(crate) development: Option<Development>,
+    pub(crate) event: Option<ChainEvent>,
+    /// The entry's result, unless the pool determines it.
+    pub(crate) result: EntryResult,
+}
+
+/// A change of the pool that is not part of a block.
+#[derive(Debug)]
+pub(crate) enum PoolUpdate {
+    None,
+    /// Admits a batch. `accounts` holds every sender, so that no state is read under the lock.
+    Admit {
+        batch: AdmitBatch,
+        accounts: AddressMap<Account>,
+        rules: AdmissionRules,
+    },
+    Evict {
+        pool_index: u64,
+    },
+    Expire {
+        below: AdmissionId,
+    },
+    /// Updates the senders whose accounts a test method has edited.
+    Edit(StateDiff),
+    /// Removes the transactions that match both filters.
+    Drop {
+        hash: Option<B256>,
+        sender: Option<Address>,
+    },
+}
+
+impl Update {
+    /// Creates the step of an entry that takes effect, with no changes yet.
+    pub(crate) fn accepted(position: LogPosition) -> Self {
+        Self::with_result(position, EntryResult::Accepted { index: position.index })
+    }
+
+    pub(crate) fn rejection(position: LogPosition, rejection: Rejection) -> Self {
+        Self::with_result(position, EntryResult::Rejected(rejection))
+    }
+
+    /// Creates the step of a test method's command, with no changes yet.
+    pub(crate) fn command(position: LogPosition, outcome: DevelopmentOutcome) -> Self {
+        Self::with_result(position, command_result(position, outcome))
+    }
+
+    fn with_result(position: LogPosition, result: EntryResult) -> Self {
+        let pool = PoolUpdate::None;
+        Self { position, pool, settings: None, development: None, event: None, result }
+    }
+
+    /// Applies the step to the pool.
+    pub fn apply(self, chain: &impl ChainView, pool: &mut Pool) -> Applied {
+        let Self { position, settings, development, mut event, mut result, .. } = self;
+        let index = position.index;
+        let changes = match self.pool {
+            PoolUpdate::None => Vec::new(),
+            PoolUpdate::Admit { batch, accounts, rules } => {
+                let admitted = pool.admit(index, &batch, |sender| accounts[&sender], &rules);
+                let mut verdicts = admitted.verdicts.iter();
+                let mut entered = batch.transactions;
+                entered.retain(|_| verdicts.next().is_some_and(Result::is_ok));
+                event = Some(ChainEvent::Admitted { entered, executable: admitted.readied });
+                let verdicts = admitted.verdicts.into_iter().map(|verdict| verdict.map(drop));
+                result = EntryResult::Admitted(verdicts.collect());
+                admitted.changes
+            }
+            PoolUpdate::Evict { pool_index } => {
+                let changes = pool.make_room(index, pool_index);
+                event = Some(ChainEvent::Evicted(changes.len()));
+                changes
+            }
+            PoolUpdate::Expire { below } => pool.expire(index, below),
+            PoolUpdate::Edit(diff) => pool.apply_diff(index, &diff),
+            PoolUpdate::Drop { hash, sender } => {
+                let (dropped, changes) = pool.drop_transactions(index, |tx| {
+                    hash.is_none_or(|hash| *tx.tx_hash() == hash)
+                        && sender.is_none_or(|sender| tx.signer() == sender)
+                });
+                result = command_result(position, DevelopmentOutcome::Dropped(dropped));
+                changes
+            }
+        };
+        let step = AppliedStep {
+            applied: position_after(chain, pool, Some(position)),
+            block: None,
+            pool: changes,
+            settings,
+            development: development.map(Arc::new),
+        };
+        Applied { step, event, result: Some(result) }
+    }
+}
+
+/// A step that appends a block to the head.
+#[derive(Debug)]
+pub struct Append {
+    pub(crate) position: LogPosition,
+    /// Whether this is the entry's last step.
+    pub(crate) is_last: bool,
+    pub(crate) hash: B256,
+    pub(crate) body: Body,
+}
+
+/// The content of an appended block, by its source.
+#[derive(Debug)]
+pub(crate) enum Body {
+    /// A block that the leader built from the pool.
+    Own(Box<BlockEntry>),
+    /// A block of a consensus client, which the leader has validated.
+    Payload(PayloadEntry),
+    /// A block of a saved state. Subscribers are not notified of it.
+    Restored(PayloadEntry),
+}
+
+impl Append {
+    /// Returns the block's hash.
+    pub fn hash(&self) -> B256 {
+        self.hash
+    }
+
+    /// Returns the block's header.
+    pub fn header(&self) -> &Header {
+        match &self.body {
+            Body::Own(entry) => &entry.header,
+            Body::Payload(entry) | Body::Restored(entry) => &entry.header,
+        }
+    }
+
+    /// Returns the block's state changes.
+    pub fn diff(&self) -> &StateDiff {
+        match &self.body {
+            Body::Own(entry) => &entry.diff,
+            Body::Payload(entry) | Body::Restored(entry) => &entry.diff,
+        }
+    }
+
+    /// Returns the step that replaces this one if the changes produce `root` instead of the header's root. The caller must have
+    /// verified the parent's root, so that every member with a correct state rejects the block.
+    ///
+    /// Returns `None` for a block from outside the cluster. Its root was verified before it was proposed, so this member is wrong.
+    pub fn rejection(&self, root: B256) -> Option<Update> {
+        let fault = BlockFault::WrongRoot { got: root, expected: self.header().state_root };
+        let rejection = Rejection::invalid(self.header(), fault);
+        matches!(self.body, Body::Own(_)).then(|| Update::rejection(self.position, rejection))
+    }
+
+    /// Applies the block to the pool.
+    ///
+    /// # Panics
+    /// If the head or the pool has changed since the step was decided.
+    pub fn apply(self, chain: &impl ChainView, pool: &mut Pool) -> Applied {
+        let (head, header) = (chain.head(), self.header());
+        let parent = (header.number - 1, header.parent_hash);
+        assert_eq!(parent, (head.number, head.hash()), "a block is appended only to its parent");
+        let (index, is_announced) = (self.position.index, !matches!(self.body, Body::Restored(_)));
+        let (block, changes, development) = match self.body {
+            Body::Own(entry) => {
+                let included = pool.include(index, &entry).expect("the block was checked");
+                let block = own_block(*entry, self.hash, included.transactions);
+                (block, included.changes, chain.development().after_block())
+            }
+            Body::Payload(entry) | Body::Restored(entry) => {
+                let changes = pool.apply_diff(index, &entry.diff);
+                (payload_block(entry, self.hash), changes, None)
+            }
+        };
+        let event = is_announced.then(|| ChainEvent::BlockAdded(block.block.clone()));
+        let step = AppliedStep {
+            applied: position_after(chain, pool, self.is_last.then_some(self.position)),
+            block: Some(block),
+            pool: changes,
+            settings: None,
+            development: development.map(Arc::new),
+        };
+        Applied { step, event, result: self.is_last.then_some(EntryResult::Accepted { index }) }
+    }
+}
+
+fn own_block(entry: BlockEntry, hash: B256, transactions: Vec<Transaction>) -> CommittedBlock {
+    let BlockEntry { header, receipts, diff, access_list, .. } = entry;
+    // A cluster's own blocks have no withdrawals, but they have an empty list if the fork requires one.
+    let withdrawals = header.withdrawals_root.map(|_| Withdrawals::default());
+    let header = Sealed::new_unchecked(header, hash);
+    let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
+    CommittedBlock { block: Arc::new(block), diff, access_list }
+}
+
+fn payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
+    let PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list } = entry;
+    let (header, withdrawals) =
+        (Sealed::new_unchecked(header, hash), withdrawals.map(Withdrawals::new));
+    let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
+    CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
+}
+
+/// A step that makes an ancestor, or the head itself, the new head.
+#[derive(Debug)]
+pub struct Unwind {
+    /// The new head.
+    pub target: Sealed<Header>,
+    position: LogPosition,
+    /// The blocks above the target, oldest first.
+    removed: Vec<Arc<SealedBlock>>,
+    /// The development state and the pool that a test method restores. Without them, the transactions of the removed blocks
+    /// return to the pool.
+    pub(crate) restored: Option<(Development, Vec<Transaction>)>,
+    /// The entry's result, if this is its last step.
+    pub(crate) result: Option<EntryResult>,
+}
+
+impl Unwind {
+    /// Reads the blocks above `target`.
+    ///
+    /// # Errors
+    /// [`StateError::Pruned`] if this member no longer has the target's state or one of the blocks.
+    pub(crate) fn new(
+        chain: &impl ChainView,
+        position: LogPosition,
+        target: Sealed<Header>,
+    ) -> Result<Self, StateError> {
+        chain.state(target.number, None)?;
+        let above = target.number + 1..=chain.head().number;
+        let removed = above.filter_map(|number| chain.block(number).transpose());
+        let removed = removed.collect::<Result<_, _>>()?;
+        Ok(Self { target, position, removed, restored: None, result: None })
+    }
+
+    /// Rebuilds the pool for the target's state.
+    pub fn apply(self, chain: &impl ChainView, pool: &mut Pool) -> Result<Applied, StateError> {
+        let Self { target, position, removed, restored, result } = self;
+        let (development, pooled) = restored.unzip();
+        let edits = development.as_ref().and_then(|state| state.edits_on(target.number));
+        let state = chain.state(target.number, edits.map(|edits| edits.index.clone()))?;
+        let settings = chain.settings();
+        let mut options = settings.at(target.number + 1);
+        if let Some(development) = &development {
+            options = development.controls.over(options);
+        }
+        let rules = AdmissionRules::at(settings.spec(), &target, &options);
+        let changes = with_accounts(&state, |account_of| match pooled {
+            Some(pooled) => pool.replace(position.index, pooled, account_of, &rules),
+            None => {
+                let returned = removed.iter().flat_map(|block| block.transactions.iter().cloned());
+                pool.unwind(position.index, returned.collect(), account_of, &rules)
+            }
+        })?;
+        let applied = position_after(chain, pool, result.is_some().then_some(position));
+        let development = development.map(Arc::new);
+        let step = AppliedStep { pool: changes, development, ..AppliedStep::blank(applied) };
+        Ok(Applied { step, event: Some(ChainEvent::BlocksRemoved(removed)), result })
+    }
+}
+
+/// A step that replaces a development chain by a new one, whose pool is empty.
+#[derive(Debug)]
+pub struct Restart {
+    /// The genesis of the new chain.
+    pub genesis: ClusterGenesis,
+    /// The first step of the new chain.
+    pub update: Update,
+}
+
+impl Restart {
+    /// Returns the step that replaces this one if the member lacks the base of the new chain.
+    pub fn refusal(&self, reason: &str) -> Update {
+        Update::command(self.update.position, DevelopmentOutcome::Refused(reason.to_owned()))
+    }
+}
+
+pub(crate) fn command_result(position: LogPosition, outcome: DevelopmentOutcome) -> EntryResult {
+    EntryResult::Development(DevelopmentReply { index: position.index, outcome })
+}
+
+/// Returns the position to store with a step. `completed` is the entry's position if the step is its last.
+fn position_after(
+    chain: &impl ChainView,
+    pool: &Pool,
+    completed: Option<LogPosition>,
+) -> AppliedPosition {
+    let before = chain.applied();
+    assert!(pool.next_id() >= before.next_admission, "an admission id is never used twice");
+    let position = completed.or(before.position);
+    AppliedPosition { position, next_admission: pool.next_id(), ..before }
+}

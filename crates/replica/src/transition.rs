@@ -1,0 +1,132 @@
+//! Turns a committed log entry into the steps that apply it.
+
+use crate::{
+    ChainEvent, ChainView, Rejection, ReplicaError, Step, Update, admission, block, development,
+    payload, restore, step::PoolUpdate,
+};
+use blockraft_primitives::{
+    BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsEntry,
+};
+use std::{collections::VecDeque, sync::Arc};
+
+/// The steps of one entry that remain to be carried out.
+///
+/// The caller takes a step with [`Self::next_step`], stores its result, and repeats until a step returns the entry's result.
+#[derive(Debug)]
+pub struct Transition {
+    position: LogPosition,
+    steps: VecDeque<Step>,
+    /// Blocks of a saved state. Each becomes a step only when its parent is the head, because its changes depend on that state.
+    restored: VecDeque<RestoredBlock>,
+    finality: Option<Finality>,
+}
+
+impl Transition {
+    /// Returns the transition of an entry that failed to decode.
+    ///
+    /// # Errors
+    /// [`ReplicaError::Entry`] if a newer release may be able to decode the entry. Skipping it would make members diverge.
+    pub fn undecodable(position: LogPosition, error: EntryError) -> Result<Self, ReplicaError> {
+        match error {
+            EntryError::Empty | EntryError::Malformed(_) | EntryError::Rlp(_) => {
+                Ok(Self::of(position, [Update::rejection(position, Rejection::Malformed(error))]))
+            }
+            error => Err(error.into()),
+        }
+    }
+
+    /// Decides the steps of the entry at `position`. Changes nothing.
+    ///
+    /// # Errors
+    /// This member cannot read what the entry needs, or cannot run the block's fork.
+    ///
+    /// # Panics
+    /// If the entry is already applied.
+    pub fn new(
+        chain: &impl ChainView,
+        position: LogPosition,
+        entry: LogEntry,
+    ) -> Result<Self, ReplicaError> {
+        let applied = chain.applied().position.map(|applied| applied.index);
+        assert!(applied < Some(position.index), "entries are applied once, in log order");
+        let accepted = || Update::accepted(position);
+        let update_pool = |pool| Self::of(position, [Update { pool, ..accepted() }]);
+        Ok(match entry {
+            LogEntry::Admit(batch) => update_pool(admission::prepare(chain, batch)?),
+            LogEntry::MakeRoom { pool_index } => update_pool(PoolUpdate::Evict { pool_index }),
+            LogEntry::Expire { below } => update_pool(PoolUpdate::Expire { below }),
+            LogEntry::Block(entry) => Self::of(position, [block::step(chain, position, entry)?]),
+            LogEntry::Settings(entry) => Self::of(position, [settings(chain, position, *entry)]),
+            LogEntry::BaseValues(values) => Self::base_values(position, values),
+            LogEntry::NamedPayload(payload) => {
+                Self::of(position, [Step::Payload(payload), accepted().into()])
+            }
+            LogEntry::NewHead(entry) => {
+                Self::of(position, payload::new_head(chain, position, *entry)?)
+            }
+            LogEntry::Payload(entry) => {
+                Self::of(position, [payload::single_payload(chain, position, entry)])
+            }
+            LogEntry::Forkchoice(entry) => {
+                Self::of(position, payload::forkchoice(chain, position, &entry)?)
+            }
+            LogEntry::Development(entry) => development::transition(chain, position, *entry)?,
+        })
+    }
+
+    pub(crate) fn of<S: Into<Step>>(
+        position: LogPosition,
+        steps: impl IntoIterator<Item = S>,
+    ) -> Self {
+        let steps: VecDeque<Step> = steps.into_iter().map(Into::into).collect();
+        let finality = steps.iter().find_map(|step| match step {
+            Step::Finality(finality) => Some(*finality),
+            _ => None,
+        });
+        Self { position, steps, restored: VecDeque::new(), finality }
+    }
+
+    /// Creates the transition that appends the blocks of a saved state.
+    pub(crate) fn restoring(position: LogPosition, blocks: Vec<RestoredBlock>) -> Self {
+        Self { position, steps: VecDeque::new(), restored: blocks.into(), finality: None }
+    }
+
+    fn base_values(position: LogPosition, values: Vec<BaseValue>) -> Self {
+        Self::of(position, [Step::BaseValues(values), Update::accepted(position).into()])
+    }
+
+    /// Returns whether the entry replaces blocks or appends several. Clients must not read the chain between its steps.
+    pub fn is_reorganization(&self) -> bool {
+        let appends = self.steps.iter().filter(|step| matches!(step, Step::Append(_))).count();
+        appends > 1 || self.steps.iter().any(|s| matches!(s, Step::Unwind(_) | Step::Restart(_)))
+    }
+
+    /// Returns the safe and finalized blocks that the entry sets. Clients are told of them after the last step.
+    pub fn finality(&self) -> Option<Finality> {
+        self.finality
+    }
+
+    /// Returns the next step. `chain` must show all earlier steps.
+    pub fn next_step(&mut self, chain: &impl ChainView) -> Result<Step, ReplicaError> {
+        match self.steps.pop_front() {
+            Some(step) => Ok(step),
+            None => restore::next_step(chain, self.position, &mut self.restored),
+        }
+    }
+}
+
+/// Returns the step of a `Settings` entry.
+pub(crate) fn settings(
+    chain: &impl ChainView,
+    position: LogPosition,
+    entry: SettingsEntry,
+) -> Update {
+    match chain.settings().apply(&entry, position.index, &chain.head()) {
+        Ok(settings) => Update {
+            settings: Some(Arc::new(settings.record().clone())),
+            event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
+            ..Update::accepted(position)
+        },
+        Err(reason) => Update::rejection(position, Rejection::Settings(reason)),
+    }
+}

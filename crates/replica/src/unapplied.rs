@@ -1,0 +1,52 @@
+//! Blocks that a leader has built and not yet applied. It builds the next block on top of them.
+
+use crate::ReplicaError;
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::B256;
+use blockraft_primitives::{DiffIndex, DiffLayer, LayeredState, StateDiff, Transaction};
+use std::sync::{Arc, OnceLock};
+
+/// A block between being built and being applied.
+#[derive(Debug)]
+pub struct UnappliedBlock {
+    /// The complete header.
+    pub header: Sealed<Header>,
+    /// The included transactions.
+    pub transactions: Vec<Transaction>,
+    /// The transactions that the block removes from the pool without including them.
+    pub dropped: Vec<Transaction>,
+    /// The block's state changes.
+    pub diff: Arc<StateDiff>,
+    /// The index of `diff`, built on first use.
+    pub(crate) index: OnceLock<Arc<DiffIndex>>,
+}
+
+impl UnappliedBlock {
+    fn layer(&self) -> DiffLayer {
+        let diff = self.index.get_or_init(|| Arc::new(DiffIndex::new(&self.diff))).clone();
+        DiffLayer { diff, block: (self.header.number, self.header.hash()) }
+    }
+}
+
+/// Returns the part of `blocks` that is above the head.
+///
+/// # Errors
+/// [`ReplicaError::HeadMoved`] if that part does not lead from the head to `parent`.
+pub fn above_head<'a>(
+    blocks: &'a [Arc<UnappliedBlock>],
+    head: &Sealed<Header>,
+    parent: B256,
+) -> Result<&'a [Arc<UnappliedBlock>], ReplicaError> {
+    let above = &blocks[blocks.partition_point(|block| block.header.number <= head.number)..];
+    let hashes = [head.hash()].into_iter().chain(above.iter().map(|block| block.header.hash()));
+    let parents = above.iter().map(|block| block.header.parent_hash).chain([parent]);
+    match hashes.eq(parents) {
+        true => Ok(above),
+        false => Err(ReplicaError::HeadMoved { got: head.hash(), expected: parent }),
+    }
+}
+
+/// Returns the state after `blocks`. `base` is the state after the parent of the first.
+pub fn state_after<S>(base: S, blocks: &[Arc<UnappliedBlock>]) -> LayeredState<S> {
+    LayeredState { base, layers: blocks.iter().map(|block| block.layer()).collect() }
+}

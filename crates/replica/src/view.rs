@@ -1,0 +1,94 @@
+//! Read access to a member's chain.
+
+use crate::Mutant;
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{
+    Account, AppliedPosition, ClusterGenesis, Development, DiffIndex, SealedBlock, Settings,
+    StateDiff, StateError, StateReader, localize,
+};
+use blockraft_protocol::Pool;
+use std::{ops::Deref, sync::Arc};
+
+/// A member's chain, as of the last step that it has stored.
+pub trait ChainView {
+    /// A reader of the state after one block.
+    type State: StateReader;
+
+    /// Returns the position in the log.
+    fn applied(&self) -> AppliedPosition;
+
+    /// Returns the genesis. Its accounts may be omitted.
+    fn genesis(&self) -> Arc<ClusterGenesis>;
+
+    /// Returns the replicated settings.
+    fn settings(&self) -> Arc<Settings>;
+
+    /// Returns the state that test methods have set. It is empty on a production chain.
+    fn development(&self) -> Arc<Development>;
+
+    /// Returns the header of the last block.
+    fn head(&self) -> Sealed<Header>;
+
+    /// Returns a header of the chain, or `None` if there is no block at this height.
+    fn header(&self, number: u64) -> Result<Option<Sealed<Header>>, StateError>;
+
+    /// Returns a block of the chain, or `None` if there is no block at this height.
+    fn block(&self, number: u64) -> Result<Option<Arc<SealedBlock>>, StateError>;
+
+    /// Returns whether a block of the chain contains the transaction.
+    fn is_included(&self, hash: &B256) -> bool;
+
+    /// Returns the state after a block, with `edits` on top. It reports the storage of every account, whatever the chain's rules.
+    ///
+    /// # Errors
+    /// [`StateError::Pruned`] if this member no longer has that state.
+    fn state(&self, number: u64, edits: Option<Arc<DiffIndex>>) -> Result<Self::State, StateError>;
+
+    /// Locks the pool for reading. Steps are stored under the write lock, so while the guard exists, the pool, the head, the
+    /// settings and the development state belong to one log index.
+    fn pool(&self) -> impl Deref<Target = Pool>;
+
+    /// Returns whether the state continues that of another chain.
+    fn is_fork(&self) -> bool;
+
+    /// Returns the bug that a simulator has planted. A node has none, so the compiler removes the branches that test for one.
+    fn mutant(&self) -> Option<Mutant> {
+        None
+    }
+}
+
+/// Returns the index of the last applied entry, or 0 before the first.
+pub(crate) fn applied_index(chain: &impl ChainView) -> u64 {
+    chain.applied().position.map_or(0, |position| position.index)
+}
+
+/// Returns the state after the head, with the edits of test methods.
+pub(crate) fn head_state<C: ChainView>(chain: &C) -> Result<C::State, StateError> {
+    let number = chain.head().number;
+    chain.state(number, chain.development().edits_on(number).map(|edits| edits.index.clone()))
+}
+
+/// Converts a block's changes to the form that the chain stores. A fork marks the keys that hide a value of its base.
+pub(crate) fn stored_changes(
+    chain: &impl ChainView,
+    diff: StateDiff,
+    before: &impl StateReader,
+) -> Result<StateDiff, StateError> {
+    if chain.is_fork() { localize(diff, before) } else { Ok(diff) }
+}
+
+/// Calls `run` with the infallible account reader that the pool requires. Fails afterwards if any read has failed.
+pub(crate) fn with_accounts<T>(
+    state: &impl StateReader,
+    run: impl FnOnce(&mut dyn FnMut(Address) -> Account) -> T,
+) -> Result<T, StateError> {
+    let mut failure = None;
+    let value = run(&mut |address| {
+        state.account(address).map(Option::unwrap_or_default).unwrap_or_else(|error| {
+            failure.get_or_insert(error);
+            Account::default()
+        })
+    });
+    failure.map_or(Ok(value), Err)
+}

@@ -1,0 +1,147 @@
+//! Derives facts from the entries that members apply, and checks them against the invariants.
+
+use crate::{
+    chain::Chain,
+    invariants::{Fact, Fingerprint, Invariants},
+    producer::EPOCH_MS,
+    trace::Trace,
+};
+use alloy_primitives::B256;
+use blockraft_primitives::{LogEntry, NodeId, Transaction};
+use blockraft_protocol::Departure;
+use blockraft_replica::{ChainEvent, ChainView, EntryResult, Origin, Rejection};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The record of a run.
+#[derive(Debug)]
+pub(crate) struct Observer {
+    invariants: Invariants,
+    pub(crate) trace: Trace,
+    /// Number of blocks built on a parent that was not applied yet.
+    pub(crate) pipelined: u64,
+    /// The log indexes at which each block was applied.
+    pub(crate) applied_at: BTreeSet<(B256, u64)>,
+    /// The log indexes of blocks that were refused as invalid.
+    pub(crate) refused_at: BTreeSet<u64>,
+    /// Transactions that were evicted from the pool.
+    pub(crate) evicted: BTreeSet<B256>,
+    /// Transactions that an eviction or a revert has removed, and that their clients must send again.
+    pub(crate) removed: BTreeMap<B256, Transaction>,
+    /// The first violation: the invariant's name, and the problem.
+    pub(crate) violation: Option<(&'static str, String)>,
+}
+
+/// An entry that a member has just applied.
+pub(crate) struct AppliedEntry<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) bytes: &'a [u8],
+    /// The pool's transactions before the entry.
+    pub(crate) pooled: Vec<Transaction>,
+    pub(crate) result: &'a EntryResult,
+    pub(crate) events: &'a [ChainEvent],
+}
+
+impl Observer {
+    pub(crate) fn new(whole_trace: bool) -> Self {
+        Self {
+            invariants: Invariants::new(),
+            trace: Trace::new(whole_trace),
+            pipelined: 0,
+            applied_at: BTreeSet::new(),
+            refused_at: BTreeSet::new(),
+            evicted: BTreeSet::new(),
+            removed: BTreeMap::new(),
+            violation: None,
+        }
+    }
+
+    pub(crate) fn observe(&mut self, fact: &Fact<'_>) {
+        if self.violation.is_none() {
+            self.violation = self.invariants.check(fact).err();
+        }
+    }
+
+    pub(crate) fn fail(&mut self, name: &'static str, problem: String) {
+        self.violation.get_or_insert((name, problem));
+    }
+
+    /// Observes a member's position, pool and head.
+    pub(crate) fn observe_position(&mut self, node: NodeId, chain: &Chain) {
+        let head = chain.ledger.head();
+        self.observe(&Fact::At {
+            node,
+            index: chain.index(),
+            pool: Fingerprint::of(&chain.pool()),
+            epoch: chain.development().index,
+            head: (head.number, head.hash()),
+        });
+    }
+
+    /// Observes the effects of an entry. `chain` is the state after it.
+    pub(crate) fn observe_entry(&mut self, now: u64, chain: &Chain, entry: AppliedEntry<'_>) {
+        let AppliedEntry { node, bytes, pooled: mut known, result, events } = entry;
+        let (index, epoch) = (chain.index(), chain.development().index);
+        self.trace.line(now, node, || format!("{index}: {result:?}"));
+        let mut added = None;
+        for event in events {
+            match event {
+                ChainEvent::Admitted { entered, .. } => known.extend(entered.iter().cloned()),
+                ChainEvent::BlocksRemoved(blocks) => {
+                    let unwound = blocks.iter().flat_map(|block| &block.transactions);
+                    unwound.for_each(|tx| self.observe_departure(tx, Departure::Removed));
+                }
+                ChainEvent::BlockAdded(block) => {
+                    self.trace.line(now, node, || {
+                        let (number, count) = (block.number(), block.transactions.len());
+                        format!("{index}: block {number} {} with {count}", block.hash())
+                    });
+                    self.applied_at.insert((block.hash(), index));
+                    self.observe(&Fact::BlockApplied { block, epoch, unix_ms: EPOCH_MS + now });
+                    added = Some(block);
+                }
+                ChainEvent::Evicted(_) | ChainEvent::SettingsChanged(_) => {}
+            }
+        }
+        let pool = chain.pool();
+        let has_left = |hash: &B256| pool.by_hash(hash).is_none() && !chain.is_included(hash);
+        for tx in known.iter().filter(|tx| has_left(tx.tx_hash())) {
+            if let Some(departure) = pool.departure(tx.tx_hash()) {
+                self.observe_departure(tx, departure);
+            }
+        }
+        if let EntryResult::Rejected(rejection) = result {
+            self.observe_rejection(chain, bytes, rejection);
+        }
+        self.observe(&Fact::Settings { index, settings: &chain.settings(), block: added });
+    }
+
+    fn observe_departure(&mut self, tx: &Transaction, departure: Departure) {
+        let hash = *tx.tx_hash();
+        self.evicted.extend((departure == Departure::Evicted).then_some(hash));
+        if matches!(departure, Departure::Evicted | Departure::Removed) {
+            self.removed.insert(hash, tx.clone());
+        }
+        self.observe(&Fact::Departed { hash });
+    }
+
+    fn observe_rejection(&mut self, chain: &Chain, bytes: &[u8], rejection: &Rejection) {
+        let Ok(LogEntry::Block(entry)) = LogEntry::decode(bytes) else { return };
+        let (header, (index, term)) = (&entry.header, chain.ledger.position());
+        let hash = header.hash_slow();
+        let is_of_its_term = Origin::of(header).is_some_and(|origin| origin.term == term);
+        match rejection {
+            Rejection::Stale => self.observe(&Fact::BlockOutdated { hash }),
+            Rejection::NotOnHead => self.observe(&Fact::BlockLeftOut {
+                epoch: chain.development().index,
+                number: header.number,
+                hash,
+                parent: header.parent_hash,
+                is_of_its_term,
+            }),
+            _ => {
+                self.refused_at.insert(index);
+                self.observe(&Fact::BlockRefused { hash, rejection, is_of_its_term });
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The entries that people cause: an operator's changes of settings, and a test suite's snapshots and reverts.
+
+use crate::node::{Context, Node};
+use alloy_primitives::Address;
+use blockraft_primitives::{
+    ClusterVersion, DevelopmentCommand, DevelopmentEntry, LogEntry, SettingsChange,
+    SettingsContent, SettingsEntry,
+};
+use blockraft_replica::ChainView;
+
+impl Node {
+    /// Proposes the next change of settings if one is due, without waiting for the outcome.
+    pub(crate) fn change_settings(&mut self, ctx: &Context<'_>) {
+        let Some(term) = self.producer.leading_term().filter(|_| !ctx.quiet) else { return };
+        let after = self.chain.settings().record().index;
+        if self.raft.is_leader()
+            && self.settings_proposed != Some((term, after))
+            && let Some(content) = self.next_settings()
+        {
+            self.settings_proposed = Some((term, after));
+            let entry = SettingsEntry { after, content };
+            self.raft.append(LogEntry::Settings(Box::new(entry)).encode());
+        }
+    }
+
+    /// Returns the change that is due: first the options of this member's genesis, the latest cluster version after five blocks,
+    /// and another fee recipient every ten blocks.
+    fn next_settings(&self) -> Option<SettingsContent> {
+        let (record, number) = (&self.chain.ledger.settings, self.chain.ledger.head().number);
+        if record.genesis.is_none() {
+            Some(SettingsContent::Genesis(self.chain.genesis().agreed_options()))
+        } else if number >= 5 && record.version < ClusterVersion::LATEST {
+            Some(SettingsContent::Version(ClusterVersion::LATEST))
+        } else if number / 10 > record.changes.len() as u64 {
+            Some(SettingsContent::Change(SettingsChange {
+                from_block: Some(number + 3),
+                fee_recipient: Some(Address::left_padding_from(&number.to_be_bytes())),
+                ..SettingsChange::default()
+            }))
+        } else {
+            None
+        }
+    }
+
+    /// On a development chain, occasionally proposes a snapshot or a revert directly after a block. The block may then be applied
+    /// and unwound before the producer sees it.
+    pub(crate) fn run_test_method(&mut self, proposed: &LogEntry, ctx: &mut Context<'_>) {
+        let is_due = matches!(proposed, LogEntry::Block(_))
+            && self.chain.settings().is_for_development()
+            && ctx.faulty
+            && self.raft.is_leader()
+            && ctx.rng.chance(300);
+        if !is_due {
+            return;
+        }
+        let snapshot = self.chain.development().moments().last().map(|(id, _)| id);
+        let command = match snapshot {
+            _ if ctx.rng.chance(500) => {
+                DevelopmentCommand::Rollback { depth: ctx.rng.within(1..=2) }
+            }
+            Some(id) => DevelopmentCommand::Revert(id),
+            None => DevelopmentCommand::Snapshot,
+        };
+        let entry = DevelopmentEntry { now_ms: self.time(ctx.now).unix_ms, command };
+        self.raft.append(LogEntry::Development(Box::new(entry)).encode());
+    }
+}

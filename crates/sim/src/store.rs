@@ -1,0 +1,141 @@
+//! A member's simulated storage: the chain in memory, and the older version of it that is on disk.
+
+use alloy_consensus::{Header, Sealed};
+use alloy_primitives::{Address, B256};
+use blockraft_primitives::{
+    Account, AccountChange, AccountDiff, AdmissionId, AppliedPosition, AppliedStep, ClusterGenesis,
+    Development, MemoryState, PoolChange, SealedBlock, SettingsRecord, SlotChange, StateDiff,
+};
+use blockraft_trie::StateTrie;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// One atomic change of the storage.
+#[derive(Debug)]
+pub(crate) struct Write {
+    /// The height to which the chain is unwound before the step.
+    pub(crate) unwind_to: Option<u64>,
+    pub(crate) step: AppliedStep,
+}
+
+/// The blocks and the state, as of one step.
+#[derive(Clone, Debug)]
+pub(crate) struct Ledger {
+    genesis: Sealed<Header>,
+    genesis_state: Arc<MemoryState>,
+    pub(crate) applied: AppliedPosition,
+    pub(crate) state: Arc<MemoryState>,
+    /// The blocks from height 1 on.
+    pub(crate) blocks: Vec<Arc<SealedBlock>>,
+    diffs: Vec<Arc<StateDiff>>,
+    /// The height of each included transaction, by hash.
+    pub(crate) heights: BTreeMap<B256, u64>,
+    pub(crate) settings: Arc<SettingsRecord>,
+    pub(crate) development: Arc<Development>,
+    /// The number of blocks ever appended, including those that were unwound.
+    pub(crate) appended_count: u64,
+}
+
+impl Ledger {
+    fn new(genesis: &ClusterGenesis) -> Self {
+        let mut state = MemoryState::default();
+        state.apply(&genesis.state());
+        state.block_hashes.insert(0, genesis.hash());
+        let state = Arc::new(state);
+        Self {
+            genesis: genesis.header.clone(),
+            genesis_state: state.clone(),
+            applied: AppliedPosition::default(),
+            state,
+            blocks: Vec::new(),
+            diffs: Vec::new(),
+            heights: BTreeMap::new(),
+            settings: Arc::default(),
+            development: Arc::default(),
+            appended_count: 0,
+        }
+    }
+
+    /// Returns the index and the term of the last applied entry.
+    pub(crate) fn position(&self) -> (u64, u64) {
+        self.applied.position.map_or((0, 0), |position| (position.index, position.term))
+    }
+
+    pub(crate) fn head(&self) -> &Sealed<Header> {
+        self.blocks.last().map_or(&self.genesis, |block| &block.header)
+    }
+
+    /// Returns the state after a block. An earlier one is replayed from the genesis.
+    pub(crate) fn state_at(&self, number: u64) -> Arc<MemoryState> {
+        if number == self.head().number {
+            return self.state.clone();
+        }
+        let mut state = MemoryState::clone(&self.genesis_state);
+        for (block, diff) in self.blocks.iter().zip(&self.diffs).take(number as usize) {
+            state.apply(diff);
+            state.block_hashes.insert(block.number(), block.hash());
+        }
+        Arc::new(state)
+    }
+
+    pub(crate) fn write(&mut self, Write { unwind_to, step }: &Write) {
+        if let Some(to) = *unwind_to {
+            self.state = self.state_at(to);
+            self.blocks.truncate(to as usize);
+            self.diffs.truncate(to as usize);
+            self.heights.retain(|_, height| *height <= to);
+        }
+        if let Some(committed) = &step.block {
+            let (block, state) = (&committed.block, Arc::make_mut(&mut self.state));
+            state.apply(&committed.diff);
+            state.block_hashes.insert(block.number(), block.hash());
+            self.heights
+                .extend(block.transactions.iter().map(|tx| (*tx.tx_hash(), block.number())));
+            self.blocks.push(block.clone());
+            self.diffs.push(committed.diff.clone());
+            self.appended_count += 1;
+        }
+        self.applied = step.applied.clone();
+        self.settings = step.settings.as_ref().unwrap_or(&self.settings).clone();
+        self.development = step.development.as_ref().unwrap_or(&self.development).clone();
+    }
+
+    /// Builds the trie of the head's state from scratch.
+    pub(crate) fn trie(&self) -> StateTrie {
+        let accounts: BTreeMap<Address, Account> =
+            self.state.accounts.iter().map(|(address, account)| (*address, *account)).collect();
+        let accounts = accounts.into_iter().map(|(address, account)| {
+            let slots = self.state.storage.get(&address).into_iter().flatten();
+            let slots: BTreeMap<_, _> = slots.map(|(slot, value)| (*slot, *value)).collect();
+            let storage = slots.into_iter().map(|(slot, value)| SlotChange { slot, value });
+            let change = AccountChange::Set(account);
+            AccountDiff { address, change, storage_wiped: false, storage: storage.collect() }
+        });
+        let mut trie = StateTrie::new();
+        trie.update(&StateDiff { accounts: accounts.collect(), codes: Vec::new() });
+        trie
+    }
+}
+
+/// The content of a member's disk, which survives a crash and is copied by a state transfer.
+#[derive(Clone, Debug)]
+pub(crate) struct Disk {
+    pub(crate) ledger: Ledger,
+    /// The encoded pool records.
+    pub(crate) records: BTreeMap<AdmissionId, Vec<u8>>,
+}
+
+impl Disk {
+    pub(crate) fn new(genesis: &ClusterGenesis) -> Self {
+        Self { ledger: Ledger::new(genesis), records: BTreeMap::new() }
+    }
+
+    pub(crate) fn write(&mut self, write: &Write) {
+        self.ledger.write(write);
+        for change in &write.step.pool {
+            match change {
+                PoolChange::Put(record) => self.records.insert(record.id, record.encode()),
+                PoolChange::Remove(id) => self.records.remove(id),
+            };
+        }
+    }
+}
