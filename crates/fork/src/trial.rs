@@ -102,6 +102,11 @@ impl Trial {
         })
     }
 
+    /// Returns the hash of the block whose state this trial reads.
+    pub fn forked_hash(&self) -> B256 {
+        self.base.origin().hash
+    }
+
     /// Returns whether this run has guessed a value.
     pub fn has_guessed(&self) -> bool {
         !self.guesses.lock().missing.is_empty()

@@ -30,6 +30,7 @@ impl Chain {
         let (base, unlogged) =
             old.at_origin(origin, Vec::new(), Box::new(move |key| stored.get(key)));
         staged.store().set_base(Arc::new(base.clone()));
+        let _change = self.store.begin_head_change();
         self.store.install(staged)?;
         self.set_fork(Some(base));
         old.hand_over(unlogged);

@@ -34,8 +34,11 @@ impl Drop for TrialScope {
 /// Returns the view as this thread's method reads it. Outside a trial, a view waits for each missing value.
 pub(crate) fn in_trial(view: StateView) -> StateView {
     match TRIAL.with_borrow(Clone::clone) {
-        Some(trial) => view.with_base(trial),
-        None => view,
+        // A reset may have replaced the chain since the trial began. The view then reads its own base.
+        Some(trial) if view.forked_hash().is_none_or(|hash| hash == trial.forked_hash()) => {
+            view.with_base(trial)
+        }
+        _ => view,
     }
 }
 

@@ -42,6 +42,11 @@ impl StateView {
         Self { allows_creation_over_storage: false, ..self }
     }
 
+    /// Returns the hash of the block at which this view's chain was forked, if it is a fork.
+    pub fn forked_hash(&self) -> Option<B256> {
+        self.database.genesis.options.fork.as_ref().map(|forked| forked.hash)
+    }
+
     /// Returns the same view of a fork with another reader of its base.
     pub fn with_base(self, base: Arc<dyn StateReader>) -> Self {
         Self { base: self.base.and(Some(base)), ..self }
