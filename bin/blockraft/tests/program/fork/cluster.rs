@@ -163,28 +163,24 @@ fn a_reset_to_another_block_reaches_every_member() {
     member.store(&store, 2, 8);
     (1..=3).for_each(|id| wait_for_state(&client(&mut net, id), 1));
 
-    // One member misses a reset, and the log is cut behind it.
-    net.node(absent).kill();
-    until("the reset", || reset(3).ok());
-    member.store(&store, 2, 8);
-    let logged = metric(&member, "blockraft_raft_applied_index");
-    let running = [client(&mut net, 6 - asked - absent), member.clone()];
-    until("the log to be cut", || {
-        member.call("anvil_mine", json!([10]));
-        running.iter().all(|it| metric(it, "blockraft_raft_cut_index") > logged).then_some(())
-    });
-    net.node(absent).set("BLOCKRAFT_GENESIS", old_genesis.display().to_string());
-    net.node(absent).restart();
-    let late = client(&mut net, absent);
-    wait_for_state(&late, 2);
-    assert!(metric(&late, "blockraft_transfer_received_bytes_total") > 0);
-
-    // A new member joins with the new genesis file.
+    // One member misses a reset, and starts with the first genesis file. A node that is no member yet misses it too.
     let datadir = net.node(asked).datadir.clone();
     let new = net.start_stranger(4, folder.join("node-4"));
     let address = format!("4={}/{}", new.raft, new.url.trim_start_matches("http://"));
+    until("the new node's genesis", || folder.join("node-4/genesis.json").exists().then_some(()));
+    net.node(absent).kill();
+    until("the reset", || reset(3).ok());
+    member.store(&store, 2, 8);
+    net.node(absent).set("BLOCKRAFT_GENESIS", old_genesis.display().to_string());
+    net.node(absent).restart();
+    wait_for_state(&client(&mut net, absent), 2);
+
     until("the new node to be added", || run(&datadir, &["member", "add", &address]).ok());
-    wait_for_state(&client(&mut net, 4), 2);
+    let fourth = client(&mut net, 4);
+    wait_for_state(&fourth, 2);
+    assert!(metric(&fourth, "blockraft_transfer_received_bytes_total") > 0);
+    let genesis = |datadir: &Path| fs::read(datadir.join("genesis.json")).unwrap();
+    assert_eq!(genesis(&folder.join("node-4")), genesis(&datadir));
 
     let head = member.head();
     net.stop();
