@@ -104,6 +104,11 @@ async fn a_cluster_is_upgraded_and_gets_certificates_while_it_serves() {
     load.goes_on().await;
 
     for id in 1..=3 {
+        // The devnet's own certificates are optional. Removing them leaves a cluster without TLS for the second part.
+        let config = net.node(id).datadir.join("node.toml");
+        let text = fs::read_to_string(&config).unwrap();
+        let kept: Vec<_> = text.lines().filter(|line| !line.starts_with("raft-tls-")).collect();
+        fs::write(&config, kept.join("\n")).unwrap();
         net.node(id).replace().await;
         every_member_leads_once(&mut net).await;
         load.goes_on().await;
