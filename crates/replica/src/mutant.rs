@@ -23,6 +23,6 @@ pub enum Mutant {
     FitnessIgnored,
     /// A block's header is not checked against the settings.
     HeadersUnchecked,
-    /// An eviction discards retired transactions that a proposed block still refers to.
-    EvictionIgnoresProposals,
+    /// An eviction changes the pool in memory, but not its stored records.
+    EvictionNotStored,
 }

@@ -428,9 +428,7 @@ impl<C> Producer<C> {
                 Command::Wake { at } => cx.actions.push(Action::Wake(at)),
                 Command::MakeRoom { is_idle } => {
                     // A block in flight may refer to any retired transaction, so none is discarded unless the leader is idle.
-                    let may_discard =
-                        is_idle || cx.chain.mutant() == Some(Mutant::EvictionIgnoresProposals);
-                    let pool_index = if may_discard { applied_index(cx.chain) } else { 0 };
+                    let pool_index = if is_idle { applied_index(cx.chain) } else { 0 };
                     cx.actions.push(propose_untracked(LogEntry::MakeRoom { pool_index }));
                 }
                 Command::StepDown { term } => cx.actions.push(Action::StepDown { term }),

@@ -4,7 +4,7 @@
 //! result, so a transaction is always in the pool or in the chain. These methods never call [`ChainView::pool`].
 
 use crate::{
-    BlockFault, ChainEvent, ChainView, EntryResult, Rejection, Restore, view::with_accounts,
+    BlockFault, ChainEvent, ChainView, EntryResult, Mutant, Rejection, Restore, view::with_accounts,
 };
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
@@ -134,7 +134,7 @@ impl Update {
             PoolUpdate::Evict { pool_index } => {
                 let changes = pool.make_room(index, pool_index);
                 event = Some(ChainEvent::Evicted(changes.len()));
-                changes
+                if chain.mutant() == Some(Mutant::EvictionNotStored) { Vec::new() } else { changes }
             }
             PoolUpdate::Expire { below } => pool.expire(index, below),
             PoolUpdate::Edit(diff) => pool.apply_diff(index, &diff),

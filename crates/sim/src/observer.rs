@@ -10,7 +10,7 @@ use alloy_primitives::B256;
 use blockraft_primitives::{LogEntry, NodeId, Transaction};
 use blockraft_protocol::Departure;
 use blockraft_replica::{ChainEvent, ChainView, EntryResult, Origin, Rejection};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The record of a run.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Observer {
     /// Transactions that were evicted from the pool.
     pub(crate) evicted: BTreeSet<B256>,
     /// Transactions that an eviction or a revert has removed, and that their clients must send again.
-    pub(crate) removed: BTreeMap<B256, Transaction>,
+    pub(crate) removed: BTreeSet<B256>,
     /// The first violation: the invariant's name, and the problem.
     pub(crate) violation: Option<(&'static str, String)>,
 }
@@ -50,7 +50,7 @@ impl Observer {
             applied_at: BTreeSet::new(),
             refused_at: BTreeSet::new(),
             evicted: BTreeSet::new(),
-            removed: BTreeMap::new(),
+            removed: BTreeSet::new(),
             violation: None,
         }
     }
@@ -119,7 +119,7 @@ impl Observer {
         let hash = *tx.tx_hash();
         self.evicted.extend((departure == Departure::Evicted).then_some(hash));
         if matches!(departure, Departure::Evicted | Departure::Removed) {
-            self.removed.insert(hash, tx.clone());
+            self.removed.insert(hash);
         }
         self.observe(&Fact::Departed { hash });
     }

@@ -42,24 +42,20 @@ impl Node {
         }
     }
 
-    /// On a development chain, occasionally proposes a snapshot or a revert directly after a block. The block may then be applied
-    /// and unwound before the producer sees it.
+    /// On a development chain, occasionally proposes a snapshot directly after an admission, or a revert directly after a block.
+    /// The block may then be applied and unwound before the producer sees it, and built again with the same hash.
     pub(crate) fn run_test_method(&mut self, proposed: &LogEntry, ctx: &mut Context<'_>) {
-        let is_due = matches!(proposed, LogEntry::Block(_))
-            && self.chain.settings().is_for_development()
-            && ctx.faulty
-            && self.raft.is_leader()
-            && ctx.rng.chance(300);
-        if !is_due {
+        if !(self.chain.settings().is_for_development() && ctx.faulty && self.raft.is_leader()) {
             return;
         }
         let snapshot = self.chain.development().moments().last().map(|(id, _)| id);
-        let command = match snapshot {
-            _ if ctx.rng.chance(500) => {
+        let command = match (proposed, snapshot) {
+            (LogEntry::Admit(_), _) if ctx.rng.chance(300) => DevelopmentCommand::Snapshot,
+            (LogEntry::Block(_), Some(id)) if ctx.rng.chance(500) => DevelopmentCommand::Revert(id),
+            (LogEntry::Block(_), _) if ctx.rng.chance(200) => {
                 DevelopmentCommand::Rollback { depth: ctx.rng.within(1..=2) }
             }
-            Some(id) => DevelopmentCommand::Revert(id),
-            None => DevelopmentCommand::Snapshot,
+            _ => return,
         };
         let entry = DevelopmentEntry { now_ms: self.time(ctx.now).unix_ms, command };
         self.raft.append(LogEntry::Development(Box::new(entry)).encode());

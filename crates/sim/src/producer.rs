@@ -113,7 +113,9 @@ impl Node {
                 ctx.observer.observe(&Fact::BuildFailed { term: build.term, epoch, height });
             }
         }
-        ctx.schedule(0..=10, NodeEvent::Producer(Input::Built(build, proposal.ok())));
+        // The pool changes while a slow block is executed.
+        let longest_ms = if ctx.faulty && ctx.rng.chance(50) { 600 } else { 10 };
+        ctx.schedule(0..=longest_ms, NodeEvent::Producer(Input::Built(build, proposal.ok())));
     }
 
     /// Occasionally returns a corruption of the next block that every member can detect.
@@ -121,7 +123,7 @@ impl Node {
         let settings = self.chain.settings();
         let checks_headers =
             settings.version() >= ClusterVersion::V2 && !settings.is_for_development();
-        (ctx.faulty && ctx.rng.chance(30)).then(|| match checks_headers && ctx.rng.chance(500) {
+        (ctx.faulty && ctx.rng.chance(70)).then(|| match checks_headers && ctx.rng.chance(500) {
             true => Corruption::GasLimit,
             false => Corruption::StateRoot,
         })

@@ -58,6 +58,8 @@ pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesi
 pub(crate) struct RawTransaction {
     pub(crate) hash: B256,
     pub(crate) raw: Bytes,
+    pub(crate) sender: Address,
+    pub(crate) nonce: u64,
 }
 
 #[derive(Debug)]
@@ -169,6 +171,7 @@ impl Workload {
         sender.fees.insert(nonce, fee);
         let signature = impersonated_signature(sender.address);
         let envelope = TxEnvelope::from(tx.into_signed(signature));
-        RawTransaction { hash: *envelope.tx_hash(), raw: envelope.encoded_2718().into() }
+        let (hash, raw) = (*envelope.tx_hash(), envelope.encoded_2718().into());
+        RawTransaction { hash, raw, sender: sender.address, nonce }
     }
 }

@@ -12,10 +12,9 @@ use crate::{
     rng::Rng,
     workload::{RawTransaction, Workload, genesis, genesis_of},
 };
-use alloy_consensus::Transaction as _;
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
-    ClusterGenesis, NodeId, Transaction, limits::POOL_TX_COUNT_MAX, node_number, raft_id,
+    ClusterGenesis, NodeId, limits::POOL_TX_COUNT_MAX, node_number, raft_id,
 };
 use blockraft_protocol::PoolError;
 use blockraft_replica::{ChainView, SubmitFailure, is_known};
@@ -70,7 +69,7 @@ enum Event {
 /// A client's record of its transaction.
 #[derive(Debug)]
 struct Submission {
-    raw: Bytes,
+    tx: RawTransaction,
     state: SubmissionState,
 }
 
@@ -96,6 +95,8 @@ pub(crate) struct World {
     pub(crate) observer: Observer,
     blocks_after_faults: Option<u64>,
     quiet: bool,
+    /// How many nonces ahead of the chain a sender can be without overflowing the pool.
+    nonce_window: u64,
     founders: u64,
     wipes: u64,
     wrong_clocks: u64,
@@ -128,6 +129,7 @@ impl World {
             now: 0,
             nodes: nodes.expect("the genesis state has the genesis root"),
             network,
+            nonce_window: (pool_capacity / workload.addresses().len()) as u64,
             workload,
             submissions: BTreeMap::new(),
             queue: BTreeMap::new(),
@@ -302,15 +304,18 @@ impl World {
 
     fn submit(&mut self, tx: RawTransaction, try_after: u64) {
         self.schedule(try_after, Event::Try { hash: tx.hash });
-        self.submissions.insert(tx.hash, Submission { raw: tx.raw, state: SubmissionState::Open });
+        self.submissions.insert(tx.hash, Submission { tx, state: SubmissionState::Open });
     }
 
     /// Resends a transaction to a random node if it has no response yet, and occasionally even if it has.
     fn try_again(&mut self, hash: B256) {
         let submission = &self.submissions[&hash];
         let open = submission.state == SubmissionState::Open;
-        if open || submission.state == SubmissionState::Acked && self.rng.chance(200) {
-            let (raw, node) = (submission.raw.clone(), self.rng.below(self.nodes.len() as u64));
+        let is_wanted = open || submission.state == SubmissionState::Acked && self.rng.chance(200);
+        if is_wanted
+            && (self.blocks_after_faults.is_none() || self.is_within_window(&submission.tx))
+        {
+            let (raw, node) = (submission.tx.raw.clone(), self.rng.below(self.nodes.len() as u64));
             let delay = self.rng.within(1..=10);
             self.schedule(delay, Event::Raw { node, raws: vec![raw] });
         }
@@ -320,23 +325,32 @@ impl World {
         }
     }
 
-    /// Sends evicted and reverted transactions again while their nonces are unused, as a wallet does.
+    /// Returns whether a transaction's nonce is close enough to the chain's for the pool to hold it. After the faults, clients
+    /// send only such transactions: a pool that is flooded forever cannot settle.
+    fn is_within_window(&self, tx: &RawTransaction) -> bool {
+        self.nodes.iter().any(|node| tx.nonce < next_nonce(node, tx) + self.nonce_window)
+    }
+
+    /// Reopens evicted and reverted transactions whose nonces are unused, and sends the open ones in nonce order, as a wallet does.
     fn resend_removed(&mut self) {
-        let is_missing = |tx: &Transaction, node: &Node| {
-            let account = node.chain.ledger.state.accounts.get(&tx.signer());
-            account.is_none_or(|account| account.nonce <= tx.nonce())
-                && !is_known(&node.chain, tx.tx_hash())
-        };
-        let removed = self.observer.removed.iter();
-        let missing = removed.filter(|(_, tx)| self.nodes.iter().any(|node| is_missing(tx, node)));
-        for hash in missing.map(|(hash, _)| *hash).collect::<Vec<_>>() {
-            let submission = self.submissions.get_mut(&hash).expect("a client has sent it");
-            if std::mem::replace(&mut submission.state, SubmissionState::Open)
-                != SubmissionState::Open
-            {
-                self.schedule(0, Event::Try { hash });
+        if self.observer.removed.is_empty() {
+            return;
+        }
+        for hash in self.observer.removed.clone() {
+            let Submission { tx, state } = self.submissions.get_mut(&hash).expect("it was sent");
+            let lacks =
+                |node: &Node| next_nonce(node, tx) <= tx.nonce && !is_known(&node.chain, &hash);
+            if *state != SubmissionState::Open && self.nodes.iter().any(lacks) {
+                *state = SubmissionState::Open;
             }
         }
+        let open = self.submissions.values().filter(|it| it.state == SubmissionState::Open);
+        let mut due: Vec<_> =
+            open.map(|it| &it.tx).filter(|tx| self.is_within_window(tx)).collect();
+        due.sort_by_key(|tx| tx.nonce);
+        let raws = due.into_iter().map(|tx| tx.raw.clone()).collect();
+        let node = self.rng.below(self.nodes.len() as u64);
+        self.schedule(1, Event::Raw { node, raws });
     }
 
     fn on_answer(&mut self, hash: B256, result: Result<(), SubmitFailure>) {
@@ -508,4 +522,9 @@ impl World {
             virtual_ms: self.now,
         }
     }
+}
+
+/// Returns the next nonce of the transaction's sender in a node's state.
+fn next_nonce(node: &Node, tx: &RawTransaction) -> u64 {
+    node.chain.ledger.state.accounts.get(&tx.sender).map_or(0, |account| account.nonce)
 }

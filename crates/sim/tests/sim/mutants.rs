@@ -17,7 +17,7 @@ fn every_planted_bug_is_found() {
         (Mutant::RevertsIgnored, &["progress"]),
         (Mutant::FitnessIgnored, &["time_holds"]),
         (Mutant::HeadersUnchecked, &["only_valid_blocks"]),
-        (Mutant::EvictionIgnoresProposals, &["only_valid_blocks"]),
+        (Mutant::EvictionNotStored, &["pools_equal"]),
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {
