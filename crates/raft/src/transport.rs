@@ -24,6 +24,7 @@ pub use secure::Security;
 pub use server::{Handler, HandlerError};
 
 use crate::runtime;
+use futures::future::BoxFuture;
 use std::{future::Future, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -47,6 +48,11 @@ impl Spawner {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
+        self.spawn_critical_boxed(name, Box::pin(task));
+    }
+
+    /// Implements [`Self::spawn_critical`]. It is not generic, so tokio's task code is compiled once instead of once per task.
+    fn spawn_critical_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let guard = Guard { name, lasts: true, spawner: self.clone() };
         runtime::spawn(&self.tasks, async move {
             // Stopped or ended by itself: the guard tells.
