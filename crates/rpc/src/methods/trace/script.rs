@@ -1,7 +1,12 @@
-//! JavaScript tracers. They run in a separate process, the *script host*, because a script function can consume unbounded time and
-//! memory and cannot be interrupted in-process. The host requests the state that it needs from the node.
+//! JavaScript tracers. They run in a separate process, the *script host*, so that the operating system bounds their time and
+//! memory and a crash of the engine spares the node. The host requests the state that it needs from the node.
 
+mod bindings;
 mod host;
+mod inspector;
+#[cfg(test)]
+mod tests;
+mod view;
 
 pub use host::host_scripts;
 
@@ -205,10 +210,7 @@ impl ScriptHost {
             Some(signal) if TIME_SIGNALS.contains(&signal) => {
                 format!("execution timeout: a tracer has {SCRIPT_SECONDS_MAX}s")
             }
-            _ => format!(
-                "the tracer needed more than {} MiB, or too deep a stack",
-                SCRIPT_MEMORY_BYTES_MAX >> 20
-            ),
+            _ => memory_error_text(),
         })
     }
 }
@@ -219,6 +221,13 @@ impl Drop for ScriptHost {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+fn memory_error_text() -> String {
+    format!(
+        "the tracer needed more than {} MiB, or too deep a stack",
+        SCRIPT_MEMORY_BYTES_MAX >> 20
+    )
 }
 
 fn decode_error(error: impl std::fmt::Display) -> RpcError {

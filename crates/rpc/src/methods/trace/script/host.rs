@@ -1,35 +1,39 @@
 //! The process that scripts run in.
 
-use super::{AccountAnswer, Job, Message, read_line, write_line};
+use super::{
+    AccountAnswer, Job, Message, inspector::ScriptInspector, memory_error_text, read_line,
+    write_line,
+};
 use crate::methods::eth::evm::replace_precompiles;
 use alloy_evm::{Evm, EvmEnv, EvmFactory, eth::EthEvmFactory};
 use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_primitives::limits::SCRIPT_MEMORY_BYTES_MAX;
 use revm::{
     DatabaseRef,
     database::CacheDB,
     database_interface::DBErrorMarker,
     state::{AccountInfo, Bytecode},
 };
-use revm_inspectors::tracing::{
-    TransactionContext,
-    js::{JsInspector, RECURSION_LIMIT, RuntimeLimits},
-};
+use rquickjs::{Coerced, Context, Ctx, Runtime};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     cell::RefCell,
     fmt,
     io::{BufRead, Write},
+    rc::Rc,
 };
 
-/// The JavaScript that wraps every script.
-const GUARD: &str = include_str!("guard.js");
+/// The stack that a script may use. A deeper recursion throws a `RangeError`.
+const STACK_BYTES_MAX: usize = 1024 * 1024;
+/// The start of the exception that QuickJS throws when an allocation fails.
+const OUT_OF_MEMORY: &str = "InternalError: out of memory";
 
 /// Runs tracer scripts for the connected node until it disconnects. The caller sets the resource limits of the process.
 pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
-    let node = Node(RefCell::new((input, output)));
+    let node = Node(Rc::new(RefCell::new((input, output))));
     while let Some(job) = node.receive::<Job>() {
-        let message = match run(&node, job) {
+        let message = match run(&node, &job) {
             Ok(result) => Message::Result(result),
             Err(text) => Message::Failure(text),
         };
@@ -39,40 +43,51 @@ pub fn host_scripts(input: Box<dyn BufRead>, output: Box<dyn Write>) {
     }
 }
 
-fn run(node: &Node, job: Job) -> Result<Value, String> {
-    let Job { code, settings, rules, block, tx, overridden, .. } = job;
-    let place = TransactionContext {
-        block_hash: job.block_hash,
-        tx_hash: job.tx_hash,
-        tx_index: job.tx_index,
-    };
-    // The script's last line may be a comment.
-    let code = format!("{GUARD}({code}\n)");
-    let mut tracer = JsInspector::with_transaction_context(code, settings, place)
-        .map_err(|error| error.to_string().replace("failed to evaluate JS code: ", ""))?;
-    // Time is limited from outside.
-    let mut limits = RuntimeLimits::default();
-    limits.set_recursion_limit(RECURSION_LIMIT);
-    tracer.set_runtime_limits(limits);
+/// Runs a job in a new JavaScript runtime, so that no transaction sees the variables of another.
+fn run(node: &Node, job: &Job) -> Result<Value, String> {
+    let runtime = Runtime::new().map_err(|error| error.to_string())?;
+    runtime.set_max_stack_size(STACK_BYTES_MAX);
+    runtime.set_memory_limit(SCRIPT_MEMORY_BYTES_MAX.try_into().unwrap_or(usize::MAX));
+    let context = Context::full(&runtime).map_err(|error| error.to_string())?;
+    let json = context.with(|ctx| trace(&ctx, node, job))?;
+    serde_json::from_str(&json).map_err(|error| format!("invalid tracer result: {error}"))
+}
 
-    let env = EvmEnv { cfg_env: rules, block_env: block };
-    let mut state = CacheDB::new(node);
-    let mut evm =
-        EthEvmFactory::default().create_evm_with_inspector(&mut state, env.clone(), &mut tracer);
-    // The node has done the same before.
-    let _ = replace_precompiles(evm.precompiles_mut(), &overridden);
-    let ran = evm.transact_raw(tx.clone()).map_err(|error| error.to_string())?;
+/// Executes the job's transaction under its script and returns the result as JSON text.
+fn trace(ctx: &Ctx<'_>, node: &Node, job: &Job) -> Result<String, String> {
+    let describe = |error| describe_error(ctx, &error);
+    let mut inspector = ScriptInspector::new(ctx, node.clone(), job).map_err(describe)?;
+    let env = EvmEnv { cfg_env: job.rules.clone(), block_env: job.block.clone() };
+    let state = CacheDB::new(node.clone());
+    let mut evm = EthEvmFactory::default().create_evm_with_inspector(state, env, &mut inspector);
+    // The node has already validated the overrides.
+    let _ = replace_precompiles(evm.precompiles_mut(), &job.overridden);
+    let executed = evm.transact_raw(job.tx.clone()).map_err(|error| error.to_string())?;
     drop(evm);
-    let result = tracer.json_result(ran, &tx, &env.block_env, &state);
-    match result.map_err(|error| error.to_string())? {
-        Value::Array(mut result) if result.len() == 1 => Ok(result.remove(0)),
-        Value::String(failure) => Err(failure),
-        other => Err(format!("the tracer returned {other}")),
+    inspector.finish(job, executed).map_err(describe)
+}
+
+/// Returns the client's message for an error of the engine, and clears the pending exception.
+fn describe_error(ctx: &Ctx<'_>, error: &rquickjs::Error) -> String {
+    if !error.is_exception() {
+        return error.to_string();
+    }
+    match ctx.catch().get::<Coerced<String>>() {
+        // QuickJS throws `null` if it cannot even allocate the error. The guard appends the callback's name.
+        Ok(Coerced(text)) if text == "null" || text.starts_with("null    in") => {
+            format!("{text}; probably {}", memory_error_text())
+        }
+        Ok(Coerced(text)) if !text.starts_with(OUT_OF_MEMORY) => text,
+        _ => memory_error_text(),
     }
 }
 
-/// The node, which has the state.
-struct Node(RefCell<(Box<dyn BufRead>, Box<dyn Write>)>);
+/// The connection to the node, which has the state.
+#[derive(Clone)]
+pub(super) struct Node(Rc<RefCell<Pipes>>);
+
+/// The streams from and to the node.
+type Pipes = (Box<dyn BufRead>, Box<dyn Write>);
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -83,7 +98,7 @@ impl fmt::Debug for Node {
 /// The node has stopped responding.
 #[derive(Debug, thiserror::Error)]
 #[error("the node is gone")]
-struct PipeError;
+pub(super) struct PipeError;
 
 impl DBErrorMarker for PipeError {}
 

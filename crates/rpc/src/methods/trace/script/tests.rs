@@ -1,0 +1,226 @@
+//! Tests of the tracer API, against a host that runs on a thread.
+
+use super::*;
+use alloy_primitives::{Bytes, TxKind, address, hex, keccak256};
+use serde_json::json;
+
+const SENDER: Address = address!("0x00000000000000000000000000000000000000aa");
+const OUTER: Address = address!("0x00000000000000000000000000000000000000bb");
+const INNER: Address = address!("0x00000000000000000000000000000000000000cc");
+
+/// Runs `script` on a call of `OUTER` with 5 wei. Each of the three accounts has 1,000 wei and the nonce 3, and every slot holds 7.
+fn trace(script: &str, outer: &[u8], inner: &[u8]) -> Result<Value, String> {
+    let (mut stream, host) = UnixStream::pair().unwrap();
+    let thread = std::thread::spawn(move || {
+        host_scripts(Box::new(BufReader::new(host.try_clone().unwrap())), Box::new(host));
+    });
+    let job = Job {
+        code: script.to_owned(),
+        settings: json!({ "limit": 2 }),
+        rules: CfgEnv::default(),
+        block: BlockEnv { number: U256::from(9), ..BlockEnv::default() },
+        tx: TxEnv {
+            caller: SENDER,
+            kind: TxKind::Call(OUTER),
+            value: U256::from(5),
+            data: Bytes::from_static(&[1, 2]),
+            gas_limit: 200_000,
+            nonce: 3,
+            ..TxEnv::default()
+        },
+        overridden: Vec::new(),
+        block_hash: None,
+        tx_hash: Some(B256::with_last_byte(1)),
+        tx_index: Some(4),
+    };
+    write_line(&mut stream, &job).unwrap();
+    let mut input = BufReader::new(stream.try_clone().unwrap());
+    let result = loop {
+        let response = match read_line(&mut input).unwrap() {
+            Message::Account(address) => {
+                let code = match address {
+                    OUTER => Some(outer),
+                    INNER => Some(inner),
+                    SENDER => Some(&[][..]),
+                    _ => None,
+                };
+                json!(code.map(|code| (U256::from(1000), 3, keccak256(code))))
+            }
+            Message::Code(hash) => {
+                json!(hex::encode_prefixed(if hash == keccak256(outer) { outer } else { inner }))
+            }
+            Message::Storage(..) => json!(U256::from(7)),
+            Message::BlockHash(_) => json!(B256::ZERO),
+            Message::Result(result) => break Ok(result),
+            Message::Failure(text) => break Err(text),
+        };
+        write_line(&mut stream, &response).unwrap();
+    };
+    drop((stream, input));
+    thread.join().unwrap();
+    result
+}
+
+/// Evaluates `expression` in the `result` of a script.
+fn evaluate(expression: &str) -> Result<Value, String> {
+    trace(&format!("{{ fault() {{}}, result(ctx, db) {{ return {expression} }} }}"), &[0], &[0xfe])
+}
+
+/// Returns a script that collects the value of `expression` at each step for which `condition` holds.
+fn collect(condition: &str, expression: &str) -> String {
+    format!(
+        "{{ all: [], step(log, db) {{ if ({condition}) this.all.push({expression}) }}, \
+         fault(log) {{ this.all.push(log.getError()) }}, result() {{ return this.all }} }}"
+    )
+}
+
+#[test]
+fn a_step_has_its_cost_and_the_stack_before_it() {
+    let fields = "[log.getPC(), log.op.toString(), log.op.toNumber(), log.op.isPush(), log.getGas(), log.getCost(), \
+        log.getDepth(), Array.from({ length: log.stack.length() }, (_, i) => log.stack.peek(i).toString(16))]";
+    // PUSH1 1, NOT, PUSH0, DUP1, REVERT
+    let steps = trace(&collect("true", fields), &hex!("6001 19 5f 80 fd"), &[]);
+    let large = format!("{:x}", !U256::from(1));
+    let expected = json!([
+        [0, "PUSH1", 0x60, true, 178_968, 3, 1, []],
+        [2, "NOT", 0x19, false, 178_965, 3, 1, ["1"]],
+        [3, "PUSH0", 0x5f, true, 178_962, 2, 1, [large]],
+        [4, "DUP1", 0x80, false, 178_960, 3, 1, ["0", large]],
+        "Revert",
+    ]);
+    assert_eq!(steps, Ok(expected));
+}
+
+#[test]
+fn a_step_has_the_memory_before_it() {
+    let before = format!("0x{}", "ff".repeat(32));
+    // Each program fills the first word with ones, and then overwrites a part of it.
+    for write in [
+        "5f601052",
+        "5f600153",
+        "60026001600337",
+        "60025f600339",
+        "60025f6003303c",
+        "6020602060015e",
+    ] {
+        let code = hex::decode(format!("5f195f52{write}")).unwrap();
+        let condition = format!("log.getPC() == {}", code.len() - 1);
+        let fields =
+            "toHex(log.memory.slice(0n, log.memory.length())), toHex(log.memory.getUint(0))";
+        let memory = trace(&collect(&condition, fields), &code, &[]);
+        assert_eq!(memory, Ok(json!([before, before])), "{write}");
+    }
+}
+
+#[test]
+fn a_step_has_its_contract_and_the_state() {
+    let fields = "toHex(log.contract.getCaller()), toHex(log.contract.getAddress()), log.contract.getValue(), \
+        toHex(log.contract.getInput()), db.getBalance('bb'), db.getNonce('aa'), toHex(db.getCode('cc')), \
+        db.exists('dd'), toHex(db.getState('bb', '0'))";
+    let expected =
+        json!([SENDER, OUTER, "5", "0x0102", "1005", 4, "0xfe", false, B256::with_last_byte(7)]);
+    assert_eq!(trace(&collect("true", fields), &[0], &[0xfe]), Ok(expected));
+}
+
+#[test]
+fn inner_frames_are_entered_and_exited() {
+    let script = "{ all: [], fault() {}, result() { return this.all }, \
+        enter(f) { this.all.push([f.getType(), toHex(f.getFrom()), toHex(f.getTo()), f.getValue(), toHex(f.getInput())]) }, \
+        exit(r) { this.all.push([r.getGasUsed(), toHex(r.getOutput()), r.getError()]) } }";
+    // A call with 1 wei and one byte, a delegate call, and a creation.
+    let outer = hex!("5f5f60015f600160cc5af1 5f5f5f5f60cc5af4 5f5f5ff0");
+    let reverted = json!([8, "0x00", "execution reverted"]);
+    let expected = json!([
+        ["CALL", OUTER, INNER, "1", "0x00"],
+        reverted,
+        ["DELEGATECALL", OUTER, INNER, "0", "0x"],
+        reverted,
+        ["CREATE", OUTER, OUTER.create(3), "0", "0x"],
+        [0, "0x", null],
+    ]);
+    assert_eq!(trace(script, &outer, &hex!("60015ffd")), Ok(expected));
+}
+
+#[test]
+fn the_context_and_the_built_in_functions_give_these_values() {
+    let rows = [
+        (
+            "[ctx.type, toHex(ctx.from), toHex(ctx.to), ctx.value]",
+            json!(["CALL", SENDER, OUTER, "5"]),
+        ),
+        (
+            "[ctx.gas, ctx.block, ctx.txIndex, 'error' in ctx, 'blockHash' in ctx]",
+            json!([200_000, 9, 4, false, false]),
+        ),
+        (
+            "[toHex(ctx.input), toHex(ctx.output), toHex(ctx.txHash)]",
+            json!(["0x0102", "0x", B256::with_last_byte(1)]),
+        ),
+        (
+            "[toHex('0XAbc'), toHex([1, 255]), toHex(new ArrayBuffer(1))]",
+            json!(["0x0abc", "0x01ff", "0x00"]),
+        ),
+        (
+            "[toHex(toWord('0x1')), toHex(toAddress('11'.repeat(12) + toHex(ctx.to).slice(2)))]",
+            json!([B256::with_last_byte(1), OUTER]),
+        ),
+        ("toHex(slice('0x010203', 1, 3))", json!("0x0203")),
+        ("toHex(toContract(ctx.from, 2))", json!(SENDER.create(2))),
+        (
+            "toHex(toContract2(ctx.from, '0x1', [0]))",
+            json!(SENDER.create2_from_code(B256::with_last_byte(1), [0])),
+        ),
+        ("[isPrecompiled('01'), isPrecompiled(ctx.to)]", json!([true, false])),
+        (
+            "[bigInt(), bigInt('12'), bigInt('-fF', 16), bigInt.one]",
+            json!(["0", "12", "-255", "1"]),
+        ),
+        ("bigInt(2).pow(70).add('5').minus(1n).times(3).over(2).mod(1000)", json!("142")),
+        (
+            "[ctx.value.valueOf(), ctx.value.equals(5), ctx.value.compare(6), ctx.value.gt(4)]",
+            json!([5, true, -1, true]),
+        ),
+        ("(undeclared = 1)", json!(1)),
+        ("(function depth(n) { return n && 1 + depth(n - 1) })(200)", json!(200)),
+        ("undefined", json!(null)),
+    ];
+    for (expression, expected) in rows {
+        assert_eq!(evaluate(expression), Ok(expected), "{expression}");
+    }
+}
+
+#[test]
+fn setup_receives_the_configuration_as_text_and_as_an_object() {
+    let script = "{ setup(c) { this.all = [c.limit, JSON.parse(c).limit] }, fault() {}, result() { return this.all } }";
+    assert_eq!(trace(script, &[0], &[]), Ok(json!([2, 2])));
+}
+
+#[test]
+fn the_error_of_a_failing_script_names_the_cause() {
+    let step = |expression| trace(&collect("true", expression), &[0], &[]);
+    let rows = [
+        (trace("{ fault() {} }", &[], &[]), "trace object must expose a function result()"),
+        (trace("{ result() {} }", &[], &[]), "trace object must expose a function fault()"),
+        (trace("{ result() {}, fault() {}, enter() {} }", &[], &[]), "both or none"),
+        (trace("{ result( }", &[], &[]), "SyntaxError"),
+        (
+            step("log.stack.peek(0)"),
+            "stack: size 0, index 0    in server-side tracer function 'step'",
+        ),
+        (step("log.stack.peek(-1)"), "stack: size 0, index -1"),
+        (step("log.memory.slice(0, 1)"), "memory: available 0, offset 0, size 1"),
+        (step("log.memory.slice(1, 0)"), "out of bound memory"),
+        (step("log.memory.getUint(2n ** 200n)"), "out of bound memory"),
+        (step("log.memory.slice(-1, 0)"), "invalid memory start: -1"),
+        (step("log.stack.peek({ valueOf: () => db.getNonce('aa') })"), "size 0, index 4"),
+        (evaluate("toHex(1)"), "invalid buffer type: number"),
+        (evaluate("toHex('0xzz')"), "invalid hex string"),
+        (evaluate("bigInt('9', 8)"), "invalid integer: 9"),
+        (evaluate("(ctx.self = ctx)"), "circular"),
+        (evaluate("(function again() { again() })()"), "RangeError"),
+        (evaluate("new ArrayBuffer(2 ** 30)"), "the tracer needed more than 512 MiB"),
+    ];
+    for (result, cause) in rows {
+        assert!(result.as_ref().is_err_and(|text| text.contains(cause)), "{cause}: {result:?}");
+    }
+}
