@@ -235,8 +235,8 @@ pub enum GenesisError {
 
 impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
-    pub fn from_file(bytes: impl Read) -> Result<Self, GenesisError> {
-        let (mut genesis, accounts) = file::read(bytes)?;
+    pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
+        let (mut genesis, accounts) = file::read(&mut bytes)?;
         foreign::translate(&mut genesis.config);
         Self::with_state_root(genesis, accounts.state_root(), accounts)
     }
@@ -249,15 +249,15 @@ impl ClusterGenesis {
     }
 
     /// Reads the genesis of a data directory.
-    pub fn from_stored_json(text: impl Read) -> Result<Self, GenesisError> {
-        let (genesis, accounts) = file::read_stored(text, Accounts::Read)?;
+    pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
+        let (genesis, accounts) = file::read_stored(&mut text, Accounts::Read)?;
         Self::from_stored(genesis, accounts.state_root(), accounts)
     }
 
     /// Reads the genesis of a data directory without its accounts, which a node has in its state. `state_root` is that of
     /// block 0.
-    pub fn without_accounts(text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
-        let (genesis, none) = file::read_stored(text, Accounts::Skip)?;
+    pub fn without_accounts(mut text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
+        let (genesis, none) = file::read_stored(&mut text, Accounts::Skip)?;
         Self::from_stored(genesis, state_root, none)
     }
 

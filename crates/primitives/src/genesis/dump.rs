@@ -39,8 +39,8 @@ struct Slots(BTreeMap<B256, B256>);
 
 impl ClusterGenesis {
     /// Returns the chain with these rules whose first block is `header`, and whose state is that of the dump.
-    pub fn with_dump(self, header: &Header, dump: impl Read) -> Result<Self, GenesisError> {
-        let accounts = read(dump)?;
+    pub fn with_dump(self, header: &Header, mut dump: impl Read) -> Result<Self, GenesisError> {
+        let accounts = read(&mut dump)?;
         let mut genesis = Genesis {
             number: Some(header.number),
             timestamp: header.timestamp,
@@ -72,7 +72,8 @@ pub(super) fn first_header(rlp: &[u8], got: B256) -> Result<Header, GenesisError
     }
 }
 
-fn read(dump: impl Read) -> Result<Allocation, GenesisError> {
+/// Reads the accounts of a dump. It is not generic, so the parser is compiled and optimised once, in this crate.
+fn read(dump: &mut dyn Read) -> Result<Allocation, GenesisError> {
     let text = BufReader::new(text_reader(dump).map_err(file::read_error)?);
     let (mut all, mut has_accounts) = (Allocation::default(), false);
     for item in serde_json::Deserializer::from_reader(text).into_iter::<Item>() {

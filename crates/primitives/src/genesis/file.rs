@@ -56,8 +56,8 @@ pub(super) enum Accounts {
 }
 
 /// Reads a genesis file.
-pub(super) fn read(bytes: impl Read) -> Result<(Genesis, Allocation), GenesisError> {
-    let file = TopLevel::read(text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
+pub(super) fn read(bytes: &mut dyn Read) -> Result<(Genesis, Allocation), GenesisError> {
+    let file = TopLevel::read(&mut text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
     let mut top = serde_json::Map::new();
     let others = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
     for (key, raw) in name_fields(others, "", &[TOP, TOP_NUMBERS])? {
@@ -76,7 +76,7 @@ pub(super) fn read(bytes: impl Read) -> Result<(Genesis, Allocation), GenesisErr
 
 /// Reads a genesis as this program writes it.
 pub(super) fn read_stored(
-    text: impl Read,
+    text: &mut dyn Read,
     accounts: Accounts,
 ) -> Result<(Genesis, Allocation), GenesisError> {
     let TopLevel { others, allocation, .. } = TopLevel::read(text, accounts)?;
@@ -163,7 +163,8 @@ struct TopLevel {
 }
 
 impl TopLevel {
-    fn read(text: impl Read, accounts: Accounts) -> Result<Self, GenesisError> {
+    // Not generic, so the parser is compiled and optimised once, in this crate.
+    fn read(text: &mut dyn Read, accounts: Accounts) -> Result<Self, GenesisError> {
         let mut top =
             Self { accounts, allocation: Allocation::default(), others: Vec::new(), refusal: None };
         let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
