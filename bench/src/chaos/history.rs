@@ -59,7 +59,7 @@ impl Readers {
         Self { _tasks: tasks.collect(), history }
     }
 
-    /// Checks the order of reads from now on. The first release has no linearizable reads.
+    /// Checks the order of reads from now on. Release 850412d has no linearizable reads.
     pub(crate) fn expect_linearizable(&self) {
         self.history.send_modify(|history| history.is_linearizable = true);
     }

@@ -1,10 +1,10 @@
 //! The services that only a development chain has.
 
-use crate::{ReplayTurn, async_trait};
+use crate::{ReplayRound, async_trait};
 use alloy_primitives::B256;
 use blockraft_fork::{Base, Upstream};
 use blockraft_primitives::{DevelopmentCommand, DevelopmentOutcome};
-use blockraft_protocol::Pace;
+use blockraft_protocol::BlockTiming;
 use std::{fmt, sync::Arc};
 use tokio::sync::watch;
 
@@ -24,7 +24,7 @@ pub trait DevelopmentBackend: Send + Sync {
     fn chain_instance(&self) -> u64;
 
     /// Returns the time between blocks.
-    fn pace(&self) -> Pace;
+    fn timing(&self) -> BlockTiming;
 
     /// Returns a receiver that changes with every log entry that this node applies.
     fn progress(&self) -> watch::Receiver<u64>;
@@ -42,7 +42,7 @@ pub trait DevelopmentBackend: Send + Sync {
     fn upload_replay(&self, offset: usize, piece: &[u8]) -> Result<(), String>;
 
     /// Has the members execute the uploaded block, whose RLP has this hash.
-    async fn replay(&self, hash: B256) -> Result<ReplayTurn, String>;
+    async fn replay(&self, hash: B256) -> Result<ReplayRound, String>;
 }
 
 /// The fork that a reset asks for.

@@ -17,7 +17,7 @@ pub type EngineAnswer<T> = oneshot::Sender<Result<T, EngineError>>;
 #[derive(Debug)]
 pub struct EngineReply<T> {
     deadline: Instant,
-    turn: oneshot::Sender<()>,
+    started: oneshot::Sender<()>,
     answer: EngineAnswer<T>,
 }
 
@@ -26,14 +26,14 @@ impl<T> EngineReply<T> {
     pub fn new(
         deadline: Instant,
     ) -> (Self, oneshot::Receiver<()>, oneshot::Receiver<Result<T, EngineError>>) {
-        let ((turn, has_turn), (answer, answered)) = (oneshot::channel(), oneshot::channel());
-        (Self { deadline, turn, answer }, has_turn, answered)
+        let ((started, has_started), (answer, answered)) = (oneshot::channel(), oneshot::channel());
+        (Self { deadline, started, answer }, has_started, answered)
     }
 
     /// Marks the call as started. Returns the result sender and the deadline for waiting on other members, or `None` if the client
     /// has given up.
     pub fn begin(self) -> Option<(EngineAnswer<T>, Instant)> {
-        self.turn.send(()).ok().map(|()| (self.answer, self.deadline))
+        self.started.send(()).ok().map(|()| (self.answer, self.deadline))
     }
 }
 

@@ -31,7 +31,7 @@ pub use engine::{BuiltPayload, EngineAnswer, EngineCall, EngineError, EngineRepl
 pub use evidence::{Disagreement, DisagreementAnswer};
 pub use jsonrpsee::core::async_trait;
 pub use quantity::Quantity;
-pub use replay::{ReplayBlock, ReplayPart, ReplayTurn};
+pub use replay::{ReplayBlock, ReplayPart, ReplayRound};
 pub use report::{
     BlockReport, BuildReport, ClusterReport, ElectionReport, HelpReport, MemberReport, NodeReport,
     PartReport, PartitionMapReport, QueueReport, StageReport,

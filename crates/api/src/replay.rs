@@ -27,7 +27,7 @@ pub struct ReplayBlock {
 /// The result of `blockraft_replayBlock`: one execution of the block.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ReplayTurn {
+pub struct ReplayRound {
     /// Gas used by this execution.
     pub gas_used: u64,
     /// Receipts root computed by this execution.

@@ -6,7 +6,7 @@ use crate::{
     budget,
     endpoint::{Endpoint, Outcome},
     error::printable,
-    pace::Pace,
+    throttle::Throttle,
 };
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_REQUEST_COUNT_MAX};
 use futures::future::join_all;
@@ -122,7 +122,7 @@ struct Shared {
     /// The index of the endpoint that the next request tries first.
     preferred: AtomicUsize,
     requests: Semaphore,
-    pace: Pace,
+    throttle: Throttle,
 }
 
 /// The calls of one request, through its retries.
@@ -180,7 +180,7 @@ impl Upstream {
             relay,
             preferred: AtomicUsize::new(0),
             requests: Semaphore::new(UPSTREAM_REQUEST_COUNT_MAX),
-            pace: Pace::new(options.units_per_second),
+            throttle: Throttle::new(options.units_per_second),
             options,
         };
         Self { shared: Arc::new(shared), anchor: None }
@@ -307,7 +307,7 @@ impl Upstream {
         let (first, count) =
             (self.shared.preferred.load(Ordering::Relaxed), self.endpoints().len());
         let (mut round, mut is_retried) = (Round::default(), vec![false; request.calls.len()]);
-        for (turn, at) in (first..first + count).map(|at| at % count).enumerate() {
+        for (attempt, at) in (first..first + count).map(|at| at % count).enumerate() {
             if request.open.is_empty() {
                 break;
             }
@@ -319,7 +319,7 @@ impl Upstream {
             for (index, outcome) in offered.into_iter().zip(outcomes) {
                 let Some(error) = outcome.as_ref().err().filter(|error| !error.is_revert()) else {
                     round.has_progress = true;
-                    if turn > 0 {
+                    if attempt > 0 {
                         self.shared.preferred.store(at, Ordering::Relaxed);
                     }
                     request.outcomes[index] = outcome;
@@ -331,7 +331,7 @@ impl Upstream {
                     round.error = Some(error.clone());
                 }
                 // Keep the first JSON-RPC error, which is more informative than another endpoint's failure.
-                if turn == 0
+                if attempt == 0
                     || request.outcomes[index].as_ref().is_err_and(|first| first.remote().is_none())
                 {
                     request.outcomes[index] = outcome;
@@ -373,17 +373,17 @@ impl Upstream {
 
     /// Sends one request, subject to the concurrency limit and throttling.
     pub(crate) async fn send_once(&self, endpoint: &Endpoint, calls: Vec<&Call>) -> Vec<Outcome> {
-        let Shared { requests, pace, .. } = &*self.shared;
+        let Shared { requests, throttle, .. } = &*self.shared;
         let _permit = requests.acquire().await.expect("the semaphore is never closed");
-        if let Some(turn) = pace.take_turn(calls.len() as u32, Instant::now()) {
-            sleep_until(turn).await;
+        if let Some(start) = throttle.reserve(calls.len() as u32, Instant::now()) {
+            sleep_until(start).await;
         }
         let began = Instant::now();
         let outcomes = endpoint.send(&calls).await;
         metrics::histogram!("blockraft_fork_request_seconds").record(began.elapsed());
         for (call, outcome) in calls.iter().zip(&outcomes) {
             if outcome.as_ref().is_err_and(ForkError::is_rate_limit) {
-                pace.start(Instant::now());
+                throttle.start(Instant::now());
             }
             let outcome = if outcome.is_ok() { "ok" } else { "error" };
             metrics::counter!("blockraft_fork_calls_total", "method" => call.method.clone(), "outcome" => outcome).increment(1);

@@ -9,7 +9,7 @@
 mod controls;
 mod edits;
 
-pub use controls::{Control, Controls, NextBlock, OwedBlocks};
+pub use controls::{Control, Controls, NextBlock, RequestedBlocks};
 pub use edits::{StateEdits, keep_empty_accounts};
 
 use crate::{
@@ -310,7 +310,8 @@ impl Development {
 
     /// Returns the state after the entry at `index` has recorded the current controls and clock for later resets.
     pub fn with_start(&self, index: u64, now_ms: u64) -> Self {
-        let controls = Controls { next: NextBlock::default(), owed: None, ..self.controls.clone() };
+        let controls =
+            Controls { next: NextBlock::default(), requested: None, ..self.controls.clone() };
         let start = StartControls { controls, time_ms: self.controls.time_ms(now_ms) };
         Self { index, start: Some(start), ..self.clone() }
     }
@@ -326,8 +327,11 @@ impl Development {
     /// Returns the state after a reset that keeps the current controls, except the clock and the overrides for the next blocks.
     pub fn after_chain_reset(&self, index: u64, now_ms: u64) -> Self {
         let reset = self.after_reset(index, now_ms);
-        let Controls { time_offset_ms, next, owed, .. } = reset.controls;
-        reset.with_controls(index, Controls { time_offset_ms, next, owed, ..self.controls.clone() })
+        let Controls { time_offset_ms, next, requested, .. } = reset.controls;
+        reset.with_controls(
+            index,
+            Controls { time_offset_ms, next, requested, ..self.controls.clone() },
+        )
     }
 
     /// Returns the state on a new chain that begins with `genesis`: the start's controls, and the genesis' time.

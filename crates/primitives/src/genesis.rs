@@ -261,7 +261,7 @@ impl ClusterGenesis {
         Self::from_stored(genesis, state_root, none)
     }
 
-    /// A stored genesis has a slot number if its block 0 has one. Those of the first release have none.
+    /// A stored genesis has a slot number if its block 0 has one. Those of release 850412d have none.
     fn from_stored(
         genesis: Genesis,
         state_root: B256,
@@ -312,7 +312,7 @@ impl ClusterGenesis {
         Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
     }
 
-    /// Returns this genesis as the first release built it if Amsterdam is active from block 0: that header lacks Amsterdam's
+    /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that header lacks Amsterdam's
     /// fields. Returns `None` if there is no difference.
     pub fn of_first_release(&self) -> Option<Self> {
         let header = self.header.inner();

@@ -32,7 +32,7 @@
 //! **Invariants**: a submission gets its reply after its entry is applied. A proposal's result is used only in the term of the
 //! proposal; the verdict of an applied entry is always used. One block is built at a time, and is proposed after its parent. In one
 //! term there are no two blocks on one parent, unless the log has rejected the first or a development command has invalidated it
-//! (`ChainTurned`). No block is built and no verdict is given before the barrier.
+//! (`ChainEdited`). No block is built and no verdict is given before the barrier.
 
 use crate::{PoolError, Refusal};
 use alloy_eips::eip2718::Encodable2718;
@@ -47,7 +47,7 @@ mod submissions;
 mod tests;
 
 use pipeline::Pipeline;
-pub use schedule::Pace;
+pub use schedule::BlockTiming;
 use schedule::Schedule;
 use submissions::Submissions;
 
@@ -197,17 +197,17 @@ pub enum Event {
     },
     /// A development chain command was applied, which invalidates every block cut before it. The
     /// head alone does not show this, because a block may be applied and unwound between two
-    /// events. Sent instead of `Owed` and `BlockApplied`, and before the result of any later build.
-    ChainTurned {
+    /// events. Sent instead of `BlocksRequested` and `BlockApplied`, and before the result of any later build.
+    ChainEdited {
         /// The current head.
         head: Head,
         /// The number of blocks requested immediately on top of the head.
-        owed: u64,
+        requested: u64,
     },
     /// The intervals between blocks have changed.
-    Pace(Pace),
+    BlockTiming(BlockTiming),
     /// Blocks are requested immediately, by a client of a development chain or for a fork. Sent before every change of the head.
-    Owed {
+    BlocksRequested {
         /// The number of requested blocks on top of the head.
         blocks: u64,
     },
@@ -315,18 +315,18 @@ pub struct Leader {
     /// When `StepDown` is repeated if the outcome of a block is still unknown.
     step_down_at: Tick,
     /// The number of blocks requested immediately on top of the head.
-    owed: u64,
+    requested: u64,
 }
 
 impl Leader {
-    /// Creates the state machine in the follower role. An [`Event::Pace`] changes `block_time_ms`.
+    /// Creates the state machine in the follower role. An [`Event::BlockTiming`] changes `block_time_ms`.
     pub fn new(block_time_ms: u64, head: Head) -> Self {
         Self {
             role: Role::Follower { leader: None },
             head,
             submissions: Submissions::default(),
             pipeline: Pipeline::default(),
-            schedule: Schedule::new(Pace { block_time_ms, ..Pace::default() }),
+            schedule: Schedule::new(BlockTiming { block_time_ms, ..BlockTiming::default() }),
             ready: false,
             build_seq: 0,
             build_failures: 0,
@@ -334,7 +334,7 @@ impl Leader {
             is_fit: true,
             room_at: Tick::default(),
             step_down_at: Tick::default(),
-            owed: 0,
+            requested: 0,
         }
     }
 
@@ -410,17 +410,17 @@ impl Leader {
                 self.head = head;
                 self.pipeline.on_applied(head, out);
             }
-            Event::ChainTurned { head, owed } => {
-                (self.head, self.owed) = (head, owed);
-                if self.pipeline.on_turned(head, out) {
+            Event::ChainEdited { head, requested } => {
+                (self.head, self.requested) = (head, requested);
+                if self.pipeline.on_edited(head, out) {
                     self.schedule.retry_at(now.tick);
                 }
             }
             Event::ProposalFailed { build, failure } => {
                 self.on_proposal_failed(build, failure, now, out);
             }
-            Event::Pace(pace) => self.schedule.set_pace(pace, now.tick),
-            Event::Owed { blocks } => self.owed = blocks,
+            Event::BlockTiming(timing) => self.schedule.set_timing(timing, now.tick),
+            Event::BlocksRequested { blocks } => self.requested = blocks,
             Event::Serving => {
                 self.schedule.serve(now.tick);
                 if self.leading_term().is_some() {
@@ -578,7 +578,7 @@ impl Leader {
 
     /// Returns whether more immediate blocks are requested than are already proposed.
     fn has_requested_blocks(&self) -> bool {
-        self.owed > self.pipeline.proposed_count()
+        self.requested > self.pipeline.proposed_count()
     }
 
     fn set_timer(&mut self, out: &mut Vec<Command>) {

@@ -44,7 +44,8 @@ pub use jobs::{
     execution::{BlockFeedback, BlockSource, BlockWork, PoolBlock},
 };
 pub use leader::{
-    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace, ProposalFailure, Ticket,
+    AdmitId, BlockTiming, BuildId, ClockReading, Command, Event, Head, Leader, ProposalFailure,
+    Ticket,
 };
 pub use message::{NodeStatus, Request, Response, WIRE_VERSION, WireError};
 pub use partition::{PARTITION_COUNT, PartitionId, PartitionMap};

@@ -165,13 +165,13 @@ mod tests {
     fn every_vector_has_its_key_in_every_lane() {
         let vectors = vectors();
         let recoverer = Recoverer { lanes: Lanes::new(ANCHOR), has_failed: false };
-        for turn in 0..4 {
+        for round in 0..4 {
             let mut signed: Vec<SignedHash> = vectors.iter().map(|vector| vector.signed).collect();
-            signed.rotate_left(turn);
+            signed.rotate_left(round);
             let mut keys = recoverer.keys(&signed);
             let mut addresses = recoverer.addresses(&signed);
-            keys.rotate_right(turn);
-            addresses.rotate_right(turn);
+            keys.rotate_right(round);
+            addresses.rotate_right(round);
             for ((vector, key), address) in vectors.iter().zip(keys).zip(addresses) {
                 assert_eq!((key, address), (vector.key, vector.address), "{}", vector.name);
                 assert_eq!(vector.signed.recover(), vector.key, "{}", vector.name);

@@ -113,7 +113,7 @@ pub(crate) struct Digit {
     /// Index of the digit's base multiple in [`STORED`].
     pub(crate) stored: u8,
     /// The power of ω by which that multiple is multiplied.
-    pub(crate) turns: u8,
+    pub(crate) lambda_power: u8,
     pub(crate) is_negative: bool,
 }
 
@@ -129,18 +129,18 @@ fn place(a: u64, b: u64) -> u8 {
 }
 
 const fn digit_table() -> [Digit; 64] {
-    let zero = Digit { a: 0, b: 0, stored: 0, turns: 0, is_negative: false };
+    let zero = Digit { a: 0, b: 0, stored: 0, lambda_power: 0, is_negative: false };
     let mut table = [zero; 64];
     let mut stored = 0;
     while stored < STORED.len() {
         let (mut a, mut b) = STORED[stored];
-        let mut turns = 0;
-        while turns < 3 {
-            let digit = Digit { a, b, stored: stored as u8, turns, is_negative: false };
+        let mut lambda_power = 0;
+        while lambda_power < 3 {
+            let digit = Digit { a, b, stored: stored as u8, lambda_power, is_negative: false };
             enter(&mut table, digit);
             enter(&mut table, Digit { a: -a, b: -b, is_negative: true, ..digit });
             (a, b) = (-b, a - b);
-            turns += 1;
+            lambda_power += 1;
         }
         stored += 1;
     }
@@ -188,10 +188,11 @@ mod tests {
         let value = |place: &u8| {
             let digit = &DIGIT_TABLE[usize::from(*place)];
             let (a, b) = STORED[usize::from(digit.stored)];
-            let turn = [U256::ONE, LAMBDA, LAMBDA.mul_mod(LAMBDA, ORDER)][usize::from(digit.turns)];
+            let factor =
+                [U256::ONE, LAMBDA, LAMBDA.mul_mod(LAMBDA, ORDER)][usize::from(digit.lambda_power)];
             let stored =
                 modulo_n(b.into()).mul_mod(LAMBDA, ORDER).add_mod(modulo_n(a.into()), ORDER);
-            let value = if *place == 0 { U256::ZERO } else { stored.mul_mod(turn, ORDER) };
+            let value = if *place == 0 { U256::ZERO } else { stored.mul_mod(factor, ORDER) };
             if digit.is_negative { ORDER - value } else { value }
         };
         assert_eq!(add_up(8, digits.iter().map(value)), scalar, "digits of {scalar}");

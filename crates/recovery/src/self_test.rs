@@ -79,9 +79,9 @@ const VECTORS: [(SignedHash, Option<B512>); 6] = [
 
 /// Whether the lanes recover the right keys, each in every lane.
 pub(crate) fn passes(lanes: &Lanes) -> bool {
-    (0..4).all(|turn| {
+    (0..4).all(|round| {
         let mut vectors = VECTORS;
-        vectors.rotate_left(turn);
+        vectors.rotate_left(round);
         let keys = recover(lanes, &vectors.map(|(signed, _)| signed));
         keys == vectors.map(|(_, key)| key)
     })

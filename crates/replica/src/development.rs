@@ -38,7 +38,7 @@ impl Tip {
 }
 
 fn requested_blocks(controls: &Controls) -> u64 {
-    controls.owed.map_or(0, |requested| requested.count)
+    controls.requested.map_or(0, |requested| requested.count)
 }
 
 /// Returns the refusal of a command that would unwind below the retained history.
@@ -168,7 +168,7 @@ impl<C: ChainView> Context<'_, C> {
     }
 
     fn mine(&self, blocks: u64, interval: Option<u64>) -> Step {
-        let controls = self.before.controls.with_owed_blocks(blocks, interval);
+        let controls = self.before.controls.with_requested_blocks(blocks, interval);
         let count = requested_blocks(&controls);
         if count > DEVELOPMENT_MINED_BLOCK_COUNT_MAX {
             return self.refuse(format!(

@@ -8,7 +8,7 @@ use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
 use blockraft_execution::{BlockAttributes, next_header};
 use blockraft_primitives::{ClusterOptions, Controls, NodeId, Settings};
-use blockraft_protocol::{AdmissionRules, Pace};
+use blockraft_protocol::{AdmissionRules, BlockTiming};
 
 /// The prefix of the extra data of a cluster's own blocks.
 const EXTRA_DATA_PREFIX: &[u8] = b"blockraft";
@@ -54,9 +54,13 @@ impl NextBlockContext {
     }
 
     /// Returns the intervals between blocks.
-    pub fn pace(&self) -> Pace {
+    pub fn timing(&self) -> BlockTiming {
         let ClusterOptions { block_time_ms, empty_block_time_ms, .. } = self.options;
-        Pace { block_time_ms, empty_block_time_ms, on_demand: !self.automine && block_time_ms == 0 }
+        BlockTiming {
+            block_time_ms,
+            empty_block_time_ms,
+            on_demand: !self.automine && block_time_ms == 0,
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use blockraft_primitives::{
     limits::{BLOCK_RUN_MS_MAX, BLOCK_RUN_MS_MIN},
 };
 use blockraft_protocol::{
-    AdmissionTimes, AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace,
+    AdmissionTimes, AdmitId, BlockTiming, BuildId, ClockReading, Command, Event, Head, Leader,
     PendingNonces, PoolError, PrecheckedBatch, ProposalFailure, Refusal, Ticket,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -166,7 +166,7 @@ struct SeenChain {
     command_index: u64,
     requested_blocks: u64,
     /// The intervals between blocks, or `None` if blocks come from outside the cluster.
-    pace: Option<Pace>,
+    timing: Option<BlockTiming>,
 }
 
 /// The chain, the time and the collected actions of one [`Producer::step`].
@@ -187,14 +187,14 @@ impl<C> Producer<C> {
     ) -> Self {
         let head = head_of(&chain.head());
         let leader = Leader::new(0, head).with_start_delay();
-        let pace = builds_blocks.then(Pace::default);
+        let timing = builds_blocks.then(BlockTiming::default);
         Self {
             leader: if builds_blocks { leader } else { leader.without_blocks() },
             proposer,
             local,
             started_ms: now.unix_ms,
             term: None,
-            seen: SeenChain { head, command_index: 0, requested_blocks: 0, pace },
+            seen: SeenChain { head, command_index: 0, requested_blocks: 0, timing },
             fork_time: None,
             built: None,
             proposed: Vec::new(),
@@ -342,7 +342,7 @@ impl<C> Producer<C> {
         let elapsed = self.started_ms / 1000..=chain_time.min(now_ms / 1000);
         let forks = chain.settings().forks().into_iter();
         let forks = forks.filter(|(key, at)| key.ends_with("Time") && elapsed.contains(at));
-        let is_automatic = |_: &u64| !NextBlockContext::of(chain, &self.local).pace().on_demand;
+        let is_automatic = |_: &u64| !NextBlockContext::of(chain, &self.local).timing().on_demand;
         forks.map(|(_, at)| at).max().filter(is_automatic)
     }
 
@@ -358,24 +358,25 @@ impl<C> Producer<C> {
 
     /// Reports changes of the block intervals, the number of requested blocks and the head to the leader.
     fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        let (tip, pace) = (Tip::of(cx.chain), NextBlockContext::of(cx.chain, &self.local).pace());
+        let (tip, timing) =
+            (Tip::of(cx.chain), NextBlockContext::of(cx.chain, &self.local).timing());
         let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
-        let (head, owed) =
+        let (head, requested) =
             (head_of(&tip.header), tip.requested_blocks.max(needs_fork_block.into()));
-        if self.seen.pace.is_some_and(|seen| seen != pace) {
-            self.seen.pace = Some(pace);
-            self.notify(cx, Event::Pace(pace));
+        if self.seen.timing.is_some_and(|seen| seen != timing) {
+            self.seen.timing = Some(timing);
+            self.notify(cx, Event::BlockTiming(timing));
         }
         if self.seen.command_index != tip.command_index
             && cx.chain.mutant() != Some(Mutant::RevertsIgnored)
         {
             let command_index = tip.command_index;
-            self.seen = SeenChain { head, command_index, requested_blocks: owed, ..self.seen };
+            self.seen = SeenChain { head, command_index, requested_blocks: requested, ..self.seen };
             self.retain_proposed(|_, _| false);
-            return self.notify(cx, Event::ChainTurned { head, owed });
+            return self.notify(cx, Event::ChainEdited { head, requested });
         }
-        if std::mem::replace(&mut self.seen.requested_blocks, owed) != owed {
-            self.notify(cx, Event::Owed { blocks: owed });
+        if std::mem::replace(&mut self.seen.requested_blocks, requested) != requested {
+            self.notify(cx, Event::BlocksRequested { blocks: requested });
         }
         if std::mem::replace(&mut self.seen.head, head) != head {
             self.retain_proposed(|_, block| block.header.number > head.number);
@@ -453,8 +454,9 @@ impl<C> Producer<C> {
     fn order(&self, now: ClockReading, build: BuildId, parent: Head, timestamp: u64) -> BuildOrder {
         assert_eq!(self.leading_term(), Some(build.term), "no block is built before the barrier");
         // A block that a client requested has no time limit, because it must include every transaction that fits.
-        let timed = self.seen.pace.filter(|p| !p.on_demand && self.seen.requested_blocks == 0);
-        let run_ms = timed.map(|pace| pace.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));
+        let timed = self.seen.timing.filter(|p| !p.on_demand && self.seen.requested_blocks == 0);
+        let run_ms =
+            timed.map(|timing| timing.block_time_ms.clamp(BLOCK_RUN_MS_MIN, BLOCK_RUN_MS_MAX));
         BuildOrder {
             parent: parent.hash,
             timestamp,

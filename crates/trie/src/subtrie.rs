@@ -441,7 +441,7 @@ impl<L: Leaf> Subtrie<L> {
         scratch: &mut HashBuffers,
     ) -> Vec<SubtrieTop> {
         let HashBuffers { batch, leaves, branches, message, value } = scratch;
-        let layers = gather(parts, leaves, branches);
+        let layers = collect_layers(parts, leaves, branches);
         for (tag, stale) in leaves.iter().enumerate() {
             if tag.is_multiple_of(WARM_NODES) {
                 warm_leaves(parts, &leaves[tag..leaves.len().min(tag + WARM_NODES)]);
@@ -530,7 +530,7 @@ impl<L: Leaf> Subtrie<L> {
         tops
     }
 
-    fn gather_children(
+    fn collect_children(
         &mut self,
         part: u32,
         parent: u32,
@@ -597,7 +597,7 @@ impl<L: Leaf> Subtrie<L> {
 
 /// Collects the dirty nodes below the roots of `parts` and clears their marks. Branches are grouped
 /// in layers, with each layer's children in the next. Returns the layer boundaries.
-fn gather<L: Leaf>(
+fn collect_layers<L: Leaf>(
     parts: &mut [&mut Subtrie<L>],
     leaves: &mut Vec<StaleNode>,
     branches: &mut Vec<StaleNode>,
@@ -606,7 +606,7 @@ fn gather<L: Leaf>(
     branches.clear();
     for (index, part) in parts.iter_mut().enumerate() {
         if let Kind::Branch(root) = part.root.kind() {
-            part.gather_children(index as u32, root, leaves, branches);
+            part.collect_children(index as u32, root, leaves, branches);
         }
     }
     let mut layers = vec![0];
@@ -617,7 +617,7 @@ fn gather<L: Leaf>(
         while next < layers[layers.len() - 1] {
             let stale = branches[next];
             let part = &mut parts[stale.part as usize];
-            part.gather_children(stale.part, stale.node, leaves, branches);
+            part.collect_children(stale.part, stale.node, leaves, branches);
             next += 1;
         }
     }

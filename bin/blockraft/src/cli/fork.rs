@@ -35,7 +35,7 @@ pub(crate) struct UpstreamArgs {
     fork_offline: bool,
 }
 
-/// The time limit, retries and pace of requests to another chain.
+/// The time limit, retries and rate of requests to another chain.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct RetryArgs {
     /// Milliseconds for one request to the other chain; 45,000 when absent.
@@ -47,7 +47,7 @@ pub(crate) struct RetryArgs {
     /// Milliseconds before the second attempt, 1,000 when absent; later pauses grow.
     #[arg(long, env = "BLOCKRAFT_FORK_RETRY_BACKOFF", value_name = "MS", help_heading = "Fork")]
     fork_retry_backoff: Option<u64>,
-    /// The provider's budget, which sets the pace once it has throttled a request; 330 when absent.
+    /// The provider's budget, which limits the request rate once it has throttled a request; 330 when absent.
     #[arg(
         long,
         visible_alias = "cups",
@@ -56,7 +56,7 @@ pub(crate) struct RetryArgs {
         help_heading = "Fork"
     )]
     compute_units_per_second: Option<u32>,
-    /// Keep no such pace.
+    /// Do not limit the request rate.
     #[arg(long, visible_alias = "no-rpc-rate-limit", help_heading = "Fork")]
     #[arg(env = "BLOCKRAFT_FORK_NO_RATE_LIMIT", value_parser = BoolishValueParser::new())]
     no_rate_limit: bool,

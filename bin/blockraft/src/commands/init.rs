@@ -416,11 +416,11 @@ mod tests {
     fn clusters_differ_by_name_and_rules() {
         let id = |text: &str, name| cluster_id(&ClusterGenesis::from_json(text).unwrap(), name);
         let other_chain = DEV_GENESIS.replace("1337", "1338");
-        let other_pace = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");
-        assert!(other_chain != DEV_GENESIS && other_pace != DEV_GENESIS);
+        let other_timing = DEV_GENESIS.replace("\"blockTimeMs\": 0", "\"blockTimeMs\": 700");
+        assert!(other_chain != DEV_GENESIS && other_timing != DEV_GENESIS);
         let mine = id(DEV_GENESIS, "a");
         assert_ne!(id(DEV_GENESIS, "b"), mine);
         assert_ne!(id(&other_chain, "a"), mine);
-        assert_eq!(id(&other_pace, "a"), mine);
+        assert_eq!(id(&other_timing, "a"), mine);
     }
 }

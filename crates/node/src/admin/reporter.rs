@@ -170,7 +170,7 @@ impl Reporter {
             node_id: own.node_id,
             unix_ms: BlockClock::wall_clock_ms(),
             chain_id: self.chain.store.genesis().spec.chain_id,
-            block_time_ms: self.chain.pace().block_time_ms,
+            block_time_ms: self.chain.timing().block_time_ms,
             leader: own.leader,
             term: own.term,
             members: members(&raft, own.leader, nodes),

@@ -22,7 +22,7 @@ use tokio::{sync::oneshot, time::sleep};
 
 /// The speed of the scrub.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     /// Pause after a partition, as a multiple of the time that reading it took.
     pub(crate) rest: u32,
     /// Shortest pause after a partition.
@@ -31,7 +31,7 @@ pub(crate) struct Pace {
     pub(crate) round_pause: Duration,
 }
 
-impl Default for Pace {
+impl Default for Throttle {
     /// One twentieth of a core at most.
     fn default() -> Self {
         let [pause, round_pause] = [Duration::from_millis(20), Duration::from_secs(10)];
@@ -49,7 +49,7 @@ pub(crate) struct Scrub {
     pub(crate) chain: Arc<Chain>,
     pub(crate) raft: RaftNode,
     pub(crate) spawner: Spawner,
-    pub(crate) pace: Pace,
+    pub(crate) throttle: Throttle,
     /// Receives the damage found.
     pub(crate) faults: Faults,
     /// Ends the node.
@@ -101,7 +101,7 @@ impl Scrub {
         metrics::gauge!("blockraft_state_damaged").set(0.0);
         let mut next = 0;
         loop {
-            sleep(self.pace.round_pause).await;
+            sleep(self.throttle.round_pause).await;
             let first = next;
             let checked = match self.begin().await {
                 Ok(Some(round)) => self.check(&round, &mut next).await,
@@ -154,7 +154,7 @@ impl Scrub {
             }
             *next = prefix.wrapping_add(1);
             metrics::gauge!("blockraft_scrub_partitions").set(f64::from(prefix) + 1.0);
-            sleep(self.pace.pause.max(took * self.pace.rest)).await;
+            sleep(self.throttle.pause.max(took * self.throttle.rest)).await;
         }
         metrics::counter!("blockraft_scrub_rounds_total").increment(1);
         tracing::debug!(block = round.block.number, "the state on disk is the chain's");

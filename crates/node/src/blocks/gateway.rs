@@ -132,7 +132,7 @@ impl Gateway {
                     tokio::task::yield_now().await;
                 }
                 // Submissions that arrive while all cores are busy recovering senders are merged: one batch is faster than many.
-                permit = self.recovery.turn(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
+                permit = self.recovery.permit(), if waiting.is_some() && decoding.len() < DECODING_COUNT_MAX => {
                     let Some(first) = waiting.take() else { continue };
                     let mut batch = merge_waiting(first, &mut submissions);
                     metrics::gauge!("blockraft_queue_length", "queue" => "submissions")
@@ -195,7 +195,7 @@ impl Gateway {
             .unzip();
         let mut results: Vec<_> = Vec::new();
         if rules != doubtful.rules {
-            let permit = self.recovery.turn().await;
+            let permit = self.recovery.permit().await;
             (results, _) = self.recovery.decode(raw, rules, permit).await;
         }
         let mut results = results.into_iter();

@@ -20,7 +20,7 @@ use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{BadBlocks, HeadChange, TxTimeline};
 use blockraft_fork::Base;
 use blockraft_primitives::{AccountProof, Finality, NodeId, StateDiff, StateError, Transaction};
-use blockraft_protocol::{Pace, PartitionId, PayloadStore, Pool, PrecheckedBatch};
+use blockraft_protocol::{BlockTiming, PartitionId, PayloadStore, Pool, PrecheckedBatch};
 use blockraft_replica::{LocalOptions, NextBlockContext};
 use blockraft_storage::{StorageError, Store, transfer::Staged};
 use parking_lot::{Mutex, RwLock};
@@ -106,8 +106,8 @@ impl Chain {
     }
 
     /// Returns the intervals between the blocks that this node builds.
-    pub(crate) fn pace(&self) -> Pace {
-        self.next_block().pace()
+    pub(crate) fn timing(&self) -> BlockTiming {
+        self.next_block().timing()
     }
 
     /// Returns the path of a transaction in one of the last blocks, as this node saw it.

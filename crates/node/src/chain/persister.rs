@@ -49,7 +49,7 @@ struct State {
 
 /// Decides whether a write is put off.
 #[derive(Debug)]
-struct Gathering {
+struct WriteBatching {
     key_count_max: usize,
     /// How long blocks may gather from the beginning of the last write.
     time: Duration,
@@ -57,7 +57,7 @@ struct Gathering {
     blocks: usize,
 }
 
-impl Gathering {
+impl WriteBatching {
     fn new(trie_memory_bytes: usize) -> Self {
         let keys = trie_memory_bytes / TRIE_BYTES_PER_KEY;
         Self { key_count_max: keys.max(GATHER_KEY_COUNT_MIN), time: Duration::ZERO, blocks: 0 }
@@ -85,10 +85,10 @@ impl Persistence {
             .build()
             .map_err(|error| NodeError::Thread(std::io::Error::other(error)))?;
         let (mut rounds, mut began) = (0, Stopwatch::start());
-        let mut gathering = Gathering::new(trie_memory_bytes);
+        let mut batching = WriteBatching::new(trie_memory_bytes);
         loop {
             let State { hurry, stop: stopping } = self.wait(INTERVAL);
-            if !hurry && !stopping && gathering.goes_on(began.elapsed(), store.backlog()) {
+            if !hurry && !stopping && batching.goes_on(began.elapsed(), store.backlog()) {
                 continue;
             }
             began = Stopwatch::start();
@@ -105,7 +105,7 @@ impl Persistence {
                 }
                 Err(error) => return Err(error.into()),
             }
-            gathering.note_write(began.elapsed());
+            batching.note_write(began.elapsed());
             self.set_full(false);
             metrics::gauge!("blockraft_storage_backlog_blocks").set(store.backlog().blocks as f64);
             self.persisted.notify_all();
@@ -173,17 +173,17 @@ mod tests {
 
     /// Rounds that pass after a write of `write_ms`, when each round adds a block with `keys`, up to `block_count` blocks.
     fn rounds(trie_mib: usize, write_ms: u64, keys: usize, block_count: usize) -> u32 {
-        let mut gathering = Gathering::new(trie_mib << 20);
-        gathering.note_write(Duration::from_millis(write_ms));
+        let mut batching = WriteBatching::new(trie_mib << 20);
+        batching.note_write(Duration::from_millis(write_ms));
         let mut is_written = |round: &u32| {
             let blocks = block_count.min(*round as usize);
-            !gathering.goes_on(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
+            !batching.goes_on(INTERVAL * *round, Backlog { blocks, keys: blocks * keys })
         };
         (1..).find(&mut is_written).unwrap()
     }
 
     #[test]
-    fn blocks_gather_only_while_they_come_and_writes_are_slow_and_memory_allows() {
+    fn blocks_are_batched_only_while_they_come_and_writes_are_slow_and_memory_allows() {
         assert_eq!(rounds(4096, 20, 20_000, 100), 1, "a quick write");
         assert_eq!(rounds(4096, 200, 20_000, 100), 4, "ten times the write");
         assert_eq!(rounds(4096, 9_000, 20_000, 100), 8, "the longest time");

@@ -5,7 +5,7 @@ use crate::{clock::Stopwatch, observe::dispatch::Dispatch, sharing::distributor:
 use alloy_consensus::Header;
 use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::{B256, keccak256};
-use blockraft_api::{ReplayBlock, ReplayTurn};
+use blockraft_api::{ReplayBlock, ReplayRound};
 use blockraft_execution::{BlockInput, ExecutionOptions, execute, execute_share};
 use blockraft_primitives::{
     ChainSpec, ClusterGenesis, MemoryState, NodeId, Settings, SettingsRecord, Transaction,
@@ -71,7 +71,7 @@ impl BlockBuilder {
         hash: B256,
         distributor: &Distributor,
         own_id: NodeId,
-    ) -> Result<(ReplayTurn, Parts), String> {
+    ) -> Result<(ReplayRound, Parts), String> {
         let block = self.staged(hash).ok_or("another client's block came in between")?;
         let StagedBlock { spec, state, header, transactions, withdrawals, .. } = &*block;
         let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
@@ -103,7 +103,7 @@ impl BlockBuilder {
         parts.iter().flat_map(|(_, indices)| indices).for_each(|index| is_left[*index] = false);
         parts.push((own_id, (0..transactions.len()).filter(|index| is_left[*index]).collect()));
         let (receipts_root, logs_bloom) = receipts_root_and_bloom(transactions, &executed.receipts);
-        let turn = ReplayTurn {
+        let round = ReplayRound {
             gas_used: executed.gas_used,
             receipts_root,
             logs_bloom,
@@ -114,6 +114,6 @@ impl BlockBuilder {
             conflicts: outcome_count - result.remote_outcomes_kept,
             executed_again: result.executed_again,
         };
-        Ok((turn, parts))
+        Ok((round, parts))
     }
 }

@@ -26,7 +26,7 @@ impl Chain {
         let own = self.store.genesis().agreed_options();
         tracing::info!(
             gas_limit = holds.gas_limit,
-            block_time_ms = self.pace().block_time_ms,
+            block_time_ms = self.timing().block_time_ms,
             empty_block_time_ms = holds.empty_block_time_ms,
             min_priority_fee = holds.min_priority_fee,
             "settings"

@@ -84,7 +84,7 @@ impl PeerRequest for MakeCalls {
 
 /// The background task that maintains a persistent fork's base.
 #[derive(Debug)]
-pub(crate) struct BaseUpkeep {
+pub(crate) struct BaseMaintenance {
     base: Base,
     unlogged: UnloggedValues,
     /// The calls of a member without an upstream.
@@ -93,7 +93,7 @@ pub(crate) struct BaseUpkeep {
     preload: Vec<Key>,
 }
 
-impl BaseUpkeep {
+impl BaseMaintenance {
     /// Returns the base of a store's chain with its task; `None` if that is no fork.
     pub(crate) fn open(
         store: &Store,

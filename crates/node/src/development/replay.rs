@@ -6,7 +6,7 @@ use crate::{
     sharing::distributor::Distributor,
 };
 use alloy_primitives::{B256, keccak256};
-use blockraft_api::{ReplayPart, ReplayTurn};
+use blockraft_api::{ReplayPart, ReplayRound};
 use blockraft_primitives::{limits::REPLAY_BLOCK_BYTES_MAX, node_number};
 use blockraft_raft::{HandlerError, Spawner};
 use bytes::Bytes;
@@ -76,7 +76,7 @@ impl Replayer {
     }
 
     /// Executes the uploaded block once. The first call brings it to every voter.
-    pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayTurn, String> {
+    pub(crate) async fn replay(self: Arc<Self>, hash: B256) -> Result<ReplayRound, String> {
         let status = self.peers.raft.status().borrow().clone();
         let voters: Vec<_> =
             status.members.iter().filter(|member| member.voter).map(|member| member.id).collect();
@@ -97,18 +97,18 @@ impl Replayer {
         let run = move || {
             let distributor = self.distributor.lock();
             distributor.set_members(voters.clone());
-            let (mut turn, ran) = self.builder.replay(hash, &distributor, status.id)?;
+            let (mut round, ran) = self.builder.replay(hash, &distributor, status.id)?;
             let mut parts: BTreeMap<u64, Vec<usize>> =
                 voters.iter().map(|voter| (node_number(*voter), Vec::new())).collect();
             for (member, indices) in ran {
                 parts.entry(node_number(member)).or_default().extend(indices);
             }
             parts.values_mut().for_each(|indices| indices.sort_unstable());
-            turn.parts = parts
+            round.parts = parts
                 .into_iter()
                 .map(|(member, transactions)| ReplayPart { member, transactions })
                 .collect();
-            Ok(turn)
+            Ok(round)
         };
         spawn_blocking(run).await.map_err(|error| error.to_string())?
     }

@@ -18,7 +18,7 @@ use blockraft_primitives::{
     AccountProof, ClusterOptions, DevelopmentCommand, DevelopmentOutcome, SealedBlock, StateDiff,
     StateError, node_number,
 };
-use blockraft_protocol::Pace;
+use blockraft_protocol::BlockTiming;
 use blockraft_storage::StorageError;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -178,12 +178,12 @@ impl DevelopmentBackend for Development {
         self.replayer.upload(offset, piece)
     }
 
-    async fn replay(&self, hash: B256) -> Result<blockraft_api::ReplayTurn, String> {
+    async fn replay(&self, hash: B256) -> Result<blockraft_api::ReplayRound, String> {
         self.replayer.clone().replay(hash).await
     }
 
-    fn pace(&self) -> Pace {
-        self.chain.pace()
+    fn timing(&self) -> BlockTiming {
+        self.chain.timing()
     }
 
     fn progress(&self) -> watch::Receiver<u64> {

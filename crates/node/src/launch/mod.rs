@@ -71,13 +71,13 @@ impl Node {
     async fn start_parts(config: NodeConfig) -> Result<Self, NodeError> {
         let metrics = telemetry::install()?;
         let spawner = Spawner::default();
-        let (store, builder, base_upkeep) = storage::open(&config, &spawner).await?;
+        let (store, builder, base_maintenance) = storage::open(&config, &spawner).await?;
         let chain = builder.chain.clone();
         let persister = Persister::start(&config, &store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
         let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
-        if let Some(upkeep) = base_upkeep {
-            spawner.spawn_critical("logging of base values", upkeep.run(tasks.peers.clone()));
+        if let Some(maintenance) = base_maintenance {
+            spawner.spawn_critical("logging of base values", maintenance.run(tasks.peers.clone()));
         }
         if config.raft.is_standalone && config.raft.members.len() == 1 {
             // A single-member cluster waits for its own election, so that the first client finds a leader. After the timeout,

@@ -5,7 +5,7 @@ use crate::{
     NodeConfig,
     chain::{self, BlockBuilder, BlockOptions, ChainMode, persister::Persistence, trie},
     cluster::bootstrap::{check_members, settle_id},
-    development::fork::BaseUpkeep,
+    development::fork::BaseMaintenance,
     error::NodeError,
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
@@ -27,7 +27,7 @@ const OPENING_ENDED: NodeError = NodeError::TaskEnded("opening of the database")
 pub(super) async fn open(
     config: &NodeConfig,
     spawner: &Spawner,
-) -> Result<(Store, Arc<BlockBuilder>, Option<BaseUpkeep>), NodeError> {
+) -> Result<(Store, Arc<BlockBuilder>, Option<BaseMaintenance>), NodeError> {
     let mut options =
         StoreOptions { is_durable: !config.storage.is_temporary, ..StoreOptions::default() };
     options.history_blocks = config.storage.history_blocks.unwrap_or(options.history_blocks);
@@ -66,10 +66,10 @@ pub(super) async fn open(
         if config.rpc.test_key.is_some() && chain_mode(&config, &store) != ChainMode::Development {
             return Err(NodeError::NoTestMethods);
         }
-        let (base, upkeep) =
+        let (base, maintenance) =
             match config.development.as_ref().and_then(|development| development.base.clone()) {
                 Some(temporary) => (Some(temporary), None),
-                None => BaseUpkeep::open(&store, config.fork.clone())?.unzip(),
+                None => BaseMaintenance::open(&store, config.fork.clone())?.unzip(),
             };
         if let Some(base) = &base {
             store.set_base(Arc::new(base.clone()));
@@ -80,7 +80,7 @@ pub(super) async fn open(
         if is_driven {
             chain.restore_named()?;
         }
-        Ok((store, builder, upkeep))
+        Ok((store, builder, maintenance))
     });
     opening.await.map_err(|_| OPENING_ENDED)?
 }

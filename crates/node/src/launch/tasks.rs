@@ -11,7 +11,7 @@ use crate::{
         backup::BackupService,
         operator::{self, AdminContext},
         reporter::Reporter,
-        scrub::{Pace, Scrub},
+        scrub::{Scrub, Throttle},
     },
     blocks::{
         executor::{Executor, ExecutorHandle},
@@ -384,7 +384,7 @@ impl Launcher<'_> {
             chain: self.chain.clone(),
             raft: self.peers.raft.clone(),
             spawner: self.spawner.clone(),
-            pace: Pace::default(),
+            throttle: Throttle::default(),
             faults: self.faults.clone(),
             failed,
         };

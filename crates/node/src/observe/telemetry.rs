@@ -103,7 +103,7 @@ blockraft_transfer_received_bytes_total Bytes of state and blocks that this memb
 blockraft_transfer_served_bytes_total Bytes of state and blocks that other members have pulled from this one.
 blockraft_trie_memory_bytes Memory of the state trie when it was last measured.
 blockraft_trie_reads_total Accounts, slots and records that the state trie has read from disk.
-blockraft_trie_reopens_total Times that the running node opened its state trie anew from disk.
+blockraft_trie_reopens_total Times that the running node opened its state trie again from disk.
 blockraft_trie_repairs_total Partitions of the state trie's table that the scrub has rebuilt.
 blockraft_txpool_pending_transactions Transactions in the pool that could go into the next block.
 blockraft_txpool_queued_transactions Transactions in the pool that wait for an earlier nonce.

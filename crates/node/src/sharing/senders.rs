@@ -61,7 +61,7 @@ pub(crate) struct Recovery {
     clock: Clock,
     recoverers: Mutex<RecoveryBalancer>,
     /// One for each core.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// A permit to use one core.
@@ -76,14 +76,14 @@ impl Recovery {
         recover_at: RecoveryPolicy,
     ) -> Self {
         let recoverers = Mutex::new(RecoveryBalancer::new(recover_at));
-        let turns = Arc::new(Semaphore::new(rayon::current_num_threads()));
+        let permits = Arc::new(Semaphore::new(rayon::current_num_threads()));
         LazyLock::force(&RECOVERER);
-        Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, turns }
+        Self { node_id, raft, peers, tracker, clock: Clock::start(), recoverers, permits }
     }
 
     /// Waits until a core is free for another batch.
-    pub(crate) async fn turn(&self) -> CorePermit {
-        self.turns.clone().acquire_owned().await.ok()
+    pub(crate) async fn permit(&self) -> CorePermit {
+        self.permits.clone().acquire_owned().await.ok()
     }
 
     /// Decodes, checks and recovers. Also returns the member that recovered the senders. There are no results if the process is
@@ -92,7 +92,7 @@ impl Recovery {
         &self,
         raw: Vec<Bytes>,
         rules: AdmissionRules,
-        turn: CorePermit,
+        permit: CorePermit,
     ) -> (Results, NodeId) {
         let Some(peer) = self.choose(raw.len()) else {
             if raw.len() <= INLINE_COUNT_MAX
@@ -103,7 +103,7 @@ impl Recovery {
             return (self.work(move || decode_here(&raw, &rules)).await, self.node_id);
         };
         let parsed = self.work(move || parse_all(&raw, &rules)).await;
-        drop(turn);
+        drop(permit);
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;
         self.recoverers.lock().record_result(self.clock.micros(), peer, senders.is_some());

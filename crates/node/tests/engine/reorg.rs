@@ -158,8 +158,8 @@ async fn clients_see_a_reorganisation_as_one_step() {
         seen.len()
     };
     let change = async {
-        for turn in 0..8 {
-            let tip = tips[turn % 2].1;
+        for round in 0..8 {
+            let tip = tips[round % 2].1;
             assert_eq!(client.set_head(tip).await, valid(tip));
         }
         ended.store(true, Ordering::Relaxed);

@@ -127,12 +127,12 @@ async fn payloads_of_the_benchmark_suite_are_valid() {
 async fn payloads_of_the_benchmark_suite_are_valid_where_three_nodes_share_them_out() {
     let fits = |name: &str| name.contains("/blockchain_tests_engine/");
     let Some((_keep, files)) = sample_json("eest-benchmark.tar.zst", fits, 5) else { return };
-    for (turn, file) in (0..).zip(files) {
+    for (round, file) in (0..).zip(files) {
         let tests = tests_in(file);
         let Some((name, test)) = tests.last_key_value() else { continue };
         let genesis = genesis_of(test).expect("the suite is of Osaka");
         let world = World::start_sharing(&genesis, 3).await;
-        let client = world.client(1 + turn % 3);
+        let client = world.client(1 + round % 3);
         assert_ne!(drive(&client, name, test).await, 0);
         let head = client.head().await;
         for id in 1..=3 {

@@ -71,7 +71,8 @@ pub struct Controls {
     /// Overrides for the next block only.
     pub next: NextBlock,
     /// Blocks requested to be mined immediately.
-    pub owed: Option<OwedBlocks>,
+    #[serde(rename = "owed")]
+    pub requested: Option<RequestedBlocks>,
 }
 
 /// Values that hold for one block.
@@ -94,7 +95,7 @@ pub struct NextBlock {
 /// Blocks that a client has asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct OwedBlocks {
+pub struct RequestedBlocks {
     /// How many are still to be made.
     pub count: u64,
     /// Seconds between their timestamps; `None` follows the clock.
@@ -118,7 +119,7 @@ impl Default for Controls {
             orders_by_tip: false,
             gas_price: None,
             next: NextBlock::default(),
-            owed: None,
+            requested: None,
         }
     }
 }
@@ -185,11 +186,11 @@ impl Controls {
     }
 
     /// Adds blocks to those that are made at once.
-    pub fn with_owed_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
-        let before = self.owed.map_or(0, |owed| owed.count);
+    pub fn with_requested_blocks(&self, blocks: u64, interval: Option<u64>) -> Self {
+        let before = self.requested.map_or(0, |requested| requested.count);
         let count = before.saturating_add(blocks);
-        let owed = (count > 0).then_some(OwedBlocks { count, interval, is_first: true });
-        Self { owed, ..self.clone() }
+        let requested = (count > 0).then_some(RequestedBlocks { count, interval, is_first: true });
+        Self { requested, ..self.clone() }
     }
 
     /// Whether an account sends transactions without a signature.
@@ -223,8 +224,11 @@ impl Controls {
 
     /// The next block's time, seconds since 1970. `earliest` is the lowest that it can have.
     pub fn timestamp(&self, now_ms: u64, parent: &Header, earliest: u64) -> u64 {
-        let later_owed = self.owed.filter(|owed| !owed.is_first).and_then(|owed| owed.interval);
-        let interval = later_owed.or(self.timestamp_interval);
+        let later_interval = self
+            .requested
+            .filter(|requested| !requested.is_first)
+            .and_then(|requested| requested.interval);
+        let interval = later_interval.or(self.timestamp_interval);
         let clock = || (self.time_ms(now_ms) / 1000).max(0) as u64;
         let last = self.next.parent_timestamp.unwrap_or(parent.timestamp);
         let earliest = earliest.saturating_add(last).saturating_sub(parent.timestamp);
@@ -236,12 +240,13 @@ impl Controls {
     /// The controls after one more block.
     pub fn after_block(&self) -> Self {
         let mut after = Self { next: NextBlock::default(), ..self.clone() };
-        if let Some(owed) = self.owed {
-            if let (false, Some(interval)) = (owed.is_first, owed.interval) {
+        if let Some(requested) = self.requested {
+            if let (false, Some(interval)) = (requested.is_first, requested.interval) {
                 after.advance(interval);
             }
-            let count = owed.count - 1;
-            after.owed = (count > 0).then_some(OwedBlocks { count, is_first: false, ..owed });
+            let count = requested.count - 1;
+            after.requested =
+                (count > 0).then_some(RequestedBlocks { count, is_first: false, ..requested });
         }
         after
     }
@@ -252,7 +257,7 @@ impl Controls {
             time_offset_ms: time_ms.saturating_sub(clock_ms(now_ms)),
             fee_recipient: then.fee_recipient,
             next: then.next,
-            owed: None,
+            requested: None,
             ..self.clone()
         }
     }
@@ -337,9 +342,9 @@ mod tests {
                 vec![9000, 9005, 9006],
             ),
             (with(&[Control::TimestampInterval(Some(40))]), vec![940, 980, 1020]),
-            (with(&[]).with_owed_blocks(2, Some(12)), vec![1000, 1012, 1013]),
+            (with(&[]).with_requested_blocks(2, Some(12)), vec![1000, 1012, 1013]),
             (
-                with(&[Control::IncreaseTime(12)]).with_owed_blocks(3, Some(12)),
+                with(&[Control::IncreaseTime(12)]).with_requested_blocks(3, Some(12)),
                 vec![1012, 1024, 1036],
             ),
         ];
@@ -352,14 +357,14 @@ mod tests {
         assert_eq!(late, Err(text.to_owned()));
         // No number is too large.
         with(&[Control::IncreaseTime(u64::MAX), Control::Time(u64::MAX)])
-            .with_owed_blocks(u64::MAX, None);
+            .with_requested_blocks(u64::MAX, None);
     }
 
     #[test]
-    fn owed_blocks_are_counted_down() {
-        let mut controls = Controls::default().with_owed_blocks(2, None);
+    fn requested_blocks_are_counted_down() {
+        let mut controls = Controls::default().with_requested_blocks(2, None);
         controls = controls.after_block();
-        assert_eq!(controls.owed.map(|owed| owed.count), Some(1));
+        assert_eq!(controls.requested.map(|requested| requested.count), Some(1));
         assert_eq!(controls.after_block(), Controls::default());
     }
 }

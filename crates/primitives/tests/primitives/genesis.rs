@@ -128,7 +128,7 @@ fn an_allocation_becomes_a_diff_with_code_and_storage() {
     assert_eq!(slots, vec![(U256::from(1), U256::from(9))], "a zero slot is no slot");
 }
 
-/// The first release knew Amsterdam's activation time but not its header fields.
+/// Release 850412d knew Amsterdam's activation time but not its header fields.
 #[test]
 fn amsterdam_from_block_0_reads_back_as_it_was_begun() {
     let text = DEV.replace("\"osakaTime\": 0,", "\"osakaTime\": 0, \"amsterdamTime\": 0,");

@@ -80,7 +80,7 @@ impl Pipeline {
 
     /// Empties the pipeline after a development command: its blocks are either in the chain up to
     /// `head`, or never will be. Returns whether any block was discarded.
-    pub(super) fn on_turned(&mut self, head: Head, out: &mut Vec<Command>) -> bool {
+    pub(super) fn on_edited(&mut self, head: Head, out: &mut Vec<Command>) -> bool {
         let applied = self.proposed.iter().position(|block| block.head == head);
         self.proposed.drain(..applied.map_or(0, |at| at + 1));
         let is_lost = !self.is_idle();

@@ -9,7 +9,7 @@ const START_PAUSE_MS: u64 = 30_000;
 
 /// The intervals between blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct BlockTiming {
     /// Milliseconds between blocks; 0 cuts a block as soon as there is a transaction.
     pub block_time_ms: u64,
     /// Milliseconds between blocks while there are no transactions; 0 uses the normal block time.
@@ -23,7 +23,7 @@ pub struct Pace {
 /// catches up after a pause. While the pool has nothing to run, the empty block interval applies.
 #[derive(Clone, Debug)]
 pub(super) struct Schedule {
-    pace: Pace,
+    timing: BlockTiming,
     /// When the next block of the grid is due; `None` while not leading.
     due: Option<Tick>,
     /// When an empty block is due; `None` if there are no empty blocks.
@@ -43,9 +43,9 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(pace: Pace) -> Self {
+    pub(super) fn new(timing: BlockTiming) -> Self {
         Self {
-            pace,
+            timing,
             due: None,
             empty_due: None,
             empty_due_before: None,
@@ -68,18 +68,18 @@ impl Schedule {
 
     /// Records that the node has started serving clients.
     pub(super) fn serve(&mut self, now: Tick) {
-        self.first_at = Some(now.after(START_PAUSE_MS.min(self.pace.block_time_ms)));
+        self.first_at = Some(now.after(START_PAUSE_MS.min(self.timing.block_time_ms)));
     }
 
     /// Changes the intervals, and reschedules the next block relative to the last one. When
     /// switching from block time 0, the first interval starts now.
-    pub(super) fn set_pace(&mut self, pace: Pace, now: Tick) {
-        let begins_grid = self.pace.block_time_ms == 0 && pace.block_time_ms > 0;
+    pub(super) fn set_timing(&mut self, timing: BlockTiming, now: Tick) {
+        let begins_grid = self.timing.block_time_ms == 0 && timing.block_time_ms > 0;
         let last = self.due.map(|due| match begins_grid {
             true => now,
-            false => Tick(due.0.saturating_sub(self.pace.block_time_ms)),
+            false => Tick(due.0.saturating_sub(self.timing.block_time_ms)),
         });
-        self.pace = pace;
+        self.timing = timing;
         if let Some(last) = last {
             self.due_after(last);
         }
@@ -102,8 +102,8 @@ impl Schedule {
             0 => now.tick.max(first_at),
             left_ms => now.tick.after(left_ms),
         };
-        self.due = Some(after(self.pace.block_time_ms));
-        self.empty_due = self.pace.empty_interval_ms().map(after);
+        self.due = Some(after(self.timing.block_time_ms));
+        self.empty_due = self.timing.empty_interval_ms().map(after);
         self.retry_at = None;
     }
 
@@ -117,15 +117,17 @@ impl Schedule {
         self.retry_at = Some(at);
     }
 
-    /// Returns whether to start a block at `now`, and if so advances the schedule. If `owed` is
+    /// Returns whether to start a block at `now`, and if so advances the schedule. If `requested` is
     /// set, a client has requested a block, which is due immediately, with or without transactions.
-    pub(super) fn begin_block(&mut self, now: Tick, ready: bool, owed: bool) -> bool {
-        let Some(due) = self.due.filter(|_| owed || !self.pace.on_demand) else { return false };
+    pub(super) fn begin_block(&mut self, now: Tick, ready: bool, requested: bool) -> bool {
+        let Some(due) = self.due.filter(|_| requested || !self.timing.on_demand) else {
+            return false;
+        };
         let begin = match self.retry_at {
             Some(at) => now >= at,
             None => {
                 let is_empty_due = self.empty_due.is_some_and(|due| now >= due);
-                let begin = owed || (now >= due && (ready || is_empty_due));
+                let begin = requested || (now >= due && (ready || is_empty_due));
                 if begin {
                     self.was_empty_due = is_empty_due;
                 }
@@ -133,25 +135,25 @@ impl Schedule {
             }
         };
         if begin {
-            self.keeps_empty = owed || (self.was_empty_due && self.empty_due.is_some());
+            self.keeps_empty = requested || (self.was_empty_due && self.empty_due.is_some());
             self.retry_at = None;
         }
         if begin && now >= due {
             self.empty_due_before = self.empty_due;
             let late_ms = now.0 - due.0;
-            self.due_after(if late_ms < self.pace.block_time_ms { due } else { now });
+            self.due_after(if late_ms < self.timing.block_time_ms { due } else { now });
         }
         begin
     }
 
     fn due_after(&mut self, last: Tick) {
-        self.due = Some(last.after(self.pace.block_time_ms));
-        self.empty_due = self.pace.empty_interval_ms().map(|interval_ms| last.after(interval_ms));
+        self.due = Some(last.after(self.timing.block_time_ms));
+        self.empty_due = self.timing.empty_interval_ms().map(|interval_ms| last.after(interval_ms));
     }
 
     /// Returns when the timer should fire, or `None` if only an event can make a block due.
-    pub(super) fn next_wake(&self, ready: bool, owed: bool) -> Option<Tick> {
-        if self.pace.on_demand && !owed {
+    pub(super) fn next_wake(&self, ready: bool, requested: bool) -> Option<Tick> {
+        if self.timing.on_demand && !requested {
             return None;
         }
         // After an empty block was discarded, `empty_due` may be earlier than `due`.
@@ -162,12 +164,12 @@ impl Schedule {
 
     /// The next block's timestamp, seconds. Never below the parent's; above it where blocks are a second or more apart.
     pub(super) fn timestamp(&self, now: ClockReading, head: Head) -> u64 {
-        let floor = head.timestamp + u64::from(self.pace.block_time_ms >= 1000);
+        let floor = head.timestamp + u64::from(self.timing.block_time_ms >= 1000);
         floor.max(now.unix_ms / 1000)
     }
 }
 
-impl Pace {
+impl BlockTiming {
     /// Milliseconds from a block to an empty one; `None` if there are no empty blocks.
     fn empty_interval_ms(self) -> Option<u64> {
         let interval_ms = self.block_time_ms.max(self.empty_block_time_ms);

@@ -255,7 +255,7 @@ impl Shell {
                 self.jobs.retain(|job| !matches!(job, Job::Block(..)));
                 self.on_parent.clear();
                 self.head = if to_genesis { GENESIS } else { self.head };
-                self.send(Event::ChainTurned { head: self.head, owed: 0 });
+                self.send(Event::ChainEdited { head: self.head, requested: 0 });
             }
         }
     }
@@ -393,7 +393,7 @@ impl Shell {
 }
 
 #[test]
-fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
+fn only_requested_empty_blocks_make_the_pipeline_longer() {
     let rows = [
         (1_000, true, limits::DEVELOPMENT_PIPELINE_BLOCK_COUNT_MAX),
         (5, true, 5),
@@ -402,8 +402,11 @@ fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
     for (blocks, empty, expected) in rows {
         let now = ClockReading { tick: Tick(0), unix_ms: 0 };
         let mut leader = Leader::new(0, Head { number: 0, hash: B256::ZERO, timestamp: 0 });
-        let start =
-            [Event::Owed { blocks }, Event::Elected { term: 1 }, Event::CaughtUp { term: 1 }];
+        let start = [
+            Event::BlocksRequested { blocks },
+            Event::Elected { term: 1 },
+            Event::CaughtUp { term: 1 },
+        ];
         let (mut events, mut proposed) = (VecDeque::from(start), 0);
         while let Some(event) = events.pop_front() {
             for command in leader.step(now, event) {
@@ -420,24 +423,24 @@ fn only_empty_blocks_that_are_owed_make_the_pipeline_longer() {
 }
 
 #[test]
-fn a_block_that_is_lost_in_a_turn_is_built_again_at_once_if_it_is_still_wanted() {
+fn a_block_that_a_test_method_invalidates_is_built_again_at_once_if_it_is_still_wanted() {
     let now = ClockReading { tick: Tick(0), unix_ms: 0 };
     let head = Head { number: 1, hash: keccak256([1]), timestamp: GENESIS.timestamp };
     let [first, second] = [0, 1].map(|seq| BuildId { term: 1, seq });
     let (kept, discarded) =
         (Command::ProposeBlock { build: second }, Command::DiscardBlock { build: second });
-    for (owed, expected) in [(1, kept), (0, discarded)] {
+    for (requested, expected) in [(1, kept), (0, discarded)] {
         let mut leader = Leader::new(0, GENESIS);
-        leader.step(now, Event::Owed { blocks: 1 });
+        leader.step(now, Event::BlocksRequested { blocks: 1 });
         leader.step(now, Event::Elected { term: 1 });
         leader.step(now, Event::CaughtUp { term: 1 });
         leader.step(now, Event::BlockBuilt { build: first, head, empty: true });
         let again =
             Command::BuildBlock { build: second, parent: GENESIS, timestamp: head.timestamp };
-        let commands = leader.step(now, Event::ChainTurned { head: GENESIS, owed });
+        let commands = leader.step(now, Event::ChainEdited { head: GENESIS, requested });
         assert_eq!(commands, [Command::DiscardBlock { build: first }, again]);
         let commands = leader.step(now, Event::BlockBuilt { build: second, head, empty: true });
-        assert_eq!(commands, [expected], "{owed} owed");
+        assert_eq!(commands, [expected], "{requested} owed");
     }
 }
 

@@ -8,8 +8,8 @@ use alloy_consensus::{Signed, Transaction as _, TxEnvelope, TxLegacy, transactio
 use alloy_primitives::{Address, Signature, keccak256};
 use blockraft_primitives::{AdmitBatch, NodeId, Tick, Transaction};
 use blockraft_protocol::{
-    AdmitId, BuildId, ClockReading, Command, Event, Head, Leader, Pace, PoolError, ProposalFailure,
-    Refusal,
+    AdmitId, BlockTiming, BuildId, ClockReading, Command, Event, Head, Leader, PoolError,
+    ProposalFailure, Refusal,
 };
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
@@ -174,12 +174,12 @@ fn event_of(line: &Line, begun: &BTreeMap<BuildId, Head>) -> Event {
         "build_failed" => Event::BuildFailed { build: build() },
         "block_applied" => Event::BlockApplied { head: head_of(line) },
         "proposal_failed" => Event::ProposalFailed { build: build(), failure: line.failure() },
-        "pace" => Event::Pace(Pace {
+        "pace" => Event::BlockTiming(BlockTiming {
             block_time_ms: line.number("block_time_ms"),
             empty_block_time_ms: line.number("empty_block_time_ms"),
             on_demand: false,
         }),
-        "owed" => Event::Owed { blocks: line.number("blocks") },
+        "owed" => Event::BlocksRequested { blocks: line.number("blocks") },
         "serving" => Event::Serving,
         "timer" => Event::Timer,
         other => panic!("no event {other}"),

@@ -85,11 +85,13 @@ impl Failover {
         // A pre-vote and a vote request must reach the next candidate before it campaigns.
         let round_trip =
             leader.successors.iter().filter_map(|id| self.probes.round_trip(*id)).max();
-        let turn_ms =
+        let attempt_ms =
             heartbeat_ms.max(2 * round_trip.unwrap_or_default().as_millis() as u64).max(1);
-        let turn_count = ((election_max_ms + election_min_ms) / turn_ms) as usize;
-        for (turn, successor) in leader.successors.iter().cycle().take(turn_count).enumerate() {
-            sleep(Duration::from_millis(if turn == 0 { heartbeat_ms } else { turn_ms })).await;
+        let attempt_count = ((election_max_ms + election_min_ms) / attempt_ms) as usize;
+        for (attempt, successor) in leader.successors.iter().cycle().take(attempt_count).enumerate()
+        {
+            sleep(Duration::from_millis(if attempt == 0 { heartbeat_ms } else { attempt_ms }))
+                .await;
             if self.raft.metrics().borrow_watched().vote != leader.vote {
                 break;
             }

@@ -152,10 +152,10 @@ fn add_affine(p: &Affine, q: &Affine, are_equal: bool, inverse: &Element) -> Aff
 fn fill(table: &mut Table, multiples: &Multiples) {
     let beta = Element::all(BETA);
     for (place, point) in multiples[..HELPER].iter().enumerate() {
-        let turned = point.x.times(&beta);
+        let beta_x = point.x.times(&beta);
         // One, BETA and its square add up to zero.
-        let turned_twice = point.x.plus(&turned).negate();
-        let coordinates = [point.y.double(), point.x, turned, turned_twice];
+        let beta_squared_x = point.x.plus(&beta_x).negate();
+        let coordinates = [point.y.double(), point.x, beta_x, beta_squared_x];
         Entry::write(table.each_mut().map(|lane| &mut lane[place]), &coordinates);
     }
 }
@@ -186,18 +186,18 @@ fn sum(constants: &Constants, table: &Table, group: &Group<'_>) -> Point {
 #[target_feature(enable = "avx2")]
 fn add_digits(sum: &mut Sum, table: &Table, group: &Group<'_>, index: usize) {
     let mut entries = [&table[0][0]; 4];
-    let (mut turned, mut signs, mut is_zero) = ([0; 4], [1; 4], [false; 4]);
+    let (mut beta_x, mut signs, mut is_zero) = ([0; 4], [1; 4], [false; 4]);
     for lane in 0..4 {
         let place = usize::from(group[lane].digits[index]);
         let digit = &DIGIT_TABLE[place];
         entries[lane] = &table[lane][usize::from(digit.stored)];
-        turned[lane] = 1 + usize::from(digit.turns);
+        beta_x[lane] = 1 + usize::from(digit.lambda_power);
         signs[lane] = if digit.is_negative { -1 } else { 1 };
         is_zero[lane] = place == 0;
     }
-    sum.add(&read(entries, turned), &with_signs(read(entries, [0; 4]), signs));
+    sum.add(&read(entries, beta_x), &with_signs(read(entries, [0; 4]), signs));
     if is_zero != [false; 4] {
-        sum.take_back(mask(is_zero));
+        sum.restore(mask(is_zero));
     }
 }
 
@@ -215,7 +215,7 @@ fn add_windows(sum: &mut Sum, base: &[Entry<3>], group: &Group<'_>, index: usize
         }
         sum.add(&read(entries, [1 + half; 4]), &with_signs(read(entries, [0; 4]), signs));
         if is_zero != [false; 4] {
-            sum.take_back(mask(is_zero));
+            sum.restore(mask(is_zero));
         }
     }
 }

@@ -65,7 +65,7 @@ impl Sum {
 
     /// Undoes the last step in the lanes where `mask` is set.
     #[target_feature(enable = "avx2")]
-    pub(super) fn take_back(&mut self, mask: __m256i) {
+    pub(super) fn restore(&mut self, mask: __m256i) {
         let [a, b] = &mut self.points;
         let (before, now) = if self.current { (a, b) } else { (b, a) };
         now.x = now.x.or(&before.x, mask);

@@ -111,8 +111,8 @@ impl Api {
 
     /// Whether a transaction of a development chain makes a block at once.
     pub(crate) fn makes_instant_blocks(&self) -> bool {
-        let pace = self.development.as_ref().map(|development| development.pace());
-        pace.is_some_and(|pace| pace.block_time_ms == 0 && !pace.on_demand)
+        let timing = self.development.as_ref().map(|development| development.timing());
+        timing.is_some_and(|timing| timing.block_time_ms == 0 && !timing.on_demand)
     }
 
     /// Whether clients may send transactions of an account without its key.

@@ -33,14 +33,14 @@ pub(crate) struct Session {
     /// The connection's task holds the receiver, and writes the frames.
     pub(crate) queue: mpsc::Sender<ServerMessage>,
     /// One permit for each message that may read at a time. A message keeps it until its response is queued.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     subscriptions: Mutex<BTreeMap<U128, CancellationToken>>,
 }
 
 /// One message of a client while it is handled. Its calls carry it in their extensions.
 pub(crate) struct Message {
     session: Arc<Session>,
-    turn: OnceCell<OwnedSemaphorePermit>,
+    permit: OnceCell<OwnedSemaphorePermit>,
     /// Tasks of new subscriptions. They start after the response, so that the client knows their ids.
     accepted: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
@@ -64,8 +64,8 @@ pub(crate) enum EndReason {
 
 impl Session {
     pub(crate) fn new(connection: Arc<Connection>, queue: mpsc::Sender<ServerMessage>) -> Self {
-        let turns = Arc::new(Semaphore::new(RPC_SOCKET_READ_COUNT_MAX));
-        Self { connection, queue, turns, subscriptions: Mutex::default() }
+        let permits = Arc::new(Semaphore::new(RPC_SOCKET_READ_COUNT_MAX));
+        Self { connection, queue, permits, subscriptions: Mutex::default() }
     }
 
     /// Queues a response. Without memory for it the connection is closed, or the client would wait for ever.
@@ -80,19 +80,19 @@ impl Session {
 
 impl Message {
     pub(crate) fn new(session: Arc<Session>) -> Self {
-        Self { session, turn: OnceCell::new(), accepted: Mutex::default() }
+        Self { session, permit: OnceCell::new(), accepted: Mutex::default() }
     }
 
     /// Waits for a permit to read, and until the client has read enough of its earlier responses.
     pub(crate) async fn take_turn(&self) {
-        let turn = async {
-            let turn = self.session.turns.clone().acquire_owned().await;
+        let permit = async {
+            let permit = self.session.permits.clone().acquire_owned().await;
             while !self.session.connection.has_room() {
                 sleep(ROOM_RETRY).await;
             }
-            turn.expect("the semaphore is never closed")
+            permit.expect("the semaphore is never closed")
         };
-        self.turn.get_or_init(|| turn).await;
+        self.permit.get_or_init(|| permit).await;
     }
 
     /// Adds a subscription with the task that `follow` makes, and returns its id.

@@ -225,7 +225,7 @@ impl Workers {
             thread: Mutex::new(Some(thread.ok_or_else(shutdown_error)?)),
         });
         let _guard = CancelGuard(job.clone());
-        let turn = job.clone();
+        let current = job.clone();
         // The thread is free when the work has ended, not when its caller stops waiting.
         let mut task = self.runtime.spawn_blocking(move || {
             let _free = ThreadGuard(&job);
@@ -237,7 +237,7 @@ impl Workers {
                 ended = &mut task => return ended.unwrap_or_else(|error| Err(join_error(error))),
                 () = sleep(TURN) => {}
             }
-            if !turn.is_running() {
+            if !current.is_running() {
                 waited += TURN;
                 if waited >= wait {
                     return Err(read_timeout_error());
@@ -249,7 +249,7 @@ impl Workers {
                 return Err(timeout_error());
             }
             if threads.waiting_count.load(Relaxed) > 0 {
-                turn.signal.store(YIELD, Relaxed);
+                current.signal.store(YIELD, Relaxed);
             }
         }
     }

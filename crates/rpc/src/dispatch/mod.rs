@@ -12,8 +12,8 @@ mod ids;
 mod members;
 mod metrics;
 mod parse;
+mod read_permits;
 mod service;
-mod turns;
 
 pub use members::MemberCalls;
 
@@ -32,9 +32,9 @@ use jsonrpsee::{
     types::{Id, Request},
 };
 use parse::Parsed;
+use read_permits::ReadPermits;
 use service::MethodService;
 use std::{sync::Arc, time::Duration};
-use turns::Turns;
 
 /// A call, a notification, or an invalid request.
 type Entry<'a> = Result<BatchEntry<'a>, BatchEntryErr<'a>>;
@@ -54,7 +54,7 @@ trait Service:
 
 /// The methods of one port, behind their middleware.
 pub(crate) struct Dispatcher {
-    service: Batches<Metrics<Turns<Fork<MethodService>>>>,
+    service: Batches<Metrics<ReadPermits<Fork<MethodService>>>>,
     normalize_params: Option<NormalizeParams>,
 }
 
@@ -64,7 +64,7 @@ impl Dispatcher {
         let (public, normalize_params) = (Arc::new(public), api.rules.normalize_params);
         let service =
             MethodService::new(api.clone(), methods.clone(), public.clone(), response_bytes_max);
-        let service = Turns::new(Fork::new(service, api, response_bytes_max), reads);
+        let service = ReadPermits::new(Fork::new(service, api, response_bytes_max), reads);
         let service = Metrics::new(service, &methods);
         let service = Batches::new(service, public, response_bytes_max, batch_timeout);
         Self { service, normalize_params }

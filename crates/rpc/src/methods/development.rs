@@ -188,7 +188,7 @@ fn register_blocks(module: &mut Module) {
     let names = ["anvil_getAutomine", "hardhat_getAutomine"];
     module.add(Run::Inline, names, |api, ()| Ok(api.makes_instant_blocks()));
     module.add(Run::Inline, ["anvil_getIntervalMining", "hardhat_getIntervalMining"], |api, ()| {
-        let block_time_ms = api.development()?.pace().block_time_ms;
+        let block_time_ms = api.development()?.timing().block_time_ms;
         Ok((block_time_ms > 0).then(|| block_time_ms.div_ceil(1000)))
     });
     let names = ["anvil_setNextBlockBaseFeePerGas", "hardhat_setNextBlockBaseFeePerGas"];
@@ -330,7 +330,7 @@ impl Api {
 
     /// Does work that counts blocks while none are made by the clock.
     async fn without_intervals<T>(&self, work: impl Future<Output = RpcResult<T>>) -> RpcResult<T> {
-        let block_time_ms = self.development()?.pace().block_time_ms;
+        let block_time_ms = self.development()?.timing().block_time_ms;
         if block_time_ms == 0 {
             return work.await;
         }

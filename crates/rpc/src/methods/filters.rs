@@ -275,7 +275,7 @@ impl Progress {
     /// Returns as many new logs as fit into a response, and the next poll continues after them. Logs of unwound blocks come first,
     /// marked as removed.
     fn logs(&mut self, api: &Api, wanted: &LogFilter, cancel: &CancelToken) -> RpcResult<Vec<Log>> {
-        self.take_back(api)?;
+        self.rewind(api)?;
         let head = api.store.head_number();
         self.check_history(api, head)?;
         let FilterBlockOption::Range { from_block, to_block } = wanted.blocks() else {
@@ -295,7 +295,7 @@ impl Progress {
 
     /// Hashes of new blocks, also of those that replaced others.
     fn blocks(&mut self, api: &Api) -> RpcResult<Vec<B256>> {
-        self.take_back(api)?;
+        self.rewind(api)?;
         let head = api.store.head_number();
         self.check_history(api, head)?;
         let new = self.next_block..=head.min(self.next_block + RPC_LOGS_COUNT_MAX as u64);
@@ -306,7 +306,7 @@ impl Progress {
     }
 
     /// Rewinds the filter to the last reported block that is still in the chain. Logs reported above it are marked as removed.
-    fn take_back(&mut self, api: &Api) -> RpcResult<()> {
+    fn rewind(&mut self, api: &Api) -> RpcResult<()> {
         let store = &api.store;
         let (count, unwound_to) =
             store.read_stable(|| (store.unwind_count(), store.unwound_since(self.unwind_count)));

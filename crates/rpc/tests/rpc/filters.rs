@@ -41,7 +41,7 @@ async fn a_client_is_told_when_a_block_was_replaced() {
     let mut told = poll(&node, &logs).await;
     assert_eq!((told.len(), poll(&node, &blocks).await), (2, vec![json!(first.hash())]));
 
-    node.take_back();
+    node.unwind_block();
     let second = node.append(&[call(1, store, &[7; 32])]);
     told.reverse();
     for log in &mut told {
@@ -64,7 +64,7 @@ async fn a_block_that_is_unwound_and_comes_again_is_reported_again() {
     let log = poll(&node, &logs).await.remove(0);
     assert_eq!(poll(&node, &blocks).await, [json!(hash)]);
 
-    node.take_back();
+    node.unwind_block();
     assert_eq!(node.append(&[call(1, store, &[5; 32])]).hash(), hash);
     let mut removed = log.clone();
     removed["removed"] = json!(true);
@@ -82,7 +82,7 @@ async fn blocks_that_replace_those_from_before_a_filter_are_reported() {
     (0..3).for_each(|_| drop(node.append(&[])));
     let logs = node.client.result("eth_newFilter", json!([{}])).await;
     let blocks = node.client.result("eth_newBlockFilter", json!([])).await;
-    (0..3).for_each(|_| node.take_back());
+    (0..3).for_each(|_| node.unwind_block());
     let hashes = [2, 3].map(|nonce| json!(node.append(&[call(nonce, store, &[6; 32])]).hash()));
     assert_eq!(poll(&node, &blocks).await, hashes);
     let logs = poll(&node, &logs).await;

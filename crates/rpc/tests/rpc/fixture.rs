@@ -457,7 +457,7 @@ impl Node {
     }
 
     /// Takes the last block back, as a consensus client does.
-    pub(crate) fn take_back(&self) {
+    pub(crate) fn unwind_block(&self) {
         let head = self.store.head().number;
         let block = self.store.block(head).expect("a readable store").expect("a block");
         let step = AppliedStep::blank(self.store.applied());

@@ -9,7 +9,7 @@ use alloy_consensus::Header;
 use alloy_genesis::ChainConfig;
 use alloy_primitives::{Address, B256, Bytes, keccak256};
 use anyhow::{Context, bail};
-use blockraft_api::{ReplayBlock, ReplayTurn};
+use blockraft_api::{ReplayBlock, ReplayRound};
 use blockraft_fork::{ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{
     AccountChange, AccountDiff, MemoryState, SlotChange, StateDiff, encode_transactions,
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Has the members execute the block that was sent last.
-    pub(super) fn turn(&self, hash: B256) -> Result<ReplayTurn, ForkError> {
+    pub(super) fn round(&self, hash: B256) -> Result<ReplayRound, ForkError> {
         self.request("blockraft_replayBlock", json!([hash]))
     }
 

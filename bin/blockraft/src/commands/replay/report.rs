@@ -285,11 +285,11 @@ impl Speed {
         };
         let of = |seconds: fn(&Times) -> f64| median(times.iter().map(seconds).collect());
         Some(Self {
-            plain_mgas_per_second: gas as f64 / 1e6 / of(|turn| turn.plain),
-            serial_mgas_per_second: gas as f64 / 1e6 / of(|turn| turn.serial),
-            engine_mgas_per_second: gas as f64 / 1e6 / of(|turn| turn.engine),
-            speed_up: of(|turn| turn.serial / turn.engine),
-            speed_up_over_plain: of(|turn| turn.plain / turn.engine),
+            plain_mgas_per_second: gas as f64 / 1e6 / of(|round| round.plain),
+            serial_mgas_per_second: gas as f64 / 1e6 / of(|round| round.serial),
+            engine_mgas_per_second: gas as f64 / 1e6 / of(|round| round.engine),
+            speed_up: of(|round| round.serial / round.engine),
+            speed_up_over_plain: of(|round| round.plain / round.engine),
         })
     }
 }
@@ -298,11 +298,11 @@ impl Total {
     pub(super) fn of(reports: &[BlockReport], executors: usize, repeats: usize) -> Self {
         let passed: Vec<&BlockReport> =
             reports.iter().filter(|report| report.status == Status::Passed).collect();
-        let turns: Vec<Times> = (0..repeats)
-            .map(|turn| Times {
-                plain: passed.iter().map(|report| report.times[turn].plain).sum(),
-                serial: passed.iter().map(|report| report.times[turn].serial).sum(),
-                engine: passed.iter().map(|report| report.times[turn].engine).sum(),
+        let rounds: Vec<Times> = (0..repeats)
+            .map(|round| Times {
+                plain: passed.iter().map(|report| report.times[round].plain).sum(),
+                serial: passed.iter().map(|report| report.times[round].serial).sum(),
+                engine: passed.iter().map(|report| report.times[round].engine).sum(),
             })
             .collect();
         let gas_used = passed.iter().map(|report| report.gas_used).sum();
@@ -314,10 +314,10 @@ impl Total {
         Self {
             transactions: passed.iter().map(|report| report.transactions).sum(),
             gas_used,
-            plain_seconds: turns.iter().map(|turn| turn.plain).collect(),
-            serial_seconds: turns.iter().map(|turn| turn.serial).collect(),
-            engine_seconds: turns.iter().map(|turn| turn.engine).collect(),
-            speed: Speed::of(gas_used, &turns),
+            plain_seconds: rounds.iter().map(|round| round.plain).collect(),
+            serial_seconds: rounds.iter().map(|round| round.serial).collect(),
+            engine_seconds: rounds.iter().map(|round| round.engine).collect(),
+            speed: Speed::of(gas_used, &rounds),
             conflicts: passed.iter().map(|report| report.conflicts).sum(),
             executed_again: passed.iter().map(|report| report.executed_again).sum(),
             share_per_executor,

@@ -10,7 +10,7 @@ use alloy_eips::{
     eip7002::WITHDRAWAL_REQUEST_PREDEPLOY_ADDRESS, eip7251::CONSOLIDATION_REQUEST_PREDEPLOY_ADDRESS,
 };
 use alloy_primitives::keccak256;
-use blockraft_api::ReplayTurn;
+use blockraft_api::ReplayRound;
 use blockraft_execution::{
     BlockInput, BlockResult, CodeCache, ExecutedBlock, ExecutionError, ExecutionOptions,
     HeaderMismatch, PlainState, decode_outcomes, encode_outcomes, evm_env, execute, execute_block,
@@ -69,7 +69,7 @@ impl Set {
     ) -> anyhow::Result<BlockReport> {
         let mut report = BlockReport::new(folder, block);
         // Run both executors on the same thread, whose pool also provides the engine's workers.
-        let result = self.pool.install(|| self.turns(block, &mut report));
+        let result = self.pool.install(|| self.rounds(block, &mut report));
         report.conflicts = report.conflicts.max(report.executed_again).div_ceil(self.repeats);
         report.executed_again = report.executed_again.div_ceil(self.repeats);
         match result {
@@ -79,7 +79,7 @@ impl Set {
         }
     }
 
-    fn turns(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
+    fn rounds(&self, block: &PreparedBlock, report: &mut BlockReport) -> Result<(), Stop> {
         let (header, serial) = self.first_turn(block)?;
         if let Some(witness) = &block.witness {
             check_state_root(witness, &header, &serial)?;
@@ -94,12 +94,12 @@ impl Set {
                 .transpose()
         });
         let upload = upload.map_err(Stop::NoCluster)?;
-        for turn in 0..=self.repeats {
+        for round in 0..=self.repeats {
             let plain = plain_run(&input, plain_state.clone(), &serial)?;
             let (serial_seconds, _) = measure_seconds(|| serial_run(&input, block));
             let (engine, conflicts, executed_again) = match upload {
                 Some((cluster, hash)) => {
-                    let (call_seconds, run) = measure_seconds(|| cluster.turn(hash));
+                    let (call_seconds, run) = measure_seconds(|| cluster.round(hash));
                     let run = run.map_err(|error| match error.remote() {
                         Some(error) => Difference::of_cluster(&error.message).into(),
                         None => Stop::NoCluster(error.into()),
@@ -112,7 +112,7 @@ impl Set {
                     self.add_stages(
                         stages,
                         &run,
-                        (turn == 0).then_some(upload_seconds + call_seconds - seconds),
+                        (round == 0).then_some(upload_seconds + call_seconds - seconds),
                     );
                     report.shares = shares_of(&run);
                     (seconds, run.conflicts, run.executed_again)
@@ -130,7 +130,7 @@ impl Set {
                     )
                 }
             };
-            if turn > 0 {
+            if round > 0 {
                 report.times.push(Times { plain, serial: serial_seconds, engine });
                 report.conflicts += conflicts;
                 report.executed_again += executed_again;
@@ -140,7 +140,7 @@ impl Set {
     }
 
     /// Records the stage times of a repetition. The first one loads the block and contributes only its load time.
-    fn add_stages(&self, stages: &mut Stages, run: &ReplayTurn, load_seconds: Option<f64>) {
+    fn add_stages(&self, stages: &mut Stages, run: &ReplayRound, load_seconds: Option<f64>) {
         match load_seconds {
             Some(seconds) => stages.load_seconds = seconds,
             None => {
@@ -253,7 +253,7 @@ impl Set {
 /// Compares a cluster's result with the oracle's, and returns the fields in which it is the header's. Before Byzantium the
 /// receipts root is not among them: it covers state roots, which a pack cannot give.
 fn check_turn(
-    run: &ReplayTurn,
+    run: &ReplayRound,
     input: &BlockInput<'_>,
     serial: &ExecutedBlock,
 ) -> Result<Vec<&'static str>, Difference> {
@@ -277,7 +277,7 @@ fn check_turn(
     }
 }
 
-fn shares_of(run: &ReplayTurn) -> Vec<Share> {
+fn shares_of(run: &ReplayRound) -> Vec<Share> {
     let parts = run.parts.iter().enumerate();
     parts
         .map(|(executor, part)| Share {

@@ -283,9 +283,9 @@ pub(crate) fn sign(
 }
 
 /// Sends until some node has acknowledged it.
-async fn send(clients: &[HttpClient], turn: usize, raw: &str) {
-    for turn in turn.. {
-        let client = &clients[turn % clients.len()];
+async fn send(clients: &[HttpClient], attempt: usize, raw: &str) {
+    for attempt in attempt.. {
+        let client = &clients[attempt % clients.len()];
         match call(client, "eth_sendRawTransaction", vec![raw.into()]).await {
             Ok(_) => return,
             Err(ClientError::Call(error)) => {

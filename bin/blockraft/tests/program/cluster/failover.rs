@@ -79,13 +79,13 @@ async fn send_until_stopped(
     stop: Arc<AtomicBool>,
 ) -> Vec<B256> {
     let mut acknowledged = Vec::new();
-    let mut turn = account;
+    let mut attempt = account;
     let mut nonce = 0;
     while !stop.load(Ordering::Relaxed) {
         let (hash, raw) = transfer(&key, nonce, Address::with_last_byte(0xf0 + account as u8));
         loop {
-            turn += 1;
-            let client = &clients[turn % clients.len()];
+            attempt += 1;
+            let client = &clients[attempt % clients.len()];
             match call(client, "eth_sendRawTransaction", vec![raw.clone().into()]).await {
                 Ok(answer) => {
                     assert_eq!(answer, hash.to_string());

@@ -103,11 +103,11 @@ fn calls_of_hot_contracts_are_left_to_the_committer() {
         .map(|to| tx(1, Address::repeat_byte(to), 0, vec![0; 4]));
     let mut assigner = Assigner::new(&transactions, (0..6).collect(), 2);
     let (mut taken, mut hot) = (Vec::new(), Vec::new());
-    for turn in 0..6 {
+    for round in 0..6 {
         let mut batch = Vec::new();
         assigner.take(0, &mut batch, &mut hot);
         taken.extend(batch);
-        if turn == 0 {
+        if round == 0 {
             assigner.add_hot_contracts(vec![Address::repeat_byte(0x90)]);
         }
     }

@@ -43,7 +43,7 @@ struct Model {
     follower: Pool,
     proposed: std::collections::VecDeque<ProposedBlock>,
     /// Hashes of the transactions that were admitted and are in no block.
-    owed: BTreeSet<B256>,
+    requested: BTreeSet<B256>,
 }
 
 impl Model {
@@ -53,7 +53,7 @@ impl Model {
             leader: Fixture::new(&balances),
             follower: Pool::new(),
             proposed: Default::default(),
-            owed: BTreeSet::new(),
+            requested: BTreeSet::new(),
         }
     }
 
@@ -74,7 +74,7 @@ impl Model {
         let transactions: Vec<_> = offers.iter().map(tx).collect();
         let accounts = self.leader.accounts.clone();
         let verdicts = transactions.iter().zip(self.leader.admit(&transactions));
-        self.owed
+        self.requested
             .extend(verdicts.filter(|(_, verdict)| verdict.is_ok()).map(|(tx, _)| *tx.tx_hash()));
         self.follower.admit(
             self.leader.index,
@@ -158,14 +158,14 @@ impl Model {
         };
         let included = self.leader.include(&entry).expect("what is on its way can be resolved");
         let index = self.leader.index;
-        self.owed.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
+        self.requested.retain(|hash| included.transactions.iter().all(|tx| tx.tx_hash() != hash));
         assert_eq!(self.follower.include(index, &entry), Ok(included));
     }
 
     fn check(&self) {
         let Fixture { pool, accounts, .. } = &self.leader;
         assert_eq!(pool, &self.follower, "same entries, same pool");
-        for hash in &self.owed {
+        for hash in &self.requested {
             assert!(pool.by_hash(hash).is_some() || pool.departure(hash).is_some(), "it vanished");
         }
         let records = pool.records().cloned().collect();

@@ -222,13 +222,13 @@ impl Engine {
     ) -> RpcResult<T> {
         let stopping = || EngineError::Unavailable("the node is shutting down".to_owned());
         let deadline = Instant::now() + Duration::from_millis(ENGINE_ANSWER_WAIT_MS);
-        let (reply, has_turn, answer) = EngineReply::new(deadline);
-        let turn = async {
+        let (reply, has_started, answer) = EngineReply::new(deadline);
+        let started = async {
             self.0.send(call(reply)).await.map_err(|_| stopping())?;
-            has_turn.await.map_err(|_| stopping())
+            has_started.await.map_err(|_| stopping())
         };
         let late = || EngineError::Unavailable("earlier calls are not done yet".to_owned());
-        timeout_at(deadline, turn).await.unwrap_or_else(|_| Err(late()))?;
+        timeout_at(deadline, started).await.unwrap_or_else(|_| Err(late()))?;
         Ok(answer.await.map_err(|_| stopping())??)
     }
 }

@@ -7,32 +7,32 @@ use tokio::time::Instant;
 /// The compute units that providers charge for a read, on average.
 const UNITS_PER_CALL: u32 = 17;
 /// How long throttling lasts after the last rate-limit response.
-const PACE_DURATION: Duration = Duration::from_secs(10);
+const THROTTLE_DURATION: Duration = Duration::from_secs(10);
 
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     /// The rate limit in compute units per second. `None` disables throttling.
     units_per_second: Option<u32>,
     /// The earliest time of the next request, and the time at which throttling ends.
     schedule: Mutex<Option<(Instant, Instant)>>,
 }
 
-impl Pace {
+impl Throttle {
     pub(crate) fn new(units_per_second: Option<u32>) -> Self {
         Self { units_per_second, schedule: Mutex::default() }
     }
 
     /// Starts throttling, or extends it.
     pub(crate) fn start(&self, now: Instant) {
-        *self.schedule.lock() = Some((now, now + PACE_DURATION));
+        *self.schedule.lock() = Some((now, now + THROTTLE_DURATION));
     }
 
-    /// Returns the time at which a request of `count` calls may be sent, while the pace holds.
-    pub(crate) fn take_turn(&self, count: u32, now: Instant) -> Option<Instant> {
+    /// Returns the time at which a request of `count` calls may be sent, while requests are throttled.
+    pub(crate) fn reserve(&self, count: u32, now: Instant) -> Option<Instant> {
         let units_per_second = self.units_per_second?.max(1);
         let mut schedule = self.schedule.lock();
         let (next, until) = schedule.as_mut().filter(|(_, until)| now < *until)?;
-        let turn = (*next).clamp(now, *until);
-        *next = turn + Duration::from_secs(1) * (count * UNITS_PER_CALL) / units_per_second;
-        Some(turn)
+        let start = (*next).clamp(now, *until);
+        *next = start + Duration::from_secs(1) * (count * UNITS_PER_CALL) / units_per_second;
+        Some(start)
     }
 }

@@ -12,21 +12,21 @@ use jsonrpsee::{
 use std::{collections::BTreeSet, sync::Arc};
 
 #[derive(Clone)]
-pub(super) struct Turns<S> {
+pub(super) struct ReadPermits<S> {
     inner: S,
     /// Methods whose responses may be long.
     reads: Arc<BTreeSet<&'static str>>,
 }
 
-impl<S> Turns<S> {
+impl<S> ReadPermits<S> {
     pub(super) fn new(inner: S, reads: BTreeSet<&'static str>) -> Self {
         Self { inner, reads: Arc::new(reads) }
     }
 }
 
-impl<S: Service> Service for Turns<S> {}
+impl<S: Service> Service for ReadPermits<S> {}
 
-impl<S: Service> RpcServiceT for Turns<S> {
+impl<S: Service> RpcServiceT for ReadPermits<S> {
     type MethodResponse = MethodResponse;
     type NotificationResponse = ();
     type BatchResponse = Vec<MethodResponse>;
