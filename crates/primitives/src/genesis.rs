@@ -1,6 +1,7 @@
 //! Genesis files: geth's format plus `config.blockraft`.
 
 mod allocation;
+mod allowlists;
 mod difference;
 mod dump;
 mod file;
@@ -10,7 +11,9 @@ pub use allocation::Allocation;
 pub use difference::Difference;
 pub use foreign::{KeyEffect, KeyFinding};
 
-use crate::{ChainSpec, Dialect, ForkedBlock, StateDiff, TextError, chain_spec::portable_config};
+use crate::{
+    Allowlist, ChainSpec, Dialect, ForkedBlock, StateDiff, TextError, chain_spec::portable_config,
+};
 use alloy_consensus::{
     EMPTY_OMMER_ROOT_HASH, Header, Sealable, Sealed,
     constants::{EMPTY_RECEIPTS, EMPTY_TRANSACTIONS, EMPTY_WITHDRAWALS},
@@ -82,6 +85,12 @@ pub struct ClusterOptions {
     /// Bytes of code that a new contract may have; the fork's limit when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code_size_limit: Option<u64>,
+    /// The accounts that may send transactions; every account when absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub senders: Option<Allowlist>,
+    /// The accounts that may deploy contracts; every account when absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deployers: Option<Allowlist>,
     /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
@@ -104,6 +113,8 @@ const OPTION_KEYS: &[&str] = &[
     "development",
     "txGasCap",
     "dialect",
+    "senders",
+    "deployers",
     "keepGenesisBaseFee",
     "fork",
     "firstHeader",
@@ -128,6 +139,8 @@ impl Default for ClusterOptions {
             tx_gas_cap: false,
             dialect: Dialect::Geth,
             code_size_limit: None,
+            senders: None,
+            deployers: None,
             keep_genesis_base_fee: false,
             fork: None,
             first_header: None,

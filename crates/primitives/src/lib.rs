@@ -9,6 +9,7 @@
 //! transaction's sequence number in the order of admission to the pool.
 
 mod account;
+mod allowlist;
 mod block;
 mod chain_spec;
 mod compact;
@@ -33,6 +34,7 @@ mod text;
 mod version;
 
 pub use account::Account;
+pub use allowlist::{Allowlist, AllowlistChange, AllowlistError, Allowlists};
 pub use block::{
     CommittedBlock, Receipt, SealedBlock, Transaction, bloom_of, receipts_root, transactions_root,
     without_sidecar,

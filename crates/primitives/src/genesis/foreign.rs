@@ -2,7 +2,7 @@
 //!
 //! The keys themselves stay in `config` as they were written, because the cluster id is a hash of it.
 
-use super::ClusterGenesis;
+use super::{ClusterGenesis, allowlists};
 use crate::{chain_spec::FORK_KEYS, limits::TIMESTAMP_SECONDS_MAX};
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
@@ -75,6 +75,7 @@ impl ClusterGenesis {
         match key {
             "blockraft" | "eip150hash" => None,
             _ if value.is_null() => None,
+            _ if allowlists::covers(key) => allowlists::review(key, value),
             "zerobasefee" if !is_true(value) || self.options.gasless => None,
             "contractsizelimit" | "maxcodesize" | "maxcodesizeconfig" => {
                 match code_size_limit(&self.genesis.config) {
@@ -126,6 +127,7 @@ pub(super) fn translate(config: &mut ChainConfig) {
     if let Some(limit) = code_size_limit(config) {
         options.entry("codeSizeLimit").or_insert_with(|| limit.into());
     }
+    allowlists::translate(config, &mut options);
     if options.len() > count {
         config.extra_fields.insert("blockraft".to_owned(), options.into());
     }

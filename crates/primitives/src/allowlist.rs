@@ -1,0 +1,198 @@
+//! Allowlists: the accounts that may send transactions, and those that may deploy contracts.
+//!
+//! They are rules of admission, not of block validity. An absent list allows every account, and an empty list allows none.
+
+use crate::limits::ALLOWLIST_ADDRESS_COUNT_MAX;
+use alloy_primitives::{Address, map::AddressSet};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use std::{fmt, sync::Arc};
+
+/// A set of accounts. Clones share their memory. It is serialized as an array in ascending order.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Allowlist(Arc<AddressSet>);
+
+/// The allowlists of a chain.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Allowlists {
+    /// The accounts that may send transactions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub senders: Option<Allowlist>,
+    /// The accounts that may deploy contracts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deployers: Option<Allowlist>,
+}
+
+/// A change of one allowlist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub enum AllowlistChange {
+    /// Removes the list, so that every account is allowed.
+    Any,
+    /// Replaces the list. A leader logs the difference as an [`Self::Edit`].
+    Replace(Allowlist),
+    /// Adds and removes accounts. In the log, it creates the list if there is none.
+    Edit {
+        /// The accounts to add.
+        add: Vec<Address>,
+        /// The accounts to remove.
+        remove: Vec<Address>,
+    },
+}
+
+/// The reason why a change of an allowlist is refused. The texts are Besu's, because clients match on them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum AllowlistError {
+    /// There is no list to edit.
+    #[error("Account allowlist has not been enabled")]
+    NotEnabled,
+    /// The edit names no account.
+    #[error("Request contains an empty list of accounts")]
+    Empty,
+    /// The edit names this account twice.
+    #[error("Request contains duplicate accounts")]
+    Duplicate(Address),
+    /// The account to add is listed already.
+    #[error("Cannot add an existing account to allowlist")]
+    Existing(Address),
+    /// The account to remove is not listed.
+    #[error("Cannot remove an absent account from allowlist")]
+    Absent(Address),
+    /// The list would exceed its limit.
+    #[error("an allowlist holds at most {ALLOWLIST_ADDRESS_COUNT_MAX} accounts, got {got}")]
+    TooLong {
+        /// The number of accounts.
+        got: usize,
+    },
+}
+
+impl Allowlist {
+    /// Creates the list of these accounts. Duplicates count once.
+    ///
+    /// # Errors
+    /// [`AllowlistError::TooLong`] if there are too many.
+    pub fn new(accounts: impl IntoIterator<Item = Address>) -> Result<Self, AllowlistError> {
+        let accounts = AddressSet::from_iter(accounts);
+        check_len(accounts.len())?;
+        Ok(Self(Arc::new(accounts)))
+    }
+
+    /// Returns whether the account is listed.
+    pub fn contains(&self, account: &Address) -> bool {
+        self.0.contains(account)
+    }
+
+    /// Returns the number of accounts.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether no account is listed.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the accounts in ascending order.
+    pub fn sorted(&self) -> Vec<Address> {
+        sorted(self.0.iter())
+    }
+}
+
+impl Allowlists {
+    /// Returns whether there is no list, so that every account may send and deploy.
+    pub fn is_open(&self) -> bool {
+        self.senders.is_none() && self.deployers.is_none()
+    }
+}
+
+impl AllowlistChange {
+    /// Validates a requested change of `list`, and returns the change to log.
+    ///
+    /// # Errors
+    /// An edit needs a list, and each of its accounts must change that list.
+    pub fn resolve(&self, list: Option<&Allowlist>) -> Result<Self, AllowlistError> {
+        match self {
+            Self::Any => Ok(Self::Any),
+            Self::Replace(new) => {
+                let old = list.cloned().unwrap_or_default();
+                let (add, remove) = (new.0.difference(&old.0), old.0.difference(&new.0));
+                Ok(Self::Edit { add: sorted(add), remove: sorted(remove) })
+            }
+            Self::Edit { add, remove } => {
+                check_edit(list.ok_or(AllowlistError::NotEnabled)?, add, remove)?;
+                Ok(self.clone())
+            }
+        }
+    }
+
+    /// Returns `list` after this change.
+    pub fn apply(&self, list: Option<Allowlist>) -> Option<Allowlist> {
+        match self {
+            Self::Any => None,
+            Self::Replace(new) => Some(new.clone()),
+            Self::Edit { add, remove } => {
+                let mut list = list.unwrap_or_default();
+                let accounts = Arc::make_mut(&mut list.0);
+                for account in remove {
+                    accounts.remove(account);
+                }
+                accounts.extend(add);
+                Some(list)
+            }
+        }
+    }
+}
+
+/// Checks an edit in Besu's order.
+fn check_edit(list: &Allowlist, add: &[Address], remove: &[Address]) -> Result<(), AllowlistError> {
+    if add.is_empty() && remove.is_empty() {
+        return Err(AllowlistError::Empty);
+    }
+    let mut seen = AddressSet::default();
+    if let Some(account) = add.iter().chain(remove).find(|account| !seen.insert(**account)) {
+        return Err(AllowlistError::Duplicate(*account));
+    }
+    if let Some(account) = add.iter().find(|account| list.contains(account)) {
+        return Err(AllowlistError::Existing(*account));
+    }
+    if let Some(account) = remove.iter().find(|account| !list.contains(account)) {
+        return Err(AllowlistError::Absent(*account));
+    }
+    check_len(list.len() + add.len() - remove.len())
+}
+
+fn check_len(got: usize) -> Result<(), AllowlistError> {
+    if got > ALLOWLIST_ADDRESS_COUNT_MAX { Err(AllowlistError::TooLong { got }) } else { Ok(()) }
+}
+
+fn sorted<'a>(accounts: impl Iterator<Item = &'a Address>) -> Vec<Address> {
+    let mut accounts: Vec<Address> = accounts.copied().collect();
+    accounts.sort_unstable();
+    accounts
+}
+
+impl fmt::Debug for Allowlist {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Allowlist({} accounts)", self.len())
+    }
+}
+
+impl Serialize for Allowlist {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.sorted().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Allowlist {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let parse = |text: &String| {
+            text.parse::<Address>().map_err(|_| {
+                let text = text.escape_debug().to_string();
+                format!("`{text:.60}` in an allowlist is not an address")
+            })
+        };
+        let texts = Vec::<String>::deserialize(deserializer)?;
+        let accounts: Result<Vec<Address>, String> = texts.iter().map(parse).collect();
+        Self::new(accounts.map_err(D::Error::custom)?).map_err(D::Error::custom)
+    }
+}

@@ -1,0 +1,65 @@
+//! Other clients' allowlists in a genesis file: ev-reth's is translated, and Subnet-EVM's are refused.
+
+use super::KeyEffect;
+use alloy_genesis::ChainConfig;
+use serde_json::{Map, Value};
+
+/// ev-reth's section of `config`.
+const EVOLVE: &str = "evolve";
+/// The list of deployers in that section. An empty list allows every account.
+const DEPLOYERS: &str = "deployAllowlist";
+/// The first block that ev-reth applies the list to.
+const ACTIVATION: &str = "deployAllowlistActivationHeight";
+
+/// Moves ev-reth's list to `deployers` in `options`, the content of `config.blockraft`.
+///
+/// Unlike other translated keys, it does not stay in `config`. That changes the cluster id, so a release which ignores the key
+/// cannot join the cluster with the same file.
+pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Value>) {
+    let is_evolve = |key: &str| key.eq_ignore_ascii_case(EVOLVE);
+    let ignored = options.get("ignoredKeys").and_then(Value::as_array);
+    let is_ignored = ignored.into_iter().flatten().filter_map(Value::as_str).any(is_evolve);
+    if is_ignored || options.contains_key("deployers") {
+        return;
+    }
+    let section = config.extra_fields.iter_mut().find(|(key, _)| is_evolve(key));
+    let Some(section) = section.and_then(|(_, value)| value.as_object_mut()) else { return };
+    let key =
+        section.iter().find(|(key, list)| key.eq_ignore_ascii_case(DEPLOYERS) && !is_unset(list));
+    if let Some(list) = key.map(|(key, _)| key.clone()).and_then(|key| section.remove(&key)) {
+        options.insert("deployers".to_owned(), list);
+    }
+}
+
+/// Returns whether [`review`] covers a key of `config`, given in lower case.
+pub(super) fn covers(key: &str) -> bool {
+    matches!(key, EVOLVE | "txallowlistconfig" | "contractdeployerallowlistconfig")
+}
+
+/// Returns the finding on a key that [`covers`] accepts, or `None` if the key is obeyed.
+pub(super) fn review(key: &str, value: &Value) -> Option<(KeyEffect, &'static str)> {
+    if key != EVOLVE {
+        let advice = "is a precompile of Subnet-EVM, and without it the chain would be open to every account: list the \
+            accounts in `config.blockraft.senders` or `config.blockraft.deployers` instead";
+        return Some((KeyEffect::Refused, advice));
+    }
+    let set = || value.as_object().into_iter().flatten().filter(|(_, value)| !is_unset(value));
+    let has = |name: &str| set().any(|(key, _)| key.eq_ignore_ascii_case(name));
+    if has("baseFeeSink") || has("mintAdmin") {
+        let advice = "has `baseFeeSink` or `mintAdmin`, which are not supported: base fees are burnt, and no precompile mints";
+        return Some((KeyEffect::Refused, advice));
+    }
+    let advice = if has(DEPLOYERS) {
+        "has a `deployAllowlist` without effect: `config.blockraft` overrides it"
+    } else if has(ACTIVATION) {
+        "has a `deployAllowlistActivationHeight` without effect: the list of deployers applies from the start"
+    } else {
+        "has no effect here, apart from `deployAllowlist`"
+    };
+    set().next().map(|_| (KeyEffect::Ignored, advice))
+}
+
+/// Returns whether a value of ev-reth's section means the same as its absence.
+fn is_unset(value: &Value) -> bool {
+    value.is_null() || value.as_u64() == Some(0) || value.as_array().is_some_and(Vec::is_empty)
+}
