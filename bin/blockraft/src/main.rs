@@ -53,6 +53,7 @@ fn main() -> ExitCode {
         Command::Tx(args) => commands::tx::run(&args, cli.output),
         Command::Load(args) => commands::load::run(&args, cli.output),
         Command::Settings(command) => commands::settings::run(command, cli.output),
+        Command::TakeOver(args) => commands::take_over::run(&args, cli.output),
         Command::Snapshot(command) => commands::snapshot::run(command, cli.output),
         Command::Recover(args) => commands::recover::run(&args, cli.output),
         Command::Cluster(command) => commands::certificates::run(command, cli.output),

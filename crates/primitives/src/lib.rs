@@ -28,6 +28,7 @@ mod pool_record;
 mod proof;
 mod rules;
 mod settings;
+mod source;
 mod state;
 mod step;
 mod text;
@@ -70,6 +71,7 @@ pub use settings::{
     BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
     SettingsRecord,
 };
+pub use source::{BlockSource, ForeignBlock, SourceChange};
 pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
 pub use step::AppliedStep;
 pub use text::{TextError, decode_text};

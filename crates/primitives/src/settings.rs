@@ -7,7 +7,8 @@
 //! leader has validated the rest against the settings that the entry names, and the entry takes effect only on those.
 
 use crate::{
-    ChainSpec, ClusterGenesis, ClusterOptions, ClusterVersion, GenesisError, chain_spec, limits,
+    BlockSource, ChainSpec, ClusterGenesis, ClusterOptions, ClusterVersion, GenesisError,
+    SourceChange, chain_spec, limits,
 };
 use alloy_consensus::Header;
 use alloy_primitives::Address;
@@ -35,6 +36,8 @@ pub enum SettingsContent {
     Change(SettingsChange),
     /// A cluster version that every member's binary supports.
     Version(ClusterVersion),
+    /// A change of the source of blocks.
+    Source(SourceChange),
 }
 
 /// A change of settings that applies from a given block on. Absent values stay unchanged.
@@ -103,6 +106,9 @@ pub struct SettingsRecord {
     /// The highest cluster version that any entry has set.
     #[serde(default, skip_serializing_if = "ClusterVersion::is_first")]
     pub version: ClusterVersion,
+    /// Whether the cluster follows another chain or has taken one over.
+    #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
+    pub source: BlockSource,
 }
 
 /// The settings in force, with the rules that follow from them.
@@ -124,6 +130,15 @@ pub enum SettingsError {
     /// Another settings entry was applied first.
     #[error("the settings have been changed meanwhile: look at them and ask again")]
     Outdated,
+    /// The chain was taken over, which is final.
+    #[error("the chain was taken over after block {number}")]
+    TakenOver {
+        /// The last foreign block.
+        number: u64,
+    },
+    /// A take-over names a block that is not the head.
+    #[error("the block to take over from is not the head")]
+    OtherHead,
     /// The requested first block has already been built.
     #[error("block {from_block} is built already: the next one is {next}")]
     Built {
@@ -292,6 +307,19 @@ impl Settings {
         self.record.version
     }
 
+    /// Returns whether blocks come from another chain. The cluster then builds none.
+    pub fn is_following(&self) -> bool {
+        self.record.source == BlockSource::Following
+    }
+
+    /// Returns the height of the last foreign block, if the chain was taken over.
+    pub fn taken_over_at(&self) -> Option<u64> {
+        match self.record.source {
+            BlockSource::TakenOver(last) => Some(last.number),
+            BlockSource::Unrecorded | BlockSource::Following => None,
+        }
+    }
+
     /// Returns whether the members have agreed that this is a development chain. Until the log has their genesis options, the
     /// rules are those of the local genesis file, on which no replicated outcome may depend.
     pub fn is_for_development(&self) -> bool {
@@ -414,6 +442,7 @@ impl Settings {
         match &entry.content {
             SettingsContent::Genesis(options) => record.genesis = Some(options.clone()),
             SettingsContent::Version(version) => record.version = record.version.max(*version),
+            SettingsContent::Source(change) => change.apply(&mut record, head)?,
             SettingsContent::Change(change) => {
                 let next = head.number + 1;
                 let from_block = change.from_block.unwrap_or(next);

@@ -246,7 +246,7 @@ impl<C: ChainView> Context<'_, C> {
             version: self.chain.settings().record().version,
             index,
             genesis: Some(genesis.agreed_options()),
-            changes: Vec::new(),
+            ..SettingsRecord::default()
         };
         let after = self.before.after_restart(index, self.now_ms, &genesis.header);
         let update = Update { settings: Some(Arc::new(settings)), ..self.done(after) };

@@ -5,7 +5,8 @@ use crate::{
     payload, restore, step::PoolUpdate,
 };
 use blockraft_primitives::{
-    BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsEntry,
+    BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsContent,
+    SettingsEntry, SettingsError, SourceChange,
 };
 use std::{collections::VecDeque, sync::Arc};
 
@@ -121,6 +122,11 @@ pub(crate) fn settings(
     position: LogPosition,
     entry: SettingsEntry,
 ) -> Update {
+    if let SettingsContent::Source(SourceChange::TakeOver(last)) = &entry.content
+        && last.hash != chain.head().hash()
+    {
+        return Update::rejection(position, Rejection::Settings(SettingsError::OtherHead));
+    }
     match chain.settings().apply(&entry, position.index, &chain.head()) {
         Ok(settings) => Update {
             settings: Some(Arc::new(settings.record().clone())),

@@ -13,6 +13,7 @@ mod genesis;
 mod node;
 mod orchestration;
 mod settings;
+mod take_over;
 mod terminal;
 pub(crate) mod transactions;
 mod variables;
@@ -32,6 +33,7 @@ pub(crate) use genesis::GenesisArgs;
 pub(crate) use node::NodeArgs;
 pub(crate) use orchestration::{CheckUpgradeArgs, HealthArgs};
 pub(crate) use settings::SettingsCommand;
+pub(crate) use take_over::TakeOverArgs;
 pub(crate) use terminal::{CompletionsArgs, ManArgs, TopArgs};
 
 use crate::system::output::OutputFormat;
@@ -101,6 +103,8 @@ pub(crate) enum Command {
     /// Show or change the settings that all members of a running cluster share: gas limit, block times, fees, forks.
     #[command(subcommand)]
     Settings(SettingsCommand),
+    /// Stop following another chain, or continue an imported one: the cluster builds the blocks above the head.
+    TakeOver(TakeOverArgs),
     /// Save a backup of a running chain, verify one, or begin a cluster from one.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),

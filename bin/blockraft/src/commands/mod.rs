@@ -22,6 +22,7 @@ pub(crate) mod settings;
 pub(crate) mod snapshot;
 mod state_dump;
 pub(crate) mod status;
+pub(crate) mod take_over;
 pub(crate) mod top;
 pub(crate) mod tx;
 mod workload;

@@ -9,7 +9,7 @@ use crate::{
     },
     peers::Peers,
 };
-use alloy_primitives::B64;
+use alloy_primitives::{B64, B256};
 use blockraft_api::ClusterStatus;
 use blockraft_primitives::limits::{OPERATOR_COUNT_MAX, OPERATOR_REQUEST_BYTES_MAX};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -46,6 +46,22 @@ pub(super) enum Request {
     Backup,
     /// Tell or change the settings. Answered with a [`settings::Reply`].
     Settings(settings::Command),
+    /// End following, optionally at a given block. Answered with a [`TakeOverReport`] or the reason for a refusal.
+    TakeOver(Option<B256>),
+}
+
+/// The result of a take-over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TakeOverReport {
+    /// The height of the last foreign block.
+    pub number: u64,
+    /// The hash of the last foreign block.
+    pub hash: B256,
+    /// The number of transactions that were copied from the upstream's pool.
+    pub copied_transactions: usize,
+    /// Checks that could not be made, and transactions that could not be copied.
+    pub warnings: Vec<String>,
 }
 
 /// Why a node did not do what it was asked for.
@@ -105,6 +121,12 @@ pub async fn settings(
         settings::Reply::Refused(reason) => Err(AskError::Refused(reason)),
         settings::Reply::NotLeader => Err(AskError::NoLeader),
     }
+}
+
+/// Ends following in the cluster of the node running on `datadir`. `at` is the hash that the operator expects as the head.
+pub async fn take_over(datadir: &Path, at: Option<B256>) -> Result<TakeOverReport, AskError> {
+    let reply: Result<TakeOverReport, String> = ask(datadir, &Request::TakeOver(at)).await?;
+    reply.map_err(AskError::Refused)
 }
 
 async fn ask<T: DeserializeOwned>(datadir: &Path, request: &Request) -> Result<T, AskError> {
@@ -204,6 +226,9 @@ impl AdminContext {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
+            Request::TakeOver(_) => {
+                line(&Err::<TakeOverReport, _>("this cluster does not follow another chain"))
+            }
         };
         stream.write_all(&answer).await
     }

@@ -1,7 +1,7 @@
 //! Logs the replicated settings and their changes.
 
 use super::{Chain, contracts};
-use blockraft_primitives::{ClusterOptions, SettingsContent};
+use blockraft_primitives::{ClusterOptions, SettingsContent, SourceChange};
 
 impl Chain {
     /// Logs the content of a settings entry that has been applied.
@@ -15,6 +15,15 @@ impl Chain {
                 }
             }
             SettingsContent::Genesis(_) => self.report_settings(),
+            SettingsContent::Source(SourceChange::Follow) => {
+                tracing::info!("the cluster follows another chain and builds no blocks");
+            }
+            SettingsContent::Source(SourceChange::Adopt { .. }) => {
+                tracing::info!("adopted the settings of the followed chain");
+            }
+            SettingsContent::Source(SourceChange::TakeOver(last)) => {
+                tracing::info!(number = last.number, hash = %last.hash, "took over the chain");
+            }
             SettingsContent::Version(version) => tracing::info!(?version, "cluster version raised"),
         }
     }

@@ -5,7 +5,8 @@
 
 use crate::compat::previous;
 use blockraft_primitives::{
-    ClusterOptions, ClusterVersion, SettingsChange, SettingsContent, SettingsRecord, fork_keys,
+    ClusterOptions, ClusterVersion, SettingsChange, SettingsContent, SettingsRecord, SourceChange,
+    fork_keys,
 };
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -18,6 +19,8 @@ use std::{
 
 /// The feature that every settings entry needs.
 const SETTINGS: &str = "settings";
+/// The feature of following another chain and of taking one over.
+const FOLLOW: &str = "follow";
 
 /// A set of features.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +31,7 @@ impl Capabilities {
     pub(crate) fn own() -> &'static Self {
         static OWN: LazyLock<Capabilities> = LazyLock::new(|| {
             let keys = names::<SettingsChange>().iter().chain(names::<ClusterOptions>()).copied();
-            let keys = keys.chain(fork_keys()).chain([SETTINGS]).map(str::to_owned);
+            let keys = keys.chain(fork_keys()).chain([SETTINGS, FOLLOW]).map(str::to_owned);
             let versions = names::<ClusterVersion>().iter().map(version_name);
             Capabilities(keys.chain(versions).collect())
         });
@@ -45,6 +48,14 @@ impl Capabilities {
                 needed.extend(scheduled(change.forks.iter()));
             }
             SettingsContent::Version(version) => needed.extend(version_feature(*version)),
+            SettingsContent::Source(change) => {
+                needed.insert(FOLLOW.to_owned());
+                if let SourceChange::Adopt { genesis, changes } = change {
+                    needed.extend(genesis.iter().flat_map(keys));
+                    needed.extend(changes.iter().flat_map(keys));
+                    needed.extend(scheduled(changes.iter().flat_map(|change| &change.forks)));
+                }
+            }
         }
         Self(needed)
     }
@@ -57,6 +68,7 @@ impl Capabilities {
         needed.extend(record.changes.iter().flat_map(keys));
         needed.extend(scheduled(record.changes.iter().flat_map(|change| &change.forks)));
         needed.extend(version_feature(record.version));
+        needed.extend((!record.source.is_unrecorded()).then(|| FOLLOW.to_owned()));
         Self(needed)
     }
 

@@ -1,0 +1,32 @@
+//! `blockraft take-over`: makes the blocks above the head the cluster's own.
+
+use crate::{
+    cli::TakeOverArgs,
+    commands::node::runtime,
+    system::output::{self, OutputFormat},
+};
+use blockraft_node::operator::{self, TakeOverReport};
+use std::process::ExitCode;
+
+pub(crate) fn run(args: &TakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    let report = runtime()?.block_on(operator::take_over(&args.datadir, args.at))?;
+    match format {
+        OutputFormat::Json => output::print_json(&report),
+        OutputFormat::Text => output::print(&text(&report)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn text(report: &TakeOverReport) -> String {
+    let TakeOverReport { number, hash, copied_transactions, warnings } = report;
+    let mut lines = vec![format!("Took over after block {number} ({hash}).")];
+    if *copied_transactions > 0 {
+        lines.push(format!("Copied {copied_transactions} transactions from the upstream's pool."));
+    }
+    lines.extend(warnings.iter().map(|warning| format!("Warning: {warning}.")));
+    lines.push(format!(
+        "The cluster builds block {} and all later ones. Once that block exists, there is no way back to the old chain.",
+        number + 1
+    ));
+    lines.join("\n")
+}

@@ -1,0 +1,79 @@
+//! The replicated record of where a chain's blocks come from: the cluster itself, or another chain that it follows.
+
+use crate::{ClusterOptions, SettingsChange, SettingsError, SettingsRecord};
+use alloy_consensus::Header;
+use alloy_primitives::B256;
+use serde::{Deserialize, Serialize};
+
+/// The source of a chain's next blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum BlockSource {
+    /// The log names no source. The genesis file and the node's configuration decide.
+    #[default]
+    Unrecorded,
+    /// Blocks come from another chain's node, and the cluster builds none.
+    Following,
+    /// The cluster builds the blocks above this one.
+    TakenOver(ForeignBlock),
+}
+
+/// The last block that a chain received from elsewhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForeignBlock {
+    /// The block's height.
+    pub number: u64,
+    /// The block's hash.
+    pub hash: B256,
+}
+
+/// A settings entry about the source of blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SourceChange {
+    /// Begins to follow another chain. It has no effect after a take-over.
+    Follow,
+    /// Replaces the settings with those of the followed BlockRaFT chain.
+    Adopt {
+        /// The options that the followed chain's members have agreed on.
+        genesis: Option<Box<ClusterOptions>>,
+        /// The followed chain's changes.
+        changes: Vec<SettingsChange>,
+    },
+    /// Ends following. It has no effect unless this block is the head.
+    TakeOver(ForeignBlock),
+}
+
+impl BlockSource {
+    /// Returns whether this is the default, which is omitted when serialized.
+    pub fn is_unrecorded(&self) -> bool {
+        *self == Self::Unrecorded
+    }
+}
+
+impl SourceChange {
+    /// Applies the change to `record` on the block `head`. The caller compares the head's hash with that of a take-over.
+    pub(crate) fn apply(
+        &self,
+        record: &mut SettingsRecord,
+        head: &Header,
+    ) -> Result<(), SettingsError> {
+        match (self, record.source) {
+            (_, BlockSource::TakenOver(last)) => {
+                return Err(SettingsError::TakenOver { number: last.number });
+            }
+            (Self::Follow, _) => record.source = BlockSource::Following,
+            (Self::Adopt { .. }, BlockSource::Unrecorded) => return Err(SettingsError::Outdated),
+            (Self::Adopt { genesis, changes }, BlockSource::Following) => {
+                record.genesis = genesis.as_deref().cloned().or(record.genesis.take());
+                record.changes.clone_from(changes);
+            }
+            (Self::TakeOver(last), _) if last.number != head.number => {
+                return Err(SettingsError::OtherHead);
+            }
+            (Self::TakeOver(last), _) => record.source = BlockSource::TakenOver(*last),
+        }
+        Ok(())
+    }
+}
