@@ -38,7 +38,7 @@ pub use evm::{
     access_list::AccessListBuilder,
     codes::CodeCache,
     database::{DatabaseError, StateDatabase},
-    env::{BlockAttributes, evm_env, next_evm_env, next_header},
+    env::{BlockAttributes, evm_env, next_header},
     error::{ExecutionError, HeaderMismatch},
     input::{BlockInput, BuildInput, ExecutionOptions},
     plain::{PlainBlock, PlainState},

@@ -148,7 +148,7 @@ pub struct AccountEdit {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum DevelopmentOutcome {
-    /// It is done.
+    /// The command succeeded and has no other result.
     Done,
     /// A snapshot was taken with this id.
     Snapshot(u64),
@@ -161,7 +161,7 @@ pub enum DevelopmentOutcome {
     },
     /// These transactions have left the pool.
     Dropped(Vec<B256>),
-    /// It cannot be done.
+    /// The command was refused, for this reason.
     Refused(String),
 }
 
@@ -230,11 +230,6 @@ impl Development {
     /// Changes of accounts on top of a block.
     pub fn edits_on(&self, block: u64) -> Option<&StateEdits> {
         self.edits.get(block)
-    }
-
-    /// Returns whether the block after `head` has no overrides other than its timestamp.
-    pub fn is_plain_after(&self, head: u64) -> bool {
-        self.edits_on(head).is_none() && self.controls.is_plain()
     }
 
     /// The state after one more block; `None` where that changes nothing.

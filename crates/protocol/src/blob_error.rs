@@ -39,17 +39,17 @@ pub enum BlobError {
     /// The number of blobs differs from the number of blob hashes.
     #[error("invalid number of {blobs} blobs compared to {hashes} blob hashes")]
     BlobCount {
-        /// In the sidecar.
+        /// The number in the sidecar.
         blobs: u64,
-        /// In the transaction.
+        /// The number of blob hashes in the transaction.
         hashes: u64,
     },
     /// The number of commitments differs from the number of blob hashes.
     #[error("invalid number of {commitments} blob commitments compared to {hashes} blob hashes")]
     CommitmentCount {
-        /// In the sidecar.
+        /// The number in the sidecar.
         commitments: u64,
-        /// In the transaction.
+        /// The number of blob hashes in the transaction.
         hashes: u64,
     },
     /// A commitment does not match its versioned hash.
@@ -65,7 +65,7 @@ pub enum BlobError {
     /// The sidecar has the wrong number of proofs.
     #[error("invalid number of {got} blob proofs expected {expected}")]
     ProofCount {
-        /// In the sidecar.
+        /// The number in the sidecar.
         got: u64,
         /// One per blob, or 128 per blob from Osaka on.
         expected: u64,

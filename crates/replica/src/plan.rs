@@ -80,7 +80,7 @@ pub struct Proposal {
     pub block: Arc<UnappliedBlock>,
     /// The encoded log entry.
     pub entry: Bytes,
-    /// The same entry, decoded.
+    /// The decoded log entry.
     pub content: Box<BlockEntry>,
     /// Whether the block neither removes a transaction from the pool nor helps one that waits.
     pub is_empty: bool,

@@ -91,7 +91,7 @@ pub enum Action<C> {
         id: Option<ProposalId>,
         /// The encoded entry.
         bytes: Bytes,
-        /// The same entry, which this member can apply without decoding it.
+        /// The decoded entry, which spares this member the decoding when it applies it.
         entry: LogEntry,
     },
     /// Build a block and report [`Input::Built`].

@@ -44,11 +44,6 @@ impl StateTrie {
         Self { source: Some(source), clock, ..Self::from_subtries(partitions) }
     }
 
-    /// Replaces the source by one with the same content below every stub.
-    pub fn set_source(&mut self, source: Arc<dyn TrieSource>) {
-        self.source = Some(source);
-    }
-
     /// Returns the number of keys written or proved since the trie was created, as a measure of its growth.
     pub const fn touched_keys(&self) -> u64 {
         self.touched_keys

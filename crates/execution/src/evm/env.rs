@@ -85,15 +85,6 @@ pub(crate) fn tx_env(tx: &Transaction) -> TxEnv {
     }
 }
 
-/// The environment of the block to be built on `parent`.
-pub fn next_evm_env(
-    spec: &ChainSpec,
-    parent: &Sealed<Header>,
-    attributes: &BlockAttributes,
-) -> EvmEnv {
-    evm_env(spec, &next_header(spec, parent, attributes))
-}
-
 /// Returns the header of the next block on `parent`, with the fields that are known before execution. Roots,
 /// bloom and gas used have their empty values, and fields that the fork lacks are `None`. If no consensus
 /// client supplies slot numbers, the first block that has one uses its height.

@@ -13,7 +13,7 @@ use ratatui::{
 
 /// Log entries that a member lacks in ordinary work.
 const LAG_NEAR: u64 = 64;
-/// The timeline shows so much, milliseconds.
+/// The time span of the timeline, in milliseconds.
 const WINDOW_MS: u64 = 60_000;
 /// Rates are taken over so much, milliseconds.
 const RATE_WINDOW_MS: u64 = 5_000;

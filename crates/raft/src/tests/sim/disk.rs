@@ -69,7 +69,7 @@ pub(crate) fn next_worker() -> Worker {
     if count == 1 { Worker::LogWriter } else { Worker::StateMachine }
 }
 
-/// A process begins on this machine.
+/// Resets the count of this machine's worker threads, when a new process starts.
 pub(super) fn forget_workers() {
     with_disk(executor::host(), |disk| disk.worker_count = 0);
 }
