@@ -65,6 +65,8 @@ pub enum TxDropReason {
     Quarantined,
     /// A test method removed it, or its block was unwound and the pool did not readmit it.
     Removed,
+    /// Its sender was removed from the allowlist of senders, or from that of deployers.
+    NotAuthorized,
 }
 
 impl From<Departure> for TxStatus {
@@ -77,6 +79,7 @@ impl From<Departure> for TxStatus {
             Departure::Expired => TxDropReason::Expired,
             Departure::Dropped(DropReason::Invalid) => TxDropReason::Invalid,
             Departure::Dropped(DropReason::Poison) => TxDropReason::Quarantined,
+            Departure::NotAuthorized => TxDropReason::NotAuthorized,
             Departure::Removed => TxDropReason::Removed,
         };
         Self::Dropped { reason }

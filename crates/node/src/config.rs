@@ -7,7 +7,7 @@ use blockraft_fork::Upstream;
 use blockraft_primitives::{BaseValue, limits};
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
-use blockraft_rpc::{CertificateSource, Drain, JwtSecret, TestKey};
+use blockraft_rpc::{AdminKey, CertificateSource, Drain, JwtSecret, TestKey};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::sync::mpsc;
 
@@ -116,6 +116,8 @@ pub struct RpcOptions {
     pub signers: Vec<PrivateKeySigner>,
     /// With a key, test methods and those that sign need it.
     pub test_key: Option<TestKey>,
+    /// With a key, the `perm_` methods exist and need it.
+    pub admin_key: Option<AdminKey>,
     /// The certificate of the port; without one it speaks plain HTTP.
     pub certificate: Option<CertificateSource>,
     /// The program that hosts tracers in JavaScript; without it there are none.
@@ -137,6 +139,7 @@ impl RpcOptions {
             namespaces: Vec::new(),
             signers: Vec::new(),
             test_key: None,
+            admin_key: None,
             certificate: None,
             script_host: None,
             drain: Drain::For(std::time::Duration::ZERO),

@@ -126,7 +126,7 @@ impl AllowlistChange {
     }
 
     /// Returns `list` after this change.
-    pub fn apply(&self, list: Option<Allowlist>) -> Option<Allowlist> {
+    pub(crate) fn apply(&self, list: Option<Allowlist>) -> Option<Allowlist> {
         match self {
             Self::Any => None,
             Self::Replace(new) => Some(new.clone()),

@@ -140,7 +140,7 @@ pub const PEER_CONNECTION_COUNT_MAX: usize = 256;
 pub const OPERATOR_COUNT_MAX: usize = 16;
 /// Nodes without a log that a member remembers.
 pub const VISITOR_COUNT_MAX: usize = 64;
-/// A command to a running node, bytes.
+/// A command to a running node, bytes. Two full allowlists fit.
 pub const OPERATOR_REQUEST_BYTES_MAX: u64 = 20 * 1024 * 1024;
 /// Log entries that a member may lack when it is made a voter: commits may have to wait for them.
 pub const PROMOTED_LAG_ENTRY_COUNT_MAX: u64 = 256;

@@ -7,8 +7,9 @@
 //! leader has validated the rest against the settings that the entry names, and the entry takes effect only on those.
 
 use crate::{
-    BlockSource, ChainSpec, ClusterGenesis, ClusterOptions, ClusterVersion, GenesisError,
-    SourceChange, chain_spec, limits,
+    AllowlistChange, AllowlistError, Allowlists, BlockSource, ChainSpec, ClusterGenesis,
+    ClusterOptions, ClusterVersion, GenesisError, HardforkUpgrade, SourceChange, chain_spec,
+    limits,
 };
 use alloy_consensus::Header;
 use alloy_primitives::Address;
@@ -78,6 +79,18 @@ pub struct SettingsChange {
     /// Blob limits by fork, keyed as in a genesis file's `blobSchedule`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blob_schedule: BTreeMap<String, BlobLimits>,
+    /// The fork that the next block activates. Applying the change adds it and the missing earlier ones to `forks`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hardfork: Option<HardforkUpgrade>,
+    /// `true` keeps the base fee at zero for ever. `false` only confirms that London may introduce one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub free_gas: Option<bool>,
+    /// A change of the accounts that may send transactions. It applies immediately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub senders: Option<AllowlistChange>,
+    /// A change of the accounts that may deploy contracts. It applies immediately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deployers: Option<AllowlistChange>,
 }
 
 /// How many blobs a block has, as in a genesis file's `blobSchedule` (EIP-7840).
@@ -109,6 +122,9 @@ pub struct SettingsRecord {
     /// Whether the cluster follows another chain or has taken one over.
     #[serde(default, skip_serializing_if = "BlockSource::is_unrecorded")]
     pub source: BlockSource,
+    /// The agreed allowlists. Neither `genesis` nor `changes` repeats them.
+    #[serde(default, skip_serializing_if = "Allowlists::is_open")]
+    pub allowlists: Allowlists,
 }
 
 /// The settings in force, with the rules that follow from them.
@@ -193,6 +209,28 @@ pub enum SettingsError {
         /// The number of pending changes.
         got: usize,
     },
+    /// A change does not fit its allowlist.
+    #[error("{error}")]
+    Allowlist {
+        /// `senders` or `deployers`.
+        list: &'static str,
+        /// The reason.
+        error: AllowlistError,
+    },
+    /// An allowlist cannot be changed before the log has the genesis options.
+    #[error("the members have not agreed on their genesis options yet: start all of them first")]
+    NoGenesis,
+    /// The change names a first block for a setting that cannot wait for one.
+    #[error("allowlists and `--hardfork` apply from the next block: leave `--from-block` out")]
+    NotSchedulable,
+    /// The cluster follows another chain, which decides on forks.
+    #[error(
+        "this cluster follows another chain, whose forks apply: run `blockraft take-over` first"
+    )]
+    Following,
+    /// Free gas cannot begin once there is a base fee, and cannot end.
+    #[error("`--free-gas` can be set only while the chain has no base fee, and cannot be undone")]
+    FreeGas,
     /// The fork schedule is inconsistent.
     #[error(transparent)]
     Forks(#[from] GenesisError),
@@ -220,7 +258,16 @@ impl SettingsChange {
             chain_id: self.chain_id.or(before.chain_id),
             forks,
             blob_schedule,
+            hardfork: None,
+            free_gas: self.free_gas.or(before.free_gas),
+            senders: None,
+            deployers: None,
         }
+    }
+
+    /// Returns whether the change affects an allowlist.
+    pub fn has_allowlists(&self) -> bool {
+        self.senders.is_some() || self.deployers.is_some()
     }
 
     /// Returns whether the change affects execution, so that re-executing old blocks needs its exact first block.
@@ -287,7 +334,9 @@ impl Settings {
         let base = match &record.genesis {
             // Options that affect only this member's data directory keep their local values.
             Some(agreed) => {
-                ClusterOptions { shards: own.shards, engine: own.engine, ..agreed.clone() }
+                let Allowlists { senders, deployers } = record.allowlists.clone();
+                let (shards, engine) = (own.shards, own.engine);
+                ClusterOptions { shards, engine, senders, deployers, ..agreed.clone() }
             }
             None => own,
         };
@@ -326,6 +375,21 @@ impl Settings {
         self.record.genesis.is_some() && self.spec.rules().is_development
     }
 
+    /// Returns the allowlists that this member enforces as leader: the agreed ones, or those of its genesis file until the log has
+    /// any. Replicated outcomes depend only on [`SettingsRecord::allowlists`].
+    pub fn effective_allowlists(&self) -> Allowlists {
+        Allowlists { senders: self.base.senders.clone(), deployers: self.base.deployers.clone() }
+    }
+
+    /// Returns the lowest timestamp at which `block` has the forks that an upgrade activates with it, or 0.
+    pub fn earliest_timestamp(&self, block: u64) -> u64 {
+        let changes = self.record.changes.iter().filter(|change| change.from_block == Some(block));
+        let upgrades = changes.filter(|change| change.hardfork.is_some());
+        let times =
+            upgrades.flat_map(|change| &change.forks).filter(|(key, _)| key.ends_with("Time"));
+        times.filter_map(|(_, at)| *at).min().unwrap_or(0)
+    }
+
     /// The rules of all blocks, with the forks that were set.
     pub fn spec(&self) -> &Arc<ChainSpec> {
         &self.spec
@@ -349,6 +413,7 @@ impl Settings {
             gas_limit: set.gas_limit.or(base.gas_limit),
             min_priority_fee: set.min_priority_fee.unwrap_or(base.min_priority_fee),
             code_size_limit: set.code_size_limit.or(base.code_size_limit),
+            gasless: base.gasless || set.free_gas == Some(true),
             ..base.clone()
         }
     }
@@ -392,12 +457,36 @@ impl Settings {
         begun.find(|(key, _)| !chain_spec::runs_fork(key)).map(|(key, _)| key.as_str())
     }
 
+    /// Validates an operator's request, and returns the change that the leader proposes for it.
+    pub fn prepare(
+        &self,
+        request: &SettingsChange,
+        head: &Header,
+    ) -> Result<SettingsChange, SettingsError> {
+        let resolve = |list, change: &Option<AllowlistChange>, current| {
+            let resolved = change.as_ref().map(|change| change.resolve(current));
+            resolved.transpose().map_err(|error| SettingsError::Allowlist { list, error })
+        };
+        let lists = &self.record.allowlists;
+        let change = SettingsChange {
+            senders: resolve("senders", &request.senders, lists.senders.as_ref())?,
+            deployers: resolve("deployers", &request.deployers, lists.deployers.as_ref())?,
+            ..request.clone()
+        };
+        self.check(&change, head)?;
+        Ok(change)
+    }
+
     /// Validates a change before the leader proposes it, including the checks that [`Self::apply`] omits.
     pub fn check(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
         if change.is_empty() {
             return Err(SettingsError::Nothing);
         }
         change.check_ranges()?;
+        if change.from_block.is_some() && (change.has_allowlists() || change.hardfork.is_some()) {
+            return Err(SettingsError::NotSchedulable);
+        }
+        self.check_upgrade(change, head)?;
         for key in change.forks.keys() {
             if !chain_spec::runs_fork(key) {
                 return Err(SettingsError::UnknownFork { key: key.clone() });
@@ -440,7 +529,7 @@ impl Settings {
         }
         let mut record = SettingsRecord { index, ..self.record.clone() };
         match &entry.content {
-            SettingsContent::Genesis(options) => record.genesis = Some(options.clone()),
+            SettingsContent::Genesis(options) => record.set_genesis(options.clone()),
             SettingsContent::Version(version) => record.version = record.version.max(*version),
             SettingsContent::Source(change) => change.apply(&mut record, head)?,
             SettingsContent::Change(change) => {
@@ -450,10 +539,37 @@ impl Settings {
                     return Err(SettingsError::Built { from_block, next });
                 }
                 self.check_forks(change, head)?;
-                record.add(SettingsChange { from_block: Some(from_block), ..change.clone() });
+                let mut change = SettingsChange { from_block: Some(from_block), ..change.clone() };
+                record.move_allowlists(&mut change)?;
+                if let Some(upgrade) = &change.hardfork {
+                    change.forks.extend(upgrade.activations(&self.spec, head));
+                    change.install_contracts |= upgrade.includes("cancunTime");
+                }
+                if !change.is_empty() {
+                    record.add(change);
+                }
             }
         }
         Ok(Self::build(self.genesis_spec.clone(), self.base.clone(), record)?)
+    }
+
+    /// Checks the `hardfork` and `free_gas` of a change.
+    fn check_upgrade(&self, change: &SettingsChange, head: &Header) -> Result<(), SettingsError> {
+        if let Some(upgrade) = &change.hardfork {
+            if !upgrade.includes(&upgrade.key) {
+                return Err(SettingsError::UnknownFork { key: upgrade.key.clone() });
+            }
+            if self.is_following() {
+                return Err(SettingsError::Following);
+            }
+        }
+        // Blocks are validated with one rule for the whole chain, so no earlier block may have a base fee.
+        let has_base_fee = head.base_fee_per_gas.is_some_and(|fee| fee > 0);
+        match (change.free_gas, self.at(u64::MAX).gasless) {
+            (Some(true), false) if has_base_fee => Err(SettingsError::FreeGas),
+            (Some(false), true) => Err(SettingsError::FreeGas),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that no fork is moved from or to a point that the chain has already passed.
@@ -476,6 +592,30 @@ impl Settings {
 }
 
 impl SettingsRecord {
+    /// Records the genesis options. Only the first ones bring allowlists, so that later ones cannot undo a change.
+    pub fn set_genesis(&mut self, mut options: ClusterOptions) {
+        let (senders, deployers) = (options.senders.take(), options.deployers.take());
+        if self.genesis.replace(options).is_none() {
+            self.allowlists = Allowlists { senders, deployers };
+        }
+    }
+
+    /// Applies the changes of allowlists, and removes them from `change`.
+    fn move_allowlists(&mut self, change: &mut SettingsChange) -> Result<(), SettingsError> {
+        if change.has_allowlists() && self.genesis.is_none() {
+            return Err(SettingsError::NoGenesis);
+        }
+        let Allowlists { senders, deployers } = &mut self.allowlists;
+        for (list, change) in
+            [(senders, change.senders.take()), (deployers, change.deployers.take())]
+        {
+            if let Some(change) = change {
+                *list = change.apply(list.take());
+            }
+        }
+        Ok(())
+    }
+
     fn add(&mut self, change: SettingsChange) {
         let place = self.changes.partition_point(|other| other.from_block <= change.from_block);
         self.changes.insert(place, change);

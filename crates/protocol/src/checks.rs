@@ -28,7 +28,8 @@ use alloy_eips::{
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, U256, keccak256};
 use blockraft_primitives::{
-    ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Transaction, impersonated_sender, limits,
+    Allowlists, ChainRules, ChainSpec, ClusterOptions, ClusterVersion, Transaction,
+    impersonated_sender, limits,
 };
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ const INIT_CODE_SIZE_MAX_AMSTERDAM: usize = 131_072;
 const TX_GAS_LIMIT_MAX_AMSTERDAM: u64 = u32::MAX as u64;
 
 /// The rules that a transaction must meet to enter the pool on top of a block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionRules {
     /// EIP-155 chain id.
     pub chain_id: u64,
@@ -57,6 +58,8 @@ pub struct AdmissionRules {
     pub chain: ChainRules,
     /// The version of the pool's rules: the latest, until the caller sets the cluster's.
     pub version: ClusterVersion,
+    /// The accounts that may send and deploy: all, until the caller sets the cluster's lists.
+    pub allowlists: Allowlists,
     /// Whether blocks have a base fee, which is never zero.
     has_base_fee: bool,
     /// The maximum code size of a new contract in bytes, if a setting overrides the fork's limit.
@@ -113,6 +116,7 @@ impl AdmissionRules {
             base_fee: None,
             chain: spec.rules(),
             version: ClusterVersion::LATEST,
+            allowlists: Allowlists::default(),
             has_base_fee: spec.is_london_active_at_block(number) && !options.gasless,
             code_size_limit: spec.code_size_limit(number),
             forks: Forks {

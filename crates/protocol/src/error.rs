@@ -237,6 +237,14 @@ pub enum PoolError {
     /// The sender's own authorization (EIP-7702) has the nonce of one of its pooled transactions.
     #[error("authority already reserved")]
     AuthorityReserved,
+
+    // Errors of the allowlists, which geth does not have.
+    /// The sender is not in the list of senders. The text is Besu's.
+    #[error("Sender account not authorized to send transactions")]
+    SenderNotAuthorized,
+    /// The transaction deploys a contract, and its sender is not in the list of deployers. The text is ev-reth's.
+    #[error("contract deployment not allowed")]
+    DeploymentNotAllowed,
 }
 
 impl PoolError {

@@ -16,6 +16,7 @@
 //! the state nonce; candidates have no nonce gap; counts and bytes never exceed the limits.
 
 mod admit;
+mod allowlists;
 mod departures;
 mod development;
 mod eviction;

@@ -31,7 +31,8 @@ pub fn precheck(
     chain: &impl ChainView,
     transactions: Vec<Transaction>,
 ) -> Result<PrecheckedBatch, StateError> {
-    let (state, rules) = (head_state(chain)?, admission_rules(chain));
+    let (state, mut rules) = (head_state(chain)?, admission_rules(chain));
+    rules.allowlists = chain.settings().effective_allowlists();
     let accounts = senders_of(&state, &transactions)?;
     // If the code cannot be read here, execution checks the sender instead.
     let is_contract = |account: &Account| {

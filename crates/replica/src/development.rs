@@ -242,12 +242,12 @@ impl<C: ChainView> Context<'_, C> {
             Err(error) => return self.refuse(error.to_string()),
         };
         let index = self.position.index;
-        let settings = SettingsRecord {
-            version: self.chain.settings().record().version,
-            index,
-            genesis: Some(genesis.agreed_options()),
-            ..SettingsRecord::default()
-        };
+        let before = self.chain.settings();
+        let mut settings =
+            SettingsRecord { version: before.version(), index, ..SettingsRecord::default() };
+        settings.set_genesis(genesis.agreed_options());
+        // The operator's lists outlast every test method.
+        settings.allowlists = before.record().allowlists.clone();
         let after = self.before.after_restart(index, self.now_ms, &genesis.header);
         let update = Update { settings: Some(Arc::new(settings)), ..self.done(after) };
         Step::Restart(Box::new(Restart { genesis, update }))

@@ -25,4 +25,6 @@ pub enum Mutant {
     HeadersUnchecked,
     /// An eviction changes the pool in memory, but not its stored records.
     EvictionNotStored,
+    /// The transactions of an account that is removed from an allowlist stay in the pool.
+    DeniedStayPooled,
 }

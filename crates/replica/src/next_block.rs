@@ -70,6 +70,7 @@ pub fn admission_rules(chain: &impl ChainView) -> AdmissionRules {
     let options = chain.development().controls.over(settings.at(head.number + 1));
     let mut rules = AdmissionRules::at(settings.spec(), &head, &options);
     rules.version = settings.version();
+    rules.allowlists = settings.record().allowlists.clone();
     rules
 }
 

@@ -286,6 +286,7 @@ impl Overrides {
             let earliest = parent.timestamp + u64::from(block_time_ms >= 1000);
             timestamp = self.controls.timestamp(order.now_ms, parent, earliest);
         }
+        let timestamp = timestamp.max(chain.settings().earliest_timestamp(parent.number + 1));
         let plain = block_attributes(chain, &order.local, parent, timestamp, order.origin);
         let next = &self.controls.next;
         let beacon_root = |root| next.beacon_root.unwrap_or(root);

@@ -10,10 +10,10 @@ use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_primitives::{Address, B256, map::AddressMap};
 use blockraft_primitives::{
-    Account, AdmissionId, AdmitBatch, AppliedPosition, AppliedStep, BaseValue, BlockEntry,
-    ClusterGenesis, CommittedBlock, Development, DevelopmentOutcome, DevelopmentReply, Finality,
-    LogPosition, NamedPayload, PayloadBuild, PayloadEntry, SealedBlock, SettingsRecord, StateDiff,
-    StateError, Transaction,
+    Account, AdmissionId, AdmitBatch, Allowlists, AppliedPosition, AppliedStep, BaseValue,
+    BlockEntry, ClusterGenesis, CommittedBlock, Development, DevelopmentOutcome, DevelopmentReply,
+    Finality, LogPosition, NamedPayload, PayloadBuild, PayloadEntry, SealedBlock, SettingsRecord,
+    StateDiff, StateError, Transaction,
 };
 use blockraft_protocol::{AdmissionRules, Pool};
 use std::sync::Arc;
@@ -86,6 +86,8 @@ pub(crate) enum PoolUpdate {
     Expire {
         below: AdmissionId,
     },
+    /// Removes the transactions that the lists do not allow.
+    RemoveUnauthorized(Allowlists),
     /// Updates the senders whose accounts a test method has edited.
     Edit(StateDiff),
     /// Removes the transactions that match both filters.
@@ -137,6 +139,7 @@ impl Update {
                 if chain.mutant() == Some(Mutant::EvictionNotStored) { Vec::new() } else { changes }
             }
             PoolUpdate::Expire { below } => pool.expire(index, below),
+            PoolUpdate::RemoveUnauthorized(lists) => pool.remove_unauthorized(&lists),
             PoolUpdate::Edit(diff) => pool.apply_diff(index, &diff),
             PoolUpdate::Drop { hash, sender } => {
                 let (dropped, changes) = pool.drop_transactions(index, |tx| {
@@ -303,7 +306,8 @@ impl Unwind {
         if let Some(development) = &development {
             options = development.controls.over(options);
         }
-        let rules = AdmissionRules::at(settings.spec(), &target, &options);
+        let mut rules = AdmissionRules::at(settings.spec(), &target, &options);
+        rules.allowlists = settings.record().allowlists.clone();
         let changes = with_accounts(&state, |account_of| match pooled {
             Some(pooled) => pool.replace(position.index, pooled, account_of, &rules),
             None => {

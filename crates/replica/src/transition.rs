@@ -1,8 +1,8 @@
 //! Turns a committed log entry into the steps that apply it.
 
 use crate::{
-    ChainEvent, ChainView, Rejection, ReplicaError, Step, Update, admission, block, development,
-    payload, restore, step::PoolUpdate,
+    ChainEvent, ChainView, Mutant, Rejection, ReplicaError, Step, Update, admission, block,
+    development, payload, restore, step::PoolUpdate,
 };
 use blockraft_primitives::{
     BaseValue, EntryError, Finality, LogEntry, LogPosition, RestoredBlock, SettingsContent,
@@ -129,6 +129,11 @@ pub(crate) fn settings(
     }
     match chain.settings().apply(&entry, position.index, &chain.head()) {
         Ok(settings) => Update {
+            pool: match &settings.record().allowlists {
+                lists if lists.is_open() => PoolUpdate::None,
+                _ if chain.mutant() == Some(Mutant::DeniedStayPooled) => PoolUpdate::None,
+                lists => PoolUpdate::RemoveUnauthorized(lists.clone()),
+            },
             settings: Some(Arc::new(settings.record().clone())),
             event: Some(ChainEvent::SettingsChanged(Box::new(entry.content))),
             ..Update::accepted(position)

@@ -1,8 +1,8 @@
 //! The server's settings.
 
-use crate::{CertificateSource, JwtSecret};
+use crate::{AdminKey, CertificateSource, JwtSecret};
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_api::EngineCall;
+use blockraft_api::{AllowlistBackend, EngineCall};
 use blockraft_primitives::{
     Finality,
     limits::{
@@ -52,6 +52,8 @@ pub struct RpcConfig {
     pub signers: Vec<PrivateKeySigner>,
     /// If set, the key that test methods and signing methods require.
     pub test_key: Option<crate::TestKey>,
+    /// The `perm_` methods; `None` serves none.
+    pub admin: Option<AdminConfig>,
     /// A program that runs [`host_scripts`](crate::host_scripts) when its first argument is `host-scripts`: for tracers in
     /// JavaScript, which there are none without it.
     pub script_host: Option<PathBuf>,
@@ -98,11 +100,27 @@ impl RpcConfig {
             finality: None,
             signers: Vec::new(),
             test_key: None,
+            admin: None,
             script_host: None,
             activity: None,
             holds_clients: false,
             engine: None,
         }
+    }
+}
+
+/// The configuration of the `perm_` methods.
+#[derive(Clone)]
+pub struct AdminConfig {
+    /// The key that they require.
+    pub key: AdminKey,
+    /// The service that changes the allowlist.
+    pub allowlists: Arc<dyn AllowlistBackend>,
+}
+
+impl fmt::Debug for AdminConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AdminConfig").finish_non_exhaustive()
     }
 }
 

@@ -4,6 +4,7 @@ use alloy_primitives::{B256, Bytes, hex};
 use blockraft_api::{ProofError, SubmitError};
 use blockraft_fork::ForkError;
 use blockraft_primitives::StateError;
+use blockraft_protocol::PoolError;
 use blockraft_storage::StorageError;
 use jsonrpsee::types::{ErrorObject, ErrorObjectOwned};
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,10 @@ pub(crate) const RESPONSE_TOO_LARGE: i32 = -32003;
 pub(crate) const TOO_MANY_SUBSCRIPTIONS: i32 = -32006;
 /// The request is longer than it may be.
 pub(crate) const REQUEST_TOO_BIG: i32 = -32007;
+/// Besu: the sender is not in the allowlist.
+const SENDER_NOT_AUTHORIZED: i32 = -32007;
+/// Besu: the request lacks the key that its method requires.
+pub(crate) const UNAUTHORIZED: i32 = -40100;
 /// The request is not valid JSON.
 pub(crate) const PARSE_ERROR: i32 = -32700;
 /// The JSON is not a valid request.
@@ -211,6 +216,9 @@ impl From<SubmitError> for RpcError {
     fn from(error: SubmitError) -> Self {
         let message = error.to_string();
         match error {
+            SubmitError::Pool(PoolError::SenderNotAuthorized) => {
+                Self::new(SENDER_NOT_AUTHORIZED, message)
+            }
             SubmitError::Pool(_)
             | SubmitError::ReadOnly
             | SubmitError::Upstream(_)

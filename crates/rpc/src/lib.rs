@@ -18,8 +18,8 @@ mod methods;
 mod pages;
 mod transport;
 
-pub use config::{EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
-pub use context::guests::TestKey;
+pub use config::{AdminConfig, EngineConfig, MetricsSource, RpcConfig, Timeouts, UnixClock};
+pub use context::{admin_key::AdminKey, guests::TestKey};
 pub use dispatch::MemberCalls;
 pub use methods::{
     development::{state_files::SavedStates, state_index::IndexedState},

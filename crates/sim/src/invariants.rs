@@ -4,9 +4,11 @@
 use crate::chain::Chain;
 use alloy_primitives::B256;
 use blockraft_primitives::{ClusterGenesis, NodeId, SealedBlock, Settings};
+use blockraft_protocol::Pool;
 use blockraft_replica::{ChainView, Rejection};
 use std::sync::Arc;
 
+mod allowlists_hold;
 mod log_is_held;
 mod no_acked_tx_lost;
 mod nonces_contiguous;
@@ -87,11 +89,12 @@ pub(crate) enum Fact<'a> {
         epoch: u64,
         height: u64,
     },
-    /// The settings after a log entry, and the block that it brought.
+    /// The settings and the pool after a log entry, and the block that it brought.
     Settings {
         index: u64,
         settings: &'a Settings,
         block: Option<&'a Arc<SealedBlock>>,
+        pool: &'a Pool,
     },
     /// A process, by node and incarnation, was asked to retain its log after `index`.
     Held {
@@ -144,6 +147,7 @@ impl Invariants {
             Box::new(no_acked_tx_lost::NoAckedTxLost::default()),
             Box::new(serial_equivalence::SerialEquivalence),
             Box::new(settings_hold::SettingsHold::default()),
+            Box::new(allowlists_hold::AllowlistsHold),
             Box::new(time_holds::TimeHolds),
             Box::new(log_is_held::LogIsHeld::default()),
             Box::new(progress::Progress::default()),

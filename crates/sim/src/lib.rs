@@ -5,8 +5,8 @@
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
 //! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
-//! month, proposals without a known outcome, corrupted blocks, in every third seed a small pool, and in every fourth reverts), then
-//! the faults stop, and the cluster must settle.
+//! month, proposals without a known outcome, corrupted blocks, in every third seed a small pool, in every fourth reverts, and in
+//! every fifth accounts that are denied), then the faults stop, and the cluster must settle.
 //!
 //! **Invariants**: see `src/invariants/`, which has one file per property. A seed always gives the same trace, bit for bit.
 //! [`Mutant`]s are bugs planted in the `replica` crate: a simulator that does not find them would not find real ones.
@@ -57,6 +57,8 @@ pub struct Summary {
     pub repeated: usize,
     /// Transactions that were evicted from the pool.
     pub evicted: usize,
+    /// Transactions that a change of an allowlist removed from the pool.
+    pub denied: usize,
     /// Committed blocks that were refused as invalid.
     pub refused: usize,
     /// The last Raft term.

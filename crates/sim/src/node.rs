@@ -241,10 +241,12 @@ impl Node {
             NodeEvent::Progress => {
                 self.step(Input::Applied, ctx);
                 self.change_settings(ctx);
+                self.change_allowlists(ctx);
             }
             NodeEvent::Producer(input) => self.step(input, ctx),
             NodeEvent::ProducerTick => {
                 self.step(Input::Tick, ctx);
+                self.change_allowlists(ctx);
                 ctx.schedule(500..=500, NodeEvent::ProducerTick);
             }
             NodeEvent::Build { .. } if ctx.quiet => {}

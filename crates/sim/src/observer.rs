@@ -25,7 +25,9 @@ pub(crate) struct Observer {
     pub(crate) refused_at: BTreeSet<u64>,
     /// Transactions that were evicted from the pool.
     pub(crate) evicted: BTreeSet<B256>,
-    /// Transactions that an eviction or a revert has removed, and that their clients must send again.
+    /// Transactions that a change of an allowlist has removed from the pool.
+    pub(crate) denied: BTreeSet<B256>,
+    /// Transactions that an eviction, a denial or a revert has removed, and that their clients must send again.
     pub(crate) removed: BTreeSet<B256>,
     /// The first violation: the invariant's name, and the problem.
     pub(crate) violation: Option<(&'static str, String)>,
@@ -50,6 +52,7 @@ impl Observer {
             applied_at: BTreeSet::new(),
             refused_at: BTreeSet::new(),
             evicted: BTreeSet::new(),
+            denied: BTreeSet::new(),
             removed: BTreeSet::new(),
             violation: None,
         }
@@ -112,13 +115,19 @@ impl Observer {
         if let EntryResult::Rejected(rejection) = result {
             self.observe_rejection(chain, bytes, rejection);
         }
-        self.observe(&Fact::Settings { index, settings: &chain.settings(), block: added });
+        self.observe(&Fact::Settings {
+            index,
+            settings: &chain.settings(),
+            block: added,
+            pool: &pool,
+        });
     }
 
     fn observe_departure(&mut self, tx: &Transaction, departure: Departure) {
         let hash = *tx.tx_hash();
         self.evicted.extend((departure == Departure::Evicted).then_some(hash));
-        if matches!(departure, Departure::Evicted | Departure::Removed) {
+        self.denied.extend((departure == Departure::NotAuthorized).then_some(hash));
+        if matches!(departure, Departure::Evicted | Departure::Removed | Departure::NotAuthorized) {
             self.removed.insert(hash);
         }
         self.observe(&Fact::Departed { hash });

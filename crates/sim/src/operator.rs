@@ -1,10 +1,13 @@
 //! The entries that people cause: an operator's changes of settings, and a test suite's snapshots and reverts.
 
-use crate::node::{Context, Node};
+use crate::{
+    node::{Context, Node},
+    workload::senders_without,
+};
 use alloy_primitives::Address;
 use blockraft_primitives::{
-    ClusterVersion, DevelopmentCommand, DevelopmentEntry, LogEntry, SettingsChange,
-    SettingsContent, SettingsEntry,
+    AllowlistChange, ClusterVersion, DevelopmentCommand, DevelopmentEntry, LogEntry,
+    SettingsChange, SettingsContent, SettingsEntry,
 };
 use blockraft_replica::ChainView;
 
@@ -40,6 +43,30 @@ impl Node {
         } else {
             None
         }
+    }
+
+    /// On a chain with allowlists, occasionally denies one sender or deployer and allows all others. When the faults have stopped,
+    /// it allows all, so that the run can settle.
+    pub(crate) fn change_allowlists(&mut self, ctx: &mut Context<'_>) {
+        let settings = self.chain.settings();
+        let lists = &settings.record().allowlists;
+        if lists.is_open() || !self.raft.is_leader() || self.producer.leading_term().is_none() {
+            return;
+        }
+        let all = Some(senders_without(0));
+        let (sender, deployer) = match ctx.faulty {
+            true if ctx.rng.chance(100) => (ctx.rng.below(4), ctx.rng.below(4)),
+            false if lists.senders != all || lists.deployers != all => (0, 0),
+            _ => return,
+        };
+        let request = SettingsChange {
+            senders: Some(AllowlistChange::Replace(senders_without(sender))),
+            deployers: Some(AllowlistChange::Replace(senders_without(deployer))),
+            ..SettingsChange::default()
+        };
+        let change = settings.prepare(&request, &self.chain.head()).expect("the lists are short");
+        let (after, content) = (settings.record().index, SettingsContent::Change(change));
+        self.raft.append(LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode());
     }
 
     /// On a development chain, occasionally proposes a snapshot directly after an admission, or a revert directly after a block.

@@ -8,7 +8,7 @@ use crate::{chain::POISON, rng::Rng};
 use alloy_consensus::{SignableTransaction, TxEip1559, TxEnvelope};
 use alloy_eips::eip2718::Encodable2718;
 use alloy_primitives::{Address, B256, Bytes, TxKind, U256, address, hex};
-use blockraft_primitives::{ClusterGenesis, impersonated_signature};
+use blockraft_primitives::{Allowlist, ClusterGenesis, impersonated_signature};
 use std::collections::BTreeMap;
 
 const COUNTER: Address = address!("00000000000000000000000000000000c0c0c0c0");
@@ -21,6 +21,8 @@ const COUNTER_CODE: [u8; 43] = hex!(
 const REVERTER_CODE: [u8; 3] = hex!("5f5ffd");
 /// The chain of the repository's own development cluster, with this file's accounts added.
 const GENESIS: &str = include_str!("../../../genesis/dev.json");
+/// The highest number of senders in a run.
+pub(crate) const SENDER_COUNT_MAX: u64 = 6;
 const GWEI: u128 = 1_000_000_000;
 
 /// The genesis of a run.
@@ -50,7 +52,18 @@ pub(crate) fn genesis_of(genesis: &ClusterGenesis, member: u64) -> ClusterGenesi
     let mut own = genesis.clone();
     own.options.fee_recipient = Address::with_last_byte(0xf0 + member as u8);
     own.options.gas_limit = Some(genesis.genesis.gas_limit - 1_000_000 * member);
+    own.options.senders = genesis.options.senders.as_ref().map(|_| senders_without(member));
     own
+}
+
+/// Returns the list of all senders but the one with this number. Numbers begin at 1.
+pub(crate) fn senders_without(denied: u64) -> Allowlist {
+    let numbers = (1..=SENDER_COUNT_MAX).filter(|number| *number != denied);
+    Allowlist::new(numbers.map(sender_address)).expect("senders are few")
+}
+
+fn sender_address(number: u64) -> Address {
+    Address::left_padding_from(&(0xb10c_0000 + number).to_be_bytes())
 }
 
 /// A transaction as its client knows it.
@@ -78,9 +91,10 @@ struct Sender {
 
 impl Workload {
     pub(crate) fn new(sender_count: u64) -> Self {
-        let senders = (1..=sender_count).map(|number| {
-            let address = Address::left_padding_from(&(0xb10c_0000 + number).to_be_bytes());
-            Sender { address, next_nonce: 0, fees: BTreeMap::new() }
+        let senders = (1..=sender_count).map(|number| Sender {
+            address: sender_address(number),
+            next_nonce: 0,
+            fees: BTreeMap::new(),
         });
         Self { chain_id: 1337, senders: senders.collect() }
     }

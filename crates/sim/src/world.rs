@@ -10,7 +10,7 @@ use crate::{
     node::{Context, Effect, Node, NodeEvent, Packet},
     observer::Observer,
     rng::Rng,
-    workload::{RawTransaction, Workload, genesis, genesis_of},
+    workload::{RawTransaction, SENDER_COUNT_MAX, Workload, genesis, genesis_of, senders_without},
 };
 use alloy_primitives::{B256, Bytes};
 use blockraft_primitives::{
@@ -105,12 +105,15 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, options: &Options) -> Self {
         let mut rng = Rng::new(seed);
-        let workload = Workload::new(rng.within(2..=6));
+        let workload = Workload::new(rng.within(2..=SENDER_COUNT_MAX));
         let block_time_ms = [0, 0, 0, 100, 1000][rng.index(5)];
         // Reverts can hide a bug's effects, so the other planted bugs are looked for on chains that only grow.
         let reverts =
             seed % 4 == 2 && matches!(options.mutant, None | Some(Mutant::RevertsIgnored));
-        let genesis = genesis(&workload.addresses(), block_time_ms, rng.chance(300), reverts);
+        let mut genesis = genesis(&workload.addresses(), block_time_ms, rng.chance(300), reverts);
+        let has_lists =
+            seed % 5 == 3 && matches!(options.mutant, None | Some(Mutant::DeniedStayPooled));
+        genesis.options.senders = has_lists.then(|| senders_without(0));
         let pool_capacity = if seed % 3 == 1 { SMALL_POOL_CAPACITY } else { POOL_TX_COUNT_MAX };
         let machines = [3, 3, 5][rng.index(3)];
         let id = |machine| raft_id(machine, 0).expect("machines are few");
@@ -364,7 +367,8 @@ impl World {
                 use PoolError as E;
                 let for_good = matches!(error, E::NonceTooLow { .. } | E::ReplacementUnderpriced);
                 let for_now =
-                    matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. } | E::PoolFull);
+                    matches!(error, E::NonceTooHigh { .. } | E::QueuedFunds { .. } | E::PoolFull)
+                        || matches!(error, E::SenderNotAuthorized | E::DeploymentNotAllowed);
                 if !for_good && !for_now {
                     self.observer.fail("workload", format!("{hash}: {error}"));
                 }
@@ -515,6 +519,7 @@ impl World {
             unwound: chain.ledger.appended_count - chain.head().number,
             repeated: applied.len() - distinct.len(),
             evicted: self.observer.evicted.len(),
+            denied: self.observer.denied.len(),
             refused: self.observer.refused_at.len(),
             terms: self.nodes.iter().map(|node| node.raft.term()).max().unwrap_or_default(),
             wipes: self.wipes,

@@ -4,7 +4,7 @@ mod urls;
 
 use alloy_primitives::B256;
 use blockraft_fork::{EndpointUrl, OriginBlock, Upstream, UpstreamOptions};
-use blockraft_rpc::TestKey;
+use blockraft_rpc::{AdminKey, TestKey};
 use clap::{Args, builder::BoolishValueParser, value_parser};
 use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -91,13 +91,17 @@ pub(crate) struct ForkArgs {
     pub(crate) fork_cache: Option<PathBuf>,
 }
 
-/// The secret that test methods need.
+/// The secrets that test methods and the `perm_` methods need.
 #[derive(Clone, Default, Args)]
 pub(crate) struct TestKeyArg {
     /// Test methods and those that sign need this key: at the end of the URL, or as `Authorization: Bearer KEY`. Other clients
     /// read and send signed transactions.
     #[arg(long, env = "BLOCKRAFT_TEST_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) test_key: Option<String>,
+    /// Serve the `perm_` methods, which change the allowlist of senders, to clients with this key: at the end of the URL, or as
+    /// `Authorization: Bearer KEY`.
+    #[arg(long, env = "BLOCKRAFT_ADMIN_KEY", hide_env_values = true, value_name = "KEY")]
+    pub(crate) admin_key: Option<String>,
 }
 
 impl TestKeyArg {
@@ -111,6 +115,11 @@ impl TestKeyArg {
             }
         }
         self.test_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
+    }
+
+    /// Parses the admin key, without repeating it in an error.
+    pub(crate) fn parse_admin_key(&self) -> anyhow::Result<Option<AdminKey>> {
+        self.admin_key.as_deref().map(str::parse).transpose().map_err(anyhow::Error::msg)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Arguments of `blockraft genesis`.
 
-use super::{BlockTimeMs, ForkArgs, Hardfork, parse_seconds, parse_wei};
+use super::{BlockTimeMs, ForkArgs, Hardfork, allowlists::AllowlistArgs, parse_seconds, parse_wei};
 use alloy_primitives::{Address, U256};
 use clap::{Args, value_parser};
 use std::path::PathBuf;
@@ -29,6 +29,8 @@ pub(crate) struct GenesisArgs {
     /// Bytes of code that a contract may have; the fork's limit when absent.
     #[arg(long, value_name = "BYTES", value_parser = value_parser!(u32).range(1024..))]
     pub(crate) code_size_limit: Option<u32>,
+    #[command(flatten)]
+    pub(crate) allowlists: AllowlistArgs,
     /// File to write, which must not exist; standard output when absent.
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,

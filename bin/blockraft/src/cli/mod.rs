@@ -1,5 +1,6 @@
 //! The command line. Flags are also `BLOCKRAFT_*` variables; `node` reads a TOML file beneath both.
 
+mod allowlists;
 mod anvil;
 mod blocks;
 mod cluster;

@@ -275,7 +275,10 @@ impl NodeArgs {
             exit_with_parent: self.exit_with_parent || file.exit_with_parent,
             devnet_keys: self.devnet_keys.or(file.devnet_keys),
             log_json: self.log_json.or(file.log_json),
-            key: TestKeyArg { test_key: self.key.test_key.or(file.key.test_key) },
+            key: TestKeyArg {
+                test_key: self.key.test_key.or(file.key.test_key),
+                admin_key: self.key.admin_key.or(file.key.admin_key),
+            },
             upstream: self.upstream.over(file.upstream),
         }
     }

@@ -1,8 +1,10 @@
 //! Arguments of `blockraft settings`.
 
-use super::{BlockTimeMs, RunningNodeArgs, parse_seconds};
+use super::{BlockTimeMs, RunningNodeArgs, allowlists::AllowlistChangeArgs, parse_seconds};
 use alloy_primitives::Address;
-use blockraft_primitives::{BlobLimits, SettingsChange, fork_keys, limits::TIMESTAMP_SECONDS_MAX};
+use blockraft_primitives::{
+    BlobLimits, HardforkUpgrade, SettingsChange, fork_keys, limits::TIMESTAMP_SECONDS_MAX,
+};
 use clap::{Args, Subcommand};
 
 /// `blockraft settings`
@@ -47,18 +49,27 @@ pub(crate) struct SettingsSetArgs {
     /// When a fork begins: `osaka=1767225600` (seconds since 1970), `berlin=5000` (a block), or `osaka=never`.
     #[arg(long = "fork", value_name = "FORK=WHEN", value_parser = parse_fork)]
     forks: Vec<(String, Option<u64>)>,
+    /// Activate this fork and all missing earlier ones with the next block, and install their system contracts.
+    #[arg(long, value_name = "NAME", value_parser = parse_hardfork, conflicts_with_all = ["from_block", "forks"])]
+    hardfork: Option<HardforkUpgrade>,
+    /// Keep the base fee at zero for ever; only while the chain has none. `--free-gas=false` accepts London's base fee.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    free_gas: Option<bool>,
     /// Blobs of a block from a fork on, as in a genesis file's `blobSchedule`: target, maximum and fee update fraction, as
     /// in `bpo1=10/15/8346193`.
     #[arg(long = "blobs", value_name = "FORK=TARGET/MAX/FRACTION", value_parser = parse_blobs)]
     blobs: Vec<(String, BlobLimits)>,
+    #[command(flatten)]
+    allowlists: AllowlistChangeArgs,
     #[command(flatten)]
     pub(crate) node: RunningNodeArgs,
 }
 
 impl SettingsSetArgs {
     /// The requested change.
-    pub(crate) fn change(&self) -> SettingsChange {
-        SettingsChange {
+    pub(crate) fn change(&self) -> anyhow::Result<SettingsChange> {
+        let [senders, deployers] = self.allowlists.changes()?;
+        Ok(SettingsChange {
             chain_id: None,
             from_block: self.from_block,
             gas_limit: self.gas_limit,
@@ -70,8 +81,23 @@ impl SettingsSetArgs {
             install_contracts: self.install_contracts,
             forks: self.forks.iter().cloned().collect(),
             blob_schedule: self.blobs.iter().cloned().collect(),
-        }
+            hardfork: self.hardfork.clone(),
+            free_gas: self.free_gas,
+            senders,
+            deployers,
+        })
     }
+}
+
+/// Parses the name of a fork that a chain can be upgraded to. The leader sets the time.
+fn parse_hardfork(text: &str) -> Result<HardforkUpgrade, String> {
+    let name_of = |key: &'static str| key.trim_end_matches("Time").trim_end_matches("Block");
+    let is_named = |key: &&'static str| name_of(key).eq_ignore_ascii_case(text);
+    let key = HardforkUpgrade::keys().find(is_named).ok_or_else(|| {
+        let names: Vec<_> = HardforkUpgrade::keys().map(name_of).collect();
+        format!("choose one of {}", names.join(", "))
+    })?;
+    Ok(HardforkUpgrade { key: key.to_owned(), time: 0 })
 }
 
 /// A fork by its name or by its key of a genesis file, and its time or height.

@@ -6,7 +6,7 @@ use crate::{
     system::output::{self, OutputFormat},
 };
 use anyhow::{Context, ensure};
-use blockraft_primitives::{ClusterGenesis, ClusterOptions};
+use blockraft_primitives::{Allowlists, ClusterGenesis, ClusterOptions};
 use std::{fs::File, io::Write as _, process::ExitCode};
 
 /// Gas of a block unless a flag or a forked block names it.
@@ -65,7 +65,10 @@ fn build(args: &GenesisArgs) -> anyhow::Result<ClusterGenesis> {
     genesis.config.chain_id = args.chain_id;
     genesis.gas_limit = args.gas_limit.unwrap_or(GAS_LIMIT_DEFAULT);
     set_hardfork(&mut genesis.config, args.hardfork.unwrap_or(Hardfork::Osaka));
+    let Allowlists { senders, deployers } = args.allowlists.lists()?;
     let options = ClusterOptions {
+        senders,
+        deployers,
         block_time_ms: args.block_time.0,
         development: is_fork,
         gasless: args.free_gas,

@@ -286,6 +286,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             namespaces: args.http_api.unwrap_or_default(),
             signers: args.devnet_keys.unwrap_or_default(),
             test_key: args.key.parse()?,
+            admin_key: args.key.parse_admin_key()?,
             certificate: https::certificate(args.http_tls_cert, args.http_tls_key)?,
             script_host: script_host::program(),
             drain: args.drain.map_or(Drain::Noticed, Drain::For),

@@ -9,14 +9,14 @@ use blockraft_node::{
     operator,
     settings::{ClusterSettings, Command, Release},
 };
-use blockraft_primitives::{BlobLimits, SettingsChange};
+use blockraft_primitives::{Allowlist, BlobLimits, SettingsChange};
 use std::{fmt::Write as _, process::ExitCode};
 use x509_parser::time::ASN1Time;
 
 pub(crate) fn run(command: SettingsCommand, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let (command, datadir) = match command {
         SettingsCommand::Show { node } => (Command::Show, node.datadir),
-        SettingsCommand::Set(args) => (Command::Set(args.change()), args.node.datadir),
+        SettingsCommand::Set(args) => (Command::Set(Box::new(args.change()?)), args.node.datadir),
     };
     let settings = runtime()?.block_on(operator::settings(&datadir, command))?;
     match format {
@@ -75,6 +75,12 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         let source = if is_set { "set" } else { &otherwise };
         writeln!(out, "  {name:<20}  {value:<42}  {source}")?;
     }
+    if settings.free_gas {
+        let source = if set.free_gas == Some(true) { "set" } else { genesis };
+        writeln!(out, "  {:<20}  {:<42}  {source}", "base fee", "none: gas is free")?;
+    }
+    write_allowlist(out, "senders", settings.allowlists.senders.as_ref())?;
+    write_allowlist(out, "deployers", settings.allowlists.deployers.as_ref())?;
     // Omit the forks that are active from genesis.
     for (key, at) in settings.forks.iter().filter(|(_, at)| **at > 0) {
         let source = if set.forks.contains_key(key) { "set" } else { genesis };
@@ -119,6 +125,20 @@ fn write_settings(out: &mut String, settings: &ClusterSettings) -> std::fmt::Res
         }
     }
     Ok(())
+}
+
+fn write_allowlist(out: &mut String, name: &str, list: Option<&Allowlist>) -> std::fmt::Result {
+    const SHOWN_COUNT_MAX: usize = 10;
+    let lines = match list {
+        None => vec!["any account".to_owned()],
+        Some(list) if list.is_empty() => vec!["no account".to_owned()],
+        Some(list) if list.len() > SHOWN_COUNT_MAX => {
+            vec![format!("{} accounts; `-o json` lists them", list.len())]
+        }
+        Some(list) => list.sorted().iter().map(ToString::to_string).collect(),
+    };
+    let mut names = [name].into_iter();
+    lines.iter().try_for_each(|line| writeln!(out, "  {:<20}  {line}", names.next().unwrap_or("")))
 }
 
 fn block_time(ms: u64) -> String {

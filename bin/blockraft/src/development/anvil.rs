@@ -99,6 +99,7 @@ pub(crate) fn run(mut args: AnvilArgs, format: OutputFormat) -> anyhow::Result<E
         client_version: version::client_version(Some("anvil")),
         activity: lines,
         test_key: None,
+        admin_key: None,
         fork: Default::default(),
         base,
         fork_opener: Some(Arc::new(opener)),

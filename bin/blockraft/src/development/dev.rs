@@ -29,7 +29,7 @@ use blockraft_node::{
     RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions, SubmissionRules,
 };
 use blockraft_primitives::ClusterGenesis;
-use blockraft_rpc::TestKey;
+use blockraft_rpc::{AdminKey, TestKey};
 use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -77,6 +77,7 @@ pub(crate) fn run(args: DevArgs, format: OutputFormat) -> anyhow::Result<ExitCod
         client_version: version::client_version(args.client_name.as_deref()),
         activity: if is_silent { None } else { activity::printer(true) },
         test_key: args.key.parse()?,
+        admin_key: args.key.parse_admin_key()?,
         fork,
         base: None,
         fork_opener: None,
@@ -132,6 +133,7 @@ pub(crate) struct DevNode {
     pub(crate) client_version: String,
     pub(crate) activity: Option<mpsc::Sender<String>>,
     pub(crate) test_key: Option<TestKey>,
+    pub(crate) admin_key: Option<AdminKey>,
     /// Used if the genesis is that of a fork, and there is no `base`.
     pub(crate) fork: ForkOptions,
     /// The state of the chain that a temporary one continues.
@@ -175,6 +177,7 @@ impl DevNode {
                 ui: true,
                 signers: self.accounts.iter().map(DevAccount::signer).collect::<Result<_, _>>()?,
                 test_key: self.test_key,
+                admin_key: self.admin_key,
                 cors_domains: self.cors_domains.clone(),
                 virtual_hosts: self.virtual_hosts.clone(),
                 script_host: script_host::program(),

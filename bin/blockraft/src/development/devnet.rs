@@ -132,6 +132,8 @@ impl Plan {
         let test_key = args.key.parse()?.and_then(|_| args.key.test_key.clone());
         let mut variables = args.fork.upstream.variables();
         variables.extend(args.key.test_key.clone().map(|key| ("BLOCKRAFT_TEST_KEY", key)));
+        args.key.parse_admin_key()?;
+        variables.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
         variables.push(("BLOCKRAFT_DEVNET_KEYS", keys.join(",")));
         accounts::read_balances(&genesis.accounts, &mut accounts);

@@ -119,6 +119,9 @@ pub async fn settings(
     match ask(datadir, &Request::Settings(command)).await? {
         settings::Reply::Done(settings) => Ok(*settings),
         settings::Reply::Refused(reason) => Err(AskError::Refused(reason)),
+        settings::Reply::Allowlist { list, error } => {
+            Err(AskError::Refused(settings::allowlist_refusal(&list, error)))
+        }
         settings::Reply::NotLeader => Err(AskError::NoLeader),
     }
 }

@@ -156,7 +156,7 @@ impl Gateway {
     ) -> (DecodedBatch, Option<DeferredBatch>) {
         let (rules, received) = (self.rules(), self.chain.timelines.now());
         let raw = batch.iter().flat_map(|submission| submission.raw.iter().cloned()).collect();
-        let (results, recovered_by) = self.recovery.decode(raw, rules, permit).await;
+        let (results, recovered_by) = self.recovery.decode(raw, rules.clone(), permit).await;
         let (decoded, transactions) = answer_refusals(batch, results);
         self.chain.timelines.record_arrival(&decoded.transactions, received, recovered_by);
         (decoded, (!transactions.is_empty()).then_some(DeferredBatch { rules, transactions }))

@@ -1,14 +1,24 @@
 //! Logs the replicated settings and their changes.
 
 use super::{Chain, contracts};
-use blockraft_primitives::{ClusterOptions, SettingsContent, SourceChange};
+use blockraft_primitives::{
+    Allowlist, ClusterOptions, SettingsChange, SettingsContent, SourceChange,
+};
 
 impl Chain {
     /// Logs the content of a settings entry that has been applied.
     pub(super) fn log_settings_change(&self, content: &SettingsContent) {
         match content {
             SettingsContent::Change(change) => {
-                let change = serde_json::to_string(change).expect("settings are plain data");
+                if change.has_allowlists() {
+                    self.log_allowlists();
+                }
+                // A change of an allowlist can have megabytes.
+                let change = SettingsChange { senders: None, deployers: None, ..change.clone() };
+                if change == SettingsChange::default() {
+                    return;
+                }
+                let change = serde_json::to_string(&change).expect("settings are plain data");
                 tracing::info!(change, "settings changed");
                 if let Err(error) = contracts::warn_of_missing(&self.store) {
                     tracing::warn!(%error, "the contracts that blocks call could not be looked for");
@@ -28,6 +38,12 @@ impl Chain {
         }
     }
 
+    fn log_allowlists(&self) {
+        let lists = self.store.settings().effective_allowlists();
+        let (senders, deployers) = (describe(&lists.senders), describe(&lists.deployers));
+        tracing::info!(senders, deployers, "allowlists");
+    }
+
     /// Logs the settings in force and any differences from this node's genesis file and flags.
     pub(crate) fn report_settings(&self) {
         let (settings, next) = (self.store.settings(), self.store.head().number + 1);
@@ -40,6 +56,9 @@ impl Chain {
             min_priority_fee = holds.min_priority_fee,
             "settings"
         );
+        if !settings.effective_allowlists().is_open() {
+            self.log_allowlists();
+        }
         // A flag applies unless an operator has changed that setting.
         let mut flags = holds.clone();
         if let (Some(block_time_ms), Some(_)) = (self.local.block_time_ms, set.block_time_ms) {
@@ -61,6 +80,11 @@ impl Chain {
     }
 }
 
+/// Describes an allowlist by its size.
+fn describe(list: &Option<Allowlist>) -> String {
+    list.as_ref().map_or_else(|| "any".to_owned(), |list| format!("a list of {}", list.len()))
+}
+
 /// Describes the settings in which the chain differs from the node's configuration.
 fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
     let values = |options: &ClusterOptions| {
@@ -77,6 +101,8 @@ fn differences(chain: &ClusterOptions, given: &ClusterOptions) -> String {
                     .map_or_else(|| "the fork's".to_owned(), |limit| limit.to_string()),
             ),
             ("gasless", options.gasless.to_string()),
+            ("senders", describe(&options.senders)),
+            ("deployers", describe(&options.deployers)),
         ]
     };
     let pairs = values(chain).into_iter().zip(values(given)).filter(|(a, b)| a != b);

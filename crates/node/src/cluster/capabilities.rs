@@ -5,8 +5,8 @@
 
 use crate::compat::previous;
 use blockraft_primitives::{
-    ClusterOptions, ClusterVersion, SettingsChange, SettingsContent, SettingsRecord, SourceChange,
-    fork_keys,
+    Allowlists, ClusterOptions, ClusterVersion, SettingsChange, SettingsContent, SettingsRecord,
+    SourceChange, fork_keys,
 };
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -69,7 +69,15 @@ impl Capabilities {
         needed.extend(scheduled(record.changes.iter().flat_map(|change| &change.forks)));
         needed.extend(version_feature(record.version));
         needed.extend((!record.source.is_unrecorded()).then(|| FOLLOW.to_owned()));
-        Self(needed)
+        Self(needed).with(&record.allowlists)
+    }
+
+    /// Adds the features that a program needs to enforce these lists. A program that has one list has both.
+    pub(crate) fn with(mut self, lists: &Allowlists) -> Self {
+        if !lists.is_open() {
+            self.0.extend(["senders", "deployers"].map(str::to_owned));
+        }
+        self
     }
 
     /// The features that every program with these also has, unless it is refused.
@@ -183,6 +191,24 @@ mod tests {
             assert!(Capabilities::default().implied().lacks(&needed).is_some(), "{content:?}");
             assert_eq!(previous.lacks(&needed).as_deref(), missing, "{content:?}");
             assert_eq!(Capabilities::own().lacks(&needed).as_deref(), missing, "{content:?}");
+        }
+    }
+
+    #[test]
+    fn the_previous_release_lacks_allowlists() {
+        use blockraft_primitives::{Allowlist, AllowlistChange};
+        let previous = Capabilities([SETTINGS.to_owned()].into()).implied();
+        let options = ClusterOptions { senders: Some(Allowlist::default()), ..Default::default() };
+        let change = SettingsChange { deployers: Some(AllowlistChange::Any), ..Default::default() };
+        let mut record = SettingsRecord::default();
+        record.set_genesis(options.clone());
+        for (needed, missing) in [
+            (Capabilities::needed_for(&SettingsContent::Genesis(options)), "senders"),
+            (Capabilities::needed_for(&SettingsContent::Change(change)), "deployers"),
+            (Capabilities::needed_by(&record), "deployers, senders"),
+        ] {
+            assert_eq!(previous.lacks(&needed).as_deref(), Some(missing));
+            assert_eq!(Capabilities::own().lacks(&needed), None);
         }
     }
 

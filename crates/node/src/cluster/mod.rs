@@ -6,6 +6,7 @@ pub(crate) mod comparison;
 pub(crate) mod cut_off;
 pub(crate) mod faults;
 pub(crate) mod fitness;
+mod free_gas;
 pub(crate) mod gate;
 pub(crate) mod introduction;
 pub mod membership;

@@ -3,25 +3,34 @@
 
 use super::{
     capabilities::Capabilities,
+    free_gas::has_free_transactions,
     monitor::{PeerMonitor, ProbeError},
     probe::Probe,
 };
 use crate::{
     chain::{Chain, missing_contracts},
+    clock,
     compat::unsupported,
     peers::{Kind, LeaderError, LeaderRequest, Malformed, PeerError, PeerRequest, Peers, wire},
 };
+use alloy_consensus::Header;
 use alloy_primitives::Address;
+use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
-    ClusterOptions, ClusterVersion, LogEntry, NodeId, SettingsChange, SettingsContent,
-    SettingsEntry, limits::LEADER_WAIT_MS, node_number,
+    AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
+    SettingsChange, SettingsContent, SettingsEntry, SettingsError, limits::LEADER_WAIT_MS,
+    node_number,
 };
 use blockraft_raft::{HandlerError, ProposeError};
 use blockraft_replica::EntryResult;
 use bytes::Bytes;
+use futures::FutureExt;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
 /// A command of an operator about the settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +38,7 @@ pub enum Command {
     /// Tell the settings.
     Show,
     /// Change some.
-    Set(SettingsChange),
+    Set(Box<SettingsChange>),
 }
 
 /// The settings of a cluster, as a member has them.
@@ -51,6 +60,12 @@ pub struct ClusterSettings {
     /// Bytes of code that a new contract may have; `None`: the fork's limit.
     #[serde(default)]
     pub code_size_limit: Option<u64>,
+    /// Whether the base fee is zero for ever.
+    #[serde(default)]
+    pub free_gas: bool,
+    /// The accounts that may send and deploy. The member that is asked adds them; the leader's response has none.
+    #[serde(default)]
+    pub allowlists: Allowlists,
     /// Where forks begin, by their keys of a genesis file.
     pub forks: BTreeMap<String, u64>,
     /// Which of these values operators have set. The others are the genesis file's, and a member's own flags count more.
@@ -94,6 +109,8 @@ pub(crate) enum Reply {
     Done(Box<ClusterSettings>),
     /// Why not.
     Refused(String),
+    /// The change does not fit the allowlist of this name.
+    Allowlist { list: String, error: AllowlistError },
     /// This node does not lead, or not any more.
     NotLeader,
 }
@@ -132,6 +149,8 @@ impl LeaderRequest for SettingsChange {
 
 /// How long a change may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a leader waits for the entries of earlier terms before it validates a change.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// First pause before a leader asks again whether all members are there.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Longest pause before a leader asks again whether all members are there.
@@ -143,6 +162,8 @@ pub(crate) struct SettingsService {
     pub(crate) chain: Arc<Chain>,
     pub(crate) peers: Peers,
     pub(crate) monitor: Arc<PeerMonitor>,
+    /// Held while a change is validated and committed, because an entry takes effect only on the settings that it names.
+    pub(crate) changing: Arc<Mutex<()>>,
     /// Whether this node turns its chain into a development chain, as `dev` and `anvil` do. A member's genesis file alone must
     /// not: a replacement member with another file would open the test methods of a running cluster.
     pub(crate) development: bool,
@@ -151,12 +172,44 @@ pub(crate) struct SettingsService {
 impl SettingsService {
     /// Executes an operator's settings command.
     pub(crate) async fn carry_out(&self, command: &Command) -> Reply {
-        let change = match command {
-            Command::Show => return Reply::Done(Box::new(self.show().await)),
-            Command::Set(change) => change,
+        let mut reply = match command {
+            Command::Show => Reply::Done(Box::new(self.show().await)),
+            Command::Set(change) => self.change(change).boxed().await,
         };
+        if let Reply::Done(settings) = &mut reply {
+            settings.allowlists = self.chain.store.settings().effective_allowlists();
+        }
+        reply
+    }
+
+    /// Has the leader make a change, and waits until this member has applied it.
+    async fn change(&self, change: &SettingsChange) -> Reply {
+        let reply = self.ask_leader(change).await;
+        if matches!(reply, Reply::Done(_)) {
+            // The change is committed, so a timeout here is no failure.
+            let deadline = Instant::now() + COMMIT_TIMEOUT;
+            let _ = self.peers.read_barrier(deadline).await;
+            if let Some(upgrade) = &change.hardfork {
+                let _ = timeout_at(deadline, self.wait_for_fork(&upgrade.key)).await;
+            }
+        }
+        reply
+    }
+
+    /// Waits for the first block of a time-based fork, which an idle leader builds too. Until then, admission and gas estimates
+    /// follow the earlier rules.
+    async fn wait_for_fork(&self, key: &str) {
+        let (store, mut progress) = (&self.chain.store, self.peers.progress.clone());
+        let is_pending =
+            || store.settings().forks_after(&store.head()).iter().any(|fork| fork == key);
+        if key.ends_with("Time") && !self.chain.timing().on_demand {
+            while is_pending() && progress.changed().await.is_ok() {}
+        }
+    }
+
+    async fn ask_leader(&self, change: &SettingsChange) -> Reply {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
-        match self.peers.at_leader(change, || self.set(change), deadline).await {
+        match self.peers.at_leader(change, || self.set(change).boxed(), deadline).await {
             Ok(reply) => reply,
             Err(LeaderError::NoLeader) => Reply::NotLeader,
             Err(LeaderError::Peer(PeerError::Refused(_))) => {
@@ -172,7 +225,7 @@ impl SettingsService {
     /// Responds to another member.
     pub(crate) async fn respond(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         let Request::Set(change) = wire::from_json(request)?;
-        Ok(wire::to_json(&self.set(&change).await))
+        Ok(wire::to_json(&self.set(&change).boxed().await))
     }
 
     /// While this node leads, raises the cluster version and writes down what its genesis file says, each once all members can
@@ -195,10 +248,7 @@ impl SettingsService {
                 lacks_version().then_some(SettingsContent::Version(ClusterVersion::LATEST)),
             );
             if lacks_genesis() {
-                let agreed = store.settings().record().genesis.clone();
-                let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
-                options.development |= self.development;
-                contents.push(SettingsContent::Genesis(options));
+                contents.push(SettingsContent::Genesis(self.genesis_options()));
             }
             for content in contents {
                 if self.check_programs(&members, &content).is_ok() {
@@ -212,29 +262,98 @@ impl SettingsService {
     }
 
     /// Puts a change into the log, if this node leads.
-    async fn set(&self, change: &SettingsChange) -> Reply {
+    async fn set(&self, request: &SettingsChange) -> Reply {
         if !self.peers.raft.status().borrow().is_leader() {
             return Reply::NotLeader;
         }
-        let store = &self.chain.store;
-        if let Err(reason) = store.settings().check(change, &store.head()) {
-            return Reply::Refused(reason.to_string());
+        // A new leader must apply the earlier changes before it validates this one.
+        if self.peers.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_err() {
+            return Reply::NotLeader;
         }
-        let (members, content) =
-            (self.probe_members().await, SettingsContent::Change(change.clone()));
-        if let Err(reason) = self.check_programs(&members, &content) {
+        if let Err(reason) = self.check_free_gas(request).await {
             return Reply::Refused(reason);
         }
-        match timeout(COMMIT_TIMEOUT, self.propose(content)).await {
-            Ok(Ok(true)) => Reply::Done(Box::new(self.settings(&members))),
-            Ok(Ok(false)) => Reply::Refused(
-                "the chain has moved on meanwhile: look at the settings, and ask again".to_owned(),
-            ),
+        let members = self.probe_members().await;
+        match timeout(COMMIT_TIMEOUT, self.commit(request, &members)).await {
+            Ok(Ok(reply)) => reply,
             Ok(Err(ProposeError::NotLeader { .. })) => Reply::NotLeader,
             Ok(Err(_)) | Err(_) => Reply::Refused(
                 "not committed yet, and may still be: look at the settings before you ask again"
                     .to_owned(),
             ),
+        }
+    }
+
+    /// Validates a request against the current settings and proposes it. It tries again if another entry changes them first.
+    async fn commit(
+        &self,
+        request: &SettingsChange,
+        members: &[ProbedMember],
+    ) -> Result<Reply, ProposeError> {
+        let _changing = self.changing.lock().await;
+        let store = &self.chain.store;
+        loop {
+            let (settings, head) = (store.settings(), store.head());
+            // An allowlist is changed relative to that of the agreed genesis options.
+            let needs_genesis = request.has_allowlists() && settings.record().genesis.is_none();
+            let content = match settings.prepare(request, &head) {
+                _ if needs_genesis => SettingsContent::Genesis(self.genesis_options()),
+                Ok(change) => SettingsContent::Change(self.with_time(change, &head)),
+                Err(SettingsError::Allowlist { list, error }) => {
+                    return Ok(Reply::Allowlist { list: list.to_owned(), error });
+                }
+                Err(reason) => return Ok(Reply::Refused(reason.to_string())),
+            };
+            if let Err(reason) = self.check_programs(members, &content) {
+                return Ok(Reply::Refused(reason));
+            }
+            let after = settings.record().index;
+            if self.propose_after(after, content).await? && !needs_genesis {
+                return Ok(Reply::Done(Box::new(self.settings(members))));
+            }
+            if store.settings().record().index == after {
+                let reason =
+                    "the chain has moved on meanwhile: look at the settings, and ask again";
+                return Ok(Reply::Refused(reason.to_owned()));
+            }
+        }
+    }
+
+    /// Returns the genesis options that this node proposes.
+    fn genesis_options(&self) -> ClusterOptions {
+        let store = &self.chain.store;
+        let agreed = store.settings().record().genesis.clone();
+        let mut options = agreed.unwrap_or_else(|| store.genesis().agreed_options());
+        options.development |= self.development;
+        options
+    }
+
+    /// Sets the time of a change's upgrade to that of the next block.
+    fn with_time(&self, mut change: SettingsChange, head: &Header) -> SettingsChange {
+        if let Some(upgrade) = &mut change.hardfork {
+            let now_ms = 1000 * clock::unix_seconds();
+            upgrade.time = self.chain.store.development().controls.timestamp(now_ms, head, 0);
+        }
+        change
+    }
+
+    /// Refuses an upgrade that introduces a base fee on a chain with free transactions, unless the operator has chosen.
+    async fn check_free_gas(&self, request: &SettingsChange) -> Result<(), String> {
+        let (settings, head) = (self.chain.store.settings(), self.chain.store.head());
+        let forks = request.hardfork.as_ref().map(|fork| fork.activations(settings.spec(), &head));
+        if forks.is_none_or(|forks| !forks.contains_key("londonBlock"))
+            || request.free_gas.is_some()
+            || settings.at(head.number + 1).gasless
+        {
+            return Ok(());
+        }
+        let chain = self.chain.clone();
+        match tokio::task::spawn_blocking(move || has_free_transactions(&chain)).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err("this chain has transactions with a gas price of 0, which London's base fee would refuse: add \
+                `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
+                .to_owned()),
+            Err(error) => Err(error.to_string()),
         }
     }
 
@@ -271,7 +390,15 @@ impl SettingsService {
 
     /// Proposes a settings entry and returns whether it was accepted.
     async fn propose(&self, content: SettingsContent) -> Result<bool, ProposeError> {
-        let after = self.chain.store.settings().record().index;
+        self.propose_after(self.chain.store.settings().record().index, content).await
+    }
+
+    /// Proposes an entry that takes effect only on the settings of log index `after`.
+    async fn propose_after(
+        &self,
+        after: u64,
+        content: SettingsContent,
+    ) -> Result<bool, ProposeError> {
         let entry = LogEntry::Settings(Box::new(SettingsEntry { after, content })).encode();
         let applied = self.peers.raft.propose(entry.into()).await?;
         Ok(applied.downcast().is_some_and(|result: EntryResult| result.is_accepted()))
@@ -295,6 +422,8 @@ impl SettingsService {
             min_priority_fee: options.min_priority_fee,
             fee_recipient: options.fee_recipient,
             code_size_limit: options.code_size_limit,
+            free_gas: options.gasless,
+            allowlists: Allowlists::default(),
             forks: settings.forks(),
             set: settings.set_at(next_block),
             waiting: settings.record().changes.iter().filter(waits).cloned().collect(),
@@ -317,6 +446,32 @@ impl SettingsService {
             (id, response.map(|(_, details)| details.capabilities))
         };
         futures::future::join_all(status.members.iter().map(|member| probe(member.id))).await
+    }
+}
+
+#[async_trait]
+impl AllowlistBackend for SettingsService {
+    async fn change_senders(&self, change: AllowlistChange) -> Result<(), AllowlistChangeError> {
+        let change = SettingsChange { senders: Some(change), ..SettingsChange::default() };
+        match self.change(&change).await {
+            Reply::Done(_) => Ok(()),
+            Reply::Allowlist { error, .. } => Err(AllowlistChangeError::Invalid(error)),
+            Reply::Refused(reason) => Err(AllowlistChangeError::Refused(reason)),
+            Reply::NotLeader => Err(AllowlistChangeError::NoLeader),
+        }
+    }
+}
+
+/// Explains to an operator why a change of the allowlist `list` was refused.
+pub(crate) fn allowlist_refusal(list: &str, error: AllowlistError) -> String {
+    match error {
+        AllowlistError::NotEnabled => format!(
+            "{error}: there is no list of {list}, so every account is allowed; create one with `--{list} ADDRESSES` or `--{list}-file FILE`"
+        ),
+        AllowlistError::Duplicate(account)
+        | AllowlistError::Existing(account)
+        | AllowlistError::Absent(account) => format!("{error}: {account} ({list})"),
+        AllowlistError::Empty | AllowlistError::TooLong { .. } => format!("{error} ({list})"),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
 };
 use blockraft_primitives::limits::{ENGINE_CALL_QUEUE_LEN_MAX, RPC_CONNECTION_COUNT_MAX};
 use blockraft_raft::Spawner;
-use blockraft_rpc::{EngineConfig, RpcConfig, RpcServer, RunningRpc};
+use blockraft_rpc::{AdminConfig, EngineConfig, RpcConfig, RpcServer, RunningRpc};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -53,6 +53,10 @@ pub(super) async fn start(
         ui: config.rpc.ui,
         signers: config.rpc.signers.clone(),
         test_key: config.rpc.test_key,
+        admin: config
+            .rpc
+            .admin_key
+            .map(|key| AdminConfig { key, allowlists: Arc::new(tasks.settings.clone()) }),
         script_host: config.rpc.script_host.clone(),
         activity: development.activity.clone(),
         holds_clients: config.development.is_some(),

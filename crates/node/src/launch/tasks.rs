@@ -73,6 +73,7 @@ pub(super) struct Tasks {
     /// Takes the commands of test methods; `None` unless this is a development chain.
     pub(super) development: Option<DevelopmentService>,
     pub(super) replayer: Arc<Replayer>,
+    pub(super) settings: SettingsService,
 }
 
 /// The inputs that all steps of a start share.
@@ -136,7 +137,7 @@ impl Tasks {
                 raft: peers.raft.clone(),
                 producer: producer.clone(),
                 executor,
-                settings,
+                settings: settings.clone(),
                 development: development.clone(),
                 introducer,
                 fitness,
@@ -156,6 +157,7 @@ impl Tasks {
             producer,
             scrub_failed,
             founded_apart,
+            settings,
             development: (mode == ChainMode::Development).then_some(development),
         })
     }
@@ -298,6 +300,7 @@ impl Launcher<'_> {
             chain: self.chain.clone(),
             peers: self.peers.clone(),
             monitor: self.monitor.clone(),
+            changing: Arc::default(),
             development: self.mode == ChainMode::Development && self.config.development.is_some(),
         };
         self.chain.report_settings();

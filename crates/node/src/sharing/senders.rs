@@ -102,7 +102,8 @@ impl Recovery {
             }
             return (self.work(move || decode_here(&raw, &rules)).await, self.node_id);
         };
-        let parsed = self.work(move || parse_all(&raw, &rules)).await;
+        let parse_rules = rules.clone();
+        let parsed = self.work(move || parse_all(&raw, &parse_rules)).await;
         drop(permit);
         let wanted: Vec<SignedHash> = signed_hashes(&parsed).collect();
         let senders = self.peers.recover(peer, wanted).await;

@@ -195,7 +195,7 @@ fn what_nobody_can_pay_is_refused_in_the_words_for_it() {
     rules.submission.fee_cap = None;
     let unpaid = text(&WIDE, &rules);
     assert!(unpaid.starts_with("insufficient funds for gas * price + value: tx cost "), "{unpaid}");
-    let elsewhere = AdmissionRules { chain_id: 7, ..rules };
+    let elsewhere = AdmissionRules { chain_id: 7, ..rules.clone() };
     let expected = "invalid sender: invalid chain id for signer: have 1 want 7";
     assert_eq!(text(&WIDE, &elsewhere), expected);
     let UnpayableTransaction { hash, sender, .. } =

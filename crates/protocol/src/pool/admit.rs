@@ -2,6 +2,7 @@
 
 use super::{
     Departure, Pool,
+    allowlists::check_allowlists,
     nonces::{authorized_nonces, nonce_after},
     sender::{Sender, cost_of},
 };
@@ -199,6 +200,7 @@ impl Pool {
         if self.by_hash.contains_key(tx.tx_hash()) {
             return Err(PoolError::AlreadyKnown);
         }
+        check_allowlists(tx, &rules.allowlists)?;
         check_block_gas(tx, rules)?;
         check_priority_fee(tx, rules)?;
         if tx.nonce() < account.nonce {

@@ -26,6 +26,8 @@ pub enum Departure {
     Dropped(DropReason),
     /// A client of a development chain removed it, or its block was unwound and it was not readmitted.
     Removed,
+    /// An allowlist stopped allowing it.
+    NotAuthorized,
 }
 
 /// The latest departures, by transaction hash.

@@ -47,7 +47,7 @@ impl Pool {
         changes
     }
 
-    fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
+    pub(super) fn live_transactions(&self) -> impl Iterator<Item = (AdmissionId, &Transaction)> {
         let live = self.records.values().filter(|held| held.record.replaced_at.is_none());
         live.map(|held| (held.record.id, &held.record.transaction))
     }

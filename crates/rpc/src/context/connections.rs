@@ -69,6 +69,8 @@ pub(crate) struct Connection {
     pub(crate) has_unread_body: AtomicBool,
     /// Whether the last request had the test key. That of a WebSocket is its handshake.
     pub(crate) has_key: AtomicBool,
+    /// Whether the last request, or the handshake of a WebSocket, had the admin key.
+    pub(crate) has_admin_key: AtomicBool,
     /// The pending upgrade, after a WebSocket handshake.
     pub(crate) upgrade: Mutex<Option<OnUpgrade>>,
 }
@@ -127,6 +129,7 @@ impl Connections {
             has_subscriptions: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
             has_key: AtomicBool::new(false),
+            has_admin_key: AtomicBool::new(false),
             upgrade: Mutex::default(),
         });
         open.by_id.insert(id, connection.clone());

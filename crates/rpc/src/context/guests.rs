@@ -6,7 +6,7 @@ use http::header::AUTHORIZATION;
 use std::{fmt, str::FromStr};
 
 /// Characters of the shortest key.
-const KEY_LEN_MIN: usize = 8;
+pub(super) const KEY_LEN_MIN: usize = 8;
 
 tokio::task_local! {
     static GUEST: ();
@@ -31,6 +31,23 @@ impl FromStr for TestKey {
     }
 }
 
+impl TestKey {
+    /// Returns whether a request has the key: as its bearer token, or as the end of its path, because wallets cannot set headers.
+    pub(super) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
+        let authorization =
+            request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let token = authorization
+            .and_then(|value| value.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        let path = request.uri().path().trim_end_matches('/').rsplit('/').next();
+        token
+            .map(|(_, token)| token.trim())
+            .into_iter()
+            .chain(path)
+            .any(|given| keccak256(given) == self.0)
+    }
+}
+
 impl fmt::Debug for TestKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TestKey")
@@ -49,19 +66,9 @@ impl Guests {
         Self { key, budget: Budget::default() }
     }
 
-    /// Returns whether a request has the key: as its bearer token, or as the end of its path, because wallets cannot set headers.
+    /// Returns whether a request has the test key.
     pub(crate) fn has_key<B>(&self, request: &http::Request<B>) -> bool {
-        let authorization =
-            request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let token = authorization
-            .and_then(|value| value.split_once(' '))
-            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let path = request.uri().path().trim_end_matches('/').rsplit('/').next();
-        token
-            .map(|(_, token)| token.trim())
-            .into_iter()
-            .chain(path)
-            .any(|given| keccak256(given) == self.key.0)
+        self.key.is_in(request)
     }
 
     /// Runs a guest's calls, which must not leave this task.

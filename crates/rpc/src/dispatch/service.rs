@@ -5,9 +5,9 @@ use super::{
     batches::{method, run_entry},
 };
 use crate::{
-    context::{api::Api, guests::is_guest},
-    error::{RpcError, RpcResult},
-    methods::{eth::submit::SEND_RAW, module::Responder, params},
+    context::{admin_key::is_admin, api::Api, guests::is_guest},
+    error::{RpcError, RpcResult, UNAUTHORIZED},
+    methods::{eth::submit::SEND_RAW, module::Responder, params, perm},
 };
 use alloy_primitives::Bytes;
 use blockraft_api::SubmitError;
@@ -96,8 +96,13 @@ impl RpcServiceT for MethodService {
             true => self.response_bytes_max.max(RPC_BLOCK_RESPONSE_BYTES_MAX),
             false => self.response_bytes_max,
         };
+        let needs_admin_key = method.starts_with(perm::PREFIX);
         match self.methods.method(&method) {
-            Some(_) if is_guest() && !self.public.contains(&*method) => {
+            Some(_) if needs_admin_key && !is_admin() => {
+                let error = RpcError::new(UNAUTHORIZED, "Unauthorized");
+                Either::Left(ready(MethodResponse::error(id, error)))
+            }
+            Some(_) if is_guest() && !needs_admin_key && !self.public.contains(&*method) => {
                 let text = format!(
                     "{method} needs this node's test key: at the end of the URL, or as `Authorization: Bearer KEY`"
                 );

@@ -14,6 +14,7 @@ pub(crate) mod module;
 pub(crate) mod net;
 pub(crate) mod ots;
 pub(crate) mod params;
+pub(crate) mod perm;
 pub(crate) mod pubsub;
 pub(crate) mod testing;
 pub(crate) mod trace;
@@ -29,7 +30,7 @@ use std::sync::Arc;
 /// The test methods that need no key, because wallets and indexers use them to find the fork block.
 const PUBLIC_TEST_METHODS: [&str; 3] = ["anvil_nodeInfo", "anvil_metadata", "hardhat_metadata"];
 
-/// Returns every method but those of the Engine API.
+/// Returns every method but those of the Engine API and of `perm_`, which have their own keys.
 pub(crate) fn register(api: Arc<Api>, filters: &Arc<Filters>) -> Module {
     let is_for_development = api.development.is_some();
     let has_keys = !api.wallet.addresses().is_empty() || is_for_development;

@@ -17,7 +17,7 @@ pub use tls::{Certificate, CertificateError, CertificateSource};
 
 use crate::{
     config::{RpcConfig, Timeouts},
-    context::{api::Api, connections::Connections, guests::Guests},
+    context::{admin_key::AdminKey, api::Api, connections::Connections, guests::Guests},
     dispatch::{Dispatcher, MemberCalls},
     methods::{
         self,
@@ -95,6 +95,9 @@ impl RpcServer {
         let (filters, probes) = (Arc::new(Filters::default()), Arc::new(Probes::default()));
         let mut module = methods::register(api.clone(), &filters);
         let recorders = anvil::install(&mut module);
+        if let Some(admin) = &config.admin {
+            methods::perm::register(&mut module, &admin.allowlists);
+        }
         let public = PortServer::start(PortConfig {
             listen: config.listen,
             filter: HttpFilter {
@@ -108,6 +111,7 @@ impl RpcServer {
             cors: Some(cors),
             auth: None,
             guests: config.test_key.map(Guests::new),
+            admin_key: config.admin.map(|admin| admin.key),
             blobs: recorders.as_ref().map(|(blobs, _)| blobs.clone()),
             tls,
             module: module.served(),
@@ -142,6 +146,7 @@ impl RpcServer {
             cors: None,
             auth: Some(TokenCheck { secret: config.secret, clock: config.clock }),
             guests: None,
+            admin_key: None,
             blobs: None,
             tls: None,
             module,
@@ -163,6 +168,7 @@ struct PortConfig {
     cors: Option<CorsLayer>,
     auth: Option<TokenCheck>,
     guests: Option<Guests>,
+    admin_key: Option<AdminKey>,
     blobs: Option<Arc<Blobs>>,
     tls: Option<Arc<Tls>>,
     module: Module,
@@ -208,6 +214,7 @@ impl PortServer {
             filter: config.filter,
             auth: config.auth,
             guests: config.guests,
+            admin_key: config.admin_key,
             blobs: config.blobs,
             tls: config.tls,
             dispatcher,

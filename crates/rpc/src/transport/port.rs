@@ -12,6 +12,7 @@ use super::{
 use crate::{
     config::Timeouts,
     context::{
+        admin_key::{AdminKey, run_as_admin},
         connections::{Connection, ConnectionPermit, Connections, LONG_BYTES},
         guests::Guests,
         session::Message,
@@ -61,6 +62,7 @@ pub(crate) struct Port {
     pub(super) auth: Option<TokenCheck>,
     /// `None` without a test key: every client may call every method.
     pub(super) guests: Option<Guests>,
+    pub(super) admin_key: Option<AdminKey>,
     /// The source of the beacon paths, which only `blockraft anvil` serves.
     pub(super) blobs: Option<Arc<Blobs>>,
     pub(super) tls: Option<Arc<Tls>>,
@@ -131,9 +133,12 @@ impl Port {
         message: Option<&Arc<Message>>,
     ) -> Option<String> {
         let response = || self.dispatcher.respond(text, Some(connection), message);
-        match self.guests.as_ref().filter(|_| !connection.has_key.load(Relaxed)) {
-            Some(guests) => Box::pin(guests.run(response())).await,
-            None => response().await,
+        let guests = self.guests.as_ref().filter(|_| !connection.has_key.load(Relaxed));
+        match (guests, connection.has_admin_key.load(Relaxed)) {
+            (Some(guests), true) => Box::pin(run_as_admin(guests.run(response()))).await,
+            (Some(guests), false) => Box::pin(guests.run(response())).await,
+            (None, true) => Box::pin(run_as_admin(response())).await,
+            (None, false) => response().await,
         }
     }
 
@@ -251,6 +256,9 @@ async fn answer_calls(
     let request_bytes_max = port.request_bytes_max;
     if let Some(guests) = &port.guests {
         connection.has_key.store(guests.has_key(&request), Relaxed);
+    }
+    if let Some(key) = &port.admin_key {
+        connection.has_admin_key.store(key.is_in(&request), Relaxed);
     }
     let freshness = match Freshness::from_headers(request.headers()) {
         Ok(freshness) => freshness,

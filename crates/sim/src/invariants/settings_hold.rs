@@ -17,7 +17,7 @@ impl Invariant for SettingsHold {
     }
 
     fn check(&mut self, fact: &Fact<'_>) -> Result<(), String> {
-        let Fact::Settings { index, settings, block } = fact else { return Ok(()) };
+        let Fact::Settings { index, settings, block, .. } = fact else { return Ok(()) };
         let record = settings.record();
         let first = self.records.entry(*index).or_insert_with(|| record.clone());
         if first != record {

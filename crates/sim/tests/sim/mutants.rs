@@ -18,6 +18,7 @@ fn every_planted_bug_is_found() {
         (Mutant::FitnessIgnored, &["time_holds"]),
         (Mutant::HeadersUnchecked, &["only_valid_blocks"]),
         (Mutant::EvictionNotStored, &["pools_equal"]),
+        (Mutant::DeniedStayPooled, &["allowlists_hold"]),
     ];
     eprintln!("| mutant | first seed | invariant |\n|---|---|---|");
     for (mutant, expected) in rows {

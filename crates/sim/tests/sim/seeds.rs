@@ -31,7 +31,7 @@ fn every_invariant_holds_for_every_seed() {
     let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(FIXED_COUNT);
     let (mut blocks, mut pipelined, mut transactions, mut terms) = (0, 0, 0, 0);
     let (mut wipes, mut wrong_clocks, mut unwound, mut repeated) = (0, 0, 0, 0);
-    let (mut evicted, mut refused) = (0, 0);
+    let (mut evicted, mut refused, mut denied) = (0, 0, 0);
     let mut first_failure = None;
     for seed in first..first + count {
         let outcome = run(seed, &Options::default());
@@ -46,6 +46,7 @@ fn every_invariant_holds_for_every_seed() {
         unwound += outcome.summary.unwound;
         repeated += outcome.summary.repeated;
         evicted += outcome.summary.evicted as u64;
+        denied += outcome.summary.denied as u64;
         refused += outcome.summary.refused as u64;
         wipes += outcome.summary.wipes;
         wrong_clocks += outcome.summary.wrong_clocks;
@@ -53,7 +54,7 @@ fn every_invariant_holds_for_every_seed() {
     eprintln!(
         "{count} seeds: {blocks} blocks, {pipelined} begun on one that was not applied, \
          {transactions} transactions, {terms} terms, {wipes} disks lost, {wrong_clocks} clocks wrong, \
-         {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted"
+         {unwound} blocks unwound, {repeated} repeated, {refused} refused, {evicted} transactions evicted, {denied} denied"
     );
     if let Some((seed, outcome)) = first_failure {
         check(seed, &outcome);
@@ -61,7 +62,7 @@ fn every_invariant_holds_for_every_seed() {
     // Check that the runs actually exercised the faults.
     assert!(pipelined > count && wipes > count / 4 && wrong_clocks > count / 8);
     assert!(unwound > count / 2 && repeated as u64 > count / 10);
-    assert!(evicted > count && refused > count / 4);
+    assert!(evicted > count && refused > count / 4 && denied > count / 2);
     assert!(blocks > 10 * count && transactions as u64 > 50 * count && terms > 3 * count);
 }
 

@@ -1,0 +1,213 @@
+//! The flags and files that give the allowlists of senders and deployers.
+
+use alloy_primitives::Address;
+use anyhow::{Context, anyhow, bail};
+use blockraft_primitives::{Allowlist, AllowlistChange, Allowlists, decode_text};
+use clap::Args;
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+/// The size of the largest file that is read, in bytes. It has room for a full list in UTF-16 with comments.
+const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// The key of the list in Besu's `permissions_config.toml`, and its name in earlier versions.
+const BESU_KEYS: [&str; 2] = ["accounts-allowlist", "accounts-whitelist"];
+
+/// Whole lists.
+#[derive(Debug, Args)]
+pub(crate) struct AllowlistArgs {
+    /// The only accounts that may send transactions, comma separated; or `any`, or `none`.
+    #[arg(long, value_name = "ADDRESSES", value_parser = parse_list)]
+    senders: Option<ListArg>,
+    /// A file with the senders: an address a line, or Besu's `permissions_config.toml`.
+    #[arg(long, value_name = "FILE", conflicts_with = "senders")]
+    senders_file: Option<PathBuf>,
+    /// The only accounts that may deploy contracts, comma separated; or `any`, or `none`.
+    #[arg(long, value_name = "ADDRESSES", value_parser = parse_list)]
+    deployers: Option<ListArg>,
+    /// A file with the deployers, in a format of --senders-file.
+    #[arg(long, value_name = "FILE", conflicts_with = "deployers")]
+    deployers_file: Option<PathBuf>,
+}
+
+/// Whole lists, or additions and removals.
+#[derive(Debug, Args)]
+pub(crate) struct AllowlistChangeArgs {
+    #[command(flatten)]
+    lists: AllowlistArgs,
+    /// Add accounts to the list of senders.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(conflicts_with_all = ["senders", "senders_file"])]
+    allow_sender: Vec<Address>,
+    /// Remove accounts from the list of senders, and their transactions from the pool.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(conflicts_with_all = ["senders", "senders_file"])]
+    deny_sender: Vec<Address>,
+    /// Add accounts to the list of deployers.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
+    allow_deployer: Vec<Address>,
+    /// Remove accounts from the list of deployers, and their deployments from the pool.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse_address)]
+    #[arg(conflicts_with_all = ["deployers", "deployers_file"])]
+    deny_deployer: Vec<Address>,
+}
+
+/// The value of `--senders` or `--deployers`. `None` allows every account.
+#[derive(Clone, Debug)]
+struct ListArg(Option<Allowlist>);
+
+impl AllowlistArgs {
+    /// Returns the lists of a new chain.
+    pub(crate) fn lists(&self) -> anyhow::Result<Allowlists> {
+        let [senders, deployers] = self.given()?.map(|list| list.and_then(|list| list.0));
+        Ok(Allowlists { senders, deployers })
+    }
+
+    /// Returns the senders and the deployers, each if a flag gives them.
+    fn given(&self) -> anyhow::Result<[Option<ListArg>; 2]> {
+        let given = |list: &Option<ListArg>, file: &Option<PathBuf>| match file {
+            Some(path) => read_file(path).map(|list| Some(ListArg(Some(list)))),
+            None => Ok(list.clone()),
+        };
+        Ok([
+            given(&self.senders, &self.senders_file)?,
+            given(&self.deployers, &self.deployers_file)?,
+        ])
+    }
+}
+
+impl AllowlistChangeArgs {
+    /// Returns the changes of the senders and of the deployers.
+    pub(crate) fn changes(&self) -> anyhow::Result<[Option<AllowlistChange>; 2]> {
+        let change = |list: Option<ListArg>, add: &[Address], remove: &[Address]| match list {
+            Some(ListArg(list)) => {
+                Some(list.map_or(AllowlistChange::Any, AllowlistChange::Replace))
+            }
+            None if add.is_empty() && remove.is_empty() => None,
+            None => Some(AllowlistChange::Edit { add: add.to_vec(), remove: remove.to_vec() }),
+        };
+        let [senders, deployers] = self.lists.given()?;
+        Ok([
+            change(senders, &self.allow_sender, &self.deny_sender),
+            change(deployers, &self.allow_deployer, &self.deny_deployer),
+        ])
+    }
+}
+
+fn parse_list(text: &str) -> Result<ListArg, String> {
+    let accounts: Vec<Address> = match text.trim().to_ascii_lowercase().as_str() {
+        "any" => return Ok(ListArg(None)),
+        "none" => Vec::new(),
+        _ => words(text).map(parse_address).collect::<Result<_, _>>()?,
+    };
+    Allowlist::new(accounts).map(|list| ListArg(Some(list))).map_err(|error| error.to_string())
+}
+
+fn parse_address(text: &str) -> Result<Address, String> {
+    let digits = text.trim().to_ascii_lowercase();
+    digits.parse().map_err(|_| {
+        // A private key that was pasted by mistake must not be printed in full.
+        let shown = text.escape_debug().to_string();
+        let more = if shown.chars().count() > 44 { "..." } else { "" };
+        format!("`{shown:.44}{more}` is not an address, which has 40 hexadecimal digits")
+    })
+}
+
+/// Splits a line into addresses. Quotes and brackets are skipped, so that a JSON array or a column of a spreadsheet is read, too.
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |c: char| c.is_whitespace() || ",;\"'[]\u{feff}".contains(c);
+    line.split(is_separator).filter(|word| !word.is_empty())
+}
+
+fn read_file(path: &Path) -> anyhow::Result<Allowlist> {
+    let read = || -> anyhow::Result<Allowlist> {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        parse_file(&bytes)
+    };
+    read().with_context(|| format!("cannot read the allowlist {}", path.display()))
+}
+
+fn parse_file(bytes: &[u8]) -> anyhow::Result<Allowlist> {
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        bail!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+    }
+    if let [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', 3, 4, ..] = bytes {
+        bail!("the file is compressed, or a spreadsheet: save it as plain text");
+    }
+    let text = decode_text(bytes)?;
+    let lines = || text.lines().map(|line| line.split('#').next().unwrap_or_default());
+    if lines().any(|line| line.contains('=')) {
+        return Ok(Allowlist::new(parse_besu(&text)?)?);
+    }
+    let mut accounts = Vec::new();
+    for (number, line) in (1..).zip(lines()) {
+        for word in words(line) {
+            accounts.push(parse_address(word).map_err(|error| anyhow!("line {number}: {error}"))?);
+        }
+    }
+    Ok(Allowlist::new(accounts)?)
+}
+
+/// Reads the accounts of Besu's permissions file. Its other keys, such as `nodes-allowlist`, are ignored.
+fn parse_besu(text: &str) -> anyhow::Result<Vec<Address>> {
+    let table = text.parse::<toml::Table>().map_err(|error| {
+        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+        anyhow!("line {} is not TOML: {}", 1 + before.matches('\n').count(), error.message())
+    })?;
+    let find = |name: &&str| table.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+    let (key, list) = BESU_KEYS.iter().find_map(find).context("it has no `accounts-allowlist`")?;
+    let parse = |item: &toml::Value| match item.as_str() {
+        Some(text) => parse_address(text).map_err(|error| anyhow!("`{key}`: {error}")),
+        None => Err(anyhow!("`{key}` has an item that is not an address in quotes")),
+    };
+    list.as_array().with_context(|| format!("`{key}` is not an array"))?.iter().map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: &str = "0xfe3b557e8fb62b89f4916b721be55ceb828dbd73";
+    const B: &str = "0x627306090abaB3A6e1400e9345bC60c78a8BEf57";
+
+    #[test]
+    fn files_are_read_as_people_save_them() {
+        let expected = Allowlist::new([A, B].map(|text| text.parse().unwrap())).unwrap();
+        for text in [
+            format!("{A}\n{B}"),
+            format!(
+                "\u{feff}# team = ours\r\n  {} # Ann\r\n\r\n{}\r\n{A}\r\n",
+                &A[2..],
+                B.to_uppercase()
+            ),
+            format!("[\n  \"{A}\",\n  \"{B}\"\n]\n"),
+            format!(
+                "nodes-allowlist=[\"enode://ab@h:1\"]\naccounts-allowlist=[\n\"{A}\", # Ann\n\"{B}\",\n]"
+            ),
+            format!("accounts-whitelist = ['{A}', '{B}']"),
+        ] {
+            assert_eq!(parse_file(text.as_bytes()).unwrap(), expected, "{text}");
+            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert_eq!(parse_file(&utf16).unwrap(), expected, "{text}");
+        }
+        assert!(parse_file(b"accounts-allowlist=[]").unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_refusal_names_the_cause() {
+        for (bytes, cause) in [
+            (format!("{A}\n0x1234\n").into_bytes(), "line 2: `0x1234` is not an address"),
+            (b"nodes-allowlist=[]".to_vec(), "it has no `accounts-allowlist`"),
+            (b"accounts-allowlist=[\"Ann\"]".to_vec(), "`Ann` is not an address"),
+            (b"\naccounts-allowlist=[Ann]".to_vec(), "line 2 is not TOML"),
+            (vec![0x1f, 0x8b, 8, 0], "compressed"),
+        ] {
+            let error = parse_file(&bytes).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The key that the `perm_` methods require.
+
+use super::guests::{KEY_LEN_MIN, TestKey};
+use std::str::FromStr;
+
+tokio::task_local! {
+    static ADMIN: ();
+}
+
+/// The secret that the `perm_` methods require. It has the form of a [`TestKey`], and clients send it in the same way.
+#[derive(Clone, Copy, Debug)]
+pub struct AdminKey(TestKey);
+
+impl FromStr for AdminKey {
+    type Err = String;
+
+    fn from_str(key: &str) -> Result<Self, String> {
+        let invalid =
+            |_| format!("an admin key has {KEY_LEN_MIN} or more letters, digits, `-` and `_`");
+        key.parse().map(Self).map_err(invalid)
+    }
+}
+
+impl AdminKey {
+    /// Returns whether a request has the key.
+    pub(crate) fn is_in<B>(&self, request: &http::Request<B>) -> bool {
+        self.0.is_in(request)
+    }
+}
+
+/// Runs the calls of a client that has sent the admin key. They must not leave this task.
+pub(crate) fn run_as_admin<F: Future>(calls: F) -> impl Future<Output = F::Output> {
+    ADMIN.scope((), calls)
+}
+
+/// Returns whether the client of the running call has sent the admin key.
+pub(crate) fn is_admin() -> bool {
+    ADMIN.try_with(|()| ()).is_ok()
+}
