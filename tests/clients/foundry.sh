@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # cast and forge against a cluster: every write goes to one node and is read back from the others.
+# Arguments: the program, and the data directory of a node.
 # Environment: RPC_URLS (space separated), CHAIN_ID, PRIVATE_KEY; cast, forge and solc beside this file.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -144,5 +145,14 @@ token="$(python3 -c 'import json,sys; print([t["contractAddress"] for t in json.
 for url in "${urls[@]}"; do
     equal "token symbol on $url" "$(cast call "$token" 'symbol()(string)' --rpc-url "$url")" '"SCR"'
 done
+
+echo "foundry: an account that is not in the list of deployers"
+"$1" settings set --deployers none --datadir "$2" >/dev/null
+refused "forge create" "contract deployment not allowed" \
+    forge create --rpc-url "$middle" "${key[@]}" --broadcast src/Counter.sol:Counter --constructor-args 5
+refused "CREATE2" "contract deployment not allowed" \
+    cast send 0x4e59b44847b379578588920cA78FbF26c0B4956C "0x$(printf '%066d' 0)" "${key[@]}" --rpc-url "$last"
+everywhere "$(cast send "$stranger" --value 1 "${key[@]}" --rpc-url "$first" --json | field transactionHash)" true
+"$1" settings set --deployers any --datadir "$2" >/dev/null
 
 echo "foundry: $checks checks passed"

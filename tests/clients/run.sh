@@ -183,7 +183,7 @@ if wants foundry || wants viem || wants ethers || wants web3py || wants examples
     CHAIN_ID="$(told devnet "int(it['chainId'])")"
     export RPC_URLS CHAIN_ID
     echo "clients: a devnet of three nodes is ready: $RPC_URLS"
-    run_step foundry 0 ./foundry.sh
+    run_step foundry 0 ./foundry.sh "$binary" "$work/devnet/node-1"
     run_step viem 1 node viem.mjs
     run_step ethers 2 node ethers.mjs
     run_step web3py 3 "$python" web3py/scenario.py

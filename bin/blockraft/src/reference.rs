@@ -18,7 +18,12 @@ fn reference_pages_are_current() {
     let pages = [
         ("commands.md", commands()),
         ("config.md", config(&read("etc/package/node.toml"))),
-        ("rpc.md", methods(&read("rpc-spec/openrpc.json"), &read("rpc-spec/engine.json"))),
+        (
+            "rpc.md",
+            methods(
+                ["openrpc", "perm", "engine"].map(|name| read(&format!("rpc-spec/{name}.json"))),
+            ),
+        ),
         ("test-methods.md", test_methods::page(&read("rpc-spec/test-methods.toml"))),
         ("metrics.md", metrics(&read("crates/node/src/observe/telemetry.rs"))),
         ("limits.md", numbers(&read("crates/primitives/src/limits.rs"))),
@@ -150,13 +155,13 @@ fn config(example: &str) -> String {
     text
 }
 
-fn methods(public: &str, engine: &str) -> String {
+fn methods(documents: [String; 3]) -> String {
     let introduction = "HTTP and WebSocket on one port. Every member answers every method; writes go on to the leader. Parameters in brackets may be\n\
-        left out. Schemas of parameters and results are in [openrpc.json](../../rpc-spec/openrpc.json) and\n\
+        left out. Schemas of parameters and results are in [openrpc.json](../../rpc-spec/openrpc.json), [perm.json](../../rpc-spec/perm.json) and\n\
         [engine.json](../../rpc-spec/engine.json). Subscriptions (`eth_subscribe`) need a WebSocket.";
     let mut text = page("JSON-RPC", "`rpc-spec/`", introduction);
     let mut namespace = String::new();
-    for document in [public, engine] {
+    for document in &documents {
         let document: Value = serde_json::from_str(document).unwrap();
         for method in document["methods"].as_array().unwrap() {
             let name = method["name"].as_str().unwrap();

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking, in its helpers too")]
 
+mod allowlists;
 mod genesis;
 mod genesis_files;
 mod log_bytes;

@@ -1,6 +1,7 @@
 //! A cluster of real processes: killed, restarted, fed with rubbish, and checked.
 #![expect(clippy::disallowed_methods, reason = "tests of real processes read clocks")]
 
+mod allowlists;
 mod anvil;
 mod bad_input;
 mod containers;
@@ -11,6 +12,7 @@ pub(crate) mod distributed;
 mod engine_api;
 mod failover;
 mod full_disk;
+mod hardfork;
 pub(crate) mod harness;
 mod health;
 mod lifecycle;

@@ -1,0 +1,93 @@
+//! Allowlists in genesis files and in the replicated settings.
+
+use alloy_consensus::Header;
+use alloy_primitives::{Address, U256};
+use blockraft_primitives::{
+    Allowlist, AllowlistChange, AllowlistError, Allowlists, ClusterGenesis, GenesisError,
+    KeyEffect, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsRecord,
+    limits::ALLOWLIST_ADDRESS_COUNT_MAX,
+};
+use serde_json::{Value, json};
+
+const A: Address = Address::repeat_byte(0xaa);
+const B: Address = Address::repeat_byte(0xbb);
+const C: Address = Address::repeat_byte(0xcc);
+
+fn genesis(keys: Value) -> Result<ClusterGenesis, GenesisError> {
+    let mut file: Value =
+        serde_json::from_str(include_str!("../../../../genesis/dev.json")).unwrap();
+    file["config"].as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+    ClusterGenesis::from_file(file.to_string().as_bytes())
+}
+
+fn list(accounts: &[Address]) -> Allowlist {
+    Allowlist::new(accounts.iter().copied()).unwrap()
+}
+
+fn apply(settings: &Settings, content: SettingsContent) -> Settings {
+    let after = settings.record().index;
+    settings.apply(&SettingsEntry { after, content }, after + 1, &Header::default()).unwrap()
+}
+
+#[test]
+fn genesis_keys_are_obeyed_or_named() {
+    let refused = vec![KeyEffect::Refused];
+    for (keys, deployers, effects) in [
+        (json!({ "blockraft": { "Deployers": [A, A] } }), Some(list(&[A])), vec![]),
+        (json!({ "blockraft": { "deployers": [] } }), Some(list(&[])), vec![]),
+        (
+            json!({ "evolve": { "deployAllowlist": [A], "deployAllowlistActivationHeight": 0 } }),
+            Some(list(&[A])),
+            vec![],
+        ),
+        (json!({ "evolve": { "deployAllowlist": [] } }), None, vec![]),
+        (json!({ "evolve": { "mintAdmin": A } }), None, refused.clone()),
+        (json!({ "txAllowListConfig": { "blockTimestamp": 0 } }), None, refused.clone()),
+        (json!({ "contractDeployerAllowListConfig": {} }), None, refused.clone()),
+    ] {
+        let read = genesis(keys.clone()).unwrap();
+        let found: Vec<_> = read.review(0).iter().map(|finding| finding.effect).collect();
+        assert_eq!((&read.options.deployers, found), (&deployers, effects), "{keys}");
+        let mut stored = Vec::new();
+        read.write_json(&mut stored).unwrap();
+        let stored = ClusterGenesis::from_stored_json(stored.as_slice()).unwrap();
+        assert_eq!(stored.options.deployers, deployers, "{keys}");
+    }
+    let error = genesis(json!({ "blockraft": { "senders": ["0x12"] } })).unwrap_err().to_string();
+    assert!(error.contains("`0x12` in an allowlist is not an address"), "{error}");
+}
+
+#[test]
+fn the_log_has_differences_and_the_record_has_each_list_once() {
+    let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
+    let own = Settings::new(&genesis, SettingsRecord::default()).unwrap();
+    assert!(own.record().allowlists.is_open());
+    assert_eq!(own.effective_allowlists().senders, Some(list(&[A, B])));
+
+    let agreed = apply(&own, SettingsContent::Genesis(genesis.agreed_options()));
+    let senders = Some(AllowlistChange::Replace(list(&[B, C])));
+    let request = SettingsChange { senders, ..Default::default() };
+    let change = agreed.prepare(&request, &Header::default()).unwrap();
+    assert_eq!(json!(change), json!({ "senders": { "edit": { "add": [C], "remove": [A] } } }));
+
+    let changed = apply(&agreed, SettingsContent::Change(change));
+    // A development node logs its genesis options a second time.
+    let changed = apply(&changed, SettingsContent::Genesis(genesis.agreed_options()));
+    let stored = json!(changed.record());
+    assert_eq!(stored["allowlists"], json!({ "senders": [B, C] }));
+    assert_eq!((&stored["changes"], &stored["genesis"]["senders"]), (&json!([]), &Value::Null));
+    let reopened = Settings::new(&genesis, serde_json::from_value(stored).unwrap()).unwrap();
+    let expected = Allowlists { senders: Some(list(&[B, C])), deployers: None };
+    assert_eq!(reopened.effective_allowlists(), expected);
+}
+
+#[test]
+fn a_list_has_a_limit() {
+    let accounts = |count| (0..count).map(|n: usize| Address::from_word(U256::from(n).into()));
+    let too_long = AllowlistError::TooLong { got: ALLOWLIST_ADDRESS_COUNT_MAX + 1 };
+    assert_eq!(Allowlist::new(accounts(ALLOWLIST_ADDRESS_COUNT_MAX + 1)), Err(too_long));
+    let full = Allowlist::new(accounts(ALLOWLIST_ADDRESS_COUNT_MAX)).unwrap();
+    let edit = |remove| AllowlistChange::Edit { add: vec![A], remove }.resolve(Some(&full));
+    assert_eq!(edit(vec![]), Err(too_long));
+    assert!(edit(vec![Address::ZERO]).is_ok());
+}
