@@ -58,6 +58,17 @@ impl ClusterGenesis {
     }
 }
 
+/// Formats a value. A long array, such as an allowlist, is summarized.
+fn describe(value: &Value) -> String {
+    const SHOWN_COUNT_MAX: usize = 8;
+    match value {
+        Value::Array(items) if items.len() > SHOWN_COUNT_MAX => {
+            format!("[{}, and {} more]", items[0], items.len() - 1)
+        }
+        value => value.to_string(),
+    }
+}
+
 fn compare(path: &str, first: Option<&Value>, second: Option<&Value>, out: &mut Vec<Difference>) {
     if first == second {
         return;
@@ -74,8 +85,8 @@ fn compare(path: &str, first: Option<&Value>, second: Option<&Value>, out: &mut 
         }
         _ => out.push(Difference {
             key: path.to_owned(),
-            first: first.map(Value::to_string),
-            second: second.map(Value::to_string),
+            first: first.map(describe),
+            second: second.map(describe),
         }),
     }
 }

@@ -80,7 +80,7 @@ fn deployment(key: &PrivateKeySigner, nonce: u64, to: TxKind) -> (B256, String) 
 /// Returns the index of the last entry that a member has applied.
 async fn applied_index(client: &HttpClient) -> u64 {
     let status = call(client, "blockraft_status", vec![]).await.unwrap();
-    super::harness::quantity(&status["appliedIndex"])
+    status["appliedIndex"].as_u64().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
