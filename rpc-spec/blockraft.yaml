@@ -63,6 +63,13 @@ methods:
     summary: This node's view of the cluster, its last block and its pool.
     params: []
     result: {name: Status, schema: {$ref: '#/components/schemas/NodeStatus'}}
+  - name: blockraft_settings
+    summary: The replicated settings, which a node that follows this chain adopts.
+    description: >-
+      `genesis` has the options that the members agreed on, and `changes` the later changes, each with its first block. `source` is
+      present on a chain that follows another one or has taken it over. Allowlists are omitted.
+    params: []
+    result: {name: Settings, schema: {type: object, required: [index, changes]}}
   - name: blockraft_evidence
     summary: Members that gave different answers to one unit of work while this node led; the latest last.
     description: >-
@@ -655,6 +662,20 @@ schemas:
             matched: {type: [integer, 'null']}
             answers: {type: [boolean, 'null']}
       fault: {type: string}
+      follow:
+        type: object
+        required: [host, upstreamUp, startingBlock, highestBlock, lagBlocks, lagMs]
+        additionalProperties: false
+        properties:
+          host: {type: [string, 'null']}
+          upstreamUp: {type: boolean}
+          startingBlock: {type: integer}
+          highestBlock: {type: integer}
+          lagBlocks: {type: integer}
+          lagMs: {type: integer}
+          fault: {type: string}
+          invalidBlock: {$ref: '#/components/schemas/hash32'}
+          error: {type: string}
       transfers:
         type: array
         items:

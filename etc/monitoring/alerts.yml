@@ -54,6 +54,15 @@ groups:
           summary: "{{ $labels.instance }} lacks {{ $value }} blocks of its leader's."
           action: Its processor or disk is slower than the others', or its network is.
 
+      - alert: BlockraftUpstreamDown
+        # Members stay ready without an upstream, so no other alert fires.
+        expr: max by (job) (blockraft_follow_upstream_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No URL of the followed chain answers. Reads are stale, and transactions fail.
+          action: Ask `blockraft status` for the error. docs/operate/follow.md
+
       - alert: BlockraftDiskFilling
         expr: predict_linear(blockraft_storage_free_bytes[6h], 24 * 3600) < 0
         for: 1h

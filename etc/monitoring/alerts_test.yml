@@ -168,3 +168,17 @@ tests:
             exp_annotations:
               summary: "Other members refuse the certificate of node2:8545."
               action: Its log says why. Replace the files. docs/operate/certificates.md
+
+  # The upstream of a following cluster stops answering after a minute.
+  - interval: 5s
+    input_series:
+      - { series: 'blockraft_follow_upstream_up{job="blockraft", instance="node1:8545"}', values: "1x12 0x60" }
+    alert_rule_test:
+      - { eval_time: 90s, alertname: BlockraftUpstreamDown }
+      - eval_time: 3m
+        alertname: BlockraftUpstreamDown
+        exp_alerts:
+          - exp_labels: { job: blockraft, severity: critical }
+            exp_annotations:
+              summary: No URL of the followed chain answers. Reads are stale, and transactions fail.
+              action: Ask `blockraft status` for the error. docs/operate/follow.md

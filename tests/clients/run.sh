@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Real clients against a real cluster: cast and forge, viem, ethers, web3.py, the examples, the live page in a browser, and web3.py's
 # published provider suite; and `blockraft anvil` beside anvil.
-# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil providers.
+# Usage: run.sh PATH-TO-BLOCKRAFT [STEP..] with STEP of foundry viem ethers web3py examples page suite anvil providers follow.
 #
 # Packages are pinned by package-lock.json and requirements.txt and kept in the user's cache. Where they
 # cannot be had the test says so and succeeds, except with CI=true, where that is a failure.
 # UPDATE_EXPECT=1 rewrites the list of the suite's passes; SUITE_LOG=FILE keeps what pytest said; ANVIL_SEEDS="FIRST COUNT"
-# runs other seeds of the differential test, and PROVIDER_SEEDS those of the test with faulty providers.
+# runs other seeds of the differential test, and PROVIDER_SEEDS those of the test with faulty providers. FOLLOW_TESTS names tests
+# or measurements of follow/follow.py, such as `lag` and `catch_up`.
 # `run.sh --packages` only installs the packages, and prints their folder.
 set -euo pipefail
 
@@ -15,7 +16,7 @@ root="$(cd "$here/../.." && pwd)"
 binary="$(realpath -m -- "${1:?usage: run.sh PATH-TO-BLOCKRAFT [STEP..]}")"
 shift
 steps=("$@")
-[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil providers)
+[ ${#steps[@]} -gt 0 ] || steps=(foundry viem ethers web3py examples page suite anvil providers follow)
 work="$(mktemp -d "${TMPDIR:-/tmp}/blockraft-clients-XXXXXX")"
 started=()
 failed=()
@@ -266,6 +267,16 @@ if wants providers; then
         echo "clients: providers ok, $((SECONDS - began)) s"
     else
         failed+=("the test with faulty providers")
+    fi
+fi
+
+if wants follow; then
+    began=$SECONDS
+    read -ra names <<<"${FOLLOW_TESTS:-}"
+    if "$python" "$here/follow/follow.py" "$binary" "$packages/node_modules/@foundry-rs" "${names[@]}" 9>&-; then
+        echo "clients: follow ok, $((SECONDS - began)) s"
+    else
+        failed+=("the tests of --follow")
     fi
 fi
 

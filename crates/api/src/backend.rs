@@ -1,8 +1,8 @@
 //! The node as its RPC server sees it.
 
 use crate::{
-    BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement, Submission,
-    TxTimeline, async_trait,
+    BadBlocks, ClusterReport, ClusterStatus, DevelopmentBackend, Disagreement, FollowBackend,
+    Submission, TxTimeline, async_trait,
 };
 use alloy_primitives::{Address, B256, Bytes, U256};
 use blockraft_primitives::{
@@ -84,6 +84,11 @@ pub trait Backend: Send + Sync {
 
     /// Returns the disagreements that this node found as leader since it started, oldest first.
     fn evidence(&self) -> Vec<Disagreement>;
+
+    /// Returns the connection to the upstream while the chain follows another one.
+    fn follower(&self) -> Option<&dyn FollowBackend> {
+        None
+    }
 
     /// Collects the reports of all members.
     async fn cluster_report(&self) -> Arc<ClusterReport>;

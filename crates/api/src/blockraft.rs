@@ -2,6 +2,7 @@
 
 use crate::{ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline};
 use alloy_primitives::B256;
+use blockraft_primitives::SettingsRecord;
 use jsonrpsee::{core::RpcResult, proc_macros::rpc};
 
 /// Methods that describe a node and its cluster.
@@ -26,6 +27,10 @@ pub trait BlockraftApi {
     /// Returns the stage times that each member recorded for a transaction.
     #[method(name = "txTimelines")]
     async fn tx_timelines(&self, hash: B256) -> RpcResult<Vec<TxTimeline>>;
+
+    /// Returns the replicated settings, which a node that follows this chain adopts.
+    #[method(name = "settings")]
+    fn settings(&self) -> RpcResult<SettingsRecord>;
 
     /// Returns the disagreements between members that this node found as leader.
     #[method(name = "evidence")]

@@ -1,5 +1,6 @@
 //! A node's view of itself and its cluster, as `blockraft_status` and `/readyz` report it.
 
+use crate::FollowStatus;
 use alloy_primitives::B256;
 use blockraft_primitives::NodeId;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,9 @@ pub struct ClusterStatus {
     /// Members that need a state transfer because the leader's log no longer reaches them: this node, or on the leader any member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transfers: Vec<Transfer>,
+    /// The state of following; `None` unless the chain follows another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follow: Option<FollowStatus>,
     /// The time at which the leader's last confirmation expires. After it, no leader is known and blocks may be missing.
     #[serde(skip)]
     pub valid_until: Option<Instant>,
@@ -125,6 +129,7 @@ impl ClusterStatus {
     /// Why a balancer should not send clients here; empty when the node is ready (`GET /readyz`).
     pub fn unready_reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self.fault.iter().cloned().collect();
+        reasons.extend(self.follow.as_ref().and_then(|follow| follow.fault.clone()));
         if self.leader.is_none() {
             reasons.push("no leader is known".to_owned());
         }

@@ -1,6 +1,7 @@
 //! Raw transactions from the RPC server to the node's gateway, and the verdicts that come back.
 
 use alloy_primitives::{B256, Bytes};
+use blockraft_fork::RemoteError;
 use blockraft_primitives::NodeId;
 use blockraft_protocol::PoolError;
 use tokio::sync::oneshot;
@@ -55,6 +56,12 @@ pub enum SubmitError {
     /// A fork cannot read the sender's account. Nothing was written.
     #[error("{0}")]
     Upstream(String),
+    /// The upstream of a followed chain has refused the transaction.
+    #[error("{}", .0.message)]
+    Remote(Box<RemoteError>),
+    /// No URL of a followed chain has responded.
+    #[error("no upstream answers: the transaction may or may not have been taken")]
+    NoUpstream,
     /// A client without the test key has sent a transaction in another account's name.
     #[error("a transaction without a signature needs this node's test key")]
     NeedsKey,

@@ -8,6 +8,7 @@ use crate::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_RESPONSE_BYTES_MAX};
+use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
@@ -100,10 +101,20 @@ impl Endpoint {
     /// Sends the calls in one request, and returns an outcome for each.
     pub(crate) async fn send(&self, calls: &[&Call]) -> Vec<Outcome> {
         let outcomes = timeout(self.timeout, self.exchange(calls)).await.unwrap_or_else(|_| {
+            // The connection may be dead without having been closed.
+            if let Transport::WebSocket(socket) = &self.transport {
+                socket.disconnect();
+            }
             let reason = format!("no response within {} ms", self.timeout.as_millis());
             Err(ForkError::Unreachable { host: self.url.to_string(), reason })
         });
         outcomes.unwrap_or_else(|error| vec![Err(error); calls.len()])
+    }
+
+    /// Subscribes to `newHeads`. Returns `None` if this is no WebSocket, or the subscription fails.
+    pub(crate) async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
+        let Transport::WebSocket(socket) = &self.transport else { return None };
+        timeout(self.timeout, socket.subscribe_to_heads()).await.ok()?
     }
 
     pub(crate) fn is_checked(&self, anchor: &Anchor) -> bool {

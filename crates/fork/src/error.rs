@@ -238,12 +238,12 @@ impl ForkError {
     }
 
     /// Returns whether the endpoint has failed the check of chain id or block hash.
-    pub(crate) fn is_other_chain(&self) -> bool {
+    pub fn is_other_chain(&self) -> bool {
         matches!(self, Self::OtherChain { .. } | Self::OtherBlock { .. })
     }
 
     /// Returns the pause that the provider asks for.
-    pub(crate) fn retry_after(&self) -> Option<Duration> {
+    pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
             _ => {
@@ -253,7 +253,8 @@ impl ForkError {
         }
     }
 
-    pub(crate) fn is_rate_limit(&self) -> bool {
+    /// Returns whether the provider asks for fewer requests.
+    pub fn is_rate_limit(&self) -> bool {
         matches!(self, Self::Status { status: 429, .. })
             || self.remote().is_some_and(RemoteError::is_rate_limit)
     }

@@ -9,10 +9,10 @@ use crate::{
     throttle::Throttle,
 };
 use blockraft_primitives::limits::{UPSTREAM_BATCH_LEN_MAX, UPSTREAM_REQUEST_COUNT_MAX};
-use futures::future::join_all;
+use futures::{future::join_all, stream::BoxStream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 use std::{
     fmt,
     sync::{
@@ -246,6 +246,11 @@ impl Upstream {
             // Boxed, so that the futures of callers stay small.
             None => Box::pin(self.send_with_retries(calls, retry)).await,
         }
+    }
+
+    /// Subscribes to the headers of new blocks at the first endpoint. Returns `None` if that is no WebSocket, or refuses.
+    pub async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
+        self.endpoints().first()?.subscribe_to_heads().await
     }
 
     /// Decodes the result of a call.

@@ -3,12 +3,12 @@
 use crate::Member;
 use alloy_primitives::Address;
 use alloy_signer_local::PrivateKeySigner;
-use blockraft_fork::Upstream;
+use blockraft_fork::{EndpointUrl, ForkError, Upstream, UpstreamOptions};
 use blockraft_primitives::{BaseValue, limits};
 use blockraft_protocol::{Distribution, RecoveryPolicy, SubmissionRules};
 use blockraft_raft::Security;
 use blockraft_rpc::{AdminKey, CertificateSource, Drain, JwtSecret, TestKey};
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// Milliseconds between Raft heartbeats unless configured.
@@ -37,6 +37,55 @@ pub struct NodeConfig {
     pub development: Option<DevelopmentOptions>,
     /// Used if the genesis is that of a fork.
     pub fork: ForkOptions,
+    /// The chain to follow, if any.
+    pub follow: FollowOptions,
+}
+
+/// Options for following another chain.
+#[derive(Clone, Debug)]
+pub struct FollowOptions {
+    /// One client for each URL that blocks are taken from.
+    pub upstreams: Vec<Arc<Upstream>>,
+    /// The client that transactions are passed to, instead of the upstreams.
+    pub forwarder: Option<Arc<Upstream>>,
+    /// The time by which the head may be behind the upstream's while this member is ready.
+    pub lag_max: Duration,
+}
+
+impl Default for FollowOptions {
+    fn default() -> Self {
+        Self { upstreams: Vec::new(), forwarder: None, lag_max: Duration::from_secs(30) }
+    }
+}
+
+impl FollowOptions {
+    /// Creates the clients. The headers go only to `urls`. Errors on a malformed header.
+    pub fn connect(
+        urls: Vec<EndpointUrl>,
+        headers: &[String],
+        forwarder: Option<EndpointUrl>,
+    ) -> Result<Self, ForkError> {
+        let connect = |url, headers: &[String]| {
+            let options = UpstreamOptions {
+                headers: headers.to_vec(),
+                timeout: Duration::from_secs(10),
+                // The follower decides when to ask again, and at which URL.
+                retries: 0,
+                backoff: Duration::from_millis(20),
+                units_per_second: None,
+                ..UpstreamOptions::default()
+            };
+            Upstream::new(vec![url], options).map(Arc::new)
+        };
+        Ok(Self {
+            upstreams: urls
+                .into_iter()
+                .map(|url| connect(url, headers))
+                .collect::<Result<_, _>>()?,
+            forwarder: forwarder.map(|url| connect(url, &[])).transpose()?,
+            ..Self::default()
+        })
+    }
 }
 
 /// Options of a fork whose base values are kept in the log.
@@ -142,7 +191,7 @@ impl RpcOptions {
             admin_key: None,
             certificate: None,
             script_host: None,
-            drain: Drain::For(std::time::Duration::ZERO),
+            drain: Drain::For(Duration::ZERO),
         }
     }
 }

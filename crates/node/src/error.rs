@@ -14,6 +14,14 @@ pub enum NodeError {
         "this chain is no fork: leave --fork-url out, or begin a chain with `blockraft genesis --fork-url`"
     )]
     NoFork,
+    /// A URL of `--follow` serves another chain.
+    #[error("the upstream has another chain: {0}. Check --follow and the genesis file")]
+    OtherUpstream(String),
+    /// A second source of blocks was configured for a chain that follows another one or has taken it over.
+    #[error(
+        "a chain that follows another one, or has taken it over, can have neither a consensus client (--authrpc.*) nor a fork's base"
+    )]
+    TwoSources,
     /// A test key was given for a chain without test methods.
     #[error("this chain is not for development, so it has no test methods: leave --test-key out")]
     NoTestMethods,

@@ -22,6 +22,7 @@ mod config;
 mod development;
 mod engine;
 mod error;
+mod follow;
 pub mod import;
 mod launch;
 pub mod maintenance;
@@ -41,8 +42,8 @@ pub use chain::read_only::is_read_only;
 pub use cluster::membership;
 pub use cluster::settings;
 pub use config::{
-    BlocksOptions, DevelopmentOptions, EngineApiConfig, ForkOptions, NodeConfig, RAFT_ELECTION_MS,
-    RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
+    BlocksOptions, DevelopmentOptions, EngineApiConfig, FollowOptions, ForkOptions, NodeConfig,
+    RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RaftOptions, RpcOptions, StorageOptions,
 };
 pub use error::NodeError;
 pub use launch::Node;

@@ -251,6 +251,10 @@ pub const FORK_RESPONSE_CACHE_BYTES_MAX: usize = 128 * 1024 * 1024;
 pub const FORK_FILTER_COUNT_MAX: usize = 1024;
 /// How long the builder of a block waits for the upstream, milliseconds; then the transactions that need it wait. Continues.
 pub const FORK_BUILD_WAIT_MS: u64 = 3_000;
+/// Blocks of a followed chain in one move of the head, unless a reorganisation replaces more. Continues.
+pub const FOLLOW_BATCH_BLOCK_COUNT_MAX: u64 = 64;
+/// Bytes of a followed chain's blocks after which a batch ends. One batch is fetched while another is executed. Continues.
+pub const FOLLOW_BATCH_BYTES: usize = 1024 * 1024;
 /// Base values of a fork in one log entry, bytes; more make further entries. Continues.
 pub const FORK_ENTRY_BYTES: usize = 1024 * 1024;
 /// Calls to a fork's upstream that all clients without the test key may cause in a second, on average. Refuses.

@@ -25,6 +25,8 @@ pub struct PayloadEntry {
     pub diff: StateDiff,
     /// The block access list, RLP (EIP-7928); `None` before Amsterdam.
     pub access_list: Option<Bytes>,
+    /// The ommers, which only a followed proof-of-work chain has.
+    pub ommers: Vec<Header>,
 }
 
 /// A forkchoice update. It takes effect only if the head is still the one that its proposer saw.
@@ -146,6 +148,7 @@ pub(crate) struct WirePayload {
     receipts: Vec<WireReceipt>,
     diff: StateDiff,
     access_list: Option<Bytes>,
+    ommers: Option<Vec<Header>>,
 }
 
 impl From<&PayloadEntry> for WirePayload {
@@ -157,6 +160,7 @@ impl From<&PayloadEntry> for WirePayload {
             receipts: entry.receipts.iter().map(WireReceipt::from).collect(),
             diff: entry.diff.clone(),
             access_list: entry.access_list.clone(),
+            ommers: (!entry.ommers.is_empty()).then(|| entry.ommers.clone()),
         }
     }
 }
@@ -176,6 +180,7 @@ impl TryFrom<WirePayload> for PayloadEntry {
             receipts: wire.receipts.into_iter().map(Receipt::try_from).collect::<Result<_, _>>()?,
             diff: wire.diff,
             access_list: wire.access_list,
+            ommers: wire.ommers.unwrap_or_default(),
         })
     }
 }

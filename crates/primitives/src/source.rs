@@ -1,6 +1,6 @@
 //! The replicated record of where a chain's blocks come from: the cluster itself, or another chain that it follows.
 
-use crate::{ClusterOptions, SettingsChange, SettingsError, SettingsRecord};
+use crate::{ClusterOptions, Settings, SettingsChange, SettingsError, SettingsRecord};
 use alloy_consensus::Header;
 use alloy_primitives::B256;
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,14 @@ impl BlockSource {
     /// Returns whether this is the default, which is omitted when serialized.
     pub fn is_unrecorded(&self) -> bool {
         *self == Self::Unrecorded
+    }
+}
+
+impl Settings {
+    /// Returns whether a member must not build blocks: the cluster follows another chain, or the member has an upstream and the
+    /// log does not name a source yet.
+    pub fn awaits_foreign_blocks(&self, has_upstream: bool) -> bool {
+        self.is_following() || (has_upstream && self.record().source.is_unrecorded())
     }
 }
 

@@ -5,7 +5,8 @@
 //! [`Request`]s and [`Response`]s. Each node's shell feeds events to a [`Leader`] and executes its commands. If a consensus client
 //! drives the chain, [`Payloads`] holds the payloads that it has sent and [`plan_head`] finds the path to the requested head. A
 //! [`JobTracker`] distributes a block's execution to other members, where a [`UnitGuard`] decides which units may run. A
-//! [`RecoveryBalancer`] chooses the members that recover a gateway's senders.
+//! [`RecoveryBalancer`] chooses the members that recover a gateway's senders. A [`Follower`] decides what to fetch from a followed
+//! chain.
 //!
 //! **Invariants**: the same entries give the same pool on every node; the same events give the same
 //! commands; nothing iterates a hash map into output; every queue has a limit from
@@ -15,6 +16,7 @@ mod blob_error;
 mod checks;
 mod clocks;
 mod error;
+mod follow;
 mod intrinsic;
 mod jobs;
 mod leader;
@@ -36,6 +38,10 @@ pub use checks::{
 };
 pub use clocks::{ClockVerdict, is_clock_confirmed, judge_clock};
 pub use error::{PoolError, Refusal};
+pub use follow::{
+    FinalityTag, FinalityTags, FollowCommand, FollowOutcome, Follower, ImportOrder, LagTimer,
+    LocalChain, PollTimer, SourceFault, next_finality, regular_interval_ms,
+};
 pub use intrinsic::{
     IntrinsicInput, IntrinsicRules, Recipient, amsterdam_gas, floor_gas, intrinsic_gas,
 };

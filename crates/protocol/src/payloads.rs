@@ -222,6 +222,7 @@ mod tests {
             receipts: Vec::new(),
             diff: StateDiff::default(),
             access_list: None,
+            ommers: Vec::new(),
         };
         Candidate {
             header: Sealed::new_unchecked(header, hash(branch, number)),

@@ -55,6 +55,11 @@ pub enum Rejection {
     /// A consensus client's entry was made for another head.
     #[error("payload or forkchoice left out: it does not name the head")]
     OtherHead,
+    /// The entry does not fit the source of the chain's blocks.
+    #[error(
+        "entry left out: a followed chain has no own blocks, and a chain that was taken over has no foreign ones"
+    )]
+    OtherSource,
     /// The settings are outdated or invalid.
     #[error("settings entry ignored: {0}")]
     Settings(SettingsError),

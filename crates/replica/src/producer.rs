@@ -138,6 +138,8 @@ pub struct Producer<C> {
     /// This member's number, which its blocks record.
     proposer: NodeId,
     local: LocalOptions,
+    /// Whether this member is configured to follow another chain.
+    has_upstream: bool,
     /// The wall clock at the start, in milliseconds since 1970.
     started_ms: u64,
     /// The term in which this member leads, according to Raft.
@@ -192,6 +194,7 @@ impl<C> Producer<C> {
             leader: if builds_blocks { leader } else { leader.without_blocks() },
             proposer,
             local,
+            has_upstream: false,
             started_ms: now.unix_ms,
             term: None,
             seen: SeenChain { head, command_index: 0, requested_blocks: 0, timing },
@@ -204,6 +207,11 @@ impl<C> Producer<C> {
             admission_times: AdmissionTimes::default(),
             delayed: None,
         }
+    }
+
+    /// Sets whether this member is configured to follow another chain. It then builds no block before a take-over.
+    pub fn with_upstream(self, has_upstream: bool) -> Self {
+        Self { has_upstream, ..self }
     }
 
     /// Returns the term in which this member leads and has passed its barrier.
@@ -227,6 +235,10 @@ impl<C> Producer<C> {
         match input {
             Input::Role { term, leader } => self.on_role(cx, term, leader),
             Input::CaughtUp { term, is_fit } => {
+                // The barrier may have applied the entry that begins following.
+                if chain.settings().is_following() {
+                    self.follow_chain(cx);
+                }
                 self.on_fitness(cx, is_fit);
                 self.notify(cx, Event::CaughtUp { term });
             }
@@ -358,11 +370,14 @@ impl<C> Producer<C> {
 
     /// Reports changes of the block intervals, the number of requested blocks and the head to the leader.
     fn follow_chain<V: ChainView>(&mut self, cx: &mut Context<'_, V, C>) {
-        let (tip, timing) =
+        let (tip, mut timing) =
             (Tip::of(cx.chain), NextBlockContext::of(cx.chain, &self.local).timing());
         let needs_fork_block = self.fork_time > Some(tip.header.timestamp);
-        let (head, requested) =
+        let (head, mut requested) =
             (head_of(&tip.header), tip.requested_blocks.max(needs_fork_block.into()));
+        if cx.chain.settings().awaits_foreign_blocks(self.has_upstream) {
+            (timing.on_demand, requested) = (true, 0);
+        }
         if self.seen.timing.is_some_and(|seen| seen != timing) {
             self.seen.timing = Some(timing);
             self.notify(cx, Event::BlockTiming(timing));

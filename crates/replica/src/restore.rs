@@ -89,5 +89,13 @@ fn decode(block: &RestoredBlock, parent: &Header) -> Result<PayloadEntry, &'stat
     }
     let withdrawals = header.withdrawals_root.map(|_| Vec::new());
     let diff = StateDiff::default();
-    Ok(PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list: None })
+    Ok(PayloadEntry {
+        header,
+        transactions,
+        withdrawals,
+        receipts,
+        diff,
+        access_list: None,
+        ommers: Vec::new(),
+    })
 }

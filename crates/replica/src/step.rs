@@ -256,10 +256,11 @@ fn own_block(entry: BlockEntry, hash: B256, transactions: Vec<Transaction>) -> C
 }
 
 fn payload_block(entry: PayloadEntry, hash: B256) -> CommittedBlock {
-    let PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list } = entry;
+    let PayloadEntry { header, transactions, withdrawals, receipts, diff, access_list, ommers } =
+        entry;
     let (header, withdrawals) =
         (Sealed::new_unchecked(header, hash), withdrawals.map(Withdrawals::new));
-    let block = SealedBlock { header, transactions, receipts, ommers: Vec::new(), withdrawals };
+    let block = SealedBlock { header, transactions, receipts, ommers, withdrawals };
     CommittedBlock { block: Arc::new(block), diff: Arc::new(diff), access_list }
 }
 
@@ -311,7 +312,9 @@ impl Unwind {
         let changes = with_accounts(&state, |account_of| match pooled {
             Some(pooled) => pool.replace(position.index, pooled, account_of, &rules),
             None => {
-                let returned = removed.iter().flat_map(|block| block.transactions.iter().cloned());
+                // The upstream of a followed chain keeps the pool.
+                let own = removed.iter().filter(|_| !settings.is_following());
+                let returned = own.flat_map(|block| block.transactions.iter().cloned());
                 pool.unwind(position.index, returned.collect(), account_of, &rules)
             }
         })?;

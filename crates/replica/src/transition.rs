@@ -52,6 +52,9 @@ impl Transition {
         assert!(applied < Some(position.index), "entries are applied once, in log order");
         let accepted = || Update::accepted(position);
         let update_pool = |pool| Self::of(position, [Update { pool, ..accepted() }]);
+        if !fits_source(chain, &entry) {
+            return Ok(Self::of(position, [Update::rejection(position, Rejection::OtherSource)]));
+        }
         Ok(match entry {
             LogEntry::Admit(batch) => update_pool(admission::prepare(chain, batch)?),
             LogEntry::MakeRoom { pool_index } => update_pool(PoolUpdate::Evict { pool_index }),
@@ -113,6 +116,15 @@ impl Transition {
             Some(step) => Ok(step),
             None => restore::next_step(chain, self.position, &mut self.restored),
         }
+    }
+}
+
+/// Returns whether an entry may change a chain with this source of blocks.
+fn fits_source(chain: &impl ChainView, entry: &LogEntry) -> bool {
+    match entry {
+        LogEntry::Block(_) | LogEntry::Development(_) => !chain.settings().is_following(),
+        LogEntry::NewHead(_) => chain.settings().taken_over_at().is_none(),
+        _ => true,
     }
 }
 

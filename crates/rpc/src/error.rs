@@ -222,7 +222,11 @@ impl From<SubmitError> for RpcError {
             SubmitError::Pool(_)
             | SubmitError::ReadOnly
             | SubmitError::Upstream(_)
+            | SubmitError::NoUpstream
             | SubmitError::NeedsKey => Self::server(message),
+            SubmitError::Remote(remote) => {
+                Self(ErrorObject::owned(remote.code, message, remote.data))
+            }
             SubmitError::NoLeader { term, last_leader, retry_after_ms } => {
                 Self::new(UNAVAILABLE, message).with_data(&NoLeaderData {
                     term,

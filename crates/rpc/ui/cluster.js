@@ -34,6 +34,13 @@ const names = (ids) => {
   return `${list.length > 1 ? "Nodes" : "Node"} ${new Intl.ListFormat("en").format(list)}`;
 };
 
+/** Describes a cluster that follows another chain. */
+function followSentence({ host, upstreamUp, lagBlocks }) {
+  if (!host) return "The cluster follows another chain, but no member has --follow.";
+  if (!upstreamUp) return `The cluster follows ${host}, which does not answer.`;
+  return `The cluster follows ${host}, ${lagBlocks} ${lagBlocks === 1 ? "block" : "blocks"} behind.`;
+}
+
 /** What a person would say of the cluster, and whether it is bad news. */
 export function sentence(frame) {
   const { members, leader } = frame;
@@ -47,12 +54,15 @@ export function sentence(frame) {
   if (leader === null) return ["The members are electing a leader. Reads go on, writes wait.", true];
   const faulty = members.find((member) => member.node?.fault);
   if (faulty) return [`Node ${faulty.id}: ${faulty.node.fault}`, true];
+  const follow = members.find((member) => member.id === leader)?.node?.follow;
+  if (follow?.fault) return [`The cluster does not keep up with its upstream: ${follow.fault}`, true];
   if (silent.includes(leader)) return [`Node ${leader}, the leader, does not answer. The others elect another one.`, true];
   if (silent.length) {
     return [`${names(silent)} ${silent.length > 1 ? "do" : "does"} not answer. The others carry on under node ${leader}.`, false];
   }
   const behind = members.filter((member) => member.lag > LAG_NEAR || transferOf(members, member.id)).map((member) => member.id);
   if (behind.length) return [`${names(behind)} ${behind.length > 1 ? "are" : "is"} catching up. Node ${leader} leads.`, false];
+  if (follow) return [followSentence(follow), !follow.upstreamUp];
   if (members.length === 1) return ["One node, and all is well.", false];
   return [`All ${members.length} members are in step. Node ${leader} leads.`, false];
 }

@@ -1,8 +1,8 @@
 //! Arguments of `blockraft dev` and `blockraft devnet`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, ForkArgs, Hardfork, History, TestKeyArg, node::DistributionArg,
-    parse_history, parse_seconds, parse_wei, transactions::rate_parser,
+    AuthRpcArgs, BlockTimeMs, FollowArgs, ForkArgs, Hardfork, History, TestKeyArg,
+    node::DistributionArg, parse_history, parse_seconds, parse_wei, transactions::rate_parser,
 };
 use alloy_primitives::U256;
 use clap::{Args, builder::BoolishValueParser};
@@ -107,6 +107,8 @@ pub(crate) struct DevnetArgs {
     pub(crate) exit_with_parent: bool,
     #[command(flatten)]
     pub(crate) key: TestKeyArg,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
     #[command(flatten)]
     pub(crate) fork: ForkArgs,
 }

@@ -9,6 +9,7 @@ mod db;
 mod development;
 #[cfg(test)]
 mod documented;
+mod follow;
 mod fork;
 mod genesis;
 mod node;
@@ -27,6 +28,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use db::{DbArgs, DbCommand, DbRepairArgs};
 pub(crate) use development::{ChainArgs, DevArgs, DevnetArgs};
+pub(crate) use follow::FollowArgs;
 pub(crate) use fork::{
     ForkArgs, TestKeyArg, UpstreamArgs, check_not_own, connect as connect_upstream,
 };

@@ -1,8 +1,8 @@
 //! Arguments of `blockraft node`.
 
 use super::{
-    AuthRpcArgs, BlockTimeMs, History, MemberArg, RaftTlsArgs, TestKeyArg, UpstreamArgs,
-    parse_history, parse_member, parse_seconds,
+    AuthRpcArgs, BlockTimeMs, FollowArgs, History, MemberArg, RaftTlsArgs, TestKeyArg,
+    UpstreamArgs, parse_history, parse_member, parse_seconds,
 };
 use crate::system::ports;
 use alloy_primitives::{Address, utils::parse_ether};
@@ -166,6 +166,8 @@ pub(crate) struct NodeArgs {
     pub(crate) key: TestKeyArg,
     #[command(flatten)]
     pub(crate) upstream: UpstreamArgs,
+    #[command(flatten)]
+    pub(crate) follow: FollowArgs,
 }
 
 /// When work is shared with other members.
@@ -280,6 +282,7 @@ impl NodeArgs {
                 admin_key: self.key.admin_key.or(file.key.admin_key),
             },
             upstream: self.upstream.over(file.upstream),
+            follow: self.follow.over(file.follow),
         }
     }
 }

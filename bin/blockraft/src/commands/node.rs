@@ -204,6 +204,18 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
     let datadir = args.datadir.take().context("a node needs a data directory: --datadir")?;
     let rpc_addr = args.rpc_addr();
     let is_development = args.development.unwrap_or(false);
+    let follow = args.follow.options(rpc_addr)?;
+    anyhow::ensure!(
+        !(is_development && args.follow.is_on()),
+        "a node with --follow checks blocks by its genesis alone and has no test methods: leave --development out"
+    );
+    // A replica needs no peers.
+    let is_alone = args.raft_addr.is_none() && args.members.is_none();
+    if is_alone && args.follow.is_on() && !blockraft_storage::has_chain(&datadir) {
+        args.node_id.get_or_insert(1);
+    } else if is_alone && args.node_id.is_none() {
+        args.node_id = sole_member(&datadir, args.follow.is_on())?;
+    }
     if let Some(genesis) = &args.genesis {
         let node_id = args.node_id.context("a genesis without a node id: --node-id")?;
         let name = args.cluster_name.clone().unwrap_or_else(|| init::cluster_name(&datadir));
@@ -233,8 +245,8 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             "this chain begins at block {number}: leave the block out of --fork-url"
         );
     }
-    let alone = match args.raft_addr.is_none() && args.members.is_none() {
-        true => sole_member(&datadir)?,
+    let alone = match is_alone {
+        true => sole_member(&datadir, args.follow.is_on())?,
         false => None,
     };
     let engine_api = engine_api::config(&args.authrpc, &datadir)?;
@@ -267,7 +279,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             security: args.raft_tls.security()?,
             bootstrap: args.bootstrap.unwrap_or(true),
             // A devnet's nodes are known to each other alone.
-            is_standalone: args.exit_with_parent,
+            is_standalone: args.exit_with_parent || alone.is_some(),
             heartbeat_ms: args.raft_heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
             election_ms: args.raft_election_ms.unwrap_or(defaults.election_ms),
             snapshot_entry_interval: args
@@ -313,6 +325,7 @@ fn node_config(mut args: NodeArgs) -> anyhow::Result<NodeConfig> {
             upstream: upstream.map(|(upstream, _)| upstream),
             ..ForkOptions::default()
         },
+        follow,
         datadir,
     })
 }
@@ -322,11 +335,12 @@ fn history(args: &NodeArgs) -> anyhow::Result<History> {
     History::within(args.history, args.blocks, default)
 }
 
-/// The identity of a directory with an imported chain, which is served without peers.
-fn sole_member(datadir: &Path) -> anyhow::Result<Option<u64>> {
+/// The identity of a directory with an imported or followed chain, which can be served without peers.
+fn sole_member(datadir: &Path, has_upstream: bool) -> anyhow::Result<Option<u64>> {
     if !blockraft_storage::has_chain(datadir) {
         return Ok(None);
     }
     let store = datadir::open(datadir, StoreOptions::default())?;
-    Ok(is_read_only(&store).then(|| node_number(store.identity().node_id)))
+    let is_foreign = has_upstream || !store.settings().record().source.is_unrecorded();
+    Ok((is_foreign || is_read_only(&store)).then(|| node_number(store.identity().node_id)))
 }

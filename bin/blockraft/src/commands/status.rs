@@ -106,6 +106,12 @@ fn write_table(out: &mut String, status: &NodeStatus) -> std::fmt::Result {
         "Log        applied {}, committed {}, last {}",
         cluster.applied_index, cluster.committed_index, cluster.last_log_index
     )?;
+    if let Some(follow) = &cluster.follow {
+        writeln!(out, "Upstream   {}", printable(&follow.to_string()))?;
+        for problem in follow.fault.iter().chain(&follow.error) {
+            writeln!(out, "           {}", styled(&printable(problem), alarm))?;
+        }
+    }
     if let Some(failure) = &status.upstream_failure {
         writeln!(out, "Upstream   {}", styled(&printable(failure), alarm))?;
     }

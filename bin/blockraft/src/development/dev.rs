@@ -200,6 +200,7 @@ impl DevNode {
                 ..BlocksOptions::default()
             },
             engine_api: self.engine_api.clone(),
+            follow: Default::default(),
             fork: self.fork.clone(),
             development: Some(DevelopmentOptions {
                 activity: self.activity.clone(),

@@ -2,7 +2,7 @@
 
 use crate::{
     accounts,
-    cli::{AuthRpcArgs, DEFAULT_CLUSTER_NAME, DevnetArgs, History, MemberArg},
+    cli::{AuthRpcArgs, ChainArgs, DEFAULT_CLUSTER_NAME, DevnetArgs, History, MemberArg},
     commands::{
         certificates::{self, MemberFiles},
         engine_api, init,
@@ -23,9 +23,9 @@ use crate::{
     },
 };
 use anyhow::Context;
-use blockraft_api::BlockraftApiClient;
+use blockraft_api::{BlockraftApiClient, ClusterStatus};
 use blockraft_node::Distribution;
-use blockraft_primitives::{ClusterGenesis, NodeId};
+use blockraft_primitives::{ClusterGenesis, ClusterOptions, NodeId};
 use serde::Serialize;
 use std::{
     fs,
@@ -78,6 +78,9 @@ struct Plan {
     accounts: Vec<accounts::DevAccount>,
     mnemonic: String,
     nodes: Vec<PlannedNode>,
+    /// The nodes' `--block-time`. After a take-over, the followed chain's applies without one.
+    block_time_ms: Option<u64>,
+    is_following: bool,
     history: History,
     blocks: Option<History>,
     distribution: Distribution,
@@ -116,7 +119,10 @@ impl Plan {
         let block_time_ms = args.chain.block_time.map(|t| t.0).or(default);
         let funded: Vec<_> =
             accounts.iter().cloned().chain(args.load.map(|_| load::faucet())).collect();
-        let genesis = init::development_genesis(&args.chain, &funded, block_time_ms)?;
+        let genesis = match args.follow.is_on() {
+            true => followed_genesis(args, &funded, block_time_ms)?,
+            false => init::development_genesis(&args.chain, &funded, block_time_ms)?,
+        };
         let first = root.join("node-1");
         let genesis = init::existing_genesis(&first, &args.chain, genesis, &mut accounts)?;
         let own = SocketAddr::new(args.host, args.port);
@@ -135,7 +141,10 @@ impl Plan {
         args.key.parse_admin_key()?;
         variables.extend(args.key.admin_key.clone().map(|key| ("BLOCKRAFT_ADMIN_KEY", key)));
         let keys: Vec<_> = accounts.iter().map(|account| account.private_key.to_string()).collect();
-        variables.push(("BLOCKRAFT_DEVNET_KEYS", keys.join(",")));
+        // A following node has no pool to take the nonces of its own transactions from.
+        variables.extend((!args.follow.is_on()).then(|| ("BLOCKRAFT_DEVNET_KEYS", keys.join(","))));
+        variables.extend(args.follow.variables());
+        args.follow.options(own)?;
         accounts::read_balances(&genesis.accounts, &mut accounts);
         let raft_port = match args.raft_port {
             Some(port) => port,
@@ -160,7 +169,13 @@ impl Plan {
         // A round trip to the owners is hidden by the wait for the next block.
         let has_block_time = genesis.options.block_time_ms > 0 && !args.authrpc.is_on();
         let default = if has_block_time { Distribution::Always } else { Distribution::Auto };
+        let block_time_ms = match args.follow.is_on() {
+            true => args.chain.block_time.map(|time| time.0),
+            false => Some(genesis.options.block_time_ms),
+        };
         Ok(Self {
+            block_time_ms,
+            is_following: args.follow.is_on(),
             root,
             genesis,
             accounts,
@@ -179,6 +194,31 @@ impl Plan {
     }
 }
 
+/// Returns the genesis of a devnet with `--follow`: the named file as it is, or that of `dev` without the development mode.
+fn followed_genesis(
+    args: &DevnetArgs,
+    funded: &[accounts::DevAccount],
+    block_time_ms: Option<u64>,
+) -> anyhow::Result<ClusterGenesis> {
+    anyhow::ensure!(
+        args.load.is_none() && !args.fork.upstream.has_url() && !args.authrpc.is_on(),
+        "--follow takes all blocks from the upstream: leave --load, --fork-url and --authrpc.* out"
+    );
+    let ChainArgs { genesis: file, hardfork, chain_id, gas_limit, .. } = &args.chain;
+    if let Some(file) = file {
+        anyhow::ensure!(
+            hardfork.is_none() && chain_id.is_none() && gas_limit.is_none(),
+            "--follow uses the genesis file as it is: leave --hardfork, --chain-id and --gas-limit out"
+        );
+        return init::read_genesis(file);
+    }
+    let development = init::development_genesis(&args.chain, funded, block_time_ms)?;
+    let mut genesis = development.to_genesis();
+    let options = ClusterOptions { development: false, ..development.options.clone() };
+    genesis.config.extra_fields.insert_value("blockraft".to_owned(), options)?;
+    Ok(ClusterGenesis::new(genesis)?)
+}
+
 /// A node's `node.toml`: what an operator would write by hand.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -193,7 +233,7 @@ struct ConfigFile<'a> {
     raft_tls_optional: bool,
     rpc_addr: SocketAddr,
     /// Seconds. The data directory may have been made with another one.
-    block_time: f64,
+    block_time: Option<f64>,
     history: History,
     blocks: Option<History>,
     distribution: &'a str,
@@ -229,7 +269,7 @@ fn write_config(node: &PlannedNode, files: &MemberFiles, plan: &Plan) -> anyhow:
         raft_tls_key: &files.key,
         raft_tls_optional: true,
         rpc_addr: node.rpc_addr,
-        block_time: plan.genesis.options.block_time_ms as f64 / 1000.0,
+        block_time: plan.block_time_ms.map(|ms| ms as f64 / 1000.0),
         history: plan.history,
         blocks: plan.blocks,
         distribution: plan.distribution.name(),
@@ -375,10 +415,11 @@ async fn watch_nodes(plan: &Plan, running: &mut [Child]) -> anyhow::Error {
             if let (false, Ok(Some(status))) = (*gone, child.try_wait()) {
                 *gone = true;
                 output::progress(&format!(
-                    "node {} stopped ({status}); start it again with: blockraft node --config {}{}",
+                    "node {} stopped ({status}); start it again with: blockraft node --config {}{}{}",
                     node.id,
                     config_path(&node.datadir).display(),
                     if plan.test_key.is_some() { " --test-key KEY" } else { "" },
+                    if plan.is_following { " --follow URL" } else { "" },
                 ));
             }
         }
@@ -423,6 +464,8 @@ async fn ready(plan: &Plan) -> anyhow::Result<NodeId> {
             let mut leaders = Vec::new();
             for node in &plan.nodes {
                 let cluster = status::fetch(&node.url()).await.ok().map(|status| status.cluster);
+                // Catching up with a followed chain may take much longer than a start.
+                let cluster = cluster.map(|cluster| ClusterStatus { follow: None, ..cluster });
                 let ready = cluster.filter(|cluster| cluster.unready_reasons().is_empty());
                 leaders.push(ready.and_then(|cluster| cluster.leader));
             }

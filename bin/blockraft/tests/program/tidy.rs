@@ -168,6 +168,7 @@ const FOLDERS: [(&str, &[&str]); 5] = [
             "blocks",
             "import",
             "engine",
+            "follow",
             "development",
             "maintenance",
             "admin",

@@ -3,9 +3,17 @@
 use super::{REDIRECT_COUNT_MAX, TransportError, tls_config};
 use crate::{Call, RemoteError};
 use blockraft_primitives::limits::UPSTREAM_RESPONSE_BYTES_MAX;
+use futures::{
+    future::ready,
+    stream::{BoxStream, StreamExt},
+};
 use http::HeaderMap;
 use jsonrpsee::{
-    core::{ClientError, client::ClientT, traits::ToRpcParams},
+    core::{
+        ClientError,
+        client::{ClientT, Subscription, SubscriptionClientT},
+        traits::ToRpcParams,
+    },
     ws_client::{WsClient, WsClientBuilder},
 };
 use serde_json::value::RawValue;
@@ -53,6 +61,21 @@ impl WebSocket {
             // jsonrpsee erases the type of this error.
             Err(error) if error.to_string().contains("too large") => Err(TransportError::TooLarge),
             Err(error) => Err(TransportError::of(&error)),
+        }
+    }
+
+    /// Subscribes to `newHeads`. The stream ends with the connection.
+    pub(crate) async fn subscribe_to_heads(&self) -> Option<BoxStream<'static, Box<RawValue>>> {
+        let client = self.connected().await.ok()?;
+        let heads: Subscription<Box<RawValue>> =
+            client.subscribe("eth_subscribe", ["newHeads"], "eth_unsubscribe").await.ok()?;
+        Some(heads.filter_map(|head| ready(head.ok())).boxed())
+    }
+
+    /// Drops the connection, unless it is being opened. Calls in progress keep it until they end.
+    pub(crate) fn disconnect(&self) {
+        if let Ok(mut client) = self.client.try_lock() {
+            *client = None;
         }
     }
 

@@ -114,7 +114,8 @@ impl BackupService {
     ) -> io::Result<()> {
         let store = self.store.clone();
         let donor = Arc::new(spawn_blocking(move || store.donor()).await?);
-        let is_driven = self.mode == ChainMode::ConsensusClient;
+        let is_driven = matches!(self.mode, ChainMode::ConsensusClient | ChainMode::Follower)
+            || self.store.settings().is_following();
         stream.write_u8(if is_driven { HAS_CONSENSUS_CLIENT } else { 0 }).await?;
         // Falling behind later does no harm: the backup's position is fixed by its first request.
         let lag = lag(&self.cluster.borrow(), self.store.head_number(), self.has_chain());

@@ -1,12 +1,15 @@
 //! The operator's socket of a running node, in its data directory. Only the directory's owner may use it. A
 //! connection carries one request and its answer, each a line of JSON.
 
+pub use crate::follow::TakeOverReport;
+
 use super::backup::BackupService;
 use crate::{
     cluster::{
         membership::{self, Command, Reply},
         settings::{self, ClusterSettings, SettingsService},
     },
+    follow::FollowService,
     peers::Peers,
 };
 use alloy_primitives::{B64, B256};
@@ -22,6 +25,7 @@ use std::{
         net::SocketAddr,
     },
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -48,20 +52,6 @@ pub(super) enum Request {
     Settings(settings::Command),
     /// End following, optionally at a given block. Answered with a [`TakeOverReport`] or the reason for a refusal.
     TakeOver(Option<B256>),
-}
-
-/// The result of a take-over.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TakeOverReport {
-    /// The height of the last foreign block.
-    pub number: u64,
-    /// The hash of the last foreign block.
-    pub hash: B256,
-    /// The number of transactions that were copied from the upstream's pool.
-    pub copied_transactions: usize,
-    /// Checks that could not be made, and transactions that could not be copied.
-    pub warnings: Vec<String>,
 }
 
 /// Why a node did not do what it was asked for.
@@ -100,6 +90,7 @@ pub(crate) struct AdminContext {
     pub(crate) peers: Peers,
     pub(crate) backups: BackupService,
     pub(crate) settings: SettingsService,
+    pub(crate) follow: Arc<FollowService>,
 }
 
 /// Sends a membership command to the node running on `datadir`. Returns the leader's view of the cluster afterwards.
@@ -229,9 +220,7 @@ impl AdminContext {
             Request::Members(command) => line(&membership::carry_out(&self.peers, &command).await),
             Request::Backup => return self.backups.serve(stream).await,
             Request::Settings(command) => line(&self.settings.carry_out(&command).await),
-            Request::TakeOver(_) => {
-                line(&Err::<TakeOverReport, _>("this cluster does not follow another chain"))
-            }
+            Request::TakeOver(at) => line(&self.follow.take_over(at).await),
         };
         stream.write_all(&answer).await
     }

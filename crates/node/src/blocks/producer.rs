@@ -114,7 +114,7 @@ impl ProducerTask {
         builder: Arc<BlockBuilder>,
         raft: RaftNode,
         node_id: NodeId,
-        builds_blocks: bool,
+        (builds_blocks, has_upstream): (bool, bool),
         fitness: Arc<Fitness>,
         spawner: Spawner,
         queue: &ProducerQueue,
@@ -122,7 +122,8 @@ impl ProducerTask {
         let (chain, clock) = (builder.chain.clone(), fitness.clock());
         let proposer = node_number(node_id);
         Self {
-            producer: Producer::new(&*chain, clock.now(), proposer, chain.local, builds_blocks),
+            producer: Producer::new(&*chain, clock.now(), proposer, chain.local, builds_blocks)
+                .with_upstream(has_upstream),
             chain,
             builder,
             raft,

@@ -136,7 +136,10 @@ impl Chain {
         let (from, to) = (self.store.head_number(), unwind.target.number);
         let _hold = (to < from).then(|| self.store.hold_history());
         self.store.view_with(to, None)?;
-        if !self.store.settings().is_for_development() {
+        if self.store.settings().is_following() {
+            tracing::info!(from, to, "the followed chain has reorganised");
+            metrics::counter!("blockraft_follow_reorgs_total").increment(1);
+        } else if !self.store.settings().is_for_development() {
             tracing::info!(from, to, "the consensus client unwinds blocks");
             metrics::counter!("blockraft_engine_unwound_blocks_total").increment(from - to);
         }
@@ -183,7 +186,7 @@ impl Chain {
         let head = self.store.head_number();
         match rejection {
             Rejection::Stale | Rejection::OtherHead => tracing::debug!(index, head, "{rejection}"),
-            Rejection::NotOnHead | Rejection::Settings(_) => {
+            Rejection::NotOnHead | Rejection::OtherSource | Rejection::Settings(_) => {
                 tracing::warn!(index, head, "{rejection}");
             }
             Rejection::Malformed(_) => tracing::error!(index, head, "{rejection}"),

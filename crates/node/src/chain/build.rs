@@ -8,7 +8,6 @@ use crate::{
     sharing::distributor::{CostSamples, Distributor},
 };
 use alloy_consensus::{Header, Sealed, Transaction as _};
-use alloy_eips::eip4895::Withdrawal;
 use alloy_primitives::U256;
 use blockraft_api::{Disagreement, LocalReason};
 use blockraft_execution::{
@@ -127,6 +126,20 @@ impl BlockBuilder {
         }
     }
 
+    /// Returns the rules of a block from outside the cluster. A followed chain has the rules of its settings, and may have blocks
+    /// from before the merge.
+    pub(crate) fn spec_of_payload(&self, header: &Header) -> Arc<ChainSpec> {
+        let settings = self.chain.store.settings();
+        let spec = settings.spec();
+        if !settings.is_following() {
+            return self.payload_spec();
+        }
+        // The upstream is trusted for the height of the merge.
+        let merge = header.difficulty.is_zero().then_some(header.number);
+        let merged = spec.terminal_total_difficulty().and_then(|_| spec.merged_at(merge).ok());
+        merged.map_or_else(|| spec.clone(), Arc::new)
+    }
+
     /// Lets other members execute parts of the blocks that this node makes from now on.
     pub(crate) fn share_out(&self, distributor: Distributor) {
         // The node calls this once.
@@ -242,16 +255,13 @@ impl BlockBuilder {
         )
     }
 
-    /// Executes a payload that a consensus client named on its parent's state, and checks its header.
+    /// Executes a block from outside the cluster on its parent's state, and checks its header.
     pub(crate) fn execute_payload(
         &self,
-        header: &Header,
-        transactions: &[Transaction],
-        withdrawals: &[Withdrawal],
+        input: BlockInput<'_>,
         (access, state): (ParentAccess, &impl StateReader),
     ) -> Result<ExecutedBlock, ExecutionError> {
-        let spec = &*self.payload_spec();
-        let input = BlockInput { spec, header, transactions, ommers: &[], withdrawals };
+        let BlockInput { header, transactions, .. } = input;
         let source = |_: usize| BlockSource::Payload(Arc::new(header.clone()));
         let source = (access == ParentAccess::Everywhere).then_some(&source as _);
         let (remote_outcomes, samples, dispatch) = self.run_remotely(&input, source, state);

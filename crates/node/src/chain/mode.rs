@@ -12,16 +12,25 @@ pub(crate) enum ChainMode {
     Development,
     /// A consensus client supplies blocks through the Engine API.
     ConsensusClient,
+    /// Blocks come from another chain until that is taken over. The leader then builds them from the pool.
+    Follower,
     /// The chain was imported and is served for reading.
     ReadOnly,
 }
 
 impl ChainMode {
     /// The mode of a stored chain. The node's configuration and the genesis can each ask for the Engine API or for development.
-    pub(crate) fn of(store: &Store, serves_engine_api: bool, serves_test_methods: bool) -> Self {
+    pub(crate) fn of(
+        store: &Store,
+        serves_engine_api: bool,
+        serves_test_methods: bool,
+        has_upstream: bool,
+    ) -> Self {
         let genesis = &store.genesis().options;
         if serves_engine_api || genesis.engine {
             Self::ConsensusClient
+        } else if store.settings().awaits_foreign_blocks(has_upstream) {
+            Self::Follower
         } else if is_read_only(store) {
             Self::ReadOnly
         } else if serves_test_methods || genesis.development {
@@ -31,7 +40,7 @@ impl ChainMode {
         }
     }
 
-    /// Whether the leader builds blocks from the pool.
+    /// Whether the leader builds every block from the pool.
     pub(crate) fn builds_blocks(self) -> bool {
         matches!(self, Self::Cluster | Self::Development)
     }

@@ -46,15 +46,19 @@ impl HeadTrie {
         seal: impl FnOnce(B256) -> B256,
     ) -> Result<B256, NodeError> {
         let mut slot = self.lock();
-        self.revert_pending(&mut slot)?;
         let head = self.store.head();
-        if branch.payloads.is_empty() && branch.ancestor.1 == head.hash() {
+        // The blocks of a followed chain become the head in batches.
+        let is_next = branch.payloads.is_empty() || self.store.settings().is_following();
+        if is_next && branch.ancestor.1 == head.hash() {
+            let blocks = branch.payloads.iter().map(|it| (it.header.hash(), &it.entry.diff));
+            self.advance_to(&mut slot, blocks)?;
             let trie = slot.trie()?;
             trie.push(diff)?;
             let root = trie.root();
             slot.note_ahead(seal(root), diff.clone());
             return Ok(root);
         }
+        self.revert_pending(&mut slot)?;
         let (number, hash) = branch.ancestor;
         if self.store.header(number)?.is_none_or(|header| header.hash() != hash) {
             return Err(ReplicaError::HeadMoved { got: head.hash(), expected: hash }.into());

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 pub fn is_read_only(store: &Store) -> bool {
     let head = store.head();
     let cluster = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
-    !cluster && head.number > 0 && !Origin::is_marked(&head)
+    !cluster && !store.settings().is_following() && head.number > 0 && !Origin::is_marked(&head)
 }
 
 /// Refuses every transaction, until all senders are gone.

@@ -65,7 +65,7 @@ impl BlockBuilder {
                 run(&view, spec, &next_header(spec, &parent, &attributes), &transactions)
             }
             UnitWork::Payload(work) => {
-                run(&view, &self.payload_spec(), &work.header, &work.transactions)
+                run(&view, &self.spec_of_payload(&work.header), &work.header, &work.transactions)
             }
             UnitWork::Subtries(_) => Err(UnitRefusal::Failed),
         }

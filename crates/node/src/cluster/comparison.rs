@@ -456,6 +456,8 @@ mod tests {
             ("a deposed leader", None, applied, b'a', 19, false, Unknown),
         ] {
             let details = Details {
+                has_upstream: false,
+                follow: None,
                 capabilities: Default::default(),
                 point: ChainPoint::default(),
                 last_log_index,

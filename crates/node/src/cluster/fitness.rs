@@ -16,9 +16,10 @@ use crate::{
     peers::wire,
 };
 use blockraft_api::ClusterStatus;
-use blockraft_primitives::{ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
+use blockraft_primitives::{BlockSource, ENTRY_VERSION, NodeId, limits::LEADER_DISK_BYTES_MIN};
 use blockraft_protocol::{ClockVerdict, is_clock_confirmed, judge_clock};
 use blockraft_raft::RaftStatus;
+use blockraft_replica::Origin;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::{fmt, sync::Arc};
@@ -33,6 +34,8 @@ enum Impediment {
     Disk { free: u64 },
     /// Applied entries cannot be persisted.
     Full,
+    /// Its `--follow` differs from that of other members.
+    Source(&'static str),
     /// A fault that another task reports.
     Fault(String),
 }
@@ -47,6 +50,7 @@ impl fmt::Display for Impediment {
             }
             Self::Disk { free } => write!(f, "its disk has {} MiB left: make room", free >> 20),
             Self::Full => f.write_str("its disk is full: make room"),
+            Self::Source(reason) => f.write_str(reason),
             Self::Fault(reason) => f.write_str(reason),
         }
     }
@@ -85,6 +89,11 @@ impl Fitness {
         FitnessChanges(self.impediment.subscribe())
     }
 
+    /// Returns whether the last check found this member fit to lead.
+    pub(crate) fn is_fit(&self) -> bool {
+        self.impediment.borrow().is_none()
+    }
+
     /// The fit voter that has most of the log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let raft = self.monitor.raft.borrow().clone();
@@ -120,7 +129,11 @@ impl Fitness {
         let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
         let mut polls: FuturesUnordered<_> =
             voters.map(|voter| self.monitor.poll(voter.id)).collect();
-        while !is_clock_confirmed(&self.clock_offsets(&raft, since, reading), voter_count(&raft))
+        // Before a new cluster's first block, any voter may be the one with a URL to follow.
+        let is_new = self.chain.store.head_number() == self.chain.store.genesis().header.number
+            && self.chain.store.settings().record().source.is_unrecorded();
+        while (is_new
+            || !is_clock_confirmed(&self.clock_offsets(&raft, since, reading), voter_count(&raft)))
             && polls.next().await.is_some()
         {}
         let clock = self.judge_clock(&raft, since, reading);
@@ -138,6 +151,7 @@ impl Fitness {
         };
         let fault = || self.faults.against_leading().map(Impediment::Fault);
         let found = wrong_clock.or_else(fault).or_else(|| self.find_lack_of_room());
+        let found = found.or_else(|| self.find_other_source());
         let is_fit = found.is_none();
         metrics::gauge!("blockraft_leader_fit").set(f64::from(u8::from(is_fit)));
         self.impediment.send_if_modified(|known| {
@@ -163,12 +177,15 @@ impl Fitness {
         let last_log_index =
             self.monitor.raft.borrow().last_log_index.unwrap_or(0).max(point.index);
         let is_confirmed = self.monitor.table().history.is_confirmed;
+        let follow = self.monitor.follow_status().filter(|_| store.settings().is_following());
         let details = Details {
             capabilities: Capabilities::own().clone(),
             point,
             last_log_index,
             is_confirmed,
             leads: Some(cluster.at(Instant::now(), point.number).leader == Some(cluster.node_id)),
+            has_upstream: self.monitor.has_upstream,
+            follow,
             block_hash: probe.block.and_then(|number| Some(store.header(number).ok()??.hash())),
         };
         let is_fit = self.impediment.borrow().is_none();
@@ -195,6 +212,25 @@ impl Fitness {
     fn clock_offsets(&self, raft: &RaftStatus, since: Instant, reading: WallClock) -> Vec<i64> {
         let table = self.monitor.table();
         table.clock_offsets(raft, since, (Instant::now(), self.clock.unix_ms(reading)))
+    }
+
+    /// Checks this member's `--follow` against the other voters'. One member's flag must not stop a chain that the cluster builds.
+    fn find_other_source(&self) -> Option<Impediment> {
+        let (store, raft) = (&self.chain.store, self.monitor.raft.borrow().clone());
+        let others = self.monitor.table().upstreams(&raft);
+        let missing = "other members follow another chain, and this one has no --follow";
+        let reason = match (store.settings().record().source, self.monitor.has_upstream) {
+            (BlockSource::Following, false) => others.contains(&(true, true)).then_some(missing),
+            (BlockSource::Unrecorded, false) if !Origin::is_marked(&store.head()) => {
+                others.iter().any(|(has_upstream, _)| *has_upstream).then_some(missing)
+            }
+            (BlockSource::Unrecorded, true) if Origin::is_marked(&store.head()) => {
+                let stray = "it has --follow, and other members build their own chain: give it to all or to none";
+                others.iter().any(|(has_upstream, _)| !has_upstream).then_some(stray)
+            }
+            _ => None,
+        };
+        reason.map(Impediment::Source)
     }
 
     fn find_lack_of_room(&self) -> Option<Impediment> {

@@ -15,6 +15,7 @@ use crate::{
     compat::previous,
     peers::{PeerError, Peers},
 };
+use blockraft_api::FollowStatus;
 use blockraft_primitives::NodeId;
 use blockraft_raft::RaftStatus;
 use blockraft_storage::Store;
@@ -38,6 +39,8 @@ const LEADER_INTERVAL_SYNCING: Duration = Duration::from_millis(50);
 pub(crate) struct PeerMonitor {
     store: Store,
     mode: ChainMode,
+    /// Whether this member has a URL to follow.
+    pub(crate) has_upstream: bool,
     pub(super) peers: Peers,
     /// When both are held, the table is locked before this is borrowed.
     pub(super) raft: watch::Receiver<RaftStatus>,
@@ -61,11 +64,26 @@ pub(super) enum ProbeError {
 }
 
 impl PeerMonitor {
-    pub(crate) fn new(store: Store, mode: ChainMode, peers: Peers, faults: Faults) -> Self {
+    pub(crate) fn new(
+        store: Store,
+        (mode, has_upstream): (ChainMode, bool),
+        peers: Peers,
+        faults: Faults,
+    ) -> Self {
         let (raft, rounds) = (peers.raft.status(), watch::Sender::new(Instant::now()));
         let (table, leader_polls, outvoted_by) = Default::default();
-        let monitor =
-            Self { store, mode, peers, raft, faults, table, rounds, leader_polls, outvoted_by };
+        let monitor = Self {
+            store,
+            mode,
+            has_upstream,
+            peers,
+            raft,
+            faults,
+            table,
+            rounds,
+            leader_polls,
+            outvoted_by,
+        };
         monitor.update(|_| {});
         monitor
     }
@@ -73,6 +91,16 @@ impl PeerMonitor {
     /// Polls the other members until it is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(self.poll_rounds(), self.follow_leader(), self.probe_new_members());
+    }
+
+    /// Returns the state of following, if the leader has reported one.
+    pub(crate) fn follow_status(&self) -> Option<FollowStatus> {
+        self.table().follow.clone()
+    }
+
+    /// Records the state of following on the leader.
+    pub(crate) fn set_follow_status(&self, status: FollowStatus) {
+        self.table().follow = Some(status);
     }
 
     /// Locks the table.
@@ -92,6 +120,7 @@ impl PeerMonitor {
                 self.update(|table| {
                     let row = table.row(peer);
                     row.program = Some(Program::Supported(details.capabilities.clone()));
+                    row.has_upstream = details.has_upstream;
                     row.probed_at = row.probed_at.max(Some(sent_at));
                 });
                 Ok((condition, details))
@@ -211,7 +240,10 @@ impl PeerMonitor {
             Some(leads) => leads.then_some(ChainPoint { exact: None, ..details.point })?,
             None => ChainPoint::from(&previous::leader_status(&self.peers, leader).await?),
         };
-        self.update(|table| _ = self.observe(table, leader, point, Some(asked_at)));
+        self.update(|table| {
+            table.follow = details.follow;
+            self.observe(table, leader, point, Some(asked_at));
+        });
         Some(())
     }
 
@@ -239,6 +271,7 @@ impl PeerMonitor {
 
     fn can_unwind(&self) -> bool {
         !self.mode.builds_blocks()
+            || self.store.settings().is_following()
             || self.store.settings().is_for_development()
             || self.store.unwind_count() > 0
     }

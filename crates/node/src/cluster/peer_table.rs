@@ -10,6 +10,7 @@ use super::{
     status::SyncState,
 };
 use crate::compat::unsupported;
+use blockraft_api::FollowStatus;
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
 use std::{collections::BTreeMap, time::Duration};
@@ -28,6 +29,8 @@ pub(crate) struct PeerTable {
     pub(super) excluded: BTreeMap<NodeId, String>,
     pub(super) history: ChainHistory,
     pub(super) sync: SyncState,
+    /// The state of following, as this member has it as the leader, or as its leader last reported it.
+    pub(super) follow: Option<FollowStatus>,
 }
 
 /// The known facts about one peer.
@@ -37,6 +40,8 @@ pub(super) struct Row {
     pub(super) program: Option<Program>,
     /// When the probe was sent that last checked its program.
     pub(super) probed_at: Option<Instant>,
+    /// Whether it had a URL to follow at that probe.
+    pub(super) has_upstream: bool,
     /// Its last response; `None` while it is silent.
     pub(super) sample: Option<Sample>,
     /// The comparison of its chain with this member's; `None` while it is silent.
@@ -112,6 +117,16 @@ impl PeerTable {
         };
         let fit = raft.members.iter().filter(|member| member.voter && is_fit(member.id));
         fit.max_by_key(|member| member.matched_index).map(|member| member.id)
+    }
+
+    /// Returns, for each other voter that has responded to a probe, whether it has a URL to follow and whether it is fit now.
+    pub(super) fn upstreams(&self, raft: &RaftStatus) -> Vec<(bool, bool)> {
+        let voters = raft.members.iter().filter(|member| member.voter && member.id != raft.id);
+        let rows = voters.filter_map(|voter| self.rows.get(&voter.id));
+        let is_fit = |row: &Row| row.sample.is_some_and(|sample| sample.condition.is_fit);
+        rows.filter(|row| row.program.is_some())
+            .map(|row| (row.has_upstream, is_fit(row)))
+            .collect()
     }
 
     /// Returns the milliseconds by which the other voters' clocks are ahead of a clock that shows `unix_ms` at `now`. Only

@@ -6,6 +6,7 @@
 use super::{capabilities::Capabilities, comparison::ChainPoint};
 use crate::peers::{Kind, Malformed, PeerRequest, wire};
 use alloy_primitives::B256;
+use blockraft_api::FollowStatus;
 use blockraft_primitives::limits::PEER_ANSWER_WAIT_MS;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,12 @@ pub(crate) struct Details {
     /// Whether the member leads, and a majority has recently confirmed that. Release 0.2.0 (aead74f) omits it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leads: Option<bool>,
+    /// Whether the member has a URL to follow.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_upstream: bool,
+    /// The state of following, as the member knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) follow: Option<FollowStatus>,
 }
 
 /// The response to a [`Probe`].
@@ -107,6 +114,8 @@ mod tests {
             is_confirmed: true,
             block_hash: None,
             leads: None,
+            has_upstream: false,
+            follow: None,
         });
         let previous = ProbeResponse { condition, details };
         wire::golden(Kind::Fitness, "response_with_details", &previous.encode());

@@ -18,8 +18,8 @@ use alloy_primitives::Address;
 use blockraft_api::{AllowlistBackend, AllowlistChangeError, async_trait};
 use blockraft_primitives::{
     AllowlistChange, AllowlistError, Allowlists, ClusterOptions, ClusterVersion, LogEntry, NodeId,
-    SettingsChange, SettingsContent, SettingsEntry, SettingsError, limits::LEADER_WAIT_MS,
-    node_number,
+    SettingsChange, SettingsContent, SettingsEntry, SettingsError, SourceChange,
+    limits::LEADER_WAIT_MS, node_number,
 };
 use blockraft_raft::{HandlerError, ProposeError};
 use blockraft_replica::EntryResult;
@@ -354,6 +354,20 @@ impl SettingsService {
                 `--free-gas` to keep gas free, or `--free-gas=false` to introduce the base fee"
                 .to_owned()),
             Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Probes all members, and refuses a change of the source of blocks that one of them may not be able to apply.
+    pub(crate) async fn check_source_change(&self, change: &SourceChange) -> Result<(), String> {
+        self.check_programs(&self.probe_members().await, &SettingsContent::Source(change.clone()))
+    }
+
+    /// Proposes a change of the source of blocks, and waits until it is applied or this member has lost the lead.
+    pub(crate) async fn change_source(&self, change: SourceChange) -> Result<(), String> {
+        match self.propose(SettingsContent::Source(change)).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err("the chain or its settings have changed meanwhile".to_owned()),
+            Err(_) => Err("the leader has changed, and the outcome is unknown".to_owned()),
         }
     }
 

@@ -7,9 +7,10 @@
 
 use super::{comparison::ChainPoint, faults::Faults, monitor::PeerMonitor, peer_table::PeerTable};
 use crate::chain::Chain;
-use blockraft_api::{ClusterStatus, MemberStatus, Role, SyncRange};
+use blockraft_api::{ClusterStatus, FollowStatus, MemberStatus, Role, SyncRange};
 use blockraft_primitives::{NodeId, node_number};
 use blockraft_raft::RaftStatus;
+use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -151,6 +152,8 @@ pub(crate) struct StatusTask {
     pub(crate) faults: Faults,
     pub(crate) monitor: Arc<PeerMonitor>,
     pub(crate) published: watch::Sender<ClusterStatus>,
+    /// The time by which a followed chain may be ahead while this member is ready.
+    pub(crate) follow_lag_max: Duration,
 }
 
 impl StatusTask {
@@ -190,6 +193,15 @@ impl StatusTask {
         let stall = || raft.stall.map(|stall| stall.to_string());
         let fault = self.faults.first().or_else(stall).or_else(|| missing_vote(raft));
         status.fault = fault.or(status.fault);
+        status.follow = self.follow_status();
+        let awaits_upstream =
+            self.chain.store.settings().awaits_foreign_blocks(self.monitor.has_upstream);
+        if awaits_upstream
+            && status.follow.is_none()
+            && !Origin::is_marked(&self.chain.store.head())
+        {
+            status.fault.get_or_insert_with(|| "following has not begun yet".to_owned());
+        }
         if self.chain.store.awaits_older_blocks() {
             // It would not find old transactions that the other members find.
             let highest_block = self.chain.store.head_number();
@@ -207,6 +219,30 @@ impl StatusTask {
         metrics::gauge!("blockraft_raft_is_leader")
             .set(flag(status.leader == Some(status.node_id)));
         self.published.send_replace(status);
+    }
+
+    /// Returns the state of following with this member's verdict on the lag, and records its metrics.
+    fn follow_status(&self) -> Option<FollowStatus> {
+        let up = || metrics::gauge!("blockraft_follow_upstream_up");
+        let lag = || metrics::gauge!("blockraft_follow_lag_blocks");
+        if !self.chain.store.settings().is_following() {
+            if self.published.borrow().follow.is_some() {
+                // A series cannot be removed, and 0 would raise the alert after a take-over.
+                up().set(f64::NAN);
+                lag().set(0.0);
+            }
+            return None;
+        }
+        let mut follow = self.monitor.follow_status()?;
+        up().set(f64::from(u8::from(follow.upstream_up)));
+        lag().set(follow.lag_blocks as f64);
+        metrics::counter!("blockraft_follow_reorgs_total").increment(0);
+        metrics::counter!("blockraft_follow_forwarded_total").increment(0);
+        if follow.fault.is_none() && Duration::from_millis(follow.lag_ms) > self.follow_lag_max {
+            let seconds = self.follow_lag_max.as_secs_f64();
+            follow.fault = Some(format!("{follow}, which is more than {seconds} s (--follow-lag)"));
+        }
+        Some(follow)
     }
 }
 
@@ -261,6 +297,7 @@ pub(crate) fn cluster_status(raft: &RaftStatus, fault: Option<String>) -> Cluste
         fault,
         syncing: None,
         transfers: raft.transfers.iter().map(|(id, status)| transfer(*id, *status)).collect(),
+        follow: None,
         valid_until: None,
     };
     status.members.sort_by_key(|member| member.id);

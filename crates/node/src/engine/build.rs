@@ -141,6 +141,7 @@ pub(super) fn build(
         receipts,
         diff: Arc::unwrap_or_clone(diff),
         access_list,
+        ommers: Vec::new(),
     };
     let header = Sealed::new_unchecked(header, hash);
     Ok((Candidate { header, entry: Arc::new(entry), index }, payload))

@@ -103,6 +103,22 @@ impl Engine {
         Err(head_moving_error())
     }
 
+    /// Makes the end of a validated branch the head, and sets the safe and finalized blocks.
+    pub(crate) async fn move_head(
+        &self,
+        branch: Branch,
+        finality: Finality,
+        deadline: Instant,
+    ) -> Result<(), EngineError> {
+        let goal = branch.payloads.last().map_or(branch.ancestor.1, |tip| tip.header.hash());
+        let head = self.chain.store.head();
+        if branch.payloads.is_empty() && goal != head.hash() {
+            return Err(head_moving_error());
+        }
+        self.carry_out(HeadMove { goal, branch, finality, build: None }, &head, deadline).await?;
+        if self.chain.store.head().hash() == goal { Ok(()) } else { Err(head_moving_error()) }
+    }
+
     /// Reports an unknown head only once, because clients send it repeatedly.
     fn report_unknown(&mut self, head: B256) {
         if self.payloads.get_invalid(&head).is_some() || self.unknown_head == head {

@@ -7,23 +7,25 @@
 mod branch;
 mod build;
 mod find;
+mod followed;
 mod head;
 mod propose;
 mod terminal;
 mod validate;
 
-pub(crate) use propose::Proposer;
+pub(crate) use followed::FollowedBlock;
 
 use self::{
     branch::{BranchState, tip_header},
     build::{Builds, id_of},
-    propose::Proposal,
+    propose::{Proposal, Proposer},
     terminal::TerminalBlock,
     validate::{PayloadRules, Verdict},
 };
 use crate::{
     chain::{BlockBuilder, Chain},
     error::NodeError,
+    peers::Peers,
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
@@ -36,6 +38,7 @@ use blockraft_primitives::{
     limits::{ENGINE_BUILD_COUNT_MAX, ENGINE_BUILD_WAIT_MS, ENGINE_REORG_BLOCK_COUNT_MAX},
 };
 use blockraft_protocol::{Branch, InvalidPayload, Payloads};
+use blockraft_raft::Spawner;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, task::JoinError, time::Instant};
 
@@ -62,8 +65,15 @@ pub(crate) struct Engine {
 type GivenPayload<'a> = (B256, &'a Block<TxEnvelope>, Option<&'a BlockAccessList>);
 
 impl Engine {
-    pub(crate) fn new(builder: Arc<BlockBuilder>, proposer: Proposer) -> Self {
+    pub(crate) fn new(builder: Arc<BlockBuilder>, peers: &Peers, spawner: &Spawner) -> Self {
         let chain = builder.chain.clone();
+        let proposer = Proposer {
+            chain: chain.clone(),
+            node_id: chain.store.identity().node_id,
+            raft: peers.raft.clone(),
+            peers: peers.clone(),
+            spawner: spawner.clone(),
+        };
         let terminal = chain.store.genesis().spec.terminal_total_difficulty();
         Self {
             terminal: TerminalBlock::new(terminal),

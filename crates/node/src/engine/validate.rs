@@ -10,16 +10,21 @@ use crate::{
 };
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::{BlockAccessList, validate_block_access_list};
+use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256};
 use blockraft_execution::{
-    BlockInput, ExecutedBlock, ExecutionError, HeaderMismatch, request_contracts,
+    BlockInput, ExecutedBlock, ExecutionError, HeaderMismatch, execute_block_with_roots,
+    request_contracts,
 };
 use blockraft_primitives::{
     AccountChange, ChainSpec, DiffIndex, PayloadEntry, StateDiff, StateError, StateReader,
     Transaction,
 };
 use blockraft_protocol::{Branch, Candidate};
-use blockraft_validation::{ConsensusError, HeaderRules, check_body, check_header};
+use blockraft_replica::Origin;
+use blockraft_validation::{
+    Ancestor, ConsensusError, HeaderRules, OMMER_DEPTH_MAX, check_body, check_header, check_ommers,
+};
 use std::sync::Arc;
 
 /// The rules of the payloads of one chain, as they are set now.
@@ -48,6 +53,16 @@ impl PayloadRules {
         Self { spec: builder.payload_spec(), headers, system_contracts }
     }
 
+    /// Returns the rules of a followed chain's block. A BlockRaFT cluster's blocks have the exceptions of its own chain.
+    pub(super) fn of_followed(builder: &BlockBuilder, header: &Header) -> Self {
+        let store = &builder.chain.store;
+        let is_clusters = Origin::is_marked(header)
+            || store.genesis().genesis.config.extra_fields.contains_key("blockraft");
+        let gasless = store.settings().at(header.number).gasless;
+        let headers = HeaderRules { equal_timestamps: is_clusters, gasless };
+        Self { spec: builder.spec_of_payload(header), headers, system_contracts: !is_clusters }
+    }
+
     /// Whether blocks of this chain have no base fee.
     pub(super) fn gasless(&self) -> bool {
         self.headers.gasless
@@ -69,6 +84,14 @@ pub(super) fn validate(
         Ok(transactions) => transactions,
         Err(error) => return Ok(Verdict::Invalid(Box::new(error))),
     };
+    if !block.body.ommers.is_empty() {
+        let ancestors = ancestors(chain, branch)?;
+        if let Err(error) = check_ommers(&rules.spec, &block.header, &block.body.ommers, &ancestors)
+        {
+            return Ok(Verdict::Invalid(Box::new(error.into())));
+        }
+    }
+    let input = input_of(&rules.spec, block, &transactions);
     let root_of = |diff: &Arc<StateDiff>| {
         let hashing = Stopwatch::start();
         let root = chain.trie.root_after(branch, diff, |_| hash);
@@ -76,15 +99,12 @@ pub(super) fn validate(
         root
     };
     let by_list = match access_list {
-        Some(list) => {
-            let input = input_of(&rules.spec, block, &transactions);
-            builder.execute_listed(input, list, &state, root_of)?
-        }
+        Some(list) => builder.execute_listed(input, list, &state, root_of)?,
         None => None,
     };
     let executed = match by_list {
         Some((executed, root)) => Ok((executed, Some(root))),
-        None => run(builder, block, &transactions, (access_of(branch), &state))
+        None => run(builder, input, branch, &state)?
             .map(|executed| (executed, None))
             .map_err(|error| name_rule(error, access_list, transactions.len())),
     };
@@ -118,6 +138,7 @@ pub(super) fn validate(
         receipts: executed.receipts,
         diff: (*diff).clone(),
         access_list,
+        ommers: block.body.ommers.clone(),
     };
     let header = Sealed::new_unchecked(header.clone(), hash);
     Ok(Verdict::Valid(Box::new(Candidate { header, entry: Arc::new(entry), index })))
@@ -161,7 +182,13 @@ fn input_of<'a>(
     transactions: &'a [Transaction],
 ) -> BlockInput<'a> {
     let withdrawals = block.body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
-    BlockInput { spec, header: &block.header, transactions, ommers: &[], withdrawals }
+    BlockInput {
+        spec,
+        header: &block.header,
+        transactions,
+        ommers: &block.body.ommers,
+        withdrawals,
+    }
 }
 
 /// Refines an access list hash mismatch into the structural rule that the list violates, if there is one.
@@ -183,17 +210,42 @@ fn name_rule(
     broken.map_or(error, |rule| ConsensusError::AccessList { rule }.into())
 }
 
+/// Executes a block. The inner error is the block's fault, or a failed read of the state.
 fn run(
     builder: &BlockBuilder,
-    block: &Block<TxEnvelope>,
-    transactions: &[Transaction],
-    on: (ParentAccess, &BranchState<'_>),
-) -> Result<ExecutedBlock, ImportError> {
-    let withdrawals = block.body.withdrawals.as_ref().map_or(&[][..], |list| list.as_slice());
+    input: BlockInput<'_>,
+    branch: &Branch,
+    state: &BranchState<'_>,
+) -> Result<Result<ExecutedBlock, ImportError>, NodeError> {
     let execution = Stopwatch::start();
-    let executed = builder.execute_payload(&block.header, transactions, withdrawals, on)?;
+    let mut failure = None;
+    let executed = if input.spec.is_byzantium_active_at_block(input.header.number) {
+        builder.execute_payload(input, (access_of(branch), state))
+    } else {
+        // Receipts carry the state root after their transaction. These changes belong to no block, so they get no hash.
+        execute_block_with_roots(&input, state, &mut |diff| {
+            let root =
+                builder.chain.trie.root_after(branch, &Arc::new(diff.clone()), |_| B256::ZERO);
+            root.unwrap_or_else(|error| {
+                failure = Some(error);
+                B256::ZERO
+            })
+        })
+    };
     execution.record_stage("execute");
-    Ok(executed)
+    failure.map_or(Ok(executed.map_err(Into::into)), Err)
+}
+
+/// Returns the last blocks of a branch that an ommer may descend from, newest first.
+fn ancestors(chain: &Chain, branch: &Branch) -> Result<Vec<Ancestor>, NodeError> {
+    let on_branch = branch.payloads.iter().rev().take(OMMER_DEPTH_MAX);
+    let mut ancestors: Vec<_> =
+        on_branch.map(|it| Ancestor::new(it.header.clone(), &it.entry.ommers)).collect();
+    for number in (0..=branch.ancestor.0).rev().take(OMMER_DEPTH_MAX - ancestors.len()) {
+        let Some(block) = chain.store.block(number)? else { break };
+        ancestors.push(Ancestor::new(block.header.clone(), &block.ommers));
+    }
+    Ok(ancestors)
 }
 
 /// The members that have the state at the end of a branch.

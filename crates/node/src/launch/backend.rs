@@ -6,12 +6,13 @@ use crate::{
     chain::{BlockBuilder, Chain},
     development::DevelopmentService,
     error::NodeError,
+    follow::FollowService,
     peers::Peers,
 };
 use alloy_primitives::{Address, B256, U256};
 use blockraft_api::{
     Backend, BadBlocks, ClusterReport, DevelopmentBackend, DevelopmentError, Disagreement,
-    ExecutionWitness, ForkOpener, ProofError, RpcContext, TxTimeline, async_trait,
+    ExecutionWitness, FollowBackend, ForkOpener, ProofError, RpcContext, TxTimeline, async_trait,
 };
 use blockraft_fork::Base;
 use blockraft_primitives::{
@@ -53,6 +54,7 @@ pub(super) fn context(
             builder: builder.clone(),
             reporter: tasks.reporter.clone(),
             peers: tasks.peers.clone(),
+            follow: tasks.follow.clone(),
         }),
         development: tasks.development.clone().map(development),
     }
@@ -63,6 +65,7 @@ struct NodeBackend {
     builder: Arc<BlockBuilder>,
     reporter: Arc<Reporter>,
     peers: Peers,
+    follow: Arc<FollowService>,
 }
 
 #[async_trait]
@@ -112,6 +115,10 @@ impl Backend for NodeBackend {
 
     fn evidence(&self) -> Vec<Disagreement> {
         self.builder.evidence()
+    }
+
+    fn follower(&self) -> Option<&dyn FollowBackend> {
+        self.follow.is_following().then_some(&*self.follow as &dyn FollowBackend)
     }
 
     async fn cluster_report(&self) -> Arc<ClusterReport> {

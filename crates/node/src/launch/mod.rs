@@ -12,6 +12,7 @@ use crate::{
     chain::{Chain, ChainMode},
     development::DevelopmentService,
     error::NodeError,
+    follow::Sources,
     observe::telemetry,
 };
 use blockraft_api::ClusterStatus;
@@ -73,9 +74,16 @@ impl Node {
         let spawner = Spawner::default();
         let (store, builder, base_maintenance) = storage::open(&config, &spawner).await?;
         let chain = builder.chain.clone();
+        let sources = Sources::open(&config.follow, &chain).await?;
         let persister = Persister::start(&config, &store)?;
         let consensus = Consensus::start(&config, &chain, &persister.persistence, &spawner).await?;
-        let tasks = Tasks::start(&config, &builder, &persister.persistence, consensus, &spawner)?;
+        let tasks = Tasks::start(
+            &config,
+            &builder,
+            &persister.persistence,
+            (consensus, sources),
+            &spawner,
+        )?;
         if let Some(maintenance) = base_maintenance {
             spawner.spawn_critical("logging of base values", maintenance.run(tasks.peers.clone()));
         }
@@ -237,7 +245,8 @@ impl Node {
 
 /// The mode in which a node with this configuration runs a stored chain.
 fn chain_mode(config: &NodeConfig, store: &Store) -> ChainMode {
-    ChainMode::of(store, config.engine_api.is_some(), config.development.is_some())
+    let has_upstream = !config.follow.upstreams.is_empty();
+    ChainMode::of(store, config.engine_api.is_some(), config.development.is_some(), has_upstream)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use crate::{
     cluster::{fitness::Fitness, introduction::Introducer, membership, settings::SettingsService},
     compat::previous,
     development::{DevelopmentService, fork, replay},
+    follow::FollowService,
     maintenance::blocks,
     observe::shared_work::SharedWorkTotals,
     peers::{Kind, Malformed, barrier_here, propose_here},
@@ -37,6 +38,7 @@ pub(super) struct PeerServices {
     pub(super) executor: ExecutorHandle,
     pub(super) settings: SettingsService,
     pub(super) development: DevelopmentService,
+    pub(super) follow: Arc<FollowService>,
     pub(super) introducer: Arc<Introducer>,
     pub(super) fitness: Arc<Fitness>,
     pub(super) reporter: Arc<Reporter>,
@@ -91,6 +93,7 @@ impl PeerServices {
             Kind::Upstream => {
                 async move { fork::respond_to_calls(&self.chain, &payload).await }.boxed()
             }
+            Kind::Follow => async move { self.follow.respond(&payload).await }.boxed(),
             Kind::Replay => {
                 async move { replay::respond(self.builder.clone(), payload).await }.boxed()
             }
@@ -122,6 +125,10 @@ impl PeerServices {
     }
 
     async fn submit(&self, batch: AdmitBatch) -> Response {
+        // The sender has not applied the entry that began following, and no block would include its transactions.
+        if self.follow.is_following() {
+            return Response::Refused(Refusal::NotLeader { leader: None });
+        }
         let Some(verdicts) = self.producer.submit(batch.transactions).await else {
             return Response::Refused(Refusal::NotLeader { leader: None });
         };

@@ -5,7 +5,7 @@ use crate::{
     EngineApiConfig, NodeConfig,
     chain::{BlockBuilder, ChainMode},
     clock,
-    engine::{Engine, Proposer},
+    engine::Engine,
     error::NodeError,
     observe::telemetry,
 };
@@ -25,17 +25,10 @@ pub(super) async fn start(
     spawner: &Spawner,
 ) -> Result<RunningRpc, NodeError> {
     let chain = &builder.chain;
-    let node_id = chain.store.identity().node_id;
-    let engine = config.engine_api.as_ref().map(|api| {
-        let proposer = Proposer {
-            chain: chain.clone(),
-            node_id,
-            raft: tasks.raft.clone(),
-            peers: tasks.peers.clone(),
-            spawner: spawner.clone(),
-        };
-        start_engine(Engine::new(builder.clone(), proposer), api, spawner)
-    });
+    let engine = config
+        .engine_api
+        .as_ref()
+        .map(|api| start_engine(Engine::new(builder.clone(), &tasks.peers, spawner), api, spawner));
     let driven = tasks.mode == ChainMode::ConsensusClient;
     let development = config.development.clone().unwrap_or_default();
     spawner.spawn_critical("upkeep of metrics", telemetry::drain_samples(metrics.clone()));

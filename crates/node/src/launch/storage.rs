@@ -10,7 +10,7 @@ use crate::{
 };
 use blockraft_primitives::{limits::ENGINE_REORG_BLOCK_COUNT_MAX, node_number};
 use blockraft_raft::Spawner;
-use blockraft_replica::LocalOptions;
+use blockraft_replica::{LocalOptions, Origin};
 use blockraft_storage::{StorageError, Store, StoreOptions};
 use std::{path::Path, sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
@@ -46,6 +46,7 @@ pub(super) async fn open(
             let (got, expected) = (options.history_blocks, ENGINE_REORG_BLOCK_COUNT_MAX);
             return Err(NodeError::ShortHistory { got, expected });
         }
+        check_source(&config, &store)?;
         if config.blocks.root_sharing {
             tracing::warn!(
                 "--root-sharing has no effect: the leader always computes the state root"
@@ -83,6 +84,28 @@ pub(super) async fn open(
         Ok((store, builder, maintenance))
     });
     opening.await.map_err(|_| OPENING_ENDED)?
+}
+
+/// Refuses two sources of blocks, and warns if a chain whose blocks came from a consensus client is about to get its own.
+fn check_source(config: &NodeConfig, store: &Store) -> Result<(), NodeError> {
+    let (mode, head, genesis) = (chain_mode(config, store), store.head(), store.genesis());
+    let has_upstream =
+        !config.follow.upstreams.is_empty() || !store.settings().record().source.is_unrecorded();
+    if has_upstream && (mode == ChainMode::ConsensusClient || genesis.options.fork.is_some()) {
+        return Err(NodeError::TwoSources);
+    }
+    // A development chain may also have such blocks from a saved state.
+    let was_driven = head.number > genesis.header.number
+        && !Origin::is_marked(&head)
+        && store.development().index == 0;
+    if was_driven && !has_upstream && mode.builds_blocks() {
+        tracing::warn!(
+            head = head.number,
+            "the last block came from a consensus client, and this node now makes its own blocks: to keep the client's chain, \
+             stop it and start it with --authrpc.*"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the memory limit of the state trie.

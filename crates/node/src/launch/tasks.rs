@@ -35,7 +35,9 @@ use crate::{
         transfer::TransferTask,
     },
     development::{DevelopmentService, replay::Replayer},
+    engine::Engine,
     error::NodeError,
+    follow::{FollowService, FollowTask, Sources},
     maintenance::blocks::BlockKeeper,
     peers::Peers,
     sharing::{distributor::Distributor, senders::Recovery, watcher::ClusterWatcher},
@@ -73,6 +75,7 @@ pub(super) struct Tasks {
     /// Takes the commands of test methods; `None` unless this is a development chain.
     pub(super) development: Option<DevelopmentService>,
     pub(super) replayer: Arc<Replayer>,
+    pub(super) follow: Arc<FollowService>,
     pub(super) settings: SettingsService,
 }
 
@@ -94,14 +97,15 @@ impl Tasks {
         config: &NodeConfig,
         builder: &Arc<BlockBuilder>,
         persistence: &Arc<Persistence>,
-        consensus: Consensus,
+        (consensus, sources): (Consensus, Sources),
         spawner: &Spawner,
     ) -> Result<Self, NodeError> {
         let (chain, peers) = (&builder.chain, consensus.peers.clone());
         let mode = chain_mode(config, &chain.store);
         let faults = Faults::default();
+        let source = (mode, sources.has_url());
         let monitor =
-            Arc::new(PeerMonitor::new(chain.store.clone(), mode, peers.clone(), faults.clone()));
+            Arc::new(PeerMonitor::new(chain.store.clone(), source, peers.clone(), faults.clone()));
         spawner.spawn_critical("peer monitor", monitor.clone().run());
         let launcher =
             Launcher { config, builder, chain, peers: &peers, spawner, mode, faults, monitor };
@@ -116,10 +120,11 @@ impl Tasks {
         launcher.start_work_sharing();
         let producer = launcher.start_producer(&fitness);
         let submissions = launcher.start_gateway(&producer);
+        let follow = launcher.start_following(sources, &settings, &producer, &fitness);
         let scrub_failed = launcher.start_scrub();
         launcher.start_block_keeper();
         chain.read_ahead.start(chain.store.clone(), spawner.clone());
-        launcher.start_operator_socket(&settings, &cluster);
+        launcher.start_operator_socket(&settings, &follow, &cluster);
         let reporter = launcher.reporter(&cluster, &producer, &executor, &submissions);
         let development = DevelopmentService {
             chain: chain.clone(),
@@ -139,6 +144,7 @@ impl Tasks {
                 executor,
                 settings: settings.clone(),
                 development: development.clone(),
+                follow: follow.clone(),
                 introducer,
                 fitness,
                 reporter: reporter.clone(),
@@ -157,6 +163,7 @@ impl Tasks {
             producer,
             scrub_failed,
             founded_apart,
+            follow,
             settings,
             development: (mode == ChainMode::Development).then_some(development),
         })
@@ -280,6 +287,7 @@ impl Launcher<'_> {
             faults: self.faults.clone(),
             monitor: self.monitor.clone(),
             published,
+            follow_lag_max: self.config.follow.lag_max,
         };
         self.spawner.spawn_critical("status task", status.run());
         cluster
@@ -343,7 +351,10 @@ impl Launcher<'_> {
             self.builder.clone(),
             self.peers.raft.clone(),
             self.peers.own_id(),
-            self.mode.builds_blocks(),
+            (
+                self.mode.builds_blocks() || self.mode == ChainMode::Follower,
+                self.monitor.has_upstream,
+            ),
             fitness.clone(),
             self.spawner.clone(),
             &queue,
@@ -380,6 +391,25 @@ impl Launcher<'_> {
         submissions
     }
 
+    /// Starts the task that takes blocks from another chain while the cluster follows one.
+    fn start_following(
+        &self,
+        sources: Sources,
+        settings: &SettingsService,
+        producer: &ProducerHandle,
+        fitness: &Arc<Fitness>,
+    ) -> Arc<FollowService> {
+        let service = Arc::new(FollowService::new(settings.clone(), producer.clone(), sources));
+        let task = FollowTask {
+            service: service.clone(),
+            engine: Engine::new(self.builder.clone(), self.peers, self.spawner),
+            fitness: fitness.clone(),
+            spawner: self.spawner.clone(),
+        };
+        spawn_guarded(self.spawner, "follow task", task.run());
+        service
+    }
+
     /// Starts the task that checks the state on disk.
     fn start_scrub(&self) -> oneshot::Receiver<NodeError> {
         let (failed, scrub_failed) = oneshot::channel();
@@ -406,6 +436,7 @@ impl Launcher<'_> {
     fn start_operator_socket(
         &self,
         settings: &SettingsService,
+        follow: &Arc<FollowService>,
         cluster: &watch::Receiver<ClusterStatus>,
     ) {
         let context = AdminContext {
@@ -417,6 +448,7 @@ impl Launcher<'_> {
                 cluster: cluster.clone(),
             },
             settings: settings.clone(),
+            follow: follow.clone(),
         };
         let operators = operator::serve(self.config.datadir.clone(), context);
         spawn_guarded(self.spawner, "operators' socket", operators);

@@ -22,6 +22,7 @@ fn config(datadir: &Path) -> NodeConfig {
         blocks: BlocksOptions { threads: Some(1), ..BlocksOptions::default() },
         engine_api: None,
         development: None,
+        follow: Default::default(),
         fork: Default::default(),
     }
 }

@@ -41,11 +41,15 @@ blockraft_execution_units_not_run_total Units of work that this member refused t
 blockraft_execution_units_refused_total Answers of other members to units of work that did not count, by reason.
 blockraft_execution_units_run_total Units of work that this member ran for others, without probes.
 blockraft_execution_units_total Units of work given to other members, by what became of them.
+blockraft_follow_forwarded_total Transactions from this member's clients that were passed on to the followed chain.
+blockraft_follow_lag_blocks Blocks by which the cluster is behind the chain that it follows.
+blockraft_follow_reorgs_total Reorganisations of the followed chain that this member has applied.
+blockraft_follow_upstream_up 1 while a URL of the followed chain answers the leader, 0 while none does, and NaN after a take-over.
 blockraft_fork_base_values Values of the forked chain that are in memory; on a fork that lasts, those that wait for the log.
-blockraft_fork_calls_total Calls to the upstream of a fork, by method and outcome.
+blockraft_fork_calls_total Calls to the upstream of a fork or of a following node, by method and outcome.
 blockraft_fork_conflicts_total Values for which the upstream of this member differed from the log.
 blockraft_fork_misses_total Values of the forked chain that had to be fetched.
-blockraft_fork_request_seconds Time of one HTTP request to the upstream of a fork.
+blockraft_fork_request_seconds Time of one request to the upstream of a fork or of a following node.
 blockraft_fork_waiting_senders Senders whose transactions wait for the upstream of a fork.
 blockraft_gateway_recovered_total Transactions from clients by where their sender was recovered.
 blockraft_leader_fit 1 while this member may lead: clock, disks and state are in order.

@@ -48,6 +48,8 @@ kinds! {
     Upstream = 66,
     /// A block of another chain whose parts the member will be asked to execute.
     Replay = 67,
+    /// A request to the leader of a cluster that follows another chain.
+    Follow = 68,
 }
 
 impl TryFrom<u8> for Kind {

@@ -232,6 +232,7 @@ impl World {
                 commit: "0x00000000".to_owned(),
             }),
             development: None,
+            follow: Default::default(),
             fork: Default::default(),
         };
         self.nodes[id as usize - 1] = Some(Node::start(config).await.unwrap());

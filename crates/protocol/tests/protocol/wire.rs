@@ -218,6 +218,7 @@ fn payload() -> PayloadEntry {
     let withdrawal = Withdrawal { index: 1, validator_index: 2, address: ALICE, amount: 3 };
     let (transactions, diff) = (transactions(), Arc::unwrap_or_clone(diff));
     PayloadEntry {
+        ommers: Vec::new(),
         header,
         transactions,
         withdrawals: Some(vec![withdrawal]),

@@ -9,8 +9,8 @@ use alloy_primitives::{Address, B256};
 use blockraft_api::{ClusterStatus, DevelopmentBackend, RpcContext};
 use blockraft_primitives::{ChainSpec, ClusterOptions, Finality, limits::SUBMISSION_QUEUE_LEN_MAX};
 use parking_lot::Mutex;
-use serde_json::value::RawValue;
-use std::{ops::Deref, path::PathBuf, sync::Arc};
+use serde_json::{Value, value::RawValue};
+use std::{collections::BTreeMap, ops::Deref, path::PathBuf, sync::Arc};
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, mpsc, watch},
@@ -24,7 +24,7 @@ pub(crate) struct Api {
     /// One permit for each transaction that waits for its verdict.
     pub(crate) submission_room: Semaphore,
     /// The safe and finalized blocks; `None` unless a consensus client drives the chain.
-    pub(crate) finality: Option<watch::Receiver<Finality>>,
+    finality: Option<watch::Receiver<Finality>>,
     pub(crate) workers: Workers,
     pub(crate) wallet: Wallet,
     /// Namespaces that are served; all when empty.
@@ -36,6 +36,8 @@ pub(crate) struct Api {
     pub(crate) activity: Option<mpsc::Sender<String>>,
     /// Cache of the suggested tip, by the number of the head.
     pub(crate) tip_at: Mutex<Option<(u64, u128)>>,
+    /// Cache of the upstream's fee suggestions by method, each with the hash of the head.
+    pub(crate) upstream_fees: Mutex<BTreeMap<String, (B256, Value)>>,
     /// Cache of the last block that was returned with transaction hashes, by its hash. Wallets poll for the same one.
     pub(crate) block_json: Mutex<Option<(B256, Box<RawValue>)>>,
     /// Cache of the last pending block that was built.
@@ -68,6 +70,7 @@ impl Api {
             script_host: config.script_host.clone(),
             activity: config.activity.clone(),
             tip_at: Mutex::new(None),
+            upstream_fees: Mutex::default(),
             block_json: Mutex::new(None),
             pending_cache: Mutex::new(None),
         }
@@ -98,9 +101,17 @@ impl Api {
         self.cluster.borrow().at(Instant::now(), self.store.head_number())
     }
 
-    /// Whether blocks may be replaced: by a consensus client, or by a developer's tests.
+    /// Returns the safe and finalized blocks; `None` if the cluster builds its own blocks, which are all final.
+    pub(crate) fn finality(&self) -> Option<Finality> {
+        match self.backend.follower().filter(|_| self.store.settings().is_following()) {
+            Some(follower) => Some(follower.finality()),
+            None => self.finality.as_ref().map(|finality| *finality.borrow()),
+        }
+    }
+
+    /// Whether blocks may be replaced: by a consensus client, by a followed chain, or by a developer's tests.
     pub(crate) fn may_go_back(&self) -> bool {
-        self.finality.is_some() || self.development.is_some()
+        self.finality().is_some() || self.development.is_some()
     }
 
     /// Returns the backend of the test methods, or an error on a chain that has none.

@@ -1,7 +1,7 @@
 //! Resolves a client's block id to a block of the chain.
 //!
 //! All methods follow one rule: a committed block is final, so `latest`, `safe` and `finalized` are the last visible block. The
-//! exception is a chain driven by a consensus client, which sets the safe and finalized blocks. `pending` is the last visible block
+//! exception is a chain with a consensus client or an upstream, which sets the safe and finalized blocks. `pending` is the last visible block
 //! plus the pool: it has the same state but later nonces.
 
 use crate::{
@@ -43,12 +43,14 @@ impl Api {
     /// The number of a block that a consensus client named; one that no block has before it named any. On a chain with a
     /// `safe_depth` it is `epochs` times that depth behind the head.
     fn finality_number(&self, head: u64, epochs: u64, hash: impl FnOnce(&Finality) -> B256) -> u64 {
-        if let Some(depth) = self.spec().rules().safe_depth {
+        if let Some(depth) = self.spec().rules().safe_depth
+            && !self.store.settings().is_following()
+        {
             let number = head.saturating_sub(depth.saturating_mul(epochs));
             return number.max(self.store.genesis().header.number);
         }
-        let Some(finality) = &self.finality else { return head };
-        let hash = hash(&finality.borrow());
+        let Some(finality) = self.finality() else { return head };
+        let hash = hash(&finality);
         self.store.number_of(&hash).ok().flatten().unwrap_or(u64::MAX)
     }
 

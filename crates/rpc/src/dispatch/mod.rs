@@ -7,6 +7,7 @@
 //! ```
 
 mod batches;
+mod follow;
 mod fork;
 mod ids;
 mod members;

@@ -3,6 +3,7 @@
 use super::{
     Service, as_call,
     batches::{method, run_entry},
+    follow,
 };
 use crate::{
     context::{admin_key::is_admin, api::Api, guests::is_guest},
@@ -11,6 +12,7 @@ use crate::{
 };
 use alloy_primitives::Bytes;
 use blockraft_api::SubmitError;
+use blockraft_fork::Call;
 use blockraft_primitives::limits::RPC_BLOCK_RESPONSE_BYTES_MAX;
 use futures::{
     FutureExt,
@@ -113,7 +115,20 @@ impl RpcServiceT for MethodService {
             }
             Some(MethodCallback::Async(call)) => {
                 let (id, params) = (id.into_owned(), params.into_owned());
-                Either::Right(call(id, params, ConnectionId::default(), bytes_max, extensions))
+                let route =
+                    follow::route_of(&method).filter(|_| self.api.backend.follower().is_some());
+                let forwarded = route.map(|route| {
+                    let params = params.parse::<Vec<_>>().unwrap_or_default();
+                    let call = Call::new(&method, serde_json::Value::Array(params));
+                    ((route, call), Responder::new(id.clone(), bytes_max))
+                });
+                let local = call(id, params, ConnectionId::default(), bytes_max, extensions);
+                Either::Right(match forwarded {
+                    Some((call, responder)) => {
+                        follow::respond(self.api.clone(), call, local, responder).boxed()
+                    }
+                    None => local,
+                })
             }
             // Subscriptions are ordinary methods here: jsonrpsee's sink cannot carry a memory reservation.
             Some(MethodCallback::Subscription(_) | MethodCallback::Unsubscription(_)) | None => {

@@ -10,6 +10,7 @@ use blockraft_api::{
     BlockraftApiServer, ClusterReport, Disagreement, NodeStatus, Quantity, TxStatus, TxTimeline,
     async_trait,
 };
+use blockraft_primitives::SettingsRecord;
 use futures::{FutureExt, future::ready};
 use jsonrpsee::{
     MethodCallback, MethodResponse, Methods,
@@ -25,6 +26,7 @@ pub(crate) fn register(module: &mut Module) {
     add_checked(module, &server, "blockraft_txStatus", check::<(B256,)>);
     add_checked(module, &server, "blockraft_txTimeline", check::<(B256,)>);
     add_checked(module, &server, "blockraft_txTimelines", check::<(B256,)>);
+    add_checked(module, &server, "blockraft_settings", check::<()>);
     add_checked(module, &server, "blockraft_evidence", check::<()>);
 }
 
@@ -97,6 +99,14 @@ impl BlockraftApiServer for Blockraft {
 
     async fn tx_timelines(&self, hash: B256) -> Result<Vec<TxTimeline>, ErrorObjectOwned> {
         Ok(self.0.backend.all_timelines(hash).await)
+    }
+
+    fn settings(&self) -> Result<SettingsRecord, ErrorObjectOwned> {
+        // The allowlists are not public.
+        Ok(SettingsRecord {
+            allowlists: Default::default(),
+            ..self.0.store.settings().record().clone()
+        })
     }
 
     fn evidence(&self) -> Result<Vec<Disagreement>, ErrorObjectOwned> {

@@ -73,6 +73,11 @@ pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
     if let Some(fault) = members.iter().find_map(fault) {
         return (fault, true);
     }
+    let leaders = members.iter().find(|member| member.id == leader).and_then(|it| it.node.as_ref());
+    let follow = leaders.and_then(|node| node.status.cluster.follow.as_ref());
+    if let Some(fault) = follow.and_then(|follow| follow.fault.as_ref()) {
+        return (format!("The cluster does not keep up with its upstream: {fault}"), true);
+    }
     if members.iter().any(|member| member.id == leader && member.node.is_none()) {
         let text =
             format!("Node {leader}, the leader, does not answer. The others elect another one.");
@@ -91,6 +96,9 @@ pub(super) fn sentence(report: &ClusterReport) -> (String, bool) {
     if let Some((who, is_one)) = named(&|member| member.lag.is_some_and(|lag| lag > LAG_NEAR)) {
         let verb = if is_one { "is" } else { "are" };
         return (format!("{who} {verb} catching up. Node {leader} leads."), false);
+    }
+    if let Some(follow) = follow {
+        return (format!("The cluster {follow}."), !follow.upstream_up);
     }
     match members.len() {
         1 => ("One node, and all is well.".to_owned(), false),

@@ -6,6 +6,7 @@ mod chains;
 mod damage;
 mod era;
 mod files;
+mod follow;
 mod rpc_cases;
 mod serve;
 mod server;

@@ -378,6 +378,22 @@ impl HeadTrie {
         maintenance.finish(trie, &self.store)
     }
 
+    /// Makes the trie hold the state after `blocks`, which lead upwards from the head. Blocks that it already holds are kept.
+    pub(crate) fn advance_to<'a>(
+        &self,
+        slot: &mut TrieSlot,
+        blocks: impl Iterator<Item = (B256, &'a StateDiff)> + Clone,
+    ) -> Result<(), NodeError> {
+        let pairs = slot.ahead.iter().zip(blocks.clone());
+        let common = pairs.take_while(|(ahead, (hash, _))| ahead.hash == *hash).count();
+        self.revert_to(slot, common)?;
+        for (hash, diff) in blocks.skip(slot.ahead.len()) {
+            slot.trie()?.push(diff)?;
+            slot.note_ahead(hash, Arc::new(diff.clone()));
+        }
+        Ok(())
+    }
+
     /// Reverts all uncommitted changes in the trie.
     pub(crate) fn revert_pending(&self, slot: &mut TrieSlot) -> Result<(), NodeError> {
         self.revert_to(slot, 0)

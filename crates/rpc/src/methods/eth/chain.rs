@@ -5,6 +5,7 @@ use crate::{
     methods::module::{Module, Run},
 };
 use alloy_primitives::U64;
+use blockraft_api::SyncRange;
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,7 +22,8 @@ pub(crate) fn register(module: &mut Module) {
     module.add(Run::Inline, "eth_coinbase", |api, ()| Ok(api.next_options().fee_recipient));
     // Libraries that read `false` never wait for a receipt.
     module.add(Run::Inline, "eth_mining", |api, ()| {
-        Ok(!api.store.genesis().options.engine && api.cluster.borrow().leader.is_some())
+        let is_driven = api.store.genesis().options.engine || api.backend.follower().is_some();
+        Ok(!is_driven && api.cluster.borrow().leader.is_some())
     });
     // eth/68, the last version of the wire protocol that has receipts and headers as here.
     module.add(Run::Inline, "eth_protocolVersion", |_, ()| Ok(U64::from(68)));
@@ -37,10 +39,16 @@ pub(crate) struct SyncProgress {
 }
 
 impl SyncProgress {
-    /// Returns the sync progress, or `None` if the node has caught up with its leader.
+    /// Returns the sync progress, or `None` if the node has caught up with its leader, and with the chain that it follows.
     pub(crate) fn of(api: &Api) -> Option<Self> {
         let current = api.store.head_number();
-        api.cluster().syncing.map(|syncing| Self {
+        let cluster = api.cluster();
+        let upstream = cluster.follow.filter(|follow| follow.highest_block > current);
+        let upstream = upstream.map(|follow| SyncRange {
+            starting_block: follow.starting_block.min(current),
+            highest_block: follow.highest_block,
+        });
+        upstream.or(cluster.syncing).map(|syncing| Self {
             starting_block: U64::from(syncing.starting_block),
             current_block: U64::from(current),
             highest_block: U64::from(syncing.highest_block.max(current)),

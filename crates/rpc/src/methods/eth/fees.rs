@@ -44,7 +44,7 @@ impl Api {
             return Ok(0);
         }
         let (head, least) = (self.store.head_number(), self.next_options().min_priority_fee);
-        if self.finality.is_none() {
+        if self.finality().is_none() {
             return Ok(TIP_DEFAULT.max(least.into()));
         }
         // Cache the result: wallets request it before every transaction, and scanning large blocks is slow.

@@ -117,6 +117,11 @@ impl Api {
         let Ok(_room) = self.submission_room.try_acquire_many(count as u32) else {
             return all(|| SubmitError::Busy);
         };
+        if let Some(follower) = self.backend.follower()
+            && let Some(verdicts) = follower.send(&raw).await
+        {
+            return verdicts;
+        }
         match self.submissions.try_send(Submission { raw, reply }) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return all(|| SubmitError::Busy),

@@ -1,0 +1,95 @@
+//! Arguments that make a node follow another chain.
+
+use super::check_not_own;
+use anyhow::ensure;
+use blockraft_fork::EndpointUrl;
+use blockraft_node::FollowOptions;
+use clap::Args;
+use std::{fmt, net::SocketAddr, time::Duration};
+
+/// Separates the values of one variable, because URLs and headers may hold commas.
+const SEPARATOR: char = '\n';
+
+/// The upstream of a following node.
+#[derive(Clone, Default, Args)]
+pub(crate) struct FollowArgs {
+    /// Take all blocks from this node of another chain, over HTTP or WebSocket, and pass transactions on to it. May be repeated.
+    #[arg(long, value_name = "URL", help_heading = "Follow")]
+    #[arg(env = "BLOCKRAFT_FOLLOW", hide_env_values = true, value_delimiter = SEPARATOR)]
+    follow: Vec<String>,
+    /// A header for every request to the URLs of `--follow`; may be repeated.
+    #[arg(long, value_name = "NAME: VALUE", help_heading = "Follow")]
+    #[arg(env = "BLOCKRAFT_FOLLOW_HEADER", hide_env_values = true, value_delimiter = SEPARATOR)]
+    follow_header: Vec<String>,
+    /// Seconds by which the head may be behind the upstream's before `/readyz` fails; 30 when absent.
+    #[arg(long, value_name = "SECONDS", help_heading = "Follow")]
+    #[arg(env = "BLOCKRAFT_FOLLOW_LAG", value_parser = parse_lag)]
+    follow_lag: Option<Duration>,
+    /// Pass transactions on to this URL instead of those of `--follow`.
+    #[arg(long = "rpc.forwarder", value_name = "URL", help_heading = "Follow")]
+    #[arg(env = "BLOCKRAFT_RPC_FORWARDER", hide_env_values = true)]
+    rpc_forwarder: Option<String>,
+}
+
+impl FollowArgs {
+    /// Returns whether a URL is given.
+    pub(crate) fn is_on(&self) -> bool {
+        !self.follow.is_empty()
+    }
+
+    /// Returns the node's options. `own` is its RPC address.
+    pub(crate) fn options(&self, own: SocketAddr) -> anyhow::Result<FollowOptions> {
+        ensure!(
+            self.is_on() || (self.rpc_forwarder.is_none() && self.follow_header.is_empty()),
+            "--rpc.forwarder and --follow-header need --follow"
+        );
+        let urls: Vec<EndpointUrl> =
+            self.follow.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
+        let forwarder: Option<EndpointUrl> =
+            self.rpc_forwarder.as_deref().map(str::parse).transpose()?;
+        check_not_own(&urls, own)?;
+        check_not_own(forwarder.as_slice(), own)?;
+        let options = FollowOptions::connect(urls, &self.follow_header, forwarder)?;
+        Ok(FollowOptions { lag_max: self.follow_lag.unwrap_or(options.lag_max), ..options })
+    }
+
+    /// Returns these arguments as variables for a child process. No file or command line may show URLs and headers.
+    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
+        let list =
+            |values: &[String]| (!values.is_empty()).then(|| values.join(&SEPARATOR.to_string()));
+        let variables = [
+            ("BLOCKRAFT_FOLLOW", list(&self.follow)),
+            ("BLOCKRAFT_FOLLOW_HEADER", list(&self.follow_header)),
+            ("BLOCKRAFT_FOLLOW_LAG", self.follow_lag.map(|lag| lag.as_secs_f64().to_string())),
+            ("BLOCKRAFT_RPC_FORWARDER", self.rpc_forwarder.clone()),
+        ];
+        variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
+
+    /// Returns these arguments over those of a file. A file's headers go only to its own URLs, because they hold their key.
+    pub(super) fn over(self, file: Self) -> Self {
+        let (follow, follow_header) = match (self.is_on(), self.follow_header.is_empty()) {
+            (true, _) => (self.follow, self.follow_header),
+            (false, true) => (file.follow, file.follow_header),
+            (false, false) => (file.follow, self.follow_header),
+        };
+        Self {
+            follow,
+            follow_header,
+            follow_lag: self.follow_lag.or(file.follow_lag),
+            rpc_forwarder: self.rpc_forwarder.or(file.rpc_forwarder),
+        }
+    }
+}
+
+/// URLs and headers may hold keys.
+impl fmt::Debug for FollowArgs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FollowArgs").finish_non_exhaustive()
+    }
+}
+
+fn parse_lag(text: &str) -> Result<Duration, String> {
+    let lag = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    lag.ok_or_else(|| format!("`{text}` is not a number of seconds"))
+}

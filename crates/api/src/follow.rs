@@ -1,0 +1,61 @@
+//! A chain that follows another one: its status, and the requests that the RPC server passes on to the upstream.
+
+use crate::{Verdict, async_trait};
+use alloy_primitives::{B256, Bytes};
+use blockraft_fork::Call;
+use blockraft_primitives::Finality;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+
+/// The state of following, as the leader last reported it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FollowStatus {
+    /// Scheme, host and port of the URL in use; `None` if the leader has no URL.
+    pub host: Option<String>,
+    /// Whether any URL responds.
+    pub upstream_up: bool,
+    /// The local head when the chain last had all known blocks.
+    pub starting_block: u64,
+    /// The upstream's head, or the local one if no higher head is known.
+    pub highest_block: u64,
+    /// The number of blocks by which the leader is behind.
+    pub lag_blocks: u64,
+    /// The time by which the leader is behind, in milliseconds.
+    pub lag_ms: u64,
+    /// The reason why the chain cannot advance, or is too far behind. A member is not ready while there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// The hash of the invalid block that the chain has stopped before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invalid_block: Option<B256>,
+    /// The error of the upstream, while its requests keep failing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl fmt::Display for FollowStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.host, self.upstream_up, self.lag_blocks) {
+            (None, ..) => f.write_str("follows another chain, but no member has --follow"),
+            (Some(host), false, _) => write!(f, "follows {host}, which does not answer"),
+            (Some(host), true, 1) => write!(f, "follows {host}, 1 block behind"),
+            (Some(host), true, count) => write!(f, "follows {host}, {count} blocks behind"),
+        }
+    }
+}
+
+/// The services of a node that follows another chain.
+#[async_trait]
+pub trait FollowBackend: Send + Sync {
+    /// Returns the safe and finalized blocks that were taken from the upstream.
+    fn finality(&self) -> Finality;
+
+    /// Passes raw transactions on, and returns the upstream's verdicts. Returns `None` if following has ended, in which case the
+    /// transactions belong in the local pool.
+    async fn send(&self, raw: &[Bytes]) -> Option<Vec<Verdict>>;
+
+    /// Returns the result of a call to the node that takes the transactions, or `None` if there is none in time.
+    async fn ask(&self, call: Call) -> Option<Value>;
+}

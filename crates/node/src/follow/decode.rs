@@ -1,0 +1,103 @@
+//! Decodes the upstream's blocks, from RLP or from JSON.
+
+use alloy_consensus::{Block, BlockBody, Header, TxEnvelope};
+use alloy_eips::eip4895::Withdrawals;
+use alloy_primitives::{B256, Bytes, U8};
+use alloy_rlp::PayloadView;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// A block that cannot be decoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Undecodable {
+    /// The block's hash, or zero if not even that is known.
+    pub(super) hash: B256,
+    pub(super) reason: String,
+}
+
+/// Decodes a result of `debug_getRawBlock`.
+pub(super) fn from_rlp(raw: &[u8]) -> Result<Block<TxEnvelope>, Undecodable> {
+    alloy_rlp::decode_exact(raw).map_err(|error| {
+        let parts = items(raw);
+        let transactions = parts.get(1).map(|list| items(list)).unwrap_or_default();
+        let mut types = transactions.into_iter().filter_map(|mut tx| {
+            alloy_rlp::Header::decode_bytes(&mut tx, false).ok()?.first().copied()
+        });
+        Undecodable {
+            hash: parts.first().map(alloy_primitives::keccak256).unwrap_or_default(),
+            reason: types.find_map(foreign_type).unwrap_or(format!("it does not decode: {error}")),
+        }
+    })
+}
+
+/// Encodes a result of `eth_getBlockByNumber` with whole transactions as RLP. Decoding that computes the transactions' hashes, which
+/// the JSON only claims.
+pub(super) fn json_to_rlp(mut json: Value, ommers: &[Value]) -> Result<Bytes, Undecodable> {
+    let hash = B256::deserialize(&json["hash"]).unwrap_or_default();
+    let unreadable =
+        |part: &str| Undecodable { hash, reason: format!("its {part} cannot be read") };
+    let Some(Value::Array(listed)) = json.get_mut("transactions").map(Value::take) else {
+        return Err(unreadable("transactions"));
+    };
+    let mut types = listed.iter().filter_map(|tx| U8::deserialize(&tx["type"]).ok());
+    if let Some(reason) = types.find_map(|kind| foreign_type(kind.to())) {
+        return Err(Undecodable { hash, reason });
+    }
+    let transactions: Option<Vec<_>> = listed.into_iter().map(transaction).collect();
+    let ommers: Result<Vec<_>, _> = ommers.iter().map(Header::deserialize).collect();
+    let withdrawals = Option::<Withdrawals>::deserialize(&json["withdrawals"]);
+    let header = Header::deserialize(&json).map_err(|_| unreadable("header"))?;
+    let withdrawals = withdrawals.map_err(|_| unreadable("withdrawals"))?;
+    let body = BlockBody {
+        transactions: transactions.ok_or_else(|| unreadable("transactions"))?,
+        ommers: ommers.map_err(|_| unreadable("uncles"))?,
+        // Some nodes show an empty list before Shanghai, and others omit an empty list after it.
+        withdrawals: header.withdrawals_root.map(|_| withdrawals.unwrap_or_default()),
+    };
+    Ok(alloy_rlp::encode(Block { header, body }).into())
+}
+
+/// Reads a transaction in the form of `eth_getTransactionByHash`, without any blobs.
+pub(super) fn transaction(mut json: Value) -> Option<TxEnvelope> {
+    json.as_object_mut()?.remove("blobs");
+    serde_json::from_value(json).ok()
+}
+
+/// Returns the items of an RLP list, or none if the bytes are no list.
+fn items(mut raw: &[u8]) -> Vec<&[u8]> {
+    match alloy_rlp::Header::decode_raw(&mut raw) {
+        Ok(PayloadView::List(items)) => items,
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the refusal of a transaction type that Ethereum does not have.
+fn foreign_type(kind: u8) -> Option<String> {
+    let chain = match kind {
+        0..=4 => return None,
+        0x7e => "an OP Stack chain",
+        0x64..=0x6a | 0x78 => "an Arbitrum chain",
+        _ => "a chain with its own transaction types",
+    };
+    Some(format!("it has a transaction of type {kind:#x}, and {chain} cannot be followed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn transaction_types_of_other_chains_are_refused_by_name() {
+        #[derive(alloy_rlp::RlpEncodable)]
+        struct RawBlock(Header, Vec<Bytes>, Vec<Header>);
+        for (kind, name) in [(0x7e_u8, "OP Stack"), (0x6a, "Arbitrum")] {
+            let block = RawBlock(Header::default(), vec![vec![kind, 0xc0].into()], Vec::new());
+            let refused = from_rlp(&alloy_rlp::encode(block)).unwrap_err();
+            assert!(refused.reason.contains(name), "{refused:?}");
+            assert_eq!(refused.hash, Header::default().hash_slow());
+            let json = json!({ "transactions": [{ "type": U8::from(kind) }] });
+            assert_eq!(json_to_rlp(json, &[]).unwrap_err().reason, refused.reason);
+        }
+    }
+}

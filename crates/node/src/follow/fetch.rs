@@ -1,0 +1,208 @@
+//! Fetches a range of blocks from one source, with their access lists and the settings that govern them.
+
+use super::{
+    decode::{self, Undecodable},
+    source::Source,
+};
+use crate::engine::FollowedBlock;
+use alloy_eips::BlockNumHash;
+use alloy_primitives::{B256, Bytes, U64, keccak256};
+use blockraft_fork::{Call, ForkError, Retry};
+use blockraft_primitives::{ChainSpec, limits::FOLLOW_BATCH_BYTES};
+use blockraft_protocol::FinalityTags;
+use blockraft_replica::Origin;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{ops::RangeInclusive, sync::atomic::Ordering};
+
+/// The JSON-RPC code of a method that does not exist.
+const METHOD_NOT_FOUND: i32 = -32601;
+/// The most uncles of a block that are fetched. A block with more than two is invalid.
+const OMMER_COUNT_MAX: usize = 3;
+
+/// The reason why a batch ends before its last block.
+#[derive(Debug)]
+pub(super) enum Shortfall {
+    /// The source did not deliver the next block.
+    Unavailable(ForkError),
+    /// The next block is invalid whatever the state.
+    Invalid(BlockNumHash, String),
+}
+
+impl From<ForkError> for Shortfall {
+    fn from(error: ForkError) -> Self {
+        Self::Unavailable(error)
+    }
+}
+
+/// Consecutive blocks, each of which builds on the one before.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    pub(super) blocks: Vec<FollowedBlock>,
+    pub(super) shortfall: Option<Shortfall>,
+    /// The source's tags, as they were before the first block was requested.
+    pub(super) tags: FinalityTags,
+    /// The result of `blockraft_settings`, which was requested after the last block.
+    pub(super) settings: Option<Value>,
+    /// The size of the largest block, in bytes.
+    pub(super) block_bytes_max: usize,
+}
+
+/// A block's RLP, with the hash that the source has named for it.
+type RawBlock = (Bytes, Option<B256>);
+
+/// The blocks that a batch should hold.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Range {
+    pub(super) first: u64,
+    /// Blocks after this one are omitted once the batch has [`FOLLOW_BATCH_BYTES`].
+    pub(super) required: u64,
+    pub(super) last: u64,
+    /// The expected size of a block in bytes, which decides how many are requested at once.
+    pub(super) block_bytes: usize,
+}
+
+impl Source {
+    /// Fetches blocks until the range is complete, the batch is full, or one is not delivered.
+    pub(super) async fn fetch(&self, spec: &ChainSpec, range: Range) -> Batch {
+        let tags = self.view.lock().tags;
+        let mut batch = Batch { tags, ..Batch::default() };
+        batch.shortfall = self.fetch_blocks(spec, range, &mut batch).await.err();
+        self.add_access_lists(&mut batch.blocks).await;
+        if batch.blocks.iter().any(|fetched| Origin::is_marked(&fetched.block.header)) {
+            match self.upstream.request("blockraft_settings", json!([])).await {
+                Ok(settings) => batch.settings = settings,
+                Err(error) if error.is_unsupported() => {}
+                Err(error) => (batch.blocks, batch.shortfall) = (Vec::new(), Some(error.into())),
+            }
+        }
+        batch
+    }
+
+    async fn fetch_blocks(
+        &self,
+        spec: &ChainSpec,
+        range: Range,
+        batch: &mut Batch,
+    ) -> Result<(), Shortfall> {
+        let (mut next, mut bytes) = (range.first, 0);
+        while next <= range.last && (bytes < FOLLOW_BATCH_BYTES || next <= range.required) {
+            let expected = if bytes == 0 { range.block_bytes } else { batch.block_bytes_max };
+            let count = (FOLLOW_BATCH_BYTES / expected.max(1)).max(1) as u64;
+            let numbers = next..=range.last.min(next + count - 1);
+            for raw in self.raw_blocks(numbers).await {
+                let raw = raw?;
+                let len = raw.0.len();
+                let fetched = self.decode(spec, next, raw)?;
+                let parent = fetched.block.header.parent_hash;
+                if batch.blocks.last().is_some_and(|last| last.hash != parent) {
+                    // The source has reorganised meanwhile, or the block before is a forgery.
+                    return Err(self.missing(next));
+                }
+                batch.blocks.push(fetched);
+                batch.block_bytes_max = batch.block_bytes_max.max(len);
+                (next, bytes) = (next + 1, bytes + len);
+            }
+        }
+        Ok(())
+    }
+
+    fn decode(
+        &self,
+        spec: &ChainSpec,
+        number: u64,
+        (raw, named): RawBlock,
+    ) -> Result<FollowedBlock, Shortfall> {
+        let block = decode::from_rlp(&raw).map_err(|error| undecodable(number, error))?;
+        if block.header.number != number {
+            return Err(self.missing(number));
+        }
+        let hash = {
+            let _ = spec;
+            block.header.hash_slow()
+        };
+        match named.filter(|named| *named != hash) {
+            None => Ok(FollowedBlock { hash, block, access_list: None }),
+            Some(named) => {
+                self.bad_blocks.insert(block);
+                let rule = format!("its header has the hash {hash}");
+                Err(Shortfall::Invalid(BlockNumHash { number, hash: named }, rule))
+            }
+        }
+    }
+
+    /// Returns one result for each block, by `debug_getRawBlock` where the source has it.
+    async fn raw_blocks(&self, numbers: RangeInclusive<u64>) -> Vec<Result<RawBlock, Shortfall>> {
+        if !self.lacks_raw_blocks.load(Ordering::Relaxed) {
+            let call = |number| Call::new("debug_getRawBlock", json!([U64::from(number)]));
+            let calls: Vec<_> = numbers.clone().map(call).collect();
+            let outcomes = self.upstream.call_all(&calls, Retry::Brief).await;
+            match outcomes.first() {
+                Some(Err(error)) if error.is_unsupported() => {
+                    // Another JSON-RPC error may concern only this block.
+                    let is_lasting = error.remote().is_none_or(|e| e.code == METHOD_NOT_FOUND);
+                    self.lacks_raw_blocks.store(is_lasting, Ordering::Relaxed);
+                }
+                _ => {
+                    let read = |(number, outcome)| -> Result<RawBlock, Shortfall> {
+                        let raw = self.upstream.decode::<Option<Bytes>>(outcome)?;
+                        let raw = raw.filter(|raw| !raw.is_empty());
+                        Ok((raw.ok_or_else(|| self.missing(number))?, None))
+                    };
+                    return numbers.zip(outcomes).map(read).collect();
+                }
+            }
+        }
+        let call = |number| Call::new("eth_getBlockByNumber", json!([U64::from(number), true]));
+        let calls: Vec<_> = numbers.clone().map(call).collect();
+        let mut blocks = Vec::new();
+        for (number, outcome) in numbers.zip(self.upstream.call_all(&calls, Retry::Brief).await) {
+            blocks.push(match self.upstream.decode(outcome) {
+                Ok(json) => self.encode(number, json).await,
+                Err(error) => Err(error.into()),
+            });
+        }
+        blocks
+    }
+
+    /// Encodes a block from JSON, after fetching its uncles.
+    async fn encode(&self, number: u64, json: Value) -> Result<RawBlock, Shortfall> {
+        let hash = B256::deserialize(&json["hash"]).map_err(|_| self.missing(number))?;
+        let mut ommers = Vec::new();
+        for index in 0..json["uncles"].as_array().map_or(0, Vec::len).min(OMMER_COUNT_MAX) {
+            let (method, params) =
+                ("eth_getUncleByBlockHashAndIndex", json!([hash, U64::from(index)]));
+            let ommer: Option<Value> = self.upstream.request(method, params).await?;
+            ommers.push(ommer.ok_or_else(|| self.missing(number))?);
+        }
+        let raw = decode::json_to_rlp(json, &ommers).map_err(|error| undecodable(number, error))?;
+        Ok((raw, Some(hash)))
+    }
+
+    /// Adds the access lists that match their headers. A block without one is executed, and the hash of its list is checked.
+    async fn add_access_lists(&self, blocks: &mut [FollowedBlock]) {
+        let has_list =
+            |fetched: &FollowedBlock| fetched.block.header.block_access_list_hash.is_some();
+        let first = blocks.iter().position(has_list).unwrap_or(blocks.len());
+        let call = |fetched: &FollowedBlock| {
+            let number = U64::from(fetched.block.header.number);
+            Call::new("debug_getRawBlockAccessList", json!([number]))
+        };
+        let calls: Vec<_> = blocks[first..].iter().map(call).collect();
+        let outcomes = self.upstream.call_all(&calls, Retry::Brief).await;
+        for (fetched, outcome) in blocks[first..].iter_mut().zip(outcomes) {
+            let expected = fetched.block.header.block_access_list_hash;
+            let raw = self.upstream.decode::<Bytes>(outcome).ok();
+            let raw = raw.filter(|raw| Some(keccak256(raw)) == expected);
+            fetched.access_list = raw.and_then(|raw| alloy_rlp::decode_exact(raw).ok());
+        }
+    }
+
+    fn missing(&self, number: u64) -> Shortfall {
+        ForkError::Missing { host: self.host(), what: format!("block {number}") }.into()
+    }
+}
+
+fn undecodable(number: u64, Undecodable { hash, reason }: Undecodable) -> Shortfall {
+    Shortfall::Invalid(BlockNumHash { number, hash }, reason)
+}

@@ -1,0 +1,185 @@
+//! Passes transactions, and the reads that depend on the upstream's pool, on to the upstream.
+//!
+//! They go through the leader, so that one member decides when forwarding stops, and a member needs no URL of its own.
+
+use super::{
+    service::{FollowService, READ_TIMEOUT, Reply, Request},
+    source::Source,
+};
+use crate::peers::LeaderError;
+use alloy_primitives::{B256, Bytes};
+use blockraft_api::{FollowBackend, SubmitError, Verdict, async_trait};
+use blockraft_fork::{Call, RemoteError, Retry};
+use blockraft_primitives::{Finality, limits::LEADER_WAIT_MS};
+use blockraft_protocol::hash_of;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The time that the leader may take for a send, over all URLs.
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(25);
+/// The pause before a send is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The number of times that a send is offered to each URL.
+const ROUND_COUNT: u32 = 3;
+
+/// The upstream's response to one transaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum SendOutcome {
+    Accepted(B256),
+    Refused(RemoteError),
+    /// No URL has responded.
+    Unanswered,
+}
+
+#[async_trait]
+impl FollowBackend for FollowService {
+    fn finality(&self) -> Finality {
+        *self.chain.finality.borrow()
+    }
+
+    async fn send(&self, raw: &[Bytes]) -> Option<Vec<Verdict>> {
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let mut is_repeat = false;
+        loop {
+            let request = Request::Send { raw: raw.to_vec(), is_repeat };
+            match self.at_leader(&request, deadline).await {
+                Ok(Reply::NotFollowing) => return None,
+                Ok(Reply::Sent(outcomes)) => {
+                    metrics::counter!("blockraft_follow_forwarded_total")
+                        .increment(raw.len() as u64);
+                    return Some(outcomes.into_iter().map(verdict).collect());
+                }
+                Err(LeaderError::NoLeader) if !is_repeat => {
+                    let status = self.peers.raft.status().borrow().clone();
+                    let (term, last_leader) = (status.term, status.leader);
+                    let error =
+                        || SubmitError::NoLeader { term, last_leader, retry_after_ms: 1000 };
+                    return Some(raw.iter().map(|_| Err(error())).collect());
+                }
+                _ if Instant::now() >= deadline => {
+                    let unknown = |raw: &Bytes| SubmitError::OutcomeUnknown { hash: hash_of(raw) };
+                    return Some(raw.iter().map(|raw| Err(unknown(raw))).collect());
+                }
+                _ => is_repeat = true,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn ask(&self, call: Call) -> Option<Value> {
+        let (request, deadline) = (Request::Ask(call), Instant::now() + READ_TIMEOUT);
+        match timeout(READ_TIMEOUT, self.at_leader(&request, deadline)).await {
+            Ok(Ok(Reply::Answer(result))) => Some(result).filter(|result| !result.is_null()),
+            _ => None,
+        }
+    }
+}
+
+impl FollowService {
+    /// Passes transactions on as the leader. The caller waits while a take-over is in progress.
+    pub(super) async fn send_here(&self, raw: &[Bytes], is_repeat: bool) -> Reply {
+        let _sending = self.sending.read().await;
+        if !self.is_following() {
+            return Reply::NotFollowing;
+        }
+        let mut outcomes = vec![SendOutcome::Unanswered; raw.len()];
+        // After the timeout, the remaining transactions stay unanswered.
+        let _ = timeout(SEND_TIMEOUT, self.offer(raw, is_repeat, &mut outcomes)).await;
+        // Another leader may have read the upstream's pool for a take-over before these transactions arrived there.
+        match timeout(READ_TIMEOUT, self.peers.raft.barrier()).await {
+            Ok(Ok(_)) if self.is_following() => Reply::Sent(outcomes),
+            Ok(Ok(_)) => Reply::NotFollowing,
+            Ok(Err(_)) | Err(_) => Reply::Unconfirmed,
+        }
+    }
+
+    /// Offers transactions to one URL after the other, until each has a verdict. A refusal is final.
+    async fn offer(&self, raw: &[Bytes], mut is_repeat: bool, outcomes: &mut [SendOutcome]) {
+        for round in 0..ROUND_COUNT {
+            if round > 0 {
+                sleep(round * RETRY_PAUSE).await;
+            }
+            for (at, target) in self.targets() {
+                let is_open = |index: &usize| matches!(outcomes[*index], SendOutcome::Unanswered);
+                let open: Vec<usize> = (0..raw.len()).filter(is_open).collect();
+                let call =
+                    |index: &usize| Call::new("eth_sendRawTransaction", json!([raw[*index]]));
+                let calls: Vec<_> = open.iter().map(call).collect();
+                let results = target.upstream.call_all(&calls, Retry::Brief).await;
+                for (index, result) in open.into_iter().zip(results) {
+                    outcomes[index] = match target.upstream.decode(result) {
+                        Ok(hash) => SendOutcome::Accepted(hash),
+                        Err(error) => match error.remote().filter(|_| error.is_unsupported()) {
+                            Some(error) => refusal(&target, &raw[index], error, is_repeat).await,
+                            None => SendOutcome::Unanswered,
+                        },
+                    };
+                }
+                if !outcomes.iter().any(|outcome| matches!(outcome, SendOutcome::Unanswered)) {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    return;
+                }
+                is_repeat = true;
+            }
+        }
+    }
+
+    /// Makes a read-only call as the leader, to the first responding URL that has a result.
+    pub(super) async fn ask_here(&self, call: &Call) -> Option<Value> {
+        for (_, target) in self.targets().into_iter().filter(|(_, target)| !target.is_down()) {
+            if self.is_following()
+                && let Ok(result) = target.upstream.request(&call.method, call.params.clone()).await
+            {
+                return Some(result);
+            }
+        }
+        None
+    }
+
+    /// Returns whether a source is the forwarder, or the URL that last took transactions.
+    pub(super) fn takes_transactions(&self, source: &Arc<Source>) -> bool {
+        let preferred = self.sources.blocks.get(self.preferred.load(Ordering::Relaxed));
+        self.sources.forwarder.as_ref().or(preferred).is_some_and(|it| Arc::ptr_eq(it, source))
+    }
+
+    /// Returns the URLs that take transactions, with their indices, in the order in which they are tried. One sender's transactions
+    /// and nonces stay with one URL for as long as it responds.
+    fn targets(&self) -> Vec<(usize, Arc<Source>)> {
+        if let Some(forwarder) = &self.sources.forwarder {
+            return vec![(0, forwarder.clone())];
+        }
+        let preferred = self.preferred.load(Ordering::Relaxed);
+        let mut targets: Vec<_> = self.sources.blocks.iter().cloned().enumerate().collect();
+        targets.retain(|(_, source)| !source.view.lock().is_other_chain);
+        targets.sort_by_cached_key(|(index, source)| (source.is_down(), *index != preferred));
+        targets
+    }
+}
+
+/// Returns the outcome of a refused transaction. A repeated one may be refused only because the earlier attempt has succeeded.
+async fn refusal(
+    target: &Source,
+    raw: &Bytes,
+    error: &RemoteError,
+    is_repeat: bool,
+) -> SendOutcome {
+    let hash = hash_of(raw);
+    let lookup = target.upstream.request::<Value>("eth_getTransactionByHash", json!([hash]));
+    match is_repeat && lookup.await.is_ok_and(|known| known.is_object()) {
+        true => SendOutcome::Accepted(hash),
+        false => SendOutcome::Refused(error.clone()),
+    }
+}
+
+fn verdict(outcome: SendOutcome) -> Verdict {
+    match outcome {
+        SendOutcome::Accepted(hash) => Ok(hash),
+        SendOutcome::Refused(error) => Err(SubmitError::Remote(Box::new(error))),
+        SendOutcome::Unanswered => Err(SubmitError::NoUpstream),
+    }
+}

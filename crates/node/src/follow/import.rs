@@ -1,0 +1,237 @@
+//! Carries out an import: takes a batch of blocks, adopts the settings that govern them, validates them, and moves the head.
+
+use super::{
+    fetch::{Batch, Range, Shortfall},
+    service::FollowService,
+    source::{RETRY_AFTER_MAX, Source},
+};
+use crate::{
+    engine::{Engine, FollowedBlock},
+    error::NodeError,
+};
+use alloy_eips::BlockNumHash;
+use alloy_primitives::B256;
+use blockraft_fork::ForkError;
+use blockraft_primitives::{
+    ClusterOptions, SettingsChange, SourceChange,
+    limits::{FOLLOW_BATCH_BLOCK_COUNT_MAX, FOLLOW_BATCH_BYTES, LEADER_WAIT_MS},
+};
+use blockraft_protocol::{Branch, FinalityTags, FollowOutcome, ImportOrder, next_finality};
+use blockraft_raft::Spawner;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::{sync::Arc, time::Duration};
+use tokio::{task::block_in_place, time::Instant};
+use tokio_util::task::AbortOnDropHandle;
+
+/// The reason why an import has failed, other than an invalid block.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ImportFailure {
+    #[error(transparent)]
+    Upstream(#[from] ForkError),
+    #[error(
+        "{0}. If the upstream has dropped old blocks, begin with a directory from `import`, `init --state-dump` or a backup"
+    )]
+    NoBlock(ForkError),
+    #[error("the upstream's settings were not adopted: {0}")]
+    Settings(String),
+    #[error("the head was not moved: {0}")]
+    Local(String),
+}
+
+impl ImportFailure {
+    /// Returns the outcome to report to the state machine.
+    pub(super) fn outcome(&self) -> FollowOutcome {
+        let pause = match self {
+            Self::Upstream(error) => error.retry_after().unwrap_or_default(),
+            _ => Duration::ZERO,
+        };
+        FollowOutcome::Failed { retry_after_ms: pause.min(RETRY_AFTER_MAX).as_millis() as u64 }
+    }
+}
+
+/// The part of `blockraft_settings` that a follower adopts.
+#[derive(Deserialize)]
+struct UpstreamSettings {
+    genesis: Option<ClusterOptions>,
+    changes: Vec<SettingsChange>,
+}
+
+/// The importer of one term.
+pub(super) struct Importer<'a> {
+    service: &'a FollowService,
+    engine: &'a Engine,
+    spawner: &'a Spawner,
+    /// The batch that is being fetched ahead, with its source and its parent.
+    ahead: Option<((usize, BlockNumHash), AbortOnDropHandle<Batch>)>,
+    /// The size of the largest block of the last batch, in bytes.
+    block_bytes: usize,
+}
+
+impl<'a> Importer<'a> {
+    pub(super) fn new(
+        service: &'a FollowService,
+        engine: &'a Engine,
+        spawner: &'a Spawner,
+    ) -> Self {
+        Self { service, engine, spawner, ahead: None, block_bytes: FOLLOW_BATCH_BYTES }
+    }
+
+    /// Carries out an order. The head moves only to a valid block.
+    pub(super) async fn import(
+        &mut self,
+        order: ImportOrder,
+    ) -> Result<FollowOutcome, ImportFailure> {
+        let service = self.service;
+        let source = &service.sources.blocks[order.source];
+        let Batch { blocks, shortfall, tags, settings, .. } =
+            self.take_batch(source, order).await?;
+        if blocks.first().is_some_and(|first| first.block.header.parent_hash != order.parent.hash) {
+            return Ok(FollowOutcome::Unlinked);
+        }
+        if let Some(settings) = settings {
+            self.adopt(settings).await.map_err(ImportFailure::Settings)?;
+        }
+        let validated = block_in_place(|| self.validate(order.parent, &blocks));
+        let (branch, invalid) =
+            validated.map_err(|error| ImportFailure::Local(error.to_string()))?;
+        let tip = branch.payloads.last().map(|tip| (tip.header.number, tip.header.hash()));
+        let is_new = |hash: &B256| matches!(service.chain.store.number_of(hash), Ok(None));
+        let moves = tip.is_some_and(|(number, hash)| number >= order.required && is_new(&hash));
+        if moves {
+            self.move_head(branch, tags).await?;
+        }
+        match invalid.or(shortfall) {
+            Some(Shortfall::Invalid(block, rule)) => {
+                Ok(FollowOutcome::Invalid { block, rule: with_cause(source, rule).await })
+            }
+            _ if moves => Ok(FollowOutcome::Imported),
+            Some(Shortfall::Unavailable(error)) => Err(match error {
+                ForkError::Missing { .. } => ImportFailure::NoBlock(error),
+                _ if error.remote().is_some() && !error.is_rate_limit() => {
+                    ImportFailure::NoBlock(error)
+                }
+                _ => error.into(),
+            }),
+            None => Err(ImportFailure::Local("the upstream served no new block".to_owned())),
+        }
+    }
+
+    /// Writes the upstream's safe and finalized blocks to the log, if they have changed.
+    pub(super) async fn update_finality(&self, tags: FinalityTags) -> Result<(), ImportFailure> {
+        let head = self.service.chain.store.head();
+        let branch = Branch { ancestor: (head.number, head.hash()), payloads: Vec::new() };
+        self.move_head(branch, tags).await
+    }
+
+    /// Returns the order's blocks, and begins to fetch the next ones if the source has more.
+    async fn take_batch(
+        &mut self,
+        source: &Arc<Source>,
+        ImportOrder { source: index, parent, required, last }: ImportOrder,
+    ) -> Result<Batch, ImportFailure> {
+        let fetching = match self.ahead.take().filter(|(key, _)| *key == (index, parent)) {
+            Some((_, fetching)) => fetching,
+            None => self.fetch(source, parent.number + 1, required, last),
+        };
+        let batch = fetching.await.map_err(|error| ImportFailure::Local(error.to_string()))?;
+        let Some(tip) = batch.blocks.last() else {
+            // The response may have been too large, so the next request is for one block.
+            self.block_bytes = FOLLOW_BATCH_BYTES;
+            return Ok(batch);
+        };
+        self.block_bytes = batch.block_bytes_max;
+        let tip = BlockNumHash { number: tip.block.header.number, hash: tip.hash };
+        let highest = source.last_head().map_or(0, |head| head.id().number);
+        if batch.shortfall.is_none() && highest > tip.number {
+            let (first, last) = (tip.number + 1, tip.number + FOLLOW_BATCH_BLOCK_COUNT_MAX);
+            self.ahead = Some(((index, tip), self.fetch(source, first, first, last.min(highest))));
+        }
+        Ok(batch)
+    }
+
+    /// Fetches in a task of its own, which continues while this one executes blocks.
+    fn fetch(
+        &self,
+        source: &Arc<Source>,
+        first: u64,
+        required: u64,
+        last: u64,
+    ) -> AbortOnDropHandle<Batch> {
+        let (source, spec) = (source.clone(), self.service.chain.store.settings().spec().clone());
+        let range = Range { first, required, last, block_bytes: self.block_bytes };
+        let fetching = async move { source.fetch(&spec, range).await };
+        AbortOnDropHandle::new(self.spawner.tasks.spawn(fetching))
+    }
+
+    /// Executes blocks up to the first invalid one, and returns the valid ones as a branch.
+    fn validate(
+        &self,
+        parent: BlockNumHash,
+        blocks: &[FollowedBlock],
+    ) -> Result<(Branch, Option<Shortfall>), NodeError> {
+        let mut branch = Branch { ancestor: (parent.number, parent.hash), payloads: Vec::new() };
+        for fetched in blocks.iter().take_while(|_| !self.spawner.stop.is_cancelled()) {
+            if let Some(rule) = self.engine.extend(&mut branch, fetched)? {
+                let block =
+                    BlockNumHash { number: fetched.block.header.number, hash: fetched.hash };
+                return Ok((branch, Some(Shortfall::Invalid(block, rule.to_string()))));
+            }
+        }
+        Ok((branch, None))
+    }
+
+    async fn move_head(&self, branch: Branch, tags: FinalityTags) -> Result<(), ImportFailure> {
+        let store = &self.service.chain.store;
+        let hash_at = |number: u64| match number.checked_sub(branch.ancestor.0 + 1) {
+            Some(index) => Some(branch.payloads.get(index as usize)?.header.hash()),
+            None => Some(store.header(number).ok()??.hash()),
+        };
+        let known = *self.service.chain.finality.borrow();
+        let locate = |hash| Some(BlockNumHash { number: store.number_of(&hash).ok()??, hash });
+        let tip = (branch.ancestor.0 + branch.payloads.len() as u64, !branch.payloads.is_empty());
+        let finality = next_finality(tags, tip, [known.safe, known.finalized].map(locate), hash_at);
+        if !self.service.leads() {
+            return Err(ImportFailure::Local("this member no longer leads".to_owned()));
+        }
+        let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
+        let moved = self.engine.move_head(branch, finality, deadline).await;
+        moved.map_err(|error| ImportFailure::Local(format!("{error:?}")))
+    }
+
+    /// Replaces the settings with those of a BlockRaFT upstream. The rules of development chains stay those of the local genesis.
+    async fn adopt(&self, json: Value) -> Result<(), String> {
+        let unreadable = |_| "they need a newer release of this program".to_owned();
+        let UpstreamSettings { genesis, changes } =
+            serde_json::from_value(json).map_err(unreadable)?;
+        let settings = self.service.chain.store.settings();
+        let (record, own) = (settings.record(), settings.at(0));
+        let genesis = genesis.map(|theirs| ClusterOptions {
+            development: own.development,
+            tx_gas_cap: own.tx_gas_cap,
+            dialect: own.dialect,
+            engine: own.engine,
+            shards: own.shards,
+            ..theirs
+        });
+        if record.changes == changes && (genesis.is_none() || record.genesis == genesis) {
+            return Ok(());
+        }
+        let change = SourceChange::Adopt { genesis: genesis.map(Box::new), changes };
+        self.service.settings.check_source_change(&change).await?;
+        self.service.settings.change_source(change).await
+    }
+}
+
+/// Adds the likely cause to the rule that a block of a development chain breaks.
+async fn with_cause(source: &Source, rule: String) -> String {
+    for method in ["anvil_nodeInfo", "hardhat_metadata"] {
+        if source.upstream.request::<Value>(method, json!([])).await.is_ok_and(|it| it.is_object())
+        {
+            return format!(
+                "{rule}. The upstream is a development chain, and changes by test methods cannot be followed"
+            );
+        }
+    }
+    rule
+}

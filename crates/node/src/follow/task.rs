@@ -1,0 +1,258 @@
+//! The task that runs the [`Follower`] state machine while this member leads.
+
+use super::{import::Importer, service::FollowService, source::Source};
+use crate::{chain::Chain, clock::Stopwatch, cluster::fitness::Fitness, engine::Engine};
+use alloy_eips::BlockNumHash;
+use alloy_primitives::B256;
+use blockraft_api::FollowStatus;
+use blockraft_primitives::{SourceChange, Tick, limits::ENGINE_REORG_BLOCK_COUNT_MAX};
+use blockraft_protocol::{
+    FollowCommand, FollowOutcome, Follower, LagTimer, LocalChain, SourceFault,
+};
+use blockraft_raft::Spawner;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+/// The longest time between two steps of the state machine, which bounds the error of its pauses.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval at which a member that does not lead checks for an invalid block, and for the start of following.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time that a new leader waits for a URL to respond before it replaces the last leader's status.
+const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
+/// The number of consecutive failures of a source after which they are reported.
+const REPORTED_FAILURE_COUNT: u32 = 5;
+
+/// The task's inputs.
+pub(crate) struct FollowTask {
+    pub(crate) service: Arc<FollowService>,
+    pub(crate) engine: Engine,
+    pub(crate) fitness: Arc<Fitness>,
+    pub(crate) spawner: Spawner,
+}
+
+/// The state of following during one term.
+struct Term {
+    follower: Follower,
+    clock: Stopwatch,
+    lag: LagTimer,
+    starting_block: u64,
+    /// The last error of an import that keeps failing.
+    error: Option<String>,
+}
+
+impl Term {
+    fn now(&self) -> Tick {
+        Tick(self.clock.elapsed().as_millis() as u64)
+    }
+}
+
+impl FollowTask {
+    /// Runs until the chain is taken over.
+    pub(crate) async fn run(self) {
+        let FollowService { chain, peers, sources, .. } = &*self.service;
+        let (mut raft, mut progress) = (peers.raft.status(), peers.progress.clone());
+        let is_over = || chain.store.settings().taken_over_at().is_some();
+        // A member without a URL has work only once the log says that the cluster follows.
+        let has_begun = |_: &u64| !chain.store.settings().record().source.is_unrecorded();
+        if !sources.has_url() && progress.wait_for(has_begun).await.is_err() {
+            return;
+        }
+        while !is_over() {
+            let (term, leads) = {
+                let status = raft.borrow();
+                (status.term, status.is_leader())
+            };
+            if !leads {
+                self.service.copy_bad_block().await;
+                let elected = async { raft.wait_for(|now| now.is_leader()).await.is_ok() };
+                if timeout(IDLE_INTERVAL, elected).await == Ok(false) {
+                    return;
+                }
+                continue;
+            }
+            let deposed =
+                async { raft.wait_for(|now| !now.is_leader() || now.term != term).await.is_ok() };
+            tokio::select! {
+                biased;
+                is_running = deposed => if !is_running { return },
+                () = self.lead() => {}
+            }
+        }
+    }
+
+    /// Follows the upstream until the chain is taken over.
+    async fn lead(&self) {
+        let FollowService { chain, sources, .. } = &*self.service;
+        let watch = |source: &Arc<Source>| {
+            *source.view.lock() = Default::default();
+            let watching = source.clone().watch(sources.changed.clone());
+            AbortOnDropHandle::new(self.spawner.tasks.spawn(watching))
+        };
+        let _watchers: Vec<_> = sources.blocks.iter().map(watch).collect();
+        self.begin().await;
+        let mut importer = Importer::new(&self.service, &self.engine, &self.spawner);
+        let mut term = Term {
+            follower: Follower::new(sources.blocks.len()),
+            clock: Stopwatch::start(),
+            lag: LagTimer::default(),
+            starting_block: chain.store.head_number(),
+            error: None,
+        };
+        while chain.store.settings().is_following() {
+            let mut has_reported =
+                sources.blocks.is_empty() || term.clock.elapsed() > FIRST_STATUS_WAIT;
+            for (index, source) in sources.blocks.iter().enumerate() {
+                if let Some(head) = &source.view.lock().head {
+                    term.follower.on_head(index, head.as_ref().ok().map(|head| head.id()));
+                    has_reported = true;
+                }
+            }
+            let (now, is_fit) = (term.now(), self.fitness.is_fit());
+            let command = if is_fit { term.follower.next(now, &**chain) } else { None };
+            if has_reported {
+                self.publish(&mut term);
+            }
+            if let Some(command) = command {
+                self.carry_out(&mut term, &mut importer, command).await;
+                continue;
+            }
+            if let Some(best) = term.follower.best_source().filter(|_| is_fit) {
+                let tags = sources.blocks[best].view.lock().tags;
+                // The next step tries again.
+                let _ = importer.update_finality(tags).await;
+            }
+            let _ = timeout(STEP_INTERVAL, sources.changed.notified()).await;
+        }
+    }
+
+    /// Waits until this member has applied all committed entries, and the log names a source of blocks.
+    async fn begin(&self) {
+        let FollowService { chain, peers, settings, .. } = &*self.service;
+        let mut reported = None;
+        loop {
+            if peers.raft.barrier().await.is_ok() && self.fitness.check_now().await.is_some() {
+                let record = chain.store.settings().record().clone();
+                if !record.source.is_unrecorded() {
+                    return;
+                }
+                let checked = settings.check_source_change(&SourceChange::Follow).await;
+                if let Err(reason) = &checked
+                    && reported.replace(reason.clone()).as_ref() != Some(reason)
+                {
+                    tracing::warn!("following cannot begin: {reason}");
+                }
+                // The check has probed every member. The genesis options come first, because adopted ones replace them.
+                if checked.is_ok()
+                    && record.genesis.is_some()
+                    && self.fitness.check_now().await == Some(true)
+                    && settings.change_source(SourceChange::Follow).await.is_ok()
+                {
+                    return;
+                }
+            }
+            sleep(STEP_INTERVAL).await;
+        }
+    }
+
+    async fn carry_out(
+        &self,
+        term: &mut Term,
+        importer: &mut Importer<'_>,
+        command: FollowCommand,
+    ) {
+        let FollowService { chain, sources, .. } = &*self.service;
+        let (index, result) = match command {
+            FollowCommand::Hash { source, number } => {
+                let header = sources.blocks[source].header(number.into()).await;
+                (source, header.map(|header| FollowOutcome::Hash(header.hash)).map_err(Into::into))
+            }
+            FollowCommand::Import(order) => (order.source, importer.import(order).await),
+        };
+        let outcome = result.unwrap_or_else(|failure| {
+            if term.follower.failures(index) >= REPORTED_FAILURE_COUNT
+                && term.error.replace(failure.to_string()).is_none()
+            {
+                tracing::warn!("no blocks arrive: {failure}");
+            }
+            failure.outcome()
+        });
+        if outcome == FollowOutcome::Imported {
+            term.error = None;
+        }
+        let (now, before) = (term.now(), term.follower.fault(index).cloned());
+        term.follower.on_outcome(now, &**chain, command, outcome);
+        if let Some(fault) = term.follower.fault(index).filter(|it| Some(*it) != before.as_ref()) {
+            tracing::error!("{}", describe(&sources.blocks[index].host(), fault));
+        }
+    }
+
+    /// Publishes the status, which the other members get with their polls of the leader.
+    fn publish(&self, term: &mut Term) {
+        let FollowService { chain, sources, settings, .. } = &*self.service;
+        let (head, now, halt) = (chain.store.head(), term.now(), term.follower.halt());
+        let index = term.follower.best_source().or(halt.map(|(index, _)| index));
+        let source = sources.blocks.get(index.unwrap_or(0));
+        let (theirs, error) = match source.and_then(|source| source.view.lock().head.clone()) {
+            Some(Ok(theirs)) => (Some((theirs.id().number, theirs.timestamp.to::<u64>())), None),
+            Some(Err(error)) => (None, Some(error)),
+            None => (None, None),
+        };
+        let highest_block = theirs.map_or(0, |(number, _)| number).max(head.number);
+        if highest_block == head.number {
+            (term.starting_block, term.error) = (head.number, None);
+        }
+        let host = source.map(|source| source.host());
+        settings.monitor.set_follow_status(FollowStatus {
+            upstream_up: index.is_some(),
+            starting_block: term.starting_block,
+            highest_block,
+            lag_blocks: highest_block - head.number,
+            lag_ms: term.lag.lag_ms(now, (head.number, head.timestamp), theirs),
+            fault: halt.zip(host.as_ref()).map(|((_, fault), host)| describe(host, fault)),
+            invalid_block: match halt {
+                Some((_, SourceFault::Invalid { block, .. })) => Some(block.hash),
+                _ => None,
+            },
+            error: error.or_else(|| term.error.clone()),
+            host,
+        });
+    }
+}
+
+/// Returns the operator's message about a source's fault.
+fn describe(host: &str, fault: &SourceFault) -> String {
+    let (block, rule) = match fault {
+        SourceFault::Invalid { block, rule } => (block, rule.clone()),
+        SourceFault::Diverged { block, is_final: true } => {
+            (block, "it is on a branch that forks off below the finalized block".to_owned())
+        }
+        SourceFault::Diverged { block, is_final: false } => (
+            block,
+            format!(
+                "its branch forks off too deep: a reorganisation may replace {ENGINE_REORG_BLOCK_COUNT_MAX} blocks, within --history"
+            ),
+        ),
+    };
+    format!("block {} ({}) of {host} is invalid here: {rule}", block.number, block.hash)
+}
+
+impl LocalChain for Chain {
+    fn head(&self) -> BlockNumHash {
+        let head = self.store.head();
+        BlockNumHash { number: head.number, hash: head.hash() }
+    }
+
+    fn hash_at(&self, number: u64) -> Option<B256> {
+        Some(self.store.header(number).ok()??.hash())
+    }
+
+    fn finalized(&self) -> u64 {
+        let hash = self.finality.borrow().finalized;
+        self.store.number_of(&hash).ok().flatten().unwrap_or(0)
+    }
+
+    fn oldest(&self) -> u64 {
+        self.store.oldest_state().max(self.store.genesis().header.number)
+    }
+}

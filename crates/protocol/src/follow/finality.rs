@@ -1,0 +1,56 @@
+//! Derives the local safe and finalized blocks from the upstream's.
+
+use alloy_eips::BlockNumHash;
+use alloy_primitives::B256;
+use blockraft_primitives::Finality;
+
+/// The upstream's response for the tag `safe` or `finalized`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FinalityTag {
+    /// The upstream has not responded yet.
+    #[default]
+    Unknown,
+    /// The upstream has no such tag, so the block at this depth below the head stands in for it.
+    Depth(u64),
+    /// The block that the upstream has named.
+    At(BlockNumHash),
+}
+
+/// The safe and finalized blocks of one source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FinalityTags {
+    /// The tag `safe`.
+    pub safe: FinalityTag,
+    /// The tag `finalized`.
+    pub finalized: FinalityTag,
+}
+
+/// Returns the safe and finalized blocks of a chain that ends at `tip`. The finalized block never moves back, and the safe block is
+/// never below it.
+///
+/// A tag above the tip covers the tip only if `is_tip_newer`, which means that the tip was fetched from the same source after the
+/// tags were read. An older tip may be on a branch that the upstream has left. `known` holds the present values with their heights,
+/// and `hash_at` reads the chain that ends at `tip`.
+pub fn next_finality(
+    tags: FinalityTags,
+    (tip, is_tip_newer): (u64, bool),
+    known: [Option<BlockNumHash>; 2],
+    hash_at: impl Fn(u64) -> Option<B256>,
+) -> Finality {
+    let at = |number: u64| Some(BlockNumHash { number, hash: hash_at(number)? });
+    let on_chain = |block: &BlockNumHash| block.number <= tip && at(block.number) == Some(*block);
+    let resolve = |tag| match tag {
+        FinalityTag::Unknown => None,
+        FinalityTag::Depth(depth) => at(tip.saturating_sub(depth)),
+        FinalityTag::At(block) if block.number > tip => at(tip).filter(|_| is_tip_newer),
+        FinalityTag::At(block) => Some(block).filter(on_chain),
+    };
+    let highest = |blocks: &[Option<BlockNumHash>]| {
+        blocks.iter().flatten().copied().max_by_key(|block| block.number)
+    };
+    let [known_safe, known_finalized] = known;
+    let finalized = highest(&[known_finalized, resolve(tags.finalized)]);
+    let safe = highest(&[known_safe.filter(on_chain), resolve(tags.safe), finalized]);
+    let hash = |block: Option<BlockNumHash>| block.map_or(B256::ZERO, |block| block.hash);
+    Finality { safe: hash(safe), finalized: hash(finalized) }
+}

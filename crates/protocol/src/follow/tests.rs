@@ -1,0 +1,166 @@
+use super::*;
+
+/// A chain whose blocks above `fork` belong to a branch.
+#[derive(Clone, Copy, Debug)]
+struct Chain {
+    head: u64,
+    fork: u64,
+    branch: u8,
+    finalized: u64,
+}
+
+fn trunk(head: u64) -> Chain {
+    Chain { head, fork: u64::MAX, branch: 0, finalized: 0 }
+}
+
+fn branch(fork: u64, head: u64) -> Chain {
+    Chain { fork, branch: 1, ..trunk(head) }
+}
+
+impl Chain {
+    fn block(&self, number: u64) -> BlockNumHash {
+        let mut hash = B256::left_padding_from(&number.to_be_bytes());
+        hash[0] = 1 + if number > self.fork { self.branch } else { 0 };
+        BlockNumHash { number, hash }
+    }
+}
+
+impl LocalChain for Chain {
+    fn head(&self) -> BlockNumHash {
+        self.block(self.head)
+    }
+
+    fn hash_at(&self, number: u64) -> Option<B256> {
+        (number <= self.head).then(|| self.block(number).hash)
+    }
+
+    fn finalized(&self) -> u64 {
+        self.finalized
+    }
+
+    fn oldest(&self) -> u64 {
+        0
+    }
+}
+
+/// Runs a new follower until it has an import whose blocks build on the parent, and describes the result.
+fn decide(local: Chain, sources: &[Chain]) -> String {
+    let mut follower = Follower::new(sources.len());
+    for (index, source) in sources.iter().enumerate() {
+        follower.on_head(index, Some(source.head()));
+    }
+    while let Some(command) = follower.next(Tick(0), &local) {
+        let outcome = match command {
+            FollowCommand::Hash { source, number } => {
+                FollowOutcome::Hash(sources[source].block(number).hash)
+            }
+            FollowCommand::Import(ImportOrder { source, parent, required, last }) => {
+                if sources[source].block(parent.number) == parent {
+                    return format!("{source}: after {}, {required} to {last}", parent.number);
+                }
+                FollowOutcome::Unlinked
+            }
+        };
+        follower.on_outcome(Tick(0), &local, command, outcome);
+    }
+    match follower.halt() {
+        Some((_, SourceFault::Diverged { block, is_final })) => {
+            format!("diverged at {}, final: {is_final}", block.number)
+        }
+        _ => "idle".to_owned(),
+    }
+}
+
+#[test]
+fn the_next_import_follows_from_the_heads() {
+    let with_final = Chain { finalized: 96, ..trunk(100) };
+    for (local, sources, expected) in [
+        (trunk(100), vec![trunk(100)], "idle"),
+        (trunk(100), vec![trunk(80)], "idle"),
+        (trunk(100), vec![trunk(101), trunk(120)], "1: after 100, 101 to 120"),
+        (trunk(100), vec![trunk(900)], "0: after 100, 101 to 164"),
+        (trunk(100), vec![branch(95, 101)], "0: after 95, 100 to 101"),
+        (trunk(100), vec![branch(95, 97)], "0: after 95, 97 to 97"),
+        (trunk(100), vec![branch(95, 97), trunk(99)], "idle"),
+        (trunk(400), vec![branch(144, 500)], "0: after 144, 400 to 400"),
+        (trunk(400), vec![branch(143, 500)], "diverged at 144, final: false"),
+        (with_final, vec![branch(96, 101)], "0: after 96, 100 to 101"),
+        (with_final, vec![branch(95, 101)], "diverged at 96, final: true"),
+        (with_final, vec![branch(95, 110), trunk(101)], "1: after 100, 101 to 101"),
+    ] {
+        assert_eq!(decide(local, &sources), expected, "{local:?} {sources:?}");
+    }
+}
+
+#[test]
+fn the_chain_halts_only_if_every_responding_source_has_a_fault() {
+    let (local, mut follower) = (trunk(10), Follower::new(2));
+    (0..2).for_each(|source| follower.on_head(source, Some(trunk(11).head())));
+    for source in 0..2 {
+        assert_eq!(follower.halt(), None);
+        let command = follower.next(Tick(0), &local).unwrap();
+        assert!(matches!(command, FollowCommand::Import(order) if order.source == source));
+        let outcome = FollowOutcome::Invalid { block: trunk(11).head(), rule: String::new() };
+        follower.on_outcome(Tick(0), &local, command, outcome);
+    }
+    assert!(follower.halt().is_some());
+    assert_eq!(follower.next(Tick(PAUSE_MS_MAX - 1), &local), None);
+    assert!(follower.next(Tick(PAUSE_MS_MAX), &local).is_some());
+    (0..2).for_each(|source| follower.on_head(source, None));
+    assert_eq!(follower.halt(), None);
+}
+
+#[test]
+fn finality_stays_on_the_local_chain() {
+    use FinalityTag::{At, Depth, Unknown};
+    let (chain, other) = (trunk(100), branch(80, 200));
+    for (tag, is_tip_newer, expected) in [
+        (Unknown, true, 20),
+        (Depth(64), false, 36),
+        (At(chain.block(90)), false, 90),
+        (At(chain.block(10)), false, 20),
+        (At(other.block(90)), true, 20),
+        (At(other.block(150)), false, 20),
+        (At(chain.block(150)), true, 100),
+    ] {
+        let tags = FinalityTags { safe: Unknown, finalized: tag };
+        let known = [Some(other.block(95)), Some(chain.block(20))];
+        let got = next_finality(tags, (100, is_tip_newer), known, |number| chain.hash_at(number));
+        let hash = chain.block(expected).hash;
+        assert_eq!((got.safe, got.finalized), (hash, hash), "{tag:?}");
+    }
+}
+
+#[test]
+fn polls_come_at_a_quarter_of_the_block_time() {
+    for (block_time_ms, expected) in [(100, 50), (1000, 250), (12_000, 2000)] {
+        let mut timer = PollTimer::default();
+        (0..5).for_each(|number| timer.observe(Tick(number * block_time_ms), number));
+        assert_eq!(timer.interval_ms(Tick(4 * block_time_ms), false), expected);
+    }
+}
+
+#[test]
+fn a_block_after_an_idle_hour_is_no_lag_until_it_stays_missing() {
+    let mut timer = LagTimer::default();
+    assert_eq!(timer.lag_ms(Tick(0), (5, 100), Some((9, 160))), 60_000);
+    assert_eq!(timer.lag_ms(Tick(10), (9, 160), Some((9, 160))), 0);
+    assert_eq!(timer.lag_ms(Tick(20), (9, 160), Some((10, 3760))), 0);
+    assert_eq!(timer.lag_ms(Tick(2000), (9, 160), Some((10, 3760))), 3_600_000);
+    assert_eq!(timer.lag_ms(Tick(3000), (9, 160), None), 0);
+}
+
+#[test]
+fn only_evenly_spaced_blocks_with_an_empty_one_are_regular() {
+    for (timestamps, is_empty, expected) in [
+        (&[0, 5, 10, 15][..], true, Some(5000)),
+        (&[0, 0, 1, 1, 2], true, Some(1000)),
+        (&[0, 5, 10, 15], false, None),
+        (&[0, 1, 2, 60], true, None),
+        (&[7, 7, 7, 7], true, None),
+        (&[0, 5], true, None),
+    ] {
+        let blocks: Vec<_> = timestamps.iter().map(|timestamp| (*timestamp, is_empty)).collect();
+        assert_eq!(regular_interval_ms(&blocks), expected, "{timestamps:?}");
+    }
+}

@@ -1,0 +1,88 @@
+//! The times of following: the interval between polls, the lag behind the upstream, and the upstream's block time.
+
+use blockraft_primitives::Tick;
+
+/// The shortest interval between two polls of the head, in milliseconds.
+const POLL_MS_MIN: u64 = 50;
+/// The longest interval between two polls of the head, in milliseconds.
+const POLL_MS_MAX: u64 = 2000;
+/// The time for which a follower may be behind before timestamps count as lag, in milliseconds. After an idle hour, a new block is
+/// an hour newer than the head until it is imported.
+const LAG_GRACE_MS: u64 = 1000;
+/// The number of blocks that show a regular block time.
+const REGULAR_BLOCK_COUNT_MIN: usize = 4;
+
+/// Estimates a source's block time from the changes of its head.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PollTimer {
+    /// The last head's height, and the time at which it was first seen.
+    last: Option<(u64, Tick)>,
+    block_time_ms: Option<u64>,
+}
+
+impl PollTimer {
+    /// Records the height of the source's head.
+    pub fn observe(&mut self, now: Tick, number: u64) {
+        match self.last {
+            Some((last, _)) if number == last => return,
+            Some((last, at)) if number > last => {
+                let sample = ((now.0 - at.0) / (number - last)).min(4 * POLL_MS_MAX);
+                // A burst after an idle period is followed at once, and a single pause changes little.
+                let estimate = |before: u64| sample.min((3 * before + sample) / 4);
+                self.block_time_ms = Some(self.block_time_ms.map_or(sample, estimate));
+            }
+            _ => {}
+        }
+        self.last = Some((number, now));
+    }
+
+    /// Returns the time until the next poll: a quarter of the block time. With a working subscription, a poll only checks for
+    /// silence.
+    pub fn interval_ms(&self, now: Tick, is_subscribed: bool) -> u64 {
+        let idle_ms = self.last.map_or(0, |(_, at)| now.0 - at.0);
+        let block_time_ms = self.block_time_ms.unwrap_or(0).max(idle_ms / 4);
+        match is_subscribed {
+            true => (2 * block_time_ms).clamp(POLL_MS_MAX / 4, POLL_MS_MAX),
+            false => (block_time_ms / 4).clamp(POLL_MS_MIN, POLL_MS_MAX),
+        }
+    }
+}
+
+/// Measures the time by which the local head is behind the upstream's.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LagTimer {
+    /// The last time at which the local chain had every known block.
+    level_at: Option<Tick>,
+    /// The local height while it is behind, and the time since which it has not moved.
+    stalled: Option<(u64, Tick)>,
+}
+
+impl LagTimer {
+    /// Returns the lag in milliseconds: the difference between the heads' timestamps, or the time for which the local head has not
+    /// moved towards a higher one. Each head is a height and a timestamp.
+    pub fn lag_ms(&mut self, now: Tick, local: (u64, u64), upstream: Option<(u64, u64)>) -> u64 {
+        let Some((_, timestamp)) = upstream.filter(|(number, _)| *number > local.0) else {
+            self.level_at = upstream.map(|_| now).or(self.level_at);
+            self.stalled = None;
+            return 0;
+        };
+        self.stalled = self.stalled.filter(|(number, _)| *number == local.0);
+        let (_, since) = *self.stalled.get_or_insert((local.0, now));
+        let is_recent = self.level_at.is_some_and(|at| now < at.after(LAG_GRACE_MS));
+        let by_timestamps = timestamp.saturating_sub(local.1).saturating_mul(1000);
+        (now.0 - since.0).max(if is_recent { 0 } else { by_timestamps })
+    }
+}
+
+/// Returns the longest interval between consecutive blocks in milliseconds, if the chain makes blocks regularly even without
+/// transactions. Each block is its timestamp and whether it is empty, oldest first.
+pub fn regular_interval_ms(blocks: &[(u64, bool)]) -> Option<u64> {
+    let gaps = || blocks.windows(2).map(|pair| pair[1].0.saturating_sub(pair[0].0));
+    let (shortest, longest) = (gaps().min()?, gaps().max()?);
+    let is_regular = blocks.len() >= REGULAR_BLOCK_COUNT_MIN
+        && blocks.iter().any(|(_, is_empty)| *is_empty)
+        && gaps().fold(0, u64::saturating_add) >= 2
+        // This allows for one missed slot, and for timestamps in whole seconds.
+        && longest <= shortest.saturating_mul(2).saturating_add(1);
+    is_regular.then(|| longest.saturating_mul(1000))
+}

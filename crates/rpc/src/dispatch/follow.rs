@@ -1,0 +1,80 @@
+//! Completes the local response of a following node with data that only its upstream has: the pool and the fee suggestions.
+
+use crate::{context::api::Api, methods::module::Responder};
+use alloy_primitives::U64;
+use blockraft_api::FollowBackend;
+use blockraft_fork::Call;
+use jsonrpsee::MethodResponse;
+use serde::Deserialize;
+use serde_json::Value;
+use std::sync::Arc;
+
+/// The part of a method's result that comes from the upstream.
+#[derive(Clone, Copy)]
+pub(super) enum Route {
+    /// The nonce at `pending`.
+    Nonce,
+    /// A transaction that is unknown here.
+    Transaction,
+    /// A suggested fee.
+    Fee,
+}
+
+/// Returns the route of a method that may need the upstream.
+pub(super) fn route_of(method: &str) -> Option<Route> {
+    match method {
+        "eth_getTransactionCount" => Some(Route::Nonce),
+        "eth_getTransactionByHash" | "eth_getRawTransactionByHash" => Some(Route::Transaction),
+        "eth_gasPrice" | "eth_maxPriorityFeePerGas" => Some(Route::Fee),
+        _ => None,
+    }
+}
+
+/// Returns the upstream's result where the route calls for it and the upstream responds, and the local response otherwise.
+pub(super) async fn respond(
+    api: Arc<Api>,
+    (route, call): (Route, Call),
+    local: impl Future<Output = MethodResponse>,
+    responder: Responder<'static>,
+) -> MethodResponse {
+    let local = local.await;
+    let Some(follower) = api.backend.follower().filter(|_| local.is_success()) else {
+        return local;
+    };
+    let own = serde_json::from_str::<Value>(local.as_ref()).unwrap_or_default()["result"].take();
+    let result = match route {
+        Route::Nonce if call.params[1] == "pending" => pending_nonce(follower, call, &own).await,
+        Route::Transaction if own.is_null() => follower.ask(call).await.map(as_pending),
+        Route::Fee => fee(&api, follower, call).await,
+        Route::Nonce | Route::Transaction => None,
+    };
+    result.map_or(local, |result| responder.respond(Ok(result)))
+}
+
+/// Returns the upstream's nonce, unless a lagging upstream reports one below the local nonce.
+async fn pending_nonce(follower: &dyn FollowBackend, call: Call, own: &Value) -> Option<Value> {
+    let theirs = follower.ask(call).await?;
+    (U64::deserialize(&theirs).ok()? > U64::deserialize(own).ok()?).then_some(theirs)
+}
+
+/// Removes a transaction's place in a block, because that block has not been validated here.
+fn as_pending(mut transaction: Value) -> Value {
+    for field in ["blockHash", "blockNumber", "blockTimestamp", "transactionIndex"] {
+        if let Some(value) = transaction.get_mut(field) {
+            *value = Value::Null;
+        }
+    }
+    transaction
+}
+
+/// Returns the upstream's suggestion, which is requested once for each head.
+async fn fee(api: &Api, follower: &dyn FollowBackend, call: Call) -> Option<Value> {
+    let (head, method) = (api.store.head().hash(), call.method.clone());
+    let cached = api.upstream_fees.lock().get(&method).filter(|(at, _)| *at == head).cloned();
+    if let Some((_, fee)) = cached {
+        return Some(fee);
+    }
+    let fee = follower.ask(call).await.filter(Value::is_string)?;
+    api.upstream_fees.lock().insert(method, (head, fee.clone()));
+    Some(fee)
+}
