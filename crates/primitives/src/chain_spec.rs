@@ -1,12 +1,15 @@
 //! Derives the rules in force at a block from a genesis file's `config`.
 
-use crate::{BlobLimits, ChainRules, ClusterOptions, GenesisError, SettingsChange};
-use alloy_consensus::Header;
+use crate::{
+    BlobLimits, ChainRules, ClusterOptions, GenesisError, SettingsChange, SignerEngine,
+    SignerRules, Signers,
+};
+use alloy_consensus::{Header, Sealed};
 use alloy_eips::{eip1559::BaseFeeParams, eip7840::BlobParams, eip7892::BlobScheduleBlobParams};
 use alloy_evm::eth::spec::EthExecutorSpec;
 use alloy_genesis::ChainConfig;
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
-use alloy_primitives::{Address, U256};
+use alloy_primitives::{Address, B256, U256};
 
 /// Forks that can begin on a running chain, by their keys of a genesis file. The suffix tells whether a height or a
 /// time follows.
@@ -84,14 +87,22 @@ pub struct ChainSpec {
     contract_installs: Vec<u64>,
     /// The number of the chain's first block; 0 on a fork, whose first block is the other chain's.
     first_block: u64,
+    /// The rules of foreign blocks, on a chain that began under Clique, IBFT or QBFT.
+    signers: Option<Signers>,
+    /// The height of the last foreign block, if a take-over is recorded.
+    taken_over_at: Option<u64>,
 }
 
 impl ChainSpec {
     /// Reads a chain config. Errors when a fork is set while one that it builds on is not, or when
     /// times run backwards.
     pub fn new(config: &ChainConfig) -> Result<Self, GenesisError> {
-        let forks = fork_conditions(config);
-        check_order(&forks)?;
+        Self::build(config, None)
+    }
+
+    fn build(config: &ChainConfig, taken_over_at: Option<u64>) -> Result<Self, GenesisError> {
+        let (forks, signers) = (fork_conditions(config), Signers::read(config));
+        check_order(&forks, signers.is_some() || taken_over_at.is_some())?;
         Ok(Self {
             chain_id: config.chain_id,
             config: config.clone(),
@@ -101,7 +112,88 @@ impl ChainSpec {
             code_size_limits: Vec::new(),
             contract_installs: Vec::new(),
             first_block: 0,
+            signers,
+            taken_over_at,
         })
+    }
+
+    /// Returns these rules for a chain that was taken over after this block.
+    pub(crate) fn with_take_over(&self, taken_over_at: Option<u64>) -> Self {
+        Self { taken_over_at, ..self.clone() }
+    }
+
+    /// Returns the rules of foreign blocks, if the chain began under Clique, IBFT or QBFT.
+    pub fn signers(&self) -> Option<&Signers> {
+        self.signers.as_ref()
+    }
+
+    /// Returns the rules of a header that signers made, or `None` for any other header.
+    pub fn signer_rules(&self, header: &Header) -> Option<&SignerRules> {
+        self.signers.as_ref()?.of(header)
+    }
+
+    /// Returns the engine of a header that signers made, or `None` for any other header.
+    pub fn foreign_engine(&self, header: &Header) -> Option<SignerEngine> {
+        self.signer_rules(header).map(|rules| rules.engine)
+    }
+
+    /// Returns a block's hash. Under IBFT and QBFT it is not the hash of the header's bytes.
+    pub fn hash_header(&self, header: &Header) -> B256 {
+        // Validation refuses malformed extra data, so any hash will do for it.
+        let foreign = self.foreign_engine(header).and_then(|engine| engine.block_hash(header).ok());
+        foreign.unwrap_or_else(|| header.hash_slow())
+    }
+
+    /// Returns a header together with its [hash](Self::hash_header).
+    pub fn seal_header(&self, header: Header) -> Sealed<Header> {
+        let hash = self.hash_header(&header);
+        Sealed::new_unchecked(header, hash)
+    }
+
+    /// Returns the account that `COINBASE` names in a block, and that receives its priority fees.
+    pub fn fee_recipient(&self, header: &Header) -> Address {
+        // Validation refuses a header whose signer cannot be recovered.
+        let foreign = self.signer_rules(header).and_then(|rules| rules.fee_recipient(header).ok());
+        foreign.unwrap_or(header.beneficiary)
+    }
+
+    /// Returns the reward in wei that the fee recipient of a block gets, or `None` if the block has proof-of-work rewards.
+    pub fn fixed_reward(&self, header: &Header) -> Option<u128> {
+        match self.is_merged(header) {
+            true => Some(0),
+            false => self.signer_rules(header).map(|rules| rules.reward),
+        }
+    }
+
+    /// Returns whether a block has the rules of the merge: no difficulty, no reward, and short extra data. On a signers' chain and
+    /// after a take-over these hold for own blocks, whatever the fork.
+    pub fn is_merged(&self, header: &Header) -> bool {
+        self.is_merged_at(header.number) || (self.signers.is_some() && header.difficulty.is_zero())
+    }
+
+    /// Returns whether an own block on `parent` has the rules of the merge. A chain keeps the rules of its first own block, so
+    /// one that an earlier release began keeps its proof-of-work rewards, whichever member leads.
+    pub fn is_merged_after(&self, parent: &Header) -> bool {
+        let on_signers_chain = || match parent.number <= self.first_block {
+            true => self.rules.merges_signers_chain,
+            false => parent.difficulty.is_zero() || self.signer_rules(parent).is_some(),
+        };
+        self.is_merged_at(parent.number + 1) || (self.signers.is_some() && on_signers_chain())
+    }
+
+    /// Returns whether `header` must have the rules of the merge, as the child of `parent`. No foreign block follows an own one.
+    pub fn requires_merge(&self, parent: &Header, header: &Header) -> bool {
+        self.is_merged(header) || (parent.number > self.first_block && self.is_merged(parent))
+    }
+
+    fn is_merged_at(&self, number: u64) -> bool {
+        self.is_paris_active_at_block(number)
+            || self.taken_over_at.is_some_and(|last| number > last)
+    }
+
+    /// Fails if a fork after Paris is scheduled without Paris.
+    pub(crate) fn check_paris(&self) -> Result<(), GenesisError> {
+        check_order(&self.forks, false)
     }
 
     /// Returns these rules for a chain that begins at this block.
@@ -184,7 +276,7 @@ impl ChainSpec {
         config.merge_netsplit_block = block;
         config.terminal_total_difficulty_passed = false;
         let forks = fork_conditions(&config);
-        check_order(&forks)?;
+        check_order(&forks, self.signers.is_some() || self.taken_over_at.is_some())?;
         Ok(Self { config, forks, ..self.clone() })
     }
 
@@ -201,7 +293,8 @@ impl ChainSpec {
         for (fork, blobs) in blobs {
             config["blobSchedule"][fork] = serde_json::to_value(blobs)?;
         }
-        Ok(Self::new(&serde_json::from_value(config)?)?.with_first_block(self.first_block))
+        let spec = Self::build(&serde_json::from_value(config)?, self.taken_over_at)?;
+        Ok(spec.with_first_block(self.first_block))
     }
 
     /// The height or time at which a fork begins, by its key of a genesis file.
@@ -316,8 +409,11 @@ fn merged_from_genesis(config: &ChainConfig, terminal: U256) -> bool {
 }
 
 /// A fork may only be set when those it builds on are, and must not begin before them. Difficulty
-/// bombs, the DAO fork and blob-parameter forks are optional.
-fn check_order(forks: &[(EthereumHardfork, ForkCondition)]) -> Result<(), GenesisError> {
+/// bombs, the DAO fork and blob-parameter forks are optional. So is Paris on a chain whose own blocks have its rules anyway.
+fn check_order(
+    forks: &[(EthereumHardfork, ForkCondition)],
+    is_paris_optional: bool,
+) -> Result<(), GenesisError> {
     use EthereumHardfork as F;
     let mut last = (F::Frontier, ForkCondition::Block(0));
     for &(fork, condition) in forks {
@@ -333,7 +429,8 @@ fn check_order(forks: &[(EthereumHardfork, ForkCondition)]) -> Result<(), Genesi
                 | F::Bpo4
                 | F::Bpo5
         );
-        if optional {
+        let is_left_out = fork == F::Paris && condition == ForkCondition::Never;
+        if optional || (is_left_out && is_paris_optional) {
             continue;
         }
         let backwards = match (last.1, condition) {

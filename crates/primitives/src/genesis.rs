@@ -6,6 +6,8 @@ mod difference;
 mod dump;
 mod file;
 mod foreign;
+mod forks;
+pub(crate) mod values;
 
 pub use allocation::Allocation;
 pub use difference::Difference;
@@ -35,6 +37,10 @@ use std::{
 /// Mainnet's terminal total difficulty: the only number beyond 64 bits that alloy reads.
 const MAINNET_DIFFICULTY: u128 = 58_750_000_000_000_000_000_000;
 
+/// The top-level key of a stored genesis that records [`ClusterGenesis::has_signers_rules`]. It is outside `config`, which the
+/// cluster id covers, so that a new member can join a cluster of an earlier release with the original file.
+const SIGNERS_RULES_KEY: &str = "signersRules";
+
 /// A genesis file that was read and checked.
 #[derive(Clone, Debug)]
 pub struct ClusterGenesis {
@@ -48,6 +54,11 @@ pub struct ClusterGenesis {
     pub options: ClusterOptions,
     /// Block 0.
     pub header: Sealed<Header>,
+    /// Whether this is a signers' chain whose own blocks pay no reward. It is false in a directory of an earlier release. The first
+    /// leader writes it to the log as [`ClusterOptions::signers`], and from then on that value holds for all members.
+    pub has_signers_rules: bool,
+    /// Describes the forks that were added or removed when the file was read.
+    pub notes: Vec<String>,
 }
 
 /// `config.blockraft`: what a cluster agrees on beside Ethereum's own rules.
@@ -91,6 +102,9 @@ pub struct ClusterOptions {
     /// The accounts that may deploy contracts; every account when absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployers: Option<Allowlist>,
+    /// The chain began with the rules of a signers' chain. Only the log sets it, never a genesis file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub signers: bool,
     /// Block 0 of a gasless chain keeps its base fee, as it does with Besu's `zeroBaseFee`. Not replicated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_genesis_base_fee: bool,
@@ -141,6 +155,7 @@ impl Default for ClusterOptions {
             code_size_limit: None,
             senders: None,
             deployers: None,
+            signers: false,
             keep_genesis_base_fee: false,
             fork: None,
             first_header: None,
@@ -249,9 +264,10 @@ pub enum GenesisError {
 impl ClusterGenesis {
     /// Reads a user-supplied genesis file, tolerating common variations.
     pub fn from_file(mut bytes: impl Read) -> Result<Self, GenesisError> {
-        let (mut genesis, accounts) = file::read(&mut bytes)?;
-        foreign::translate(&mut genesis.config);
-        Self::with_state_root(genesis, accounts.state_root(), accounts)
+        let (mut genesis, accounts, clique) = file::read(&mut bytes)?;
+        let notes = forks::complete(&mut genesis);
+        foreign::translate(&mut genesis.config, clique.as_ref());
+        Ok(Self { notes, ..Self::with_state_root(genesis, accounts.state_root(), accounts)? })
     }
 
     /// Reads a genesis as this program writes it: keys in other letter case mean nothing. A data directory of an
@@ -263,15 +279,15 @@ impl ClusterGenesis {
 
     /// Reads the genesis of a data directory.
     pub fn from_stored_json(mut text: impl Read) -> Result<Self, GenesisError> {
-        let (genesis, accounts) = file::read_stored(&mut text, Accounts::Read)?;
-        Self::from_stored(genesis, accounts.state_root(), accounts)
+        let (genesis, accounts, is_marked) = file::read_stored(&mut text, Accounts::Read)?;
+        Self::from_stored(genesis, accounts.state_root(), accounts, is_marked)
     }
 
     /// Reads the genesis of a data directory without its accounts, which a node has in its state. `state_root` is that of
     /// block 0.
     pub fn without_accounts(mut text: impl Read, state_root: B256) -> Result<Self, GenesisError> {
-        let (genesis, none) = file::read_stored(&mut text, Accounts::Skip)?;
-        Self::from_stored(genesis, state_root, none)
+        let (genesis, none, is_marked) = file::read_stored(&mut text, Accounts::Skip)?;
+        Self::from_stored(genesis, state_root, none, is_marked)
     }
 
     /// A stored genesis has a slot number if its block 0 has one. Those of release 850412d have none.
@@ -279,9 +295,17 @@ impl ClusterGenesis {
         genesis: Genesis,
         state_root: B256,
         accounts: Allocation,
+        has_signers_rules: bool,
     ) -> Result<Self, GenesisError> {
         let is_of_first_release = genesis.slot_number.is_none();
-        let genesis = Self::with_state_root(genesis, state_root, accounts)?;
+        let mut genesis = Self::with_state_root(genesis, state_root, accounts)?;
+        if genesis.has_signers_rules && !has_signers_rules {
+            genesis.has_signers_rules = false;
+            // Earlier releases hashed the header of a state dump as it is.
+            if genesis.options.first_header.is_some() {
+                genesis.header = genesis.header.into_inner().seal_slow();
+            }
+        }
         Ok(genesis.of_first_release().filter(|_| is_of_first_release).unwrap_or(genesis))
     }
 
@@ -300,8 +324,11 @@ impl ClusterGenesis {
         accounts: Allocation,
     ) -> Result<Self, GenesisError> {
         let spec = ChainSpec::new(&genesis.config)?;
+        let has_signers_rules = spec.signers().is_some() && !forks::ignores_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
-            Some(value) => serde_json::from_value(value.clone())?,
+            Some(value) => {
+                ClusterOptions { signers: false, ..serde_json::from_value(value.clone())? }
+            }
             None => ClusterOptions::default(),
         };
         if !options.shards.is_power_of_two() || options.shards > 16 {
@@ -319,10 +346,20 @@ impl ClusterGenesis {
         };
         let header = match &options.fork {
             Some(forked) => Sealed::new_unchecked(header, forked.hash),
+            None if has_signers_rules && options.first_header.is_some() => spec.seal_header(header),
             None => header.seal_slow(),
         };
         genesis.slot_number = header.slot_number;
-        Ok(Self { genesis, accounts: Arc::new(accounts), spec, options, header })
+        let accounts = Arc::new(accounts);
+        Ok(Self { genesis, accounts, spec, options, header, has_signers_rules, notes: Vec::new() })
+    }
+
+    /// Returns this stored genesis as its file is read today, without the accounts. Earlier releases did not complete the forks of
+    /// a signers' chain, so block 0 and the config may differ.
+    pub fn as_read_today(&self) -> Result<Self, GenesisError> {
+        let mut genesis = self.genesis.clone();
+        forks::complete(&mut genesis);
+        Self::with_state_root(genesis, self.header.state_root, Allocation::default())
     }
 
     /// Returns this genesis as release 850412d built it if Amsterdam is active from block 0: that header lacks Amsterdam's
@@ -351,6 +388,7 @@ impl ClusterGenesis {
     pub fn agreed_options(&self) -> ClusterOptions {
         ClusterOptions {
             gas_limit: Some(self.block_gas_limit()),
+            signers: self.has_signers_rules,
             keep_genesis_base_fee: false,
             fork: None,
             first_header: None,
@@ -374,7 +412,11 @@ impl ClusterGenesis {
         const ALLOC: &str = "\n  \"alloc\": {";
         let text = serde_json::to_string_pretty(&genesis)?;
         let (before, after) = text.split_once(ALLOC).expect("an empty `alloc` is written, too");
-        write!(out, "{before}{ALLOC}")?;
+        write!(out, "{before}")?;
+        if self.has_signers_rules {
+            write!(out, "\n  \"{SIGNERS_RULES_KEY}\": true,")?;
+        }
+        write!(out, "{ALLOC}")?;
         for (index, (address, account)) in self.accounts.iter().enumerate() {
             write!(out, "{}\n    \"{address:#x}\": ", if index == 0 { "" } else { "," })?;
             serde_json::to_writer(&mut out, &account)?;

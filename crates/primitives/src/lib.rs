@@ -29,6 +29,7 @@ mod pool_record;
 mod proof;
 mod rules;
 mod settings;
+mod signers;
 mod source;
 mod state;
 mod step;
@@ -73,6 +74,7 @@ pub use settings::{
     BlobLimits, Settings, SettingsChange, SettingsContent, SettingsEntry, SettingsError,
     SettingsRecord,
 };
+pub use signers::{SealError, SignerEngine, SignerRules, Signers};
 pub use source::{BlockSource, ForeignBlock, SourceChange};
 pub use state::{DiffIndex, DiffLayer, LayeredState, MemoryState, StateError, StateReader};
 pub use step::AppliedStep;

@@ -44,6 +44,8 @@ pub struct ChainRules {
     pub clock_follows_head: bool,
     /// Reverting to a snapshot restores the block gas limit too.
     pub revert_restores_gas_limit: bool,
+    /// The first block of a signers' chain has the rules of the merge. Chains of earlier releases pay proof-of-work rewards instead.
+    pub merges_signers_chain: bool,
     /// If set, `safe` is this many blocks behind the head, and `finalized` twice as many.
     pub safe_depth: Option<u64>,
 }
@@ -60,14 +62,15 @@ pub enum TxOrder {
 impl ChainRules {
     /// Returns the rules of a chain with these options.
     pub fn of(options: &ClusterOptions) -> Self {
+        let production = Self { merges_signers_chain: options.signers, ..Self::default() };
         if !options.development {
-            return Self::default();
+            return production;
         }
         let development = Self {
             is_development: true,
             any_sender: true,
             any_gas_limit: !options.tx_gas_cap,
-            ..Self::default()
+            ..production
         };
         match options.dialect {
             Dialect::Geth => development,
@@ -110,6 +113,7 @@ impl Default for ChainRules {
             allows_past_timestamps: false,
             clock_follows_head: false,
             revert_restores_gas_limit: false,
+            merges_signers_chain: false,
             safe_depth: None,
         }
     }

@@ -327,9 +327,10 @@ impl Settings {
         let forks: Vec<_> = forks.filter(|(key, _)| chain_spec::runs_fork(key)).collect();
         let blobs = record.changes.iter().flat_map(|change| &change.blob_schedule);
         let blobs: Vec<_> = blobs.collect();
+        let spec = genesis_spec.with_take_over(record.source.taken_over_at());
         let spec = match forks.is_empty() && blobs.is_empty() {
-            true => genesis_spec.clone(),
-            false => Arc::new(genesis_spec.with_forks(forks.into_iter(), blobs.into_iter())?),
+            true => spec,
+            false => spec.with_forks(forks.into_iter(), blobs.into_iter())?,
         };
         let base = match &record.genesis {
             // Options that affect only this member's data directory keep their local values.
@@ -363,10 +364,7 @@ impl Settings {
 
     /// Returns the height of the last foreign block, if the chain was taken over.
     pub fn taken_over_at(&self) -> Option<u64> {
-        match self.record.source {
-            BlockSource::TakenOver(last) => Some(last.number),
-            BlockSource::Unrecorded | BlockSource::Following => None,
-        }
+        self.record.source.taken_over_at()
     }
 
     /// Returns whether the members have agreed that this is a development chain. Until the log has their genesis options, the
@@ -507,6 +505,11 @@ impl Settings {
             content: SettingsContent::Change(change.clone()),
         };
         let after = self.apply(&entry, self.record.index + 1, head)?;
+        // Earlier releases reject later forks without Paris. Each of these records shows that no member runs one.
+        let is_agreed = self.record.genesis.as_ref().is_some_and(|options| options.signers);
+        if !is_agreed && self.record.source.is_unrecorded() && self.spec.check_paris().is_ok() {
+            after.spec.check_paris()?;
+        }
         for (key, at) in &change.forks {
             let fork = key.trim_end_matches("Time");
             let has_blobs = after.spec.config().blob_schedule.contains_key(fork);

@@ -50,6 +50,14 @@ impl BlockSource {
     pub fn is_unrecorded(&self) -> bool {
         *self == Self::Unrecorded
     }
+
+    /// Returns the height of the last foreign block, if the chain was taken over.
+    pub(crate) fn taken_over_at(&self) -> Option<u64> {
+        match self {
+            Self::TakenOver(last) => Some(last.number),
+            Self::Unrecorded | Self::Following => None,
+        }
+    }
 }
 
 impl Settings {

@@ -20,8 +20,9 @@ pub(crate) fn new_head(
 ) -> Result<Vec<Step>, StateError> {
     let NewHeadEntry { from, number, ancestor, payloads, finality, build } = entry;
     let mut steps: Vec<Step> = build.map(Box::new).map(Step::Build).into_iter().collect();
-    let head = chain.head();
-    let hashes: Vec<B256> = payloads.iter().map(|entry| entry.header.hash_slow()).collect();
+    let (head, settings) = (chain.head(), chain.settings());
+    let hashes: Vec<B256> =
+        payloads.iter().map(|entry| settings.spec().hash_header(&entry.header)).collect();
     let reached = hashes.iter().position(|hash| *hash == head.hash());
     let names_head = reached.is_some() || [from, ancestor].contains(&head.hash());
     let target = if names_head { canonical(chain, number, ancestor)? } else { None };

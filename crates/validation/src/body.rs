@@ -1,7 +1,7 @@
 //! Validates a block's body against its header.
 
 use crate::{
-    ConsensusError,
+    ConsensusError, check_quorum_block,
     roots::{LEAF_LEN_MIN, transactions_root},
 };
 use alloy_consensus::{
@@ -19,6 +19,9 @@ const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Checks that the body matches the header's commitments and the fork's rules. Needs no state.
 pub fn check_body(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Result<(), ConsensusError> {
     let Block { header, body } = block;
+    if spec.signers().is_some() {
+        check_quorum_block(spec, block)?;
+    }
     let osaka = spec.is_osaka_active_at_timestamp(header.timestamp);
     if osaka && block.length() > BLOCK_BYTES_MAX {
         return Err(ConsensusError::BlockSize { got: block.length(), limit: BLOCK_BYTES_MAX });

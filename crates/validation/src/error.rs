@@ -2,6 +2,7 @@
 
 use alloy_eips::eip7928::BlockAccessListValidationError;
 use alloy_primitives::{Address, B256, U256};
+use blockraft_primitives::{SealError, SignerEngine};
 
 /// A violation of a consensus rule that can be checked without executing the block. `got` is the block's value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,6 +77,41 @@ pub enum ConsensusError {
         got: U256,
         /// From the parent.
         expected: U256,
+    },
+    /// The difficulty is not one that the signers' engine uses.
+    #[error("difficulty {got} is not possible under {engine}")]
+    SignerDifficulty {
+        /// In the header.
+        got: U256,
+        /// The engine at the block's height.
+        engine: SignerEngine,
+    },
+    /// The extra data of a signers' block is malformed.
+    #[error(transparent)]
+    Seal(#[from] SealError),
+    /// A signers' block has ommers.
+    #[error("a block of signers has no ommers")]
+    SignerOmmers,
+    /// A signers' block comes after the merge, a take-over or one of the cluster's own blocks.
+    #[error("a block of signers cannot follow the take-over or the merge")]
+    SignersEnded,
+    /// The timestamp is in nanoseconds, as on GoQuorum's Raft chains.
+    #[error(
+        "timestamp {got} is in nanoseconds, as on a Raft chain of GoQuorum, whose blocks cannot be imported: start a new chain \
+         whose `alloc` has the accounts of a state dump"
+    )]
+    Nanoseconds {
+        /// In the header.
+        got: u64,
+    },
+    /// A transaction is a private one of GoQuorum.
+    #[error(
+        "transaction {index} is a private transaction of GoQuorum (v is 37 or 38), which cannot be executed: start a new chain \
+         whose `alloc` has the accounts of a state dump"
+    )]
+    PrivateTransaction {
+        /// Index of the transaction in the block.
+        index: usize,
     },
     /// The nonce is not zero after the merge (EIP-3675).
     #[error("nonce is not zero")]

@@ -8,7 +8,7 @@ use alloy_eips::{
 };
 use alloy_hardforks::{EthereumHardfork, EthereumHardforks, ForkCondition};
 use alloy_primitives::{B64, U256};
-use blockraft_primitives::ChainSpec;
+use blockraft_primitives::{ChainSpec, SealError, SignerEngine, SignerRules};
 
 /// The ways in which a cluster's own chain deviates from Ethereum's header rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,24 +26,56 @@ const GAS_LIMIT_STEP_DIVISOR: u64 = 1024;
 const DAO_EXTRA_DATA: &[u8] = b"dao-hard-fork";
 const DAO_EXTRA_DATA_BLOCKS: u64 = 10;
 
-/// Whether `header` may follow `parent`. Seals are not checked.
+/// Whether `header` may follow `parent`. Proof-of-work seals and the rights of signers are not checked.
 pub fn check_header(
     spec: &ChainSpec,
     rules: HeaderRules,
     parent: &Sealed<Header>,
     header: &Header,
 ) -> Result<(), ConsensusError> {
-    check_place(rules, parent, header)?;
-    check_extra_data(spec, header)?;
+    let is_merged = spec.requires_merge(parent, header);
+    let signers = spec.signers().filter(|_| !is_merged).map(|signers| signers.at(header.number));
+    let equal_timestamps = match signers {
+        Some(signers) => signers.allows_equal_timestamps(),
+        // Without Paris, only a cluster makes blocks with the rules of the merge.
+        None => {
+            rules.equal_timestamps || (is_merged && !spec.is_paris_active_at_block(header.number))
+        }
+    };
+    check_place(equal_timestamps, parent, header)?;
+    match signers {
+        Some(signers) => check_signers_fields(signers, header)?,
+        None if spec.signer_rules(header).is_some() => return Err(ConsensusError::SignersEnded),
+        None => check_extra_data(spec, header)?,
+    }
     check_gas(spec, parent, header)?;
     check_base_fee(spec, rules, parent, header)?;
-    check_difficulty(spec, parent, header)?;
+    if signers.is_none() {
+        check_difficulty(spec, is_merged, parent, header)?;
+    }
     check_fields(spec, header)?;
     check_blob_gas(spec, parent, header)
 }
 
+/// Checks the fields that Clique, IBFT and QBFT use in their own way.
+fn check_signers_fields(signers: &SignerRules, header: &Header) -> Result<(), ConsensusError> {
+    let (engine, got) = (signers.engine, header.difficulty);
+    signers.fee_recipient(header)?;
+    if header.extra_data.len() <= EXTRA_DATA_LEN_MAX {
+        return Err(SealError::Layout(engine).into());
+    }
+    // A Clique signer that is in turn uses 2 (EIP-225).
+    if got != U256::ONE && (engine != SignerEngine::Clique || got != U256::from(2)) {
+        return Err(ConsensusError::SignerDifficulty { got, engine });
+    }
+    if header.ommers_hash != EMPTY_OMMER_ROOT_HASH {
+        return Err(ConsensusError::SignerOmmers);
+    }
+    Ok(())
+}
+
 fn check_place(
-    rules: HeaderRules,
+    equal_timestamps: bool,
     parent: &Sealed<Header>,
     header: &Header,
 ) -> Result<(), ConsensusError> {
@@ -55,7 +87,7 @@ fn check_place(
         let expected = parent.number.saturating_add(1);
         return Err(ConsensusError::Number { got: header.number, expected });
     }
-    let first = parent.timestamp.saturating_add(u64::from(!rules.equal_timestamps));
+    let first = parent.timestamp.saturating_add(u64::from(!equal_timestamps));
     if header.timestamp < first {
         let got = header.timestamp;
         return Err(ConsensusError::Timestamp { got, parent: parent.timestamp });
@@ -120,10 +152,10 @@ fn check_base_fee(
 
 fn check_difficulty(
     spec: &ChainSpec,
+    merged: bool,
     parent: &Header,
     header: &Header,
 ) -> Result<(), ConsensusError> {
-    let merged = spec.is_paris_active_at_block(header.number);
     let expected =
         if merged { U256::ZERO } else { next_difficulty(spec, parent, header.timestamp) };
     if header.difficulty != expected {
@@ -145,8 +177,11 @@ fn check_fields(spec: &ChainSpec, header: &Header) -> Result<(), ConsensusError>
     let cancun = spec.is_cancun_active_at_timestamp(time);
     let prague = spec.is_prague_active_at_timestamp(time);
     let amsterdam = spec.is_amsterdam_active_at_timestamp(time);
+    // Some releases of Besu leave the withdrawals out of a signers' block.
+    let omits_withdrawals =
+        header.withdrawals_root.is_none() && spec.signer_rules(header).is_some();
     let fields = [
-        ("withdrawalsRoot", header.withdrawals_root.is_some(), shanghai),
+        ("withdrawalsRoot", header.withdrawals_root.is_some(), shanghai && !omits_withdrawals),
         ("blobGasUsed", header.blob_gas_used.is_some(), cancun),
         ("excessBlobGas", header.excess_blob_gas.is_some(), cancun),
         ("parentBeaconBlockRoot", header.parent_beacon_block_root.is_some(), cancun),

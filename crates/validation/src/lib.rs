@@ -5,13 +5,15 @@
 //! [`transactions_root`] and [`receipts_root_and_bloom`] compute a header's commitments.
 //!
 //! **Invariants**: pure: no clock, no randomness, no file, no await. A [`ConsensusError`] names the broken rule. Proof-of-work
-//! seals are not checked: test chains are made without them, and mainnet has been merged for years.
+//! seals are not checked: test chains are made without them, and mainnet has been merged for years. Nor are the rights and
+//! votes of signers under Clique, IBFT and QBFT.
 
 mod body;
 mod difficulty;
 mod error;
 mod header;
 mod ommers;
+mod quorum;
 mod roots;
 mod signer;
 
@@ -20,5 +22,6 @@ pub use difficulty::next_difficulty;
 pub use error::ConsensusError;
 pub use header::{HeaderRules, check_header};
 pub use ommers::{Ancestor, OMMER_DEPTH_MAX, check_ommers};
+pub use quorum::check_quorum_block;
 pub use roots::{HashedReceipts, receipts_root_and_bloom, transactions_root};
 pub use signer::recover;

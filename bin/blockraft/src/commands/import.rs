@@ -11,8 +11,12 @@ use crate::{
     },
 };
 use anyhow::{Context, ensure};
-use blockraft_node::import::{
-    ChainSource, ImportProgress, ImportStages, ImportSummary, Workers, count_blocks, import_chain,
+use blockraft_node::{
+    import::{
+        ChainSource, ImportProgress, ImportStages, ImportSummary, Workers, count_blocks,
+        import_chain,
+    },
+    is_read_only,
 };
 use blockraft_storage::StoreOptions;
 use std::{
@@ -67,6 +71,13 @@ pub(crate) fn run(args: ImportArgs, format: OutputFormat) -> anyhow::Result<Exit
         output::progress(&busy_stages(&imported.stages, took));
     }
     print(&imported, took, format);
+    if imported.failure.is_none() && genesis.spec.signers().is_some() && is_read_only(&store) {
+        output::progress(&format!(
+            "the chain is read-only. Once its signers have stopped and all blocks are here, continue it with: \
+             blockraft take-over --datadir {}",
+            output::shell_word(&args.datadir)
+        ));
+    }
     match imported.failure {
         None => Ok(ExitCode::SUCCESS),
         Some(failure) => {

@@ -45,7 +45,12 @@ pub(crate) fn run(args: InitArgs, format: OutputFormat) -> anyhow::Result<ExitCo
     if let Some(warning) = missing_contracts(&genesis) {
         output::progress(&warning);
     }
-    if genesis.genesis.config.london_block.is_none() {
+    if genesis.has_signers_rules && genesis.genesis.config.shanghai_time.is_none() {
+        output::progress(
+            "this chain ends before Shanghai, so the output of current compilers fails on it: \
+             `blockraft settings set --hardfork osaka` brings the running chain to current rules",
+        );
+    } else if genesis.genesis.config.london_block.is_none() {
         output::progress(&format!(
             "warning: this chain has the rules of {:?} and never reaches London, so most of today's contracts and wallets \
              fail on it: `blockraft genesis` writes a file with current forks",
@@ -89,6 +94,9 @@ pub(crate) fn read_genesis(path: &Path) -> anyhow::Result<ClusterGenesis> {
         ));
     }
     let genesis = ClusterGenesis::from_file(file).with_context(|| path.display().to_string())?;
+    for note in &genesis.notes {
+        output::progress(&format!("{}: {note}", path.display()));
+    }
     for finding in review(&genesis) {
         output::progress(&format!("warning: {}: {finding}", path.display()));
     }
@@ -287,6 +295,7 @@ pub(crate) fn prepare(
         there.is_ok_and(|there| there.hash() == earlier.hash())
     });
     let stored = earlier.or_else(|| same_fork_at_other_block(datadir, genesis));
+    let stored = stored.or_else(|| with_incomplete_forks(datadir, genesis));
     let genesis = stored.as_ref().unwrap_or(genesis);
     let identity = identity(genesis, node_id, cluster_name)?;
     blockraft_storage::init(datadir, genesis, &identity).map_err(|error| {
@@ -308,6 +317,17 @@ fn same_fork_at_other_block(datadir: &Path, given: &ClusterGenesis) -> Option<Cl
     let there = blockraft_storage::read_genesis(datadir).ok()??;
     let was_reset = given_first.or(there.options.fork.as_ref()?.first_hashes).is_some();
     (was_reset && identifying_hashes(&there) == identifying_hashes(given)).then_some(there)
+}
+
+/// Returns a directory's genesis if an earlier release made it from the file of `given`, without completing its forks.
+fn with_incomplete_forks(datadir: &Path, given: &ClusterGenesis) -> Option<ClusterGenesis> {
+    if !given.has_signers_rules {
+        return None;
+    }
+    let there = blockraft_storage::read_genesis(datadir).ok()??;
+    let is_same = !there.has_signers_rules
+        && identifying_hashes(&there.as_read_today().ok()?) == identifying_hashes(given);
+    is_same.then_some(there)
 }
 
 fn ensure_no_dangling_link(datadir: &Path) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use crate::system::{compression::decompressed, output};
 use alloy_consensus::Header;
 use alloy_primitives::{B256, hex};
 use anyhow::{Context, ensure};
-use blockraft_primitives::{ClusterGenesis, decode_text};
+use blockraft_primitives::{ChainSpec, ClusterGenesis, decode_text};
 use serde::Deserialize;
 use serde_json::Value;
 use std::{fs, io, path::Path};
@@ -20,7 +20,7 @@ pub(super) fn read(
 ) -> anyhow::Result<ClusterGenesis> {
     let header = fs::read(header)
         .map_err(anyhow::Error::from)
-        .and_then(|bytes| parse_header(&bytes))
+        .and_then(|bytes| parse_header(&rules.spec, &bytes))
         .with_context(|| format!("cannot read the header in {}", header.display()))?;
     let bytes: Box<dyn io::Read> = match dump == Path::new("-") {
         true => Box::new(io::stdin().lock()),
@@ -36,7 +36,7 @@ pub(super) fn read(
 }
 
 /// Reads RLP, its hexadecimal, or JSON, each with or without a node's envelope.
-fn parse_header(bytes: &[u8]) -> anyhow::Result<Header> {
+fn parse_header(spec: &ChainSpec, bytes: &[u8]) -> anyhow::Result<Header> {
     if let Ok(header) = alloy_rlp::decode_exact(bytes) {
         return Ok(header);
     }
@@ -51,10 +51,10 @@ fn parse_header(bytes: &[u8]) -> anyhow::Result<Header> {
     }
     let header = Header::deserialize(&json)?;
     if let Ok(named) = B256::deserialize(&json["hash"]) {
-        let got = header.hash_slow();
+        let got = spec.hash_header(&header);
         ensure!(
             got == named,
-            "its fields have the hash {got}, not {named}: it is not a header of Ethereum's kind"
+            "its fields have the hash {got}, not {named}: it is not a header of the chain that the genesis file describes"
         );
     }
     Ok(header)
@@ -84,6 +84,7 @@ mod tests {
 
     #[test]
     fn a_header_is_read_in_every_form_and_checked_against_its_hash() {
+        let spec = ChainSpec::new(&Default::default()).unwrap();
         let header = Header { number: 9, base_fee_per_gas: Some(7), ..Header::default() };
         let (rlp, mut block) = (alloy_rlp::encode(&header), json!(header));
         block["hash"] = json!(header.hash_slow());
@@ -94,11 +95,11 @@ mod tests {
             json!({ "result": block }).to_string(),
         ];
         for bytes in texts.map(String::into_bytes).into_iter().chain([rlp]) {
-            assert_eq!(parse_header(&bytes).unwrap(), header);
+            assert_eq!(parse_header(&spec, &bytes).unwrap(), header);
         }
         block["gasUsed"] = json!("0x1");
         assert!(
-            parse_header(block.to_string().as_bytes())
+            parse_header(&spec, block.to_string().as_bytes())
                 .unwrap_err()
                 .to_string()
                 .contains("have the hash")

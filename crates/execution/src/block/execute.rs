@@ -129,7 +129,7 @@ fn run(
         state,
         parent.block,
         parent.code_cache.clone(),
-        header.beneficiary,
+        env.block_env.beneficiary,
         account_count,
     );
     let is_listed = env.cfg_env.spec >= SpecId::AMSTERDAM;

@@ -42,6 +42,8 @@ use std::{
 pub(crate) struct Runner<'a> {
     evm: BlockEvm<RunnerDatabase<'a>>,
     spec: &'a ChainSpec,
+    /// The block's [`ChainSpec::fixed_reward`].
+    reward: Option<u128>,
     shortcuts: Option<Shortcuts>,
     progress: Progress,
 }
@@ -161,7 +163,8 @@ impl<'a> Runner<'a> {
         let shortcuts = is_fast.then(|| Shortcuts::new(&env));
         let receipts = Vec::with_capacity(tx_count);
         let progress = Progress { receipts, gas: BlockGas::new(&env), blob_gas_used: 0 };
-        Self { evm: new_evm(database, env).into_inner(), spec, shortcuts, progress }
+        let reward = spec.fixed_reward(header);
+        Self { evm: new_evm(database, env).into_inner(), spec, reward, shortcuts, progress }
     }
 
     fn database(&mut self) -> &mut RunnerDatabase<'a> {
@@ -232,7 +235,8 @@ impl<'a> Runner<'a> {
     ) -> Result<(Self, Requests), ExecutionError> {
         self.database().begin_step(receipts.len() as u64 + 1);
         let mut evm = EthEvm::new(self.evm, false);
-        let result = after_transactions(self.spec, &mut evm, receipts, ommers, withdrawals);
+        let result =
+            after_transactions(self.spec, &mut evm, self.reward, receipts, ommers, withdrawals);
         self.evm = evm.into_inner();
         let requests = self.check(result)?;
         Ok((self, requests))

@@ -30,7 +30,7 @@ pub fn execute_transaction_shared(
     }
     let (parent, transactions) = (ParentBlock::of(header), slice::from_ref(tx));
     let worker_state = RefCell::new(BlockState::new(state, parent, None, 2));
-    worker_state.account(header.beneficiary)?;
+    worker_state.account(env.block_env.beneficiary)?;
     let executor = TxExecutor::new(&worker_state, env.clone(), None);
     let mut outcomes = Vec::new();
     Worker::new(transactions, executor).run(&[0], &mut outcomes, || false);
@@ -38,8 +38,8 @@ pub fn execute_transaction_shared(
     let sent = encode_outcomes(&[(0, outcome)]);
     let received = decode_outcomes(&sent).expect("bytes that were just encoded");
 
-    let commit_state = CommitState::new(state, parent, None, header.beneficiary, 2);
-    commit_state.account(header.beneficiary)?;
+    let commit_state = CommitState::new(state, parent, None, env.block_env.beneficiary, 2);
+    commit_state.account(env.block_env.beneficiary)?;
     let mut committer = Committer::new(transactions, &env, None, None, received, None);
     committer.commit(&commit_state, MissingOutcome::Wait);
     match committer.progress.receipts.pop() {

@@ -48,6 +48,14 @@ pub fn evm_env(spec: &ChainSpec, header: &Header) -> EvmEnv {
     crypto::install();
     let blob_params = spec.blob_params(header.timestamp);
     let mut env = EvmEnv::for_eth_block(header, spec, spec.chain_id, blob_params);
+    env.block_env.beneficiary = spec.fee_recipient(header);
+    // A signers' chain, and one that was taken over, pass from London to later forks without Paris.
+    if env.cfg_env.spec == SpecId::LONDON && spec.is_merged(header) {
+        env.cfg_env.spec = SpecId::MERGE;
+    }
+    if env.cfg_env.spec >= SpecId::MERGE {
+        env.block_env.prevrandao = Some(header.mix_hash);
+    }
     if constantinople::is_in_force(spec, header.number) {
         constantinople::set_prices(&mut env.cfg_env);
     }
@@ -95,7 +103,7 @@ pub fn next_header(
 ) -> Header {
     let number = parent.number + 1;
     let time = attributes.timestamp;
-    let merged = spec.is_paris_active_at_block(number);
+    let merged = spec.is_merged_after(parent);
     let shanghai = spec.is_shanghai_active_at_timestamp(time);
     let cancun = spec.is_cancun_active_at_timestamp(time);
     let prague = spec.is_prague_active_at_timestamp(time);

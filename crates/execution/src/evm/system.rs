@@ -19,7 +19,7 @@ use alloy_evm::{
     Evm,
     block::{
         BlockExecutionError, BlockValidationError, SystemCaller,
-        state_changes::post_block_balance_increments,
+        state_changes::{post_block_balance_increments, post_block_withdrawals_balance_increments},
     },
     eth::{dao_fork, eip6110},
 };
@@ -61,10 +61,12 @@ where
 }
 
 /// Runs the part after the transactions: requests (EIP-6110, EIP-7002, EIP-7251, EIP-8282), then rewards and
-/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails.
+/// withdrawals. Errors when the state cannot be read, a deposit's log is malformed, or a request contract fails. `reward` is the
+/// block's [`ChainSpec::fixed_reward`].
 pub fn after_transactions<E>(
     spec: &ChainSpec,
     evm: &mut E,
+    reward: Option<u128>,
     receipts: &[Receipt],
     ommers: &[Header],
     withdrawals: &[Withdrawal],
@@ -73,7 +75,7 @@ where
     E: Evm<DB: Database + DatabaseCommit, BlockEnv = BlockEnv>,
 {
     let mut requests = deposit_requests(spec, evm.block().timestamp.saturating_to(), receipts)?;
-    requests.extend(after_deposits(spec, evm, ommers, withdrawals)?);
+    requests.extend(after_deposits(spec, evm, reward, ommers, withdrawals)?);
     Ok(requests)
 }
 
@@ -94,6 +96,7 @@ pub(crate) fn deposit_requests(
 pub(crate) fn after_deposits<E>(
     spec: &ChainSpec,
     evm: &mut E,
+    reward: Option<u128>,
     ommers: &[Header],
     withdrawals: &[Withdrawal],
 ) -> Result<Requests, BlockExecutionError>
@@ -122,7 +125,14 @@ where
         requests.push_request_with_type(BUILDER_DEPOSIT_REQUEST_TYPE, deposits);
         requests.push_request_with_type(BUILDER_EXIT_REQUEST_TYPE, exits);
     }
-    let credits = post_block_balance_increments(spec, evm.block(), ommers, Some(withdrawals));
+    let mut credits = match reward {
+        Some(_) => post_block_withdrawals_balance_increments(spec, timestamp, withdrawals),
+        None => post_block_balance_increments(spec, evm.block(), ommers, Some(withdrawals)),
+    };
+    if let Some(reward) = reward.filter(|reward| *reward > 0) {
+        let credit = credits.entry(evm.block().beneficiary).or_default();
+        *credit = credit.saturating_add(reward);
+    }
     evm.db_mut()
         .increment_balances(credits)
         .map_err(|_| BlockValidationError::IncrementBalanceFailed)?;

@@ -24,7 +24,7 @@ pub(crate) fn calls_before<S: StateSource>(
     access_list: &mut Option<AccessListBuilder>,
 ) -> Result<(), ExecutionError> {
     // Tips are added without a read, so the fee recipient's account is read here.
-    state.account(input.header.beneficiary)?;
+    state.account(env.block_env.beneficiary)?;
     system_calls(state, env, access_list, |evm| before_transactions(input.spec, evm, input.header))
 }
 
@@ -35,8 +35,11 @@ pub(crate) fn calls_after<S: StateSource>(
     state: &S,
     access_list: &mut Option<AccessListBuilder>,
 ) -> Result<Requests, ExecutionError> {
-    let BlockInput { spec, ommers, withdrawals, .. } = *input;
-    system_calls(state, env, access_list, |evm| after_deposits(spec, evm, ommers, withdrawals))
+    let BlockInput { spec, header, ommers, withdrawals, .. } = *input;
+    let reward = spec.fixed_reward(header);
+    system_calls(state, env, access_list, |evm| {
+        after_deposits(spec, evm, reward, ommers, withdrawals)
+    })
 }
 
 /// Makes system calls, which write to `state` and `access_list`.

@@ -5,12 +5,18 @@ use blockraft_replica::Origin;
 use blockraft_storage::Store;
 use tokio::sync::mpsc;
 
-/// Whether the chain is not a cluster's: its genesis has no `config.blockraft`, and its last block is not block 0 and
-/// comes from elsewhere.
+/// Returns whether the chain's last block was imported from another network, and the cluster neither follows that network nor has
+/// taken it over. A genesis with `config.blockraft` is a cluster's own, unless it is that of a signers' chain.
 pub fn is_read_only(store: &Store) -> bool {
-    let head = store.head();
-    let cluster = store.genesis().genesis.config.extra_fields.contains_key("blockraft");
-    !cluster && !store.settings().is_following() && head.number > 0 && !Origin::is_marked(&head)
+    let (genesis, head) = (store.genesis(), store.head());
+    if !store.settings().record().source.is_unrecorded() || head.number <= genesis.header.number {
+        return false;
+    }
+    let is_of_cluster = match genesis.has_signers_rules {
+        true => genesis.options.development,
+        false => genesis.genesis.config.extra_fields.contains_key("blockraft"),
+    };
+    genesis.spec.foreign_engine(&head).is_some() || !(is_of_cluster || Origin::is_marked(&head))
 }
 
 /// Refuses every transaction, until all senders are gone.

@@ -9,16 +9,21 @@ use super::{
     branches::{Branch, BranchState, SideBlock, SideBlocks},
     prepare::PreparedBlock,
     rules::{ChainRules, Tip},
+    settings,
     shares::Workers,
     verify::{VerifiedBlock, check_state, execute, needs_trie, trie_error},
 };
-use crate::chain::trie::{self, TrieMaintenance, values_at};
+use crate::chain::{
+    read_only::is_read_only,
+    trie::{self, TrieMaintenance, values_at},
+};
 use alloy_consensus::{Header, Sealed};
 use alloy_eips::eip4895::Withdrawals;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{B256, U256};
 use blockraft_primitives::{
-    ClusterGenesis, CommittedBlock, SealedBlock, StateError, limits::IMPORT_REORG_BLOCK_COUNT_MAX,
+    BlockSource, ClusterGenesis, ClusterOptions, CommittedBlock, SealedBlock, SettingsRecord,
+    StateError, limits::IMPORT_REORG_BLOCK_COUNT_MAX,
 };
 use blockraft_storage::{AppliedStep, StorageError, Store};
 use blockraft_trie::StateTrie;
@@ -42,6 +47,8 @@ pub struct StoredChain {
     branch: Option<(B256, StateTrie)>,
     /// The time that was spent on blocks so far.
     stages: ImportStages,
+    /// The settings of the chain file, until the directory has the last foreign block and can store them.
+    pending_settings: Option<SettingsRecord>,
 }
 
 /// The result of importing one block.
@@ -71,16 +78,21 @@ impl StoredChain {
             let mut config = genesis.genesis.config.clone();
             // Two files may write the same options in different ways.
             config.extra_fields.remove("blockraft");
-            (config, genesis.options.clone())
+            // Earlier releases did not read the block times of a signers' chain.
+            let options = genesis.options.clone();
+            (config, ClusterOptions { block_time_ms: 0, empty_block_time_ms: 0, ..options })
         };
         if rules(&store.genesis()) != rules(genesis) {
             return Err(ImportError::OtherRules);
         }
         let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");
-        if cluster && store.applied().position.is_some() {
+        let is_of_cluster = cluster
+            || genesis.spec.signers().is_some()
+            || !store.settings().record().source.is_unrecorded();
+        if is_of_cluster && store.applied().position.is_some() && !is_read_only(&store) {
             return Err(ImportError::ClusterChain);
         }
-        let rules = ChainRules::new(genesis)?;
+        let rules = ChainRules::with_settings(genesis, Some(store.settings()))?;
         let trie_memory_bytes = trie_memory_bytes.unwrap_or_else(trie::default_memory_bytes);
         let (trie, maintenance) = trie::open(&store, trie_memory_bytes).map_err(Box::new)?;
         let number = store.head().number;
@@ -98,7 +110,32 @@ impl StoredChain {
             side,
             branch: None,
             stages: ImportStages::default(),
+            pending_settings: None,
         })
+    }
+
+    /// Validates the following blocks by the settings of a chain file.
+    pub(super) fn adopt_settings(&mut self, record: SettingsRecord) -> Result<(), ImportError> {
+        let settings = Arc::new(settings::merge(&self.store, record)?);
+        self.pending_settings = Some(settings.record().clone());
+        self.rules = ChainRules::with_settings(&self.store.genesis(), Some(settings))?;
+        self.store_settings()
+    }
+
+    /// Stores the chain file's settings once the chain has reached their take-over. Before that, the directory stays read-only.
+    fn store_settings(&mut self) -> Result<(), ImportError> {
+        let Some(record) = &self.pending_settings else { return Ok(()) };
+        if let BlockSource::TakenOver(last) = record.source
+            && last.number >= self.store.genesis().header.number
+            && self.store.header(last.number)?.is_none_or(|header| header.hash() != last.hash)
+        {
+            return Ok(());
+        }
+        // The log does not have these settings, so new members must pull the state.
+        self.store.set_unlogged()?;
+        let settings = self.pending_settings.take().map(Arc::new);
+        self.store.apply(AppliedStep { settings, ..AppliedStep::blank(self.store.applied()) });
+        Ok(())
     }
 
     pub(super) fn rules(&self) -> &ChainRules {
@@ -153,6 +190,7 @@ impl StoredChain {
         } else {
             self.branch_off(block)?;
         }
+        self.store_settings()?;
         Ok(ImportResult::Imported { gas_used, transactions })
     }
 

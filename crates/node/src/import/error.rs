@@ -77,6 +77,9 @@ pub enum ImportError {
         "the data directory was made from a genesis file with other rules (its `config` differs)"
     )]
     OtherRules,
+    /// The chain file's settings contradict those of the data directory.
+    #[error("the chain file has other settings or another take-over than the data directory")]
+    OtherSettings,
     /// The genesis is invalid.
     #[error(transparent)]
     Genesis(#[from] GenesisError),

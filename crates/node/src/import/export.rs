@@ -1,6 +1,6 @@
 //! Writing a chain as a file of concatenated block RLP.
 
-use super::ImportError;
+use super::{ImportError, settings};
 use blockraft_primitives::StateError;
 use blockraft_storage::Store;
 use std::{io::Write, ops::RangeInclusive};
@@ -60,13 +60,18 @@ pub fn export_range(
 }
 
 /// Writes the blocks in order, holding one in memory at a time and calling `report` for each. Returns the bytes written.
+/// The settings come first if the blocks cannot be validated without them.
 pub fn export_chain(
     store: &Store,
     blocks: RangeInclusive<u64>,
     out: &mut impl Write,
     report: &mut dyn FnMut(),
 ) -> Result<u64, ExportError> {
-    let mut bytes = 0;
+    let last = store.header(*blocks.end()).map_err(ImportError::from)?;
+    let record =
+        last.and_then(|last| settings::encode(&store.settings(), &last)).unwrap_or_default();
+    out.write_all(&record)?;
+    let mut bytes = record.len() as u64;
     for number in blocks {
         let block = store.block(number).map_err(ImportError::from)?;
         let block = block.ok_or(StateError::UnknownBlock(number)).map_err(ImportError::from)?;

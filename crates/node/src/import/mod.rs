@@ -14,6 +14,7 @@ mod memory;
 mod prepare;
 mod rules;
 mod run;
+mod settings;
 mod shares;
 mod source;
 mod verify;

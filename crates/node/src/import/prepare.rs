@@ -5,7 +5,7 @@ use super::{ImportError, verify::VerifiedBlock};
 use crate::sharing::senders::recover_block;
 use alloy_consensus::{Block, Header, Sealed, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
-use alloy_primitives::{U256, keccak256};
+use alloy_primitives::U256;
 use alloy_rlp::{Decodable, Encodable};
 use blockraft_primitives::{ChainSpec, Transaction};
 use blockraft_validation::{ConsensusError, check_body};
@@ -45,9 +45,8 @@ impl PreparedBlock {
         if again != bytes {
             return Err(ImportError::NotCanonical);
         }
-        let hash = keccak256(alloy_rlp::encode(&block.header));
         Ok(Self {
-            header: Sealed::new_unchecked(block.header.clone(), hash),
+            header: spec.seal_header(block.header.clone()),
             transactions: Ok(Vec::new()),
             body: check_body(spec, &block),
             block,

@@ -3,7 +3,7 @@
 use super::ImportError;
 use alloy_consensus::{Header, Sealed};
 use alloy_primitives::U256;
-use blockraft_primitives::{ChainSpec, ClusterGenesis};
+use blockraft_primitives::{ChainSpec, ClusterGenesis, Settings};
 use blockraft_validation::{Ancestor, HeaderRules, OMMER_DEPTH_MAX};
 use std::sync::{Arc, OnceLock};
 
@@ -16,7 +16,9 @@ pub(super) struct ChainRules {
     terminal: Option<U256>,
     /// The merge height and the rules from it on, cached for the first merge point seen, which is nearly always the only one.
     merged: Arc<OnceLock<(u64, Arc<ChainSpec>)>>,
-    pub(super) headers: HeaderRules,
+    headers: HeaderRules,
+    /// The settings of a chain whose rules have changed since its genesis.
+    settings: Option<Arc<Settings>>,
     /// Whether a block is invalid if its system contracts are missing. A cluster's own chain does not require them.
     pub(super) system_contracts: bool,
 }
@@ -34,19 +36,44 @@ pub(super) struct Tip {
 
 impl ChainRules {
     pub(super) fn new(genesis: &ClusterGenesis) -> Result<Self, ImportError> {
+        Self::with_settings(genesis, None)
+    }
+
+    /// Returns the rules of a genesis, with the changes and the take-over that the settings record.
+    pub(super) fn with_settings(
+        genesis: &ClusterGenesis,
+        settings: Option<Arc<Settings>>,
+    ) -> Result<Self, ImportError> {
+        let settings = settings.filter(|settings| {
+            !settings.record().changes.is_empty() || settings.taken_over_at().is_some()
+        });
+        let spec = settings.as_ref().map_or(&genesis.spec, |settings| &**settings.spec());
         let terminal = genesis.spec.terminal_total_difficulty();
         let spec = match terminal {
-            Some(_) => genesis.spec.merged_at(None)?,
-            None => genesis.spec.clone(),
+            Some(_) => spec.merged_at(None)?,
+            None => spec.clone(),
         };
+        let is_taken_over =
+            settings.as_ref().is_some_and(|settings| settings.taken_over_at().is_some());
         let cluster = genesis.genesis.config.extra_fields.contains_key("blockraft");
         Ok(Self {
             spec: Arc::new(spec),
             terminal,
             merged: Arc::default(),
             headers: HeaderRules { equal_timestamps: cluster, gasless: genesis.options.gasless },
-            system_contracts: !cluster,
+            system_contracts: !cluster && !is_taken_over && genesis.spec.signers().is_none(),
+            settings,
         })
+    }
+
+    /// Returns the header rules of the block at this height.
+    pub(super) fn headers_at(&self, number: u64) -> HeaderRules {
+        let Some(settings) = &self.settings else { return self.headers };
+        let is_own = settings.taken_over_at().is_some_and(|last| number > last);
+        HeaderRules {
+            equal_timestamps: self.headers.equal_timestamps || is_own,
+            gasless: settings.at(number).gasless,
+        }
     }
 
     /// The rules that do not depend on where the merge is.

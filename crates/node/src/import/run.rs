@@ -13,6 +13,7 @@ use blockraft_primitives::{
     limits::{IMPORT_BATCH_BLOCK_COUNT_MAX, IMPORT_BATCH_BYTES, IMPORT_BATCH_QUEUE_LEN_MAX},
 };
 use blockraft_storage::Store;
+use blockraft_validation::check_quorum_block;
 use rayon::prelude::*;
 use std::{
     io::Read,
@@ -87,10 +88,13 @@ pub fn import_chain<R: Read + Send>(
     genesis: &ClusterGenesis,
     workers: Workers,
     trie_memory_bytes: Option<usize>,
-    source: ChainSource<R>,
+    mut source: ChainSource<R>,
     report: &mut dyn FnMut(&ImportProgress),
 ) -> Result<ImportSummary, ImportError> {
     let mut chain = StoredChain::open(store.clone(), genesis, workers, trie_memory_bytes)?;
+    if let Some(record) = source.settings()? {
+        chain.adopt_settings(record)?;
+    }
     let spec = &chain.rules().spec().clone();
     let writes = WriteBehind::default();
     let mut progress = ImportProgress::default();
@@ -148,6 +152,9 @@ fn take(
         let (number, hash) = (block.header.number, Some(block.header.hash()));
         let known = FailedBlock::Known { number, hash };
         let failed = |error| Some(ImportFailure { block: known, error });
+        if let Err(error) = check_quorum_block(chain.rules().spec(), &block.block) {
+            return failed(error.into());
+        }
         let next = blocks.peek_mut().and_then(|next| next.as_mut().ok());
         match chain.import_prepared(block, next) {
             Ok(ImportResult::Known) => progress.known += 1,

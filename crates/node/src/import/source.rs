@@ -1,8 +1,8 @@
 //! Chain files as a stream of blocks: concatenated block RLP, or era1.
 
-use super::era::Era1;
+use super::{era::Era1, settings};
 use alloy_primitives::U256;
-use blockraft_primitives::limits::IMPORT_BLOCK_BYTES_MAX;
+use blockraft_primitives::{SettingsRecord, limits::IMPORT_BLOCK_BYTES_MAX};
 use std::io::{self, BufRead, BufReader, Read, Seek};
 
 /// An undecoded block of a chain file.
@@ -50,6 +50,9 @@ pub enum SourceError {
         /// The compression format.
         format: &'static str,
     },
+    /// The settings at the start of the file cannot be decoded.
+    #[error("the settings in the file are damaged, or a newer release wrote them: {0}")]
+    Settings(serde_json::Error),
     /// The era1 file is malformed.
     #[error("byte {offset}: era1: {problem}")]
     Era {
@@ -71,6 +74,8 @@ impl From<io::Error> for SourceError {
 pub struct ChainSource<R> {
     bytes: CountingReader<BufReader<R>>,
     format: Format,
+    /// The first block, if it was read in search of the settings.
+    peeked: Option<Result<RawBlock, SourceError>>,
 }
 
 #[derive(Debug)]
@@ -86,12 +91,20 @@ impl<R: Read> ChainSource<R> {
     /// Creates a source that detects the format from the first bytes.
     pub fn new(reader: R) -> Self {
         let bytes = CountingReader { inner: BufReader::with_capacity(1 << 20, reader), offset: 0 };
-        Self { bytes, format: Format::Unknown }
+        Self { bytes, format: Format::Unknown, peeked: None }
+    }
+
+    /// Reads the settings at the start of the file, if it has any. Call it before the first block is read.
+    pub(super) fn settings(&mut self) -> Result<Option<SettingsRecord>, SourceError> {
+        let first = self.next_block();
+        let record = first.iter().flatten().find_map(|first| settings::decode(&first.bytes));
+        self.peeked = first.filter(|_| record.is_none());
+        record.transpose()
     }
 
     /// The next block; `None` at the end. Nothing comes after an error.
     pub fn next_block(&mut self) -> Option<Result<RawBlock, SourceError>> {
-        let next = self.read().transpose()?;
+        let next = self.peeked.take().or_else(|| self.read().transpose())?;
         if next.is_err() {
             self.format = Format::Ended;
         }
@@ -120,9 +133,9 @@ pub fn count_blocks<R: Read + Seek>(reader: R) -> io::Result<Option<u64>> {
     let mut counted = CountingReader { inner: bytes, offset: 0 };
     let mut count = 0;
     while let Ok(Some((_, length))) = list_header(&mut counted) {
+        count += u64::from(count > 0 || !settings::is_tagged(counted.inner.buffer()));
         counted.inner.seek_relative(length as i64)?;
         counted.offset += length;
-        count += 1;
     }
     Ok(Some(count))
 }

@@ -39,7 +39,7 @@ pub(super) fn execute(
     let trie = trie.filter(|_| needs_trie(&spec, block));
     let header = &block.header;
     let body = &block.block.body;
-    check_header(&spec, rules.headers, &tip.header, header)?;
+    check_header(&spec, rules.headers_at(header.number), &tip.header, header)?;
     std::mem::replace(&mut block.body, Ok(()))?;
     check_ommers(&spec, header, &body.ommers, &tip.ancestors)?;
     let transactions = std::mem::replace(&mut block.transactions, Ok(Vec::new()))?;

@@ -12,6 +12,7 @@ mod reset;
 mod restore;
 mod scrub;
 mod survivor;
+mod take_over;
 
 pub use blockraft_storage::{Damage, EnvironmentSize, Maintenance, StoreOptions, TableSizes};
 pub use blocks::repair_blocks;
@@ -22,6 +23,7 @@ pub use reset::reset_to_genesis;
 pub use restore::restore;
 pub use scrub::{Progress, ScrubReport, scrub};
 pub use survivor::{Survivor, accept_log_loss, found_cluster, has_lost_log, survey};
+pub use take_over::{TakeOverError, take_over};
 
 #[cfg(test)]
 mod tests;

@@ -197,7 +197,7 @@ pub(super) fn roll_forward(maintenance: &Maintenance, index: u64) -> Result<(), 
         next = last.index + 1;
         for record in &records {
             for (header, diff) in blocks_in(record.index, &record.bytes)? {
-                let hash = header.hash_slow();
+                let hash = maintenance.genesis().spec.hash_header(&header);
                 // Skip blocks that are in the log but not in the chain: rejected ones, and those unwound by a consensus client.
                 if header.number != reached + 1
                     || maintenance.block_hash(header.number)? != Some(hash)

@@ -1,7 +1,7 @@
 //! Parses genesis files as leniently as geth: keys are case-insensitive, and numbers may be JSON numbers or strings, decimal or
 //! hexadecimal. Other clients' keys are ignored in accounts and kept in `config`, where `foreign.rs` reviews them.
 
-use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS};
+use super::{Allocation, GenesisError, OPTION_KEYS, OPTION_NUMBERS, SIGNERS_RULES_KEY};
 use crate::{
     chain_spec::{FORK_KEYS, blob_forks},
     text::text_reader,
@@ -55,8 +55,10 @@ pub(super) enum Accounts {
     Skip,
 }
 
-/// Reads a genesis file.
-pub(super) fn read(bytes: &mut dyn Read) -> Result<(Genesis, Allocation), GenesisError> {
+/// Reads a genesis file. Also returns its `config.clique`, of which alloy's type keeps only geth's keys.
+pub(super) fn read(
+    bytes: &mut dyn Read,
+) -> Result<(Genesis, Allocation, Option<Value>), GenesisError> {
     let file = TopLevel::read(&mut text_reader(bytes).map_err(read_error)?, Accounts::Read)?;
     let mut top = serde_json::Map::new();
     let others = file.others.iter().map(|(key, raw)| (key.clone(), &**raw)).collect();
@@ -71,17 +73,19 @@ pub(super) fn read(bytes: &mut dyn Read) -> Result<(Genesis, Allocation), Genesi
             return Err(GenesisError::Missing { key: missing });
         }
     }
-    Ok((serde_json::from_value(Value::Object(top))?, file.allocation))
+    let clique = top["config"].get("clique").cloned();
+    Ok((serde_json::from_value(Value::Object(top))?, file.allocation, clique))
 }
 
-/// Reads a genesis as this program writes it.
+/// Reads a genesis as this program writes it. Also returns whether it records the rules of a signers' chain.
 pub(super) fn read_stored(
     text: &mut dyn Read,
     accounts: Accounts,
-) -> Result<(Genesis, Allocation), GenesisError> {
+) -> Result<(Genesis, Allocation, bool), GenesisError> {
     let TopLevel { others, allocation, .. } = TopLevel::read(text, accounts)?;
+    let is_marked = others.iter().any(|(key, _)| key == SIGNERS_RULES_KEY);
     let others = serde_json::to_string(&BTreeMap::from_iter(others))?;
-    Ok((serde_json::from_str(&others)?, allocation))
+    Ok((serde_json::from_str(&others)?, allocation, is_marked))
 }
 
 pub(super) fn read_error(error: io::Error) -> GenesisError {
@@ -93,6 +97,7 @@ fn config(raw: &RawValue) -> Result<Value, GenesisError> {
     for (key, raw) in fields(raw.get(), "config.", &[CONFIG, CONFIG_NUMBERS, FORK_KEYS])? {
         match &*key {
             "blockraft" => drop(config.insert(key.into_owned(), blockraft(raw)?)),
+            "clique" if raw.get() != "null" => drop(config.insert(key.into_owned(), clique(raw)?)),
             "blobSchedule" if raw.get() != "null" => {
                 config.insert(key.into_owned(), blob_schedule(raw)?);
             }
@@ -112,6 +117,17 @@ fn blockraft(raw: &RawValue) -> Result<Value, GenesisError> {
         insert(&mut options, key, raw, (path, &[OPTION_NUMBERS]))?;
     }
     Ok(Value::Object(options))
+}
+
+/// Reads `config.clique`. geth's keys become numbers; other spellings stay as they are, because the cluster id never covered them.
+fn clique(raw: &RawValue) -> Result<Value, GenesisError> {
+    let (mut section, path) = (serde_json::Map::new(), "config.clique.");
+    for (key, raw) in fields(raw.get(), path, &[])? {
+        if raw.get() != "null" {
+            insert(&mut section, key, raw, (path, &[&["period", "epoch"]]))?;
+        }
+    }
+    Ok(Value::Object(section))
 }
 
 fn blob_schedule(raw: &RawValue) -> Result<Value, GenesisError> {

@@ -2,14 +2,37 @@
 //!
 //! The keys themselves stay in `config` as they were written, because the cluster id is a hash of it.
 
-use super::{ClusterGenesis, allowlists};
-use crate::{chain_spec::FORK_KEYS, limits::TIMESTAMP_SECONDS_MAX};
+use super::{
+    ClusterGenesis, allowlists, forks,
+    values::{field, is_true, member, number},
+};
+use crate::{
+    SignerEngine, Signers,
+    chain_spec::FORK_KEYS,
+    limits::TIMESTAMP_SECONDS_MAX,
+    signers::{ENGINE_KEYS, clique_block_times},
+};
 use alloy_genesis::ChainConfig;
 use serde_json::{Map, Value};
 use std::fmt;
 
 /// A fork scheduled this many seconds ahead (ten years) is treated as never activating.
 const DISTANT_SECONDS: u64 = 10 * 365 * 86_400;
+
+/// Besu's keys for the forks of Ethereum Classic, in lower case.
+const CLASSIC_FORK_KEYS: &[&str] = &[
+    "ecip1015block",
+    "diehardblock",
+    "gothamblock",
+    "ecip1041block",
+    "atlantisblock",
+    "aghartablock",
+    "phoenixblock",
+    "thanosblock",
+    "magnetoblock",
+    "mystiqueblock",
+    "spiralblock",
+];
 
 /// A key of a genesis file that does not do what its author expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +85,9 @@ impl ClusterGenesis {
         if let Some(time) = config.bogota_time {
             note("bogotaTime", unknown_fork(time, now));
         }
+        for (key, advice) in self.spec.signers().into_iter().flat_map(Signers::refused_keys) {
+            note(key, (KeyEffect::Refused, *advice));
+        }
         for (key, value) in config.extra_fields.iter() {
             if let Some(finding) = self.review_key(&key.to_ascii_lowercase(), value, now) {
                 note(key, finding);
@@ -77,7 +103,23 @@ impl ClusterGenesis {
             _ if value.is_null() => None,
             _ if allowlists::covers(key) => allowlists::review(key, value),
             "zerobasefee" if !is_true(value) || self.options.gasless => None,
-            "contractsizelimit" | "maxcodesize" | "maxcodesizeconfig" => {
+            _ if self.has_signers_rules && ENGINE_KEYS.contains(&key) => None,
+            _ if self.has_signers_rules && CLASSIC_FORK_KEYS.contains(&key) => {
+                refused("schedules a fork of Ethereum Classic, which is not supported")
+            }
+            "constantinoplefixblock" if self.has_signers_rules => None,
+            "isquorum" if is_true(value) && self.genesis.config.london_block.is_some() => Some((
+                KeyEffect::Ignored,
+                "has no effect, and GoQuorum ignores `londonBlock`: remove that key to import blocks of GoQuorum",
+            )),
+            "transitions" if self.has_signers_rules && code_size_steps(value).is_empty() => None,
+            "transitions" if !self.has_signers_rules => {
+                Some((KeyEffect::Ignored, "has no effect here"))
+            }
+            "transitions" if code_size_limit(&self.genesis.config).is_none() => refused(
+                "changes `contractSizeLimit` after block 0; `blockraft settings set --code-size-limit` changes it on a running chain",
+            ),
+            "contractsizelimit" | "maxcodesize" | "maxcodesizeconfig" | "transitions" => {
                 match code_size_limit(&self.genesis.config) {
                     Some(limit) if self.options.code_size_limit == Some(limit) => None,
                     Some(_) => Some((
@@ -115,8 +157,9 @@ fn unknown_fork(time: u64, now: u64) -> (KeyEffect, &'static str) {
     (effect, "schedules a fork that this release cannot run: blocks would keep the older rules")
 }
 
-/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those are already set.
-pub(super) fn translate(config: &mut ChainConfig) {
+/// Translates other clients' keys into the equivalent options in `config.blockraft`, unless those are already set. `clique` is
+/// the section of that name, as the file has it.
+pub(super) fn translate(config: &mut ChainConfig, clique: Option<&Value>) {
     let written = config.extra_fields.get("blockraft").and_then(Value::as_object);
     let mut options = written.cloned().unwrap_or_else(Map::new);
     let count = options.len();
@@ -127,6 +170,18 @@ pub(super) fn translate(config: &mut ChainConfig) {
     if let Some(limit) = code_size_limit(config) {
         options.entry("codeSizeLimit").or_insert_with(|| limit.into());
     }
+    if let Some(signers) = Signers::read(config).filter(|_| !forks::ignores_engine(config)) {
+        let first = signers.at(0);
+        let times = match clique.filter(|_| first.engine == SignerEngine::Clique) {
+            Some(section) => clique_block_times(section),
+            None => [first.block_time_ms, first.empty_block_time_ms],
+        };
+        for (key, time) in ["blockTimeMs", "emptyBlockTimeMs"].into_iter().zip(times) {
+            if let Some(time) = time.filter(|time| *time > 0) {
+                options.entry(key).or_insert_with(|| time.into());
+            }
+        }
+    }
     allowlists::translate(config, &mut options);
     if options.len() > count {
         config.extra_fields.insert("blockraft".to_owned(), options.into());
@@ -135,6 +190,11 @@ pub(super) fn translate(config: &mut ChainConfig) {
 
 /// Returns Besu's limit of code size, or Quorum's, in bytes. `None` if there is none, or if it changes at a later block.
 fn code_size_limit(config: &ChainConfig) -> Option<u64> {
+    let transitions = field(config, "transitions").filter(|_| Signers::read(config).is_some());
+    if let [(block, kib), later @ ..] = &transitions.map(code_size_steps).unwrap_or_default()[..] {
+        let is_constant = *block == 0 && later.iter().all(|(_, other)| other == kib);
+        return kib.checked_mul(1024).filter(|_| is_constant);
+    }
     if let Some(bytes) = field(config, "contractSizeLimit") {
         return number(bytes);
     }
@@ -148,22 +208,13 @@ fn code_size_limit(config: &ChainConfig) -> Option<u64> {
     number(kib)?.checked_mul(1024)
 }
 
-fn field<'a>(config: &'a ChainConfig, name: &str) -> Option<&'a Value> {
-    let mut fields = config.extra_fields.iter();
-    fields.find_map(|(key, value)| {
-        (key.eq_ignore_ascii_case(name) && !value.is_null()).then_some(value)
-    })
-}
-
-fn is_true(value: &Value) -> bool {
-    value.as_bool() == Some(true)
-        || value.as_str().is_some_and(|text| text.eq_ignore_ascii_case("true"))
-}
-
-fn number(value: &Value) -> Option<u64> {
-    value
-        .as_u64()
-        .or_else(|| value.as_str()?.parse::<alloy_primitives::U64>().ok().map(|number| number.to()))
+/// Returns the limits of code size in GoQuorum's `transitions`, as pairs of first block and KiB. A limit of zero is not set.
+fn code_size_steps(transitions: &Value) -> Vec<(u64, u64)> {
+    let step = |transition: &Value| {
+        let kib = number(member(transition, "contractSizeLimit")?).filter(|kib| *kib > 0)?;
+        Some((number(member(transition, "block")?)?, kib))
+    };
+    transitions.as_array().into_iter().flatten().filter_map(step).collect()
 }
 
 #[cfg(test)]
@@ -216,7 +267,8 @@ mod tests {
             ("fixedBaseFee", json!(true), Refused),
             ("evmStackSize", json!(2048), Refused),
             ("ecCurve", json!("secp256r1"), Refused),
-            ("qbft", json!({ "blockperiodseconds": 2 }), Ignored),
+            ("qbft", json!({ "blockreward": "much" }), Refused),
+            ("txnSizeLimit", json!(64), Ignored),
         ] {
             let effects = |keys| -> Vec<_> {
                 genesis(keys)
@@ -227,7 +279,9 @@ mod tests {
             };
             assert_eq!(effects(json!({ key: value })), [(key.to_owned(), effect)]);
             let accepted = json!({ key: value, "blockraft": { "ignoredKeys": [key] } });
-            assert_eq!(effects(accepted), [(key.to_owned(), Ignored)]);
+            let mut accepted = effects(accepted);
+            accepted.dedup();
+            assert_eq!(accepted, [(key.to_owned(), Ignored)]);
         }
     }
 }

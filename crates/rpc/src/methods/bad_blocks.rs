@@ -4,9 +4,9 @@ use crate::{
     context::{convert, senders},
     methods::module::{Module, Run},
 };
-use alloy_consensus::{Block, Sealable, TxEnvelope};
+use alloy_consensus::{Block, TxEnvelope};
 use alloy_primitives::{B256, Bytes};
-use blockraft_primitives::SealedBlock;
+use blockraft_primitives::{ChainSpec, SealedBlock};
 use serde::Serialize;
 
 pub(crate) fn register(module: &mut Module) {
@@ -16,7 +16,7 @@ pub(crate) fn register(module: &mut Module) {
             .bad_blocks()
             .list()
             .iter()
-            .map(|block| BadBlock::new(block))
+            .map(|block| BadBlock::new(&api.spec(), block))
             .collect::<Vec<_>>())
     });
 }
@@ -29,12 +29,12 @@ struct BadBlock {
 }
 
 impl BadBlock {
-    fn new(block: &Block<TxEnvelope>) -> Self {
+    fn new(spec: &ChainSpec, block: &Block<TxEnvelope>) -> Self {
         // The block may be bad because of an invalid signature. In that case geth shows the zero address as the sender.
         let signers = senders::recover(&block.body.transactions);
         let signers = signers.into_iter().map(Option::unwrap_or_default);
         let sealed = SealedBlock {
-            header: block.header.clone().seal_slow(),
+            header: spec.seal_header(block.header.clone()),
             transactions: senders::attach(&block.body.transactions, signers),
             receipts: Vec::new(),
             ommers: block.body.ommers.clone(),

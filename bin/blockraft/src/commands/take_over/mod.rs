@@ -1,5 +1,7 @@
 //! `blockraft take-over`: makes the blocks above the head the cluster's own.
 
+mod stopped;
+
 use crate::{
     cli::TakeOverArgs,
     commands::node::runtime,
@@ -9,7 +11,10 @@ use blockraft_node::operator::{self, TakeOverReport};
 use std::process::ExitCode;
 
 pub(crate) fn run(args: &TakeOverArgs, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let report = runtime()?.block_on(operator::take_over(&args.datadir, args.at))?;
+    let report = match stopped::run(args)? {
+        Some(report) => report,
+        None => runtime()?.block_on(operator::take_over(&args.datadir, args.at))?,
+    };
     match format {
         OutputFormat::Json => output::print_json(&report),
         OutputFormat::Text => output::print(&text(&report)),

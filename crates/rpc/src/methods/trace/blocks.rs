@@ -18,7 +18,7 @@ use crate::{
         params::Ignored,
     },
 };
-use alloy_consensus::{Block, Sealable, TxEnvelope};
+use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::BlockId;
 use alloy_hardforks::EthereumHardforks;
 use alloy_primitives::{Address, B256, Bytes};
@@ -56,7 +56,7 @@ fn trace_given_block(
         return Err(RpcError::server(format!("parent {parent} not found")));
     }
     let block = SealedBlock {
-        header: block.header.seal_slow(),
+        header: api.spec().seal_header(block.header),
         transactions,
         receipts: Vec::new(),
         ommers: block.body.ommers,

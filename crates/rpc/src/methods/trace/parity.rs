@@ -292,21 +292,26 @@ fn locate(
     calls.into_iter().map(move |trace| LocalizedTransactionTrace { trace, ..place.clone() })
 }
 
-/// The rewards of proof of work: the block's beneficiary first, then those of its ommers.
+/// Returns the rewards of a block: that of its fee recipient first, then those of its ommers.
 fn reward_actions<'a>(
     spec: &ChainSpec,
     block: &'a SealedBlock,
 ) -> impl Iterator<Item = RewardAction> + use<'a> {
     let number = block.number();
-    let base = if number == 0 { None } else { base_block_reward(spec, number) };
+    let base = match spec.fixed_reward(&block.header) {
+        _ if number == 0 => None,
+        Some(fixed) => Some(fixed).filter(|fixed| *fixed > 0),
+        None => base_block_reward(spec, number),
+    };
+    let recipient = base.map(|_| spec.fee_recipient(&block.header));
     let reward = move |author: Address, reward_type, wei: u128| RewardAction {
         author,
         reward_type,
         value: U256::from(wei),
     };
-    base.into_iter().flat_map(move |base| {
+    base.zip(recipient).into_iter().flat_map(move |(base, recipient)| {
         let own = block_reward(base, block.ommers.len());
-        let own = reward(block.header.beneficiary, RewardType::Block, own);
+        let own = reward(recipient, RewardType::Block, own);
         let ommers = block.ommers.iter().map(move |ommer| {
             let earned = ommer_reward(base, number, ommer.number);
             reward(ommer.beneficiary, RewardType::Uncle, earned)

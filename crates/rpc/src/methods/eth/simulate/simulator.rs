@@ -126,7 +126,7 @@ impl<'a> Simulator<'a> {
         for call in calls {
             self.call(&header, call, &mut ran)?;
         }
-        let requests = self.end_block(&mut ran, &withdrawals)?;
+        let requests = self.end_block(&header, &mut ran, &withdrawals)?;
 
         let (receipts_root, logs_bloom) = receipts_root_and_bloom(&ran.transactions, &ran.receipts);
         header.receipts_root = receipts_root;
@@ -173,6 +173,7 @@ impl<'a> Simulator<'a> {
 
     fn end_block(
         &mut self,
+        header: &Header,
         ran: &mut BlockResults,
         withdrawals: &[Withdrawal],
     ) -> RpcResult<Requests> {
@@ -180,7 +181,9 @@ impl<'a> Simulator<'a> {
         let receipts = std::mem::take(&mut ran.receipts);
         let state = ran.recorder(&mut self.simulation.state);
         let mut evm = EthEvmFactory::default().create_evm(state, env);
-        let requests = after_transactions(&self.api.spec(), &mut evm, &receipts, &[], withdrawals);
+        let spec = self.api.spec();
+        let reward = spec.fixed_reward(header);
+        let requests = after_transactions(&spec, &mut evm, reward, &receipts, &[], withdrawals);
         drop(evm);
         ran.receipts = receipts;
         requests.map_err(broken_block)

@@ -1,0 +1,95 @@
+//! Takes over the chain of a stopped data directory: the blocks above its head become the cluster's own.
+
+use crate::chain::read_only::is_read_only;
+use alloy_primitives::B256;
+use blockraft_primitives::{AppliedStep, BlockSource, ForeignBlock, SettingsRecord, node_number};
+use blockraft_raft::survey;
+use blockraft_replica::Origin;
+use blockraft_storage::{StorageError, Store};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The reason why a stopped directory cannot be taken over.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeOverError {
+    /// The operator has named another block than the head.
+    #[error("the last block of this directory is {} ({}), not {expected}", head.number, head.hash)]
+    OtherHead {
+        /// The directory's head.
+        head: ForeignBlock,
+        /// The hash that the operator has named.
+        expected: B256,
+    },
+    /// The chain has no foreign head.
+    #[error(
+        "there is nothing to take over: a node on this directory builds its own blocks already"
+    )]
+    OwnChain,
+    /// A consensus client supplies the blocks.
+    #[error("this chain gets its blocks from a consensus client (`config.blockraft.engine`)")]
+    ConsensusClient,
+    /// Other members have the chain, too, and would not learn of the change.
+    #[error(
+        "this directory belongs to a cluster of {count} members, which must all agree: if they follow a chain, start them and \
+         run `take-over` again; otherwise import the chain into a new directory"
+    )]
+    Members {
+        /// The number of members.
+        count: usize,
+    },
+    /// The log may hold foreign blocks above the head.
+    #[error(
+        "the node did not stop cleanly, and its log may have later blocks: start it, and run `take-over` again"
+    )]
+    UnappliedEntries,
+    /// A database operation failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// Records that the blocks above the head are the cluster's own, and returns the last foreign block. A repeated call returns the
+/// same block. With `at`, that block must have this hash.
+pub fn take_over(store: &Store, at: Option<B256>) -> Result<ForeignBlock, TakeOverError> {
+    let (settings, head) = (store.settings(), store.head());
+    let last = match settings.record().source {
+        BlockSource::TakenOver(last) => last,
+        _ => ForeignBlock { number: head.number, hash: head.hash() },
+    };
+    if let Some(expected) = at.filter(|at| *at != last.hash) {
+        return Err(TakeOverError::OtherHead { head: last, expected });
+    }
+    if settings.taken_over_at().is_some() {
+        return Ok(last);
+    }
+    check_directory(store)?;
+    // The log does not have this change, so new members must pull the state.
+    store.set_unlogged()?;
+    let record =
+        SettingsRecord { source: BlockSource::TakenOver(last), ..settings.record().clone() };
+    let step = AppliedStep::blank(store.applied());
+    store.apply(AppliedStep { settings: Some(Arc::new(record)), ..step });
+    store.persist()?;
+    Ok(last)
+}
+
+/// Checks that the head is foreign, and that no other member and no log entry can contradict the take-over.
+fn check_directory(store: &Store) -> Result<(), TakeOverError> {
+    let (log, applied) = (store.raft_log(), store.applied());
+    let is_following = store.settings().is_following();
+    if store.genesis().options.engine {
+        return Err(TakeOverError::ConsensusClient);
+    }
+    let is_unused = applied.position.is_none() && !Origin::is_marked(&store.head());
+    if !(is_following || is_unused || is_read_only(store)) {
+        return Err(TakeOverError::OwnChain);
+    }
+    let Some(last) = log.bounds()?.last else { return Ok(()) };
+    let members = survey(&log, &applied)?.members;
+    let count = members.keys().map(|id| node_number(*id)).collect::<BTreeSet<_>>().len();
+    if count > 1 {
+        return Err(TakeOverError::Members { count });
+    }
+    match is_following && applied.position.is_none_or(|position| position.index < last) {
+        true => Err(TakeOverError::UnappliedEntries),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,191 @@
+//! Reads the engine sections and `transitions` of geth's, Besu's and GoQuorum's genesis files, in any letter case.
+
+use super::{SignerEngine, SignerRules, Signers};
+use crate::genesis::values::{field, member, number, wide_number};
+use alloy_genesis::ChainConfig;
+use alloy_primitives::Address;
+use serde_json::Value;
+
+/// The keys of `config` that make a signers' chain.
+pub(crate) const ENGINE_KEYS: [&str; 5] = ["clique", "istanbul", "ibft", "ibft2", "qbft"];
+
+/// The BFT engines by key. Of several in one file, the first makes the first blocks.
+const BFT_ENGINES: [(&str, SignerEngine); 4] = [
+    ("istanbul", SignerEngine::Ibft1),
+    ("ibft", SignerEngine::Ibft1),
+    ("ibft2", SignerEngine::Ibft2),
+    ("qbft", SignerEngine::Qbft),
+];
+
+/// The longest time between blocks that a cluster accepts: one day.
+const BLOCK_TIME_MS_MAX: u64 = 86_400_000;
+/// The time between BFT blocks if a genesis names none, in Besu and in GoQuorum.
+const BFT_BLOCK_TIME_MS: u64 = 1000;
+
+/// An object of the genesis that changes the rules from a block on.
+struct Change<'a> {
+    first_block: u64,
+    /// The key of `config` that holds it.
+    key: &'static str,
+    /// The engine that begins with it, and that starts from its default rules.
+    engine: Option<SignerEngine>,
+    values: &'a Value,
+}
+
+impl Signers {
+    /// Reads the rules of a chain config. Returns `None` if it names no engine of signers. A value that cannot be obeyed is left
+    /// out and recorded, because a data directory of an earlier release may have one.
+    pub(crate) fn read(config: &ChainConfig) -> Option<Self> {
+        let clique = config.clique.map(|clique| SignerRules {
+            block_time_ms: clique.period.map(milliseconds),
+            ..SignerRules::new(0, SignerEngine::Clique)
+        });
+        let mut changes = engine_changes(config);
+        if clique.is_none() && changes.is_empty() {
+            return None;
+        }
+        let mut signers = Self { stages: Vec::from_iter(clique), refused: Vec::new() };
+        let last_start = changes.last().map_or(0, |change| change.first_block);
+        changes.extend(signers.transitions(config, last_start));
+        changes.sort_by_key(|change| change.first_block);
+        for Change { first_block, key, engine, values } in changes {
+            let before = signers.stages.last().map(|rules| SignerRules { first_block, ..*rules });
+            let mut rules =
+                engine.map(|engine| SignerRules::new(first_block, engine)).or(before)?;
+            rules.read_block_times(values);
+            if let Err(reason) = rules.read_ledger_rules(values) {
+                signers.refused.push((key.to_owned(), reason));
+            }
+            signers.stages.push(rules);
+        }
+        Some(signers)
+    }
+
+    /// Returns the entries of `transitions`: a list in GoQuorum, and a list for each engine in Besu. The last engine begins at
+    /// `last_start`.
+    fn transitions<'a>(&mut self, config: &'a ChainConfig, last_start: u64) -> Vec<Change<'a>> {
+        const KEY: &str = "transitions";
+        let Some(transitions) = field(config, KEY) else { return Vec::new() };
+        let is_named = |key: &&str| field(config, key).is_some() || *key == "clique";
+        let of_engines = ENGINE_KEYS.into_iter().filter(is_named);
+        let lists = of_engines.filter_map(|key| Some((key, member(transitions, key)?)));
+        let mut changes = Vec::new();
+        for (engine_key, list) in lists.chain([("", transitions)]) {
+            for values in list.as_array().into_iter().flatten() {
+                let Some(block) = member(values, "block").and_then(number) else {
+                    self.refused.push((KEY.to_owned(), "has an entry without a `block`"));
+                    continue;
+                };
+                let first_block = match engine_key {
+                    "" => block,
+                    "qbft" => block.max(last_start),
+                    _ if last_start > 0 && block >= last_start => continue,
+                    _ => block,
+                };
+                changes.push(Change { first_block, key: KEY, engine: None, values });
+            }
+        }
+        changes
+    }
+}
+
+/// Returns the beginnings of the BFT engines. QBFT may follow an earlier engine.
+fn engine_changes(config: &ChainConfig) -> Vec<Change<'_>> {
+    let section = |(key, engine)| {
+        Some(Change { first_block: 0, key, engine: Some(engine), values: field(config, key)? })
+    };
+    let first = BFT_ENGINES.into_iter().find_map(section).filter(|_| config.clique.is_none());
+    if first.as_ref().is_some_and(|first| first.engine == Some(SignerEngine::Qbft)) {
+        return Vec::from_iter(first);
+    }
+    // GoQuorum changes to QBFT without a section of that name, and keeps the values of the earlier one.
+    let values = field(config, "qbft")
+        .or_else(|| qbft_start(config).and(first.as_ref().map(|first| first.values)));
+    let first_block = qbft_start(config).unwrap_or(0);
+    let engine = Some(SignerEngine::Qbft);
+    let qbft = values.map(|values| Change { first_block, key: "qbft", engine, values });
+    first.into_iter().chain(qbft).collect()
+}
+
+/// Returns the first block of QBFT, in Besu's notation or in either of GoQuorum's.
+fn qbft_start(config: &ChainConfig) -> Option<u64> {
+    let of = |section, key| number(member(field(config, section)?, key)?);
+    let is_qbft = |transition: &&Value| {
+        let algorithm = member(transition, "algorithm").and_then(Value::as_str);
+        algorithm.is_some_and(|name| name.eq_ignore_ascii_case("qbft"))
+    };
+    of("qbft", "startBlock").or_else(|| of("istanbul", "testQBFTBlock")).or_else(|| {
+        let transition = field(config, "transitions")?.as_array()?.iter().find(is_qbft)?;
+        number(member(transition, "block")?)
+    })
+}
+
+/// Returns the milliseconds between blocks and between empty blocks that a `clique` section names. alloy's type keeps only geth's
+/// `period`, so this reads the section as the file has it.
+pub(crate) fn clique_block_times(section: &Value) -> [Option<u64>; 2] {
+    let mut rules = SignerRules::new(0, SignerEngine::Clique);
+    rules.read_block_times(section);
+    [rules.block_time_ms, rules.empty_block_time_ms]
+}
+
+fn milliseconds(seconds: u64) -> u64 {
+    seconds.saturating_mul(1000).min(BLOCK_TIME_MS_MAX)
+}
+
+impl SignerRules {
+    fn new(first_block: u64, engine: SignerEngine) -> Self {
+        Self {
+            first_block,
+            engine,
+            reward: 0,
+            beneficiary: None,
+            block_time_ms: (engine != SignerEngine::Clique).then_some(BFT_BLOCK_TIME_MS),
+            empty_block_time_ms: None,
+        }
+    }
+
+    fn read_block_times(&mut self, values: &Value) {
+        let seconds = |keys: [&str; 2]| {
+            keys.into_iter().find_map(|key| number(member(values, key)?)).map(milliseconds)
+        };
+        let exact = member(values, "xblockperiodmilliseconds").and_then(number);
+        self.block_time_ms = exact
+            .filter(|time| (1..=BLOCK_TIME_MS_MAX).contains(time))
+            .or_else(|| seconds(["period", "blockperiodseconds"]))
+            .or(self.block_time_ms);
+        let skips_empty = member(values, "createemptyblocks") == Some(&Value::Bool(false));
+        self.empty_block_time_ms = seconds(["emptyblockperiodseconds", "xemptyblockperiodseconds"])
+            .or(skips_empty.then_some(BLOCK_TIME_MS_MAX))
+            .or(self.empty_block_time_ms);
+    }
+
+    /// Reads the values that change balances or validity. Returns the reason if one cannot be obeyed.
+    fn read_ledger_rules(&mut self, values: &Value) -> Result<(), &'static str> {
+        if self.engine == SignerEngine::Clique {
+            return Ok(());
+        }
+        if let Some(reward) = member(values, "blockreward") {
+            let wei = wide_number(reward).and_then(|wei| u128::try_from(wei).ok());
+            self.reward = wei.ok_or(
+                "has a `blockreward` that is no amount of wei: write it as a decimal or hexadecimal string, below 2^128",
+            )?;
+        }
+        if let Some(beneficiary) = member(values, "miningbeneficiary") {
+            const REASON: &str = "has a `miningbeneficiary` that is no address";
+            self.beneficiary = match beneficiary.as_str().ok_or(REASON)?.trim() {
+                "" => None,
+                text => Some(text.parse::<Address>().map_err(|_| REASON)?),
+            };
+        }
+        let mode = member(values, "beneficiaryMode").and_then(Value::as_str);
+        match mode.map(str::to_ascii_lowercase).as_deref() {
+            None | Some("fixed") => {}
+            Some("validator") => self.beneficiary = None,
+            Some(_) => return Err("has a `beneficiaryMode` other than `fixed` or `validator`"),
+        }
+        match member(values, "pertxgaslimit") {
+            Some(_) => Err("has a `pertxgaslimit`, and only the fork's limit is supported"),
+            None => Ok(()),
+        }
+    }
+}

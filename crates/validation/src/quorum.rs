@@ -1,0 +1,29 @@
+//! Recognizes the blocks of GoQuorum that no Ethereum client can execute.
+
+use crate::ConsensusError;
+use alloy_consensus::{Block, Transaction as _, TxEnvelope};
+use blockraft_primitives::ChainSpec;
+use std::ops::Range;
+
+/// The years 2001 to 2286 in nanoseconds since 1970.
+const NANOSECONDS: Range<u64> = 1_000_000_000_000_000_000..10_000_000_000_000_000_000;
+
+/// The chain id that `v` 37 and 38 encode (EIP-155). GoQuorum marks private transactions with these values.
+const PRIVATE_CHAIN_ID: u64 = 1;
+
+/// Refuses a block of a Raft chain, whose timestamp is in nanoseconds, and a block with a private transaction.
+pub fn check_quorum_block(
+    spec: &ChainSpec,
+    block: &Block<TxEnvelope>,
+) -> Result<(), ConsensusError> {
+    if NANOSECONDS.contains(&block.header.timestamp) {
+        return Err(ConsensusError::Nanoseconds { got: block.header.timestamp });
+    }
+    let is_private = |tx: &TxEnvelope| tx.is_legacy() && tx.chain_id() == Some(PRIVATE_CHAIN_ID);
+    match block.body.transactions.iter().position(is_private) {
+        Some(index) if spec.chain_id != PRIVATE_CHAIN_ID => {
+            Err(ConsensusError::PrivateTransaction { index })
+        }
+        _ => Ok(()),
+    }
+}
