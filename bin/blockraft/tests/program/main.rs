@@ -12,5 +12,6 @@ mod operator;
 #[path = "../../../../tests/packs.rs"]
 mod packs;
 mod replay;
+mod signers;
 mod tidy;
 mod tutorial;

@@ -5,7 +5,7 @@ mod branches;
 mod chains;
 mod damage;
 mod era;
-mod files;
+pub(crate) mod files;
 mod follow;
 mod rpc_cases;
 mod serve;

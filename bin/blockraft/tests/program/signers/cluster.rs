@@ -1,0 +1,203 @@
+//! A cluster that continues an imported chain.
+
+use super::generator::{Chain, RECORDER, command, key, recorder_call, sign};
+use crate::{
+    cluster::harness::{
+        CHAIN_ID, blockraft, call, client, eventually, free_ports, receipt, signal, wait,
+    },
+    import::files::exported,
+};
+use alloy_consensus::{SignableTransaction, TxEip7702, TxEnvelope, TxLegacy};
+use alloy_eips::{eip2718::Encodable2718, eip7702::Authorization};
+use alloy_primitives::{Address, B256, Bytes, TxKind, U256, hex};
+use alloy_signer::SignerSync;
+use blockraft_primitives::SignerEngine::{Clique, Qbft};
+use jsonrpsee::http_client::HttpClient;
+use serde_json::{Value, json};
+use std::{
+    path::{Path, PathBuf},
+    process::{Child, Stdio},
+    time::Duration,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A running `blockraft node`, which is killed when dropped.
+struct Member {
+    child: Child,
+    datadir: PathBuf,
+    /// The member as `--members` names it.
+    name: String,
+    client: HttpClient,
+}
+
+impl Member {
+    /// Starts member `id`. Without a genesis file it founds a cluster on its directory; with one it waits to be added.
+    fn start(id: u64, datadir: &Path, genesis: Option<&str>) -> Self {
+        let port = free_ports(2);
+        let [rpc, raft] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
+        let name = format!("{id}={raft}/{rpc}");
+        let mut node = blockraft(&["node", "--rpc-addr", &rpc, "--raft-addr", &raft]);
+        match genesis {
+            Some(genesis) => node.args(["--node-id", &id.to_string(), "--genesis", genesis]),
+            None => node.args(["--members", &name]),
+        };
+        let child = node.arg("--datadir").arg(datadir).stderr(Stdio::null()).spawn().unwrap();
+        Self { child, datadir: datadir.to_owned(), name, client: client(&format!("http://{rpc}")) }
+    }
+
+    /// Repeats a command until it succeeds.
+    async fn run(&self, args: &[&str]) -> Value {
+        eventually(&args.join(" "), PATIENCE, async || command(&self.datadir, args).ok()).await
+    }
+
+    /// Repeats a call until it has a result other than `null`.
+    async fn get(&self, method: &str, params: Value) -> Value {
+        let params = params.as_array().unwrap();
+        let ask = async || {
+            call(&self.client, method, params.clone()).await.ok().filter(|result| !result.is_null())
+        };
+        eventually(method, PATIENCE, ask).await
+    }
+
+    /// Starts another member on an empty directory, and makes it a voter.
+    async fn add(&self, id: u64, chain: &Chain) -> Self {
+        let datadir = self.datadir.with_file_name(format!("node-{id}"));
+        let new = Self::start(id, &datadir, Some(&chain.write_genesis(&datadir)));
+        self.run(&["member", "add", &new.name]).await;
+        self.run(&["member", "promote", &id.to_string()]).await;
+        new
+    }
+
+    fn stop(mut self) {
+        signal(self.child.id(), "TERM");
+        assert!(wait(&mut self.child, PATIENCE).success());
+    }
+
+    /// Asserts that the member serves the foreign blocks under their hashes, with their receipts, logs and traces.
+    async fn assert_serves(&self, chain: &Chain) {
+        for (block, hash) in chain.blocks.iter().zip(&chain.hashes[1..]) {
+            let (header, tx) = (&block.header, block.body.transactions[0].tx_hash());
+            let served = self.get("eth_getBlockByHash", json!([hash, false])).await;
+            let fields = ["parentHash", "extraData", "difficulty", "miner"].map(|key| &served[key]);
+            let expected = json!([
+                header.parent_hash,
+                header.extra_data,
+                header.difficulty,
+                header.beneficiary
+            ]);
+            assert_eq!(json!(fields), expected);
+            assert_eq!(receipt(&self.client, *tx).await["blockHash"], json!(hash));
+            let logs = self.get("eth_getLogs", json!([{ "blockHash": hash }])).await;
+            assert_eq!(logs[0]["transactionHash"], json!(tx));
+        }
+    }
+
+    async fn slot(&self, slot: u64) -> Value {
+        self.get("eth_getStorageAt", json!([RECORDER, U256::from(slot), "latest"])).await
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Sends a transaction until a leader takes it, and returns its receipt, which must show success.
+pub(super) async fn send(client: &HttpClient, tx: &TxEnvelope) -> Value {
+    let raw = json!(Bytes::from(tx.encoded_2718()));
+    eventually("the transaction is admitted", PATIENCE, async || {
+        let _ = call(client, "eth_sendRawTransaction", vec![raw.clone()]).await;
+        let known = call(client, "eth_getTransactionByHash", vec![json!(tx.tx_hash())]).await;
+        known.ok().filter(|known| !known.is_null())
+    })
+    .await;
+    let receipt = receipt(client, *tx.tx_hash()).await;
+    assert_eq!(receipt["status"], "0x1", "{receipt}");
+    receipt
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_members_continue_a_qbft_chain_when_their_leader_dies() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("node-1");
+    let config = json!({ "qbft": {}, "blockraft": { "blockTimeMs": 0 } });
+    let chain = Chain::new(config).extend(Qbft, 3);
+    chain.import(&datadir).unwrap();
+
+    let reader = Member::start(1, &datadir, None);
+    reader.assert_serves(&chain).await;
+    let (tx, signer) = (recorder_call(CHAIN_ID, 3), key(3).address());
+    let refused =
+        call(&reader.client, "eth_sendRawTransaction", vec![json!(Bytes::from(tx.encoded_2718()))]);
+    assert!(refused.await.unwrap_err().to_string().contains("read"));
+    let traces = reader.get("trace_replayBlockTransactions", json!(["0x3", ["stateDiff"]])).await;
+    assert!(traces[0]["stateDiff"].get(format!("{signer:#x}")).is_some(), "{traces}");
+    assert_eq!(reader.get("trace_block", json!(["0x3"])).await.as_array().unwrap().len(), 1);
+    reader.stop();
+    command(&datadir, &["db", "scrub"]).unwrap();
+    command(&datadir, &["take-over"]).unwrap();
+
+    let first = Member::start(1, &datadir, None);
+    let others = [first.add(2, &chain).await, first.add(3, &chain).await];
+    drop(first);
+    send(&others[0].client, &tx).await;
+    for member in &others {
+        member.assert_serves(&chain).await;
+        let own = member.get("eth_getBlockByNumber", json!(["0x4", false])).await;
+        assert_eq!(
+            json!([own["parentHash"], own["difficulty"]]),
+            json!([chain.head_hash(), "0x0"])
+        );
+        assert_eq!(member.slot(0x104).await, own["mixHash"], "PREVRANDAO");
+        assert_eq!(member.slot(0x204).await, json!(chain.head_hash()), "BLOCKHASH");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clique_chain_reaches_osaka_and_its_export_imports_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("node-1");
+    let chain = Chain::new(json!({ "clique": { "period": 0 } })).extend(Clique, 2);
+    chain.import(&datadir).unwrap();
+    command(&datadir, &["take-over"]).unwrap();
+    let member = Member::start(1, &datadir, None);
+    send(&member.client, &recorder_call(CHAIN_ID, 2)).await;
+    member.run(&["settings", "set", "--hardfork", "osaka"]).await;
+
+    // PUSH1 32, PUSH0, PUSH0, MCOPY
+    let (input, gas_price) = (hex!("60205f5f5e").into(), 1_000_000_000);
+    let legacy = TxLegacy {
+        chain_id: Some(CHAIN_ID),
+        nonce: 3,
+        gas_price,
+        gas_limit: 100_000,
+        to: TxKind::Create,
+        input,
+        value: U256::ZERO,
+    };
+    send(&member.client, &sign(legacy)).await;
+    let authorization = Authorization { chain_id: U256::ZERO, address: RECORDER, nonce: 0 };
+    let signature = key(5).sign_hash_sync(&authorization.signature_hash()).unwrap();
+    let delegation = TxEip7702 {
+        chain_id: CHAIN_ID,
+        nonce: 4,
+        gas_limit: 100_000,
+        max_fee_per_gas: gas_price,
+        to: Address::repeat_byte(1),
+        authorization_list: vec![authorization.into_signed(signature)],
+        ..TxEip7702::default()
+    };
+    let signature = key(1).sign_hash_sync(&delegation.signature_hash()).unwrap();
+    let last = send(&member.client, &delegation.into_signed(signature).into()).await;
+    let code = member.get("eth_getCode", json!([key(5).address(), "latest"])).await;
+    assert_eq!(code, format!("0xef0100{RECORDER:x}"));
+    member.stop();
+
+    let (file, copy) = (exported(&datadir), dir.path().join("copy"));
+    let head: B256 = serde_json::from_value(last["blockHash"].clone()).unwrap();
+    assert_eq!(chain.import_bytes(&file, &copy).unwrap()["head"], json!(head));
+    assert_eq!(exported(&copy), file);
+}

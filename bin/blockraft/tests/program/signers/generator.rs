@@ -1,0 +1,225 @@
+//! Generates signers' chains from the engines' specifications. It keeps its own account of balances, storage and gas, and uses
+//! none of the program's rules.
+
+use crate::cluster::harness::{CHAIN_ID, blockraft};
+use alloy_consensus::{
+    Block, BlockBody, Header, Receipt, ReceiptEnvelope, SignableTransaction, TxEnvelope, TxLegacy,
+    proofs::{calculate_receipt_root, calculate_transaction_root},
+};
+use alloy_genesis::GenesisAccount;
+use alloy_primitives::{Address, B256, Bytes, Log, TxKind, U256, hex, keccak256};
+use alloy_signer::SignerSync;
+use alloy_signer_local::PrivateKeySigner;
+use blockraft_primitives::SignerEngine;
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fs, path::Path};
+
+/// Stores `COINBASE` at slot `NUMBER`, `DIFFICULTY` 0x100 slots later and the parent's `BLOCKHASH` 0x200 slots later, and logs.
+pub(super) const RECORDER: Address = Address::repeat_byte(0xcc);
+const RECORDER_CODE: [u8; 26] =
+    hex!("414355" "44436101000155" "6001430340436102000155" "60006000a0");
+/// The gas of a call of the recorder: the intrinsic gas, three new slots, and the other instructions.
+const CALL_GAS: u64 = 21_000 + 3 * 22_100 + 431;
+/// A base fee this low does not change.
+const BASE_FEE: u64 = 7;
+const GAS_PRICE: u64 = 1_000_000_000;
+
+/// Returns a test key. Key 1 sends the transactions; keys 2 and 3 sign blocks in turn.
+pub(super) fn key(number: u8) -> PrivateKeySigner {
+    PrivateKeySigner::from_bytes(&B256::with_last_byte(number)).unwrap()
+}
+
+/// A London chain with one call of the recorder in each block.
+#[derive(Clone)]
+pub(super) struct Chain {
+    pub(super) genesis: Value,
+    pub(super) blocks: Vec<Block<TxEnvelope>>,
+    /// The hash of each block, from block 0 on.
+    pub(super) hashes: Vec<B256>,
+    pub(super) accounts: BTreeMap<Address, GenesisAccount>,
+    /// The reward of the next block, in wei.
+    pub(super) reward: u64,
+    /// Receives the next block's reward and tips in place of its proposer.
+    pub(super) beneficiary: Option<Address>,
+    /// Seconds between the last block and the next.
+    pub(super) period: u64,
+    head: Header,
+}
+
+impl Chain {
+    /// Creates block 0 of a chain whose `config` has these keys beside the chain id and London.
+    pub(super) fn new(mut config: Value) -> Self {
+        let user = GenesisAccount::default().with_balance(U256::from(10_u128.pow(21)));
+        let recorder = GenesisAccount::default().with_code(Some(RECORDER_CODE.into()));
+        let accounts = BTreeMap::from([(key(1).address(), user), (RECORDER, recorder)]);
+        let head = Header {
+            state_root: alloy_trie::root::state_root_unhashed(accounts.clone()),
+            difficulty: U256::ONE,
+            gas_limit: 30_000_000,
+            timestamp: 1_700_000_000,
+            extra_data: vec![0; 97].into(),
+            base_fee_per_gas: Some(BASE_FEE),
+            ..Header::default()
+        };
+        (config["chainId"], config["londonBlock"]) = (CHAIN_ID.into(), 0.into());
+        let genesis = json!({
+            "config": config, "alloc": accounts, "difficulty": 1, "gasLimit": head.gas_limit, "timestamp": head.timestamp,
+            "extraData": head.extra_data, "baseFeePerGas": BASE_FEE,
+        });
+        let (blocks, hashes) = (Vec::new(), vec![head.hash_slow()]);
+        Self { genesis, blocks, hashes, accounts, reward: 0, beneficiary: None, period: 1, head }
+    }
+
+    /// Appends blocks of an engine. Each Clique block has a vote, and the round of each BFT block is its number modulo 2.
+    pub(super) fn extend(mut self, engine: SignerEngine, count: usize) -> Self {
+        for _ in 0..count {
+            self.push(engine, CHAIN_ID);
+        }
+        self
+    }
+
+    /// Appends a block whose transaction is signed for this chain id.
+    pub(super) fn push(&mut self, engine: SignerEngine, chain_id: u64) {
+        let (number, parent_hash) = (self.head.number + 1, self.hashes[self.blocks.len()]);
+        let signer = key(2 + (number % 2) as u8);
+        let is_clique = engine == SignerEngine::Clique;
+        let difficulty = U256::from(if is_clique { 1 + number % 2 } else { 1 });
+        let transactions = vec![recorder_call(chain_id, number - 1)];
+        self.execute(self.beneficiary.unwrap_or(signer.address()), difficulty, parent_hash);
+        let logs = vec![Log::new_unchecked(RECORDER, Vec::new(), Bytes::new())];
+        let receipt = Receipt { status: true.into(), cumulative_gas_used: CALL_GAS, logs };
+        let receipt = receipt.with_bloom();
+        let has_miner = matches!(engine, SignerEngine::Ibft2 | SignerEngine::Qbft);
+        let mut header = Header {
+            parent_hash,
+            number,
+            difficulty,
+            beneficiary: if has_miner { signer.address() } else { key(9).address() },
+            nonce: if is_clique { u64::MAX } else { 0 }.into(),
+            state_root: alloy_trie::root::state_root_unhashed(self.accounts.clone()),
+            transactions_root: calculate_transaction_root(&transactions),
+            logs_bloom: receipt.logs_bloom,
+            receipts_root: calculate_receipt_root(&[ReceiptEnvelope::Legacy(receipt)]),
+            gas_used: CALL_GAS,
+            timestamp: self.head.timestamp + self.period,
+            ..self.head.clone()
+        };
+        self.hashes.push(seal(engine, &mut header, &signer));
+        self.head = header.clone();
+        self.blocks.push(Block::new(header, BlockBody { transactions, ..BlockBody::default() }));
+    }
+
+    /// Applies the next block's call, fees and reward to the accounts.
+    fn execute(&mut self, coinbase: Address, difficulty: U256, parent_hash: B256) {
+        let number = self.head.number + 1;
+        let user = self.accounts.get_mut(&key(1).address()).unwrap();
+        user.nonce = Some(number);
+        user.balance -= U256::from(CALL_GAS * GAS_PRICE);
+        let income = CALL_GAS * (GAS_PRICE - BASE_FEE) + self.reward;
+        self.accounts.entry(coinbase).or_default().balance += U256::from(income);
+        let slots = [(0, coinbase.into_word()), (0x100, difficulty.into()), (0x200, parent_hash)];
+        let slots = slots.map(|(offset, value)| (B256::from(U256::from(number + offset)), value));
+        self.accounts.get_mut(&RECORDER).unwrap().storage.get_or_insert_default().extend(slots);
+    }
+
+    pub(super) fn head_hash(&self) -> B256 {
+        self.hashes[self.blocks.len()]
+    }
+
+    pub(super) fn rlp(&self) -> Vec<u8> {
+        self.blocks.iter().flat_map(alloy_rlp::encode).collect()
+    }
+
+    /// Writes the genesis file beside `datadir`, and returns its path.
+    pub(super) fn write_genesis(&self, datadir: &Path) -> String {
+        write_beside(datadir, "json", self.genesis.to_string().as_bytes())
+    }
+
+    /// Imports the blocks into `datadir`.
+    pub(super) fn import(&self, datadir: &Path) -> Result<Value, String> {
+        self.import_bytes(&self.rlp(), datadir)
+    }
+
+    /// Imports a chain file with this chain's genesis.
+    pub(super) fn import_bytes(&self, bytes: &[u8], datadir: &Path) -> Result<Value, String> {
+        let (genesis, chain) = (self.write_genesis(datadir), write_beside(datadir, "rlp", bytes));
+        command(datadir, &["import", "--genesis", &genesis, "--chain", &chain])
+    }
+}
+
+/// Runs a command that may print progress before its error. Returns its JSON output, or all that it printed as errors.
+pub(super) fn command(datadir: &Path, args: &[&str]) -> Result<Value, String> {
+    let mut command = blockraft(args);
+    let output = command.args(["-o", "json", "--datadir"]).arg(datadir).output().unwrap();
+    match output.status.success() {
+        true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
+        false => Err(String::from_utf8(output.stderr).unwrap()),
+    }
+}
+
+/// Writes a file with the name of `datadir` and this extension, and returns its path.
+pub(super) fn write_beside(datadir: &Path, extension: &str, bytes: &[u8]) -> String {
+    let path = datadir.with_extension(extension);
+    fs::write(&path, bytes).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+/// Signs a legacy transaction of key 1.
+pub(super) fn sign(tx: TxLegacy) -> TxEnvelope {
+    let signature = key(1).sign_hash_sync(&tx.signature_hash()).unwrap();
+    tx.into_signed(signature).into()
+}
+
+/// Returns a call of the recorder.
+pub(super) fn recorder_call(chain_id: u64, nonce: u64) -> TxEnvelope {
+    sign(TxLegacy {
+        chain_id: Some(chain_id),
+        nonce,
+        gas_price: GAS_PRICE.into(),
+        gas_limit: 100_000,
+        to: TxKind::Call(RECORDER),
+        ..TxLegacy::default()
+    })
+}
+
+/// Writes the engine's extra data into a header, and returns the block's hash.
+fn seal(engine: SignerEngine, header: &mut Header, signer: &PrivateKeySigner) -> B256 {
+    let hash = |extra: Vec<u8>| Header { extra_data: extra.into(), ..header.clone() }.hash_slow();
+    let sign = |hash: B256| signer.sign_hash_sync(&hash).unwrap().as_rsy();
+    let list = |items: &[&[u8]]| {
+        let (payload, mut rlp) = (items.concat(), Vec::new());
+        alloy_rlp::Header { list: true, payload_length: payload.len() }.encode(&mut rlp);
+        [rlp, payload].concat()
+    };
+    // A vanity with the mark of the cluster's own blocks must not make a block count as one.
+    let vanity = B256::right_padding_from(b"blockraft");
+    let (item, validators) = (alloy_rlp::encode(vanity), alloy_rlp::encode(vec![signer.address()]));
+    let (seals, round) = (alloy_rlp::encode(vec![sign(B256::repeat_byte(1))]), header.number % 2);
+    let (extra, hashed) = match engine {
+        SignerEngine::Clique => {
+            let extra = [&vanity[..], &sign(hash(vanity.to_vec()))].concat();
+            (extra.clone(), extra)
+        }
+        SignerEngine::Ibft1 => {
+            let with = |seal: &[u8], seals: &[u8]| {
+                [&vanity[..], &list(&[&validators, seal, seals])].concat()
+            };
+            let seal = alloy_rlp::encode(sign(keccak256(hash(with(&[0x80], &[0xc0])))));
+            (with(&seal, &seals), with(&seal, &[0xc0]))
+        }
+        SignerEngine::Ibft2 => {
+            let round = alloy_rlp::encode((round as u32).to_be_bytes());
+            (
+                list(&[&item, &validators, &[0x80], &round, &seals]),
+                list(&[&item, &validators, &[0x80]]),
+            )
+        }
+        SignerEngine::Qbft => (
+            list(&[&item, &validators, &[0xc0], &alloy_rlp::encode(round), &seals]),
+            list(&[&item, &validators, &[0xc0], &[0x80], &[0xc0]]),
+        ),
+    };
+    let hash = hash(hashed);
+    header.extra_data = extra.into();
+    hash
+}

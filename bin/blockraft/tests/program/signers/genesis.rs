@@ -1,0 +1,73 @@
+//! Clusters that begin from a signers' genesis file.
+
+use super::{
+    cluster::send,
+    generator::{Chain, command, key, sign},
+};
+use crate::cluster::harness::{CHAIN_ID, Devnet, call, quantity};
+use alloy_consensus::TxLegacy;
+use alloy_primitives::{Address, TxKind};
+use serde_json::{Value, json};
+use std::{fs, path::Path};
+
+/// Mines blocks on a one-node devnet, and returns the last one's difficulty and the fee recipient's balance.
+async fn mine(datadir: &Path, genesis: &str, count: u64) -> [Value; 2] {
+    let mut net = Devnet::start_many(1, datadir, &["--genesis", genesis], &[]);
+    let client = net.nodes[0].client();
+    call(&client, "anvil_mine", vec![count.into()]).await.unwrap();
+    let head =
+        call(&client, "eth_getBlockByNumber", vec!["latest".into(), false.into()]).await.unwrap();
+    assert!(quantity(&head["number"]) >= count);
+    let balance =
+        call(&client, "eth_getBalance", vec![head["miner"].clone(), "latest".into()]).await;
+    net.stop();
+    [head["difficulty"].clone(), balance.unwrap()]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn besus_files_start_with_their_block_time_and_take_a_free_transaction() {
+    for engine in ["clique", "ibft2", "qbft"] {
+        let dir = tempfile::tempdir().unwrap();
+        let datadir = dir.path().join("net");
+        let section =
+            json!({ "blockperiodseconds": 1, "epochlength": 30000, "xemptyblockperiodseconds": 9 });
+        let config = json!({ engine: section, "zeroBaseFee": true, "constantinoplefixblock": 0 });
+        let genesis = Chain::new(config).write_genesis(&datadir);
+        let net = Devnet::start_many(1, &datadir, &["--genesis", &genesis], &[]);
+        let settings = command(&net.nodes[0].datadir, &["settings", "show"]).unwrap();
+        assert_eq!(
+            json!([settings["blockTimeMs"], settings["emptyBlockTimeMs"]]),
+            json!([1000, 9000])
+        );
+        let to = TxKind::Call(key(2).address());
+        let free =
+            TxLegacy { chain_id: Some(CHAIN_ID), gas_limit: 21_000, to, ..TxLegacy::default() };
+        assert_eq!(send(&net.nodes[0].client(), &sign(free)).await["effectiveGasPrice"], "0x0");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_blocks_mint_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let datadir = dir.path().join("net");
+    let config = json!({ "qbft": { "blockreward": "5", "miningbeneficiary": Address::ZERO } });
+    let genesis = Chain::new(config).write_genesis(&datadir);
+    assert_eq!(mine(&datadir, &genesis, 100).await, ["0x0", "0x0"]);
+    let store = blockraft_storage::Store::open(&datadir.join("node-1")).unwrap();
+    assert_eq!(store.head().state_root, store.genesis().header.state_root);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_an_earlier_release_keeps_its_rewards() {
+    let dir = tempfile::tempdir().unwrap();
+    let (datadir, chain) =
+        (dir.path().join("net"), Chain::new(json!({ "clique": { "period": 0 } })));
+    let (genesis, member) = (chain.write_genesis(&datadir), datadir.join("node-1"));
+    command(&member, &["init", "--genesis", &genesis]).unwrap();
+    let stored = fs::read_to_string(member.join("genesis.json")).unwrap();
+    let earlier = stored.replace("\"signersRules\": true,", "");
+    let mut earlier: Value = serde_json::from_str(&earlier).unwrap();
+    earlier["config"]["blockraft"] = json!({ "development": true });
+    fs::write(member.join("genesis.json"), earlier.to_string()).unwrap();
+    assert_eq!(mine(&datadir, &genesis, 2).await, ["0x1", &format!("{:#x}", 4 * 10_u64.pow(18))]);
+}

@@ -1,0 +1,120 @@
+//! The import of foreign blocks, the blocks that it refuses, and the take-over of a stopped directory.
+
+use super::generator::{Chain, command, write_beside};
+use crate::import::files::exported;
+use alloy_consensus::Header;
+use alloy_primitives::{Address, B256, Bytes, U256};
+use blockraft_primitives::SignerEngine::{Clique, Ibft1, Ibft2, Qbft};
+use serde_json::json;
+
+fn clique() -> Chain {
+    Chain::new(json!({ "clique": { "period": 1, "epoch": 30000 } }))
+}
+
+#[test]
+fn each_engines_blocks_import_with_their_hashes_and_export_unchanged() {
+    let mut instant = Chain::new(json!({ "Clique": { "period": "0" } }));
+    instant.period = 0;
+    let migrated = Chain::new(json!({ "ibft2": {}, "qbft": { "startBlock": 3 } }));
+    let upgraded = json!({ "istanbul": {}, "transitions": [{ "block": 2, "algorithm": "qbft" }] });
+    for chain in [
+        clique().extend(Clique, 3),
+        instant.extend(Clique, 2),
+        migrated.extend(Ibft2, 2).extend(Qbft, 2),
+        Chain::new(upgraded).extend(Ibft1, 1).extend(Qbft, 2),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let datadir = dir.path().join("data");
+        let imported = chain.import(&datadir).unwrap();
+        let root = chain.blocks.last().unwrap().header.state_root;
+        assert_eq!(json!([imported["head"], imported["root"]]), json!([chain.head_hash(), root]));
+        assert_eq!(exported(&datadir), chain.rlp());
+    }
+}
+
+#[test]
+fn rewards_and_tips_follow_the_transitions() {
+    let treasury = Address::repeat_byte(0x77);
+    let transitions = json!([{ "block": 2, "miningbeneficiary": treasury }, { "block": 3, "blockreward": "0x9", "miningbeneficiary": "" }]);
+    let config =
+        json!({ "QBFT": { "blockReward": "5000" }, "transitions": { "qbft": transitions } });
+    let mut chain = Chain::new(config);
+    for (reward, beneficiary) in [(5000, None), (5000, Some(treasury)), (9, None)] {
+        (chain.reward, chain.beneficiary) = (reward, beneficiary);
+        chain = chain.extend(Qbft, 1);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(chain.import(&dir.path().join("data")).unwrap()["head"], json!(chain.head_hash()));
+}
+
+#[test]
+fn an_invalid_block_stops_the_import_with_its_cause() {
+    fn flip(header: &mut Header, index: usize, bits: u8) {
+        let mut extra = header.extra_data.to_vec();
+        extra[index] ^= bits;
+        header.extra_data = extra.into();
+    }
+    type Damage = fn(&mut Header);
+    let rows: [(Damage, &str); 7] = [
+        // Another `s` recovers another signer, which gets the tips.
+        (|header| flip(header, 90, 1), "state root"),
+        (|header| flip(header, 96, 4), "the signature in the extra data is invalid"),
+        (|header| header.state_root = B256::ZERO, "state root"),
+        (|header| header.extra_data = Bytes::new(), "does not have the layout of Clique"),
+        (|header| header.difficulty = U256::from(3), "difficulty 3 is not possible under Clique"),
+        (|header| header.timestamp -= 1, "is not above the parent's"),
+        (|header| header.timestamp *= 1_000_000_000, "is in nanoseconds"),
+    ];
+    let damaged = rows.map(|(damage, cause)| {
+        let mut chain = clique().extend(Clique, 3);
+        damage(&mut chain.blocks[1].header);
+        (chain, cause)
+    });
+    let mut private = clique().extend(Clique, 1);
+    private.push(Clique, 1);
+    let dir = tempfile::tempdir().unwrap();
+    for (chain, cause) in
+        damaged.into_iter().chain([(private, "a private transaction of GoQuorum")])
+    {
+        let error = chain.import(&dir.path().join("data")).unwrap_err();
+        assert!(error.contains("block 2 (") && error.contains(cause), "{cause}: {error}");
+    }
+}
+
+#[test]
+fn no_foreign_block_follows_a_take_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let (datadir, chain) = (dir.path().join("data"), clique().extend(Clique, 2));
+    chain.import(&datadir).unwrap();
+    let refused = command(&datadir, &["take-over", "--at", &chain.hashes[1].to_string()]);
+    assert!(refused.unwrap_err().contains("the last block of this directory is 2"));
+    for _ in 0..2 {
+        let report = command(&datadir, &["take-over"]).unwrap();
+        assert_eq!(json!([report["number"], report["hash"]]), json!([2, chain.head_hash()]));
+    }
+    let error = chain.extend(Clique, 1).import(&datadir).unwrap_err();
+    assert!(
+        error.contains("block 3 (") && error.contains("cannot follow the take-over"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_state_dump_begins_at_a_qbft_header_with_its_own_hash() {
+    let dir = tempfile::tempdir().unwrap();
+    let (datadir, chain) =
+        (dir.path().join("data"), Chain::new(json!({ "qbft": {} })).extend(Qbft, 1));
+    let mut header = json!(chain.blocks[0].header);
+    header["hash"] = json!(chain.head_hash());
+    let header = write_beside(&datadir, "header", header.to_string().as_bytes());
+    let dump = json!({ "accounts": chain.accounts }).to_string();
+    let (dump, genesis) =
+        (write_beside(&datadir, "dump", dump.as_bytes()), chain.write_genesis(&datadir));
+    let args = ["init", "--genesis", &genesis, "--state-dump", &dump, "--header", &header];
+    assert_eq!(command(&datadir, &args).unwrap()["genesisHash"], json!(chain.head_hash()));
+    // The stored genesis describes the chain that begins at the dump.
+    let mut chain = chain.extend(Qbft, 2);
+    chain.genesis =
+        serde_json::from_slice(&std::fs::read(datadir.join("genesis.json")).unwrap()).unwrap();
+    assert_eq!(chain.import(&datadir).unwrap()["head"], json!(chain.head_hash()));
+}

@@ -1,0 +1,6 @@
+//! Chains that began under Clique, IBFT or QBFT: their genesis files, their import, and the take-over.
+
+mod cluster;
+mod generator;
+mod genesis;
+mod import;
