@@ -323,7 +323,7 @@ impl ClusterGenesis {
         state_root: B256,
         accounts: Allocation,
     ) -> Result<Self, GenesisError> {
-        let spec = ChainSpec::new(&genesis.config)?;
+        let spec = ChainSpec::new(&allowlists::without_lists(&genesis.config))?;
         let has_signers_rules = spec.signers().is_some() && !forks::ignores_engine(&genesis.config);
         let options = match genesis.config.extra_fields.get("blockraft") {
             Some(value) => {

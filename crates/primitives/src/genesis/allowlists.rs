@@ -1,4 +1,4 @@
-//! Other clients' allowlists in a genesis file: ev-reth's is translated, and Subnet-EVM's are refused.
+//! Allowlists in a genesis file. Of those of other clients, ev-reth's is translated, and Subnet-EVM's are refused.
 
 use super::KeyEffect;
 use alloy_genesis::ChainConfig;
@@ -29,6 +29,15 @@ pub(super) fn translate(config: &mut ChainConfig, options: &mut Map<String, Valu
     if let Some(list) = key.map(|(key, _)| key.clone()).and_then(|key| section.remove(&key)) {
         options.insert("deployers".to_owned(), list);
     }
+}
+
+/// Returns the config for a chain's specification, which is copied often and served to every client, so it has no lists.
+pub(super) fn without_lists(config: &ChainConfig) -> ChainConfig {
+    let mut config = config.clone();
+    if let Some(options) = config.extra_fields.get_mut("blockraft").and_then(Value::as_object_mut) {
+        options.retain(|key, _| key != "senders" && key != "deployers");
+    }
+    config
 }
 
 /// Returns whether [`review`] covers a key of `config`, given in lower case.

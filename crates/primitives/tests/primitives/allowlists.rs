@@ -62,6 +62,8 @@ fn the_log_has_differences_and_the_record_has_each_list_once() {
     let genesis = genesis(json!({ "blockraft": { "senders": [A, B] } })).unwrap();
     let own = Settings::new(&genesis, SettingsRecord::default()).unwrap();
     assert!(own.record().allowlists.is_open());
+    // The config is serialized to look forks up, and `debug_chainConfig` serves it.
+    assert_eq!(json!(own.spec().config())["blockraft"], json!({}));
     assert_eq!(own.effective_allowlists().senders, Some(list(&[A, B])));
 
     let agreed = apply(&own, SettingsContent::Genesis(genesis.agreed_options()));
