@@ -8,8 +8,9 @@ use alloy_consensus::{Header, Sealed, Transaction as _};
 use alloy_primitives::B256;
 use blockraft_execution::{BuildInput, build_block};
 use blockraft_primitives::{
-    AppliedPosition, AppliedStep, ClusterGenesis, Development, DiffIndex, DropReason, LogEntry,
-    LogPosition, MemoryState, PoolRecord, SealedBlock, Settings, SettingsRecord, StateError,
+    AppliedPosition, AppliedStep, ClusterGenesis, Development, DiffIndex, DropReason, Finality,
+    LogEntry, LogPosition, MemoryState, PoolRecord, SealedBlock, Settings, SettingsRecord,
+    StateError,
 };
 use blockraft_protocol::Pool;
 use blockraft_replica::{
@@ -49,6 +50,8 @@ pub(crate) struct Chain {
     backlog: VecDeque<Write>,
     pub(crate) ledger: Ledger,
     settings: Arc<Settings>,
+    /// The safe and finalized blocks of a followed chain. A crash loses them.
+    pub(crate) finality: Finality,
     /// The cell stands for the node's lock: a use that would deadlock there panics here.
     pool: RefCell<Pool>,
     trie: StateTrie,
@@ -63,7 +66,8 @@ impl Chain {
         let mut trie = ledger.trie();
         trie.check_root(ledger.head().state_root)?;
         let settings = Settings::new(&config.genesis, SettingsRecord::clone(&ledger.settings))?;
-        let chain = Self { config, disk, backlog, ledger, settings: settings.into(), pool, trie };
+        let (settings, finality) = (settings.into(), Finality::default());
+        let chain = Self { config, disk, backlog, ledger, settings, finality, pool, trie };
         let pool = restore_pool(&chain, records)?.with_capacity(chain.config.pool_capacity);
         Ok(Self { pool: pool.into(), ..chain })
     }
@@ -101,6 +105,10 @@ impl Chain {
             let step = transition.next_step(self)?;
             let unwind_to = match &step {
                 Step::Unwind(unwind) => Some(unwind.target.number),
+                Step::Finality(finality) => {
+                    self.finality = *finality;
+                    continue;
+                }
                 _ => None,
             };
             let Applied { step, event, result } = self.run(step)?;

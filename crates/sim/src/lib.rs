@@ -2,6 +2,7 @@
 //!
 //! **Public API**: [`run`] runs one seed and returns the outcome. Every member runs the product's `replica` crate, with the real
 //! pool, executor, trie and encodings. This crate supplies what surrounds it: Raft, disks, the network, clocks and clients.
+//! [`run_following`] runs a cluster that follows another chain.
 //!
 //! A run has two phases, as in TigerBeetle's simulator: first faults are injected (crashes with an unsynced tail lost, restarts,
 //! disks lost, partitions in both or one direction, loss, duplication and reordering, pauses, clocks that jump by seconds or a
@@ -14,6 +15,7 @@
 mod chain;
 mod clocks;
 mod faults;
+mod follow;
 mod gateway;
 mod invariants;
 mod members;
@@ -31,6 +33,7 @@ mod workload;
 mod world;
 
 pub use blockraft_replica::Mutant;
+pub use follow::{FollowSummary, run_following};
 use world::World;
 
 /// The options of a run.

@@ -5,7 +5,7 @@ use blockraft_sim::{Options, Outcome, run};
 
 const FIXED_COUNT: u64 = 50;
 
-fn number(name: &str) -> Option<u64> {
+pub(crate) fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }

@@ -1,0 +1,23 @@
+//! Seeds of a following cluster. `BLOCKRAFT_SIM_SEEDS` and `BLOCKRAFT_SIM_FIRST` choose others, as in `seeds.rs`.
+
+use crate::seeds::number;
+use blockraft_sim::run_following;
+
+#[test]
+fn members_agree_and_show_no_invalid_block_whatever_the_upstream_does() {
+    let first = number("BLOCKRAFT_SIM_FIRST").unwrap_or(0);
+    let count = number("BLOCKRAFT_SIM_SEEDS").unwrap_or(12);
+    let (mut blocks, mut reorganisations, mut refused, mut late) = (0, 0, 0, 0);
+    for seed in first..first + count {
+        let summary = run_following(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        blocks += summary.blocks;
+        reorganisations += summary.reorganisations;
+        refused += summary.refused;
+        late += summary.late_entries;
+    }
+    eprintln!(
+        "{count} seeds: {blocks} blocks followed, {reorganisations} reorganisations, {refused} invalid blocks, {late} late entries"
+    );
+    // Check that the runs actually exercised the faults.
+    assert!(blocks > 20 * count && reorganisations > count && refused > count && late > count / 4);
+}
