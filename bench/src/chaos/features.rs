@@ -38,6 +38,8 @@ pub(crate) struct Features {
     pub(crate) replicas: Vec<Retention>,
     /// Whether the chain is for development, and is reverted after the load.
     pub(crate) has_reverts: bool,
+    /// Whether the cluster follows another chain during the faults, and then takes it over.
+    pub(crate) follows: bool,
 }
 
 impl Retention {
@@ -63,7 +65,14 @@ impl Features {
             voters,
             replicas: [Retention::ARCHIVE].into_iter().chain(short).collect(),
             has_reverts,
+            follows: false,
         }
+    }
+
+    /// Makes the cluster of every fourth seed follow another chain. It then has no test methods.
+    pub(crate) fn with_following(self, seed: u64) -> Self {
+        let follows = seed % 4 == 3;
+        Self { follows, has_reverts: self.has_reverts && !follows, ..self }
     }
 
     /// The retention of every member, by id.
@@ -99,9 +108,10 @@ impl fmt::Display for Features {
         };
         let reverts = if self.has_reverts { "with" } else { "without" };
         let (voters, replicas) = (list(&self.voters), list(&self.replicas));
+        let follows = if self.follows { "; follows another chain" } else { "" };
         write!(
             f,
-            "--blocks/--history of voters {voters}, of replicas {replicas}; {reverts} reverts"
+            "--blocks/--history of voters {voters}, of replicas {replicas}; {reverts} reverts{follows}"
         )
     }
 }

@@ -16,6 +16,7 @@ mod nonces;
 mod plan;
 mod proxies;
 mod report;
+mod upstream;
 
 use crate::{
     accounts::stress_accounts,
@@ -47,6 +48,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use upstream::Upstream;
 
 /// Distance from the members' Raft ports to the ports of their proxies.
 const PROXY_PORT_OFFSET: u16 = 100;
@@ -102,8 +104,11 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let seed = args.seed.unwrap_or_else(rand::random);
     scenario.format.note(format_args!("--seed {seed}"));
     let features = Features::draw(seed, args.nodes);
+    // An earlier release cannot follow.
+    let features =
+        if args.upgrade_from.is_none() { features.with_following(seed) } else { features };
     scenario.format.note(format_args!("{features}"));
-    let mut injector = start(args, scenario, features.clone()).await?;
+    let (mut injector, upstream) = start(args, scenario, features.clone()).await?;
     let omissions = [
         (injector.disks.is_none(), "full disks: they need the right to mount a tmpfs"),
         (
@@ -131,6 +136,10 @@ async fn measure(args: &ChaosArgs, scenario: &Scenario) -> anyhow::Result<Chaos>
     let (faults, last_fault) =
         disturb(&mut injector, plan, length, &readers, scenario.format).await?;
     let majority_ready = last_fault.elapsed() + mistakes::settle(&mut injector).await?;
+    if let Some(upstream) = upstream {
+        scenario.format.note(format_args!("the cluster takes over, and its leader is killed"));
+        upstream.hand_over(&mut injector, seed).await?;
+    }
 
     // The archive comes first: the final chain is read from it.
     let mut nodes: Vec<_> =
@@ -207,7 +216,7 @@ async fn start(
     args: &ChaosArgs,
     scenario: &Scenario,
     features: Features,
-) -> anyhow::Result<Injector> {
+) -> anyhow::Result<(Injector, Option<Upstream>)> {
     let binary = blockraft_binary(args.bin.as_deref())?;
     let first_binary = args.upgrade_from.as_ref().unwrap_or(&binary);
     ensure!(first_binary.is_file(), "there is no {}", first_binary.display());
@@ -225,6 +234,15 @@ async fn start(
     };
     let genesis = scenario.dir.join("genesis.json");
     std::fs::write(&genesis, features.genesis()?)?;
+    // The port before it is the restored node's.
+    let upstream_port = args.port + count + 1;
+    let (upstream, follow) = match features.follows {
+        true => (
+            Some(Upstream::start(&binary, &scenario.dir, upstream_port).await?),
+            format!("follow = \"ws://127.0.0.1:{upstream_port}\"\n"),
+        ),
+        false => (None, String::new()),
+    };
     let raft = args.port + RAFT_PORT_OFFSET;
     let proxies = Proxies::open(count, raft + PROXY_PORT_OFFSET, raft).await?;
     // Members of an older release cannot pull the state, so their log is short only after the upgrade.
@@ -243,7 +261,7 @@ async fn start(
         port: args.port,
         raft_proxy: Some(raft + PROXY_PORT_OFFSET),
         env: ids().map(env).collect(),
-        settings: &format!("block-time = 0.1\n{}\n", args.setting.join("\n")),
+        settings: &format!("block-time = 0.1\n{follow}{}\n", args.setting.join("\n")),
         join: Vec::new(),
     };
     let mut cluster = Cluster::start(&plan).await?;
@@ -259,7 +277,7 @@ async fn start(
     };
     let (earlier_binary, dir) = (args.upgrade_from.clone(), scenario.dir.clone());
     let short_log = short_log(args);
-    Ok(Injector {
+    let injector = Injector {
         cluster,
         features,
         backups,
@@ -272,7 +290,8 @@ async fn start(
         dir,
         short_log,
         wiped: Vec::new(),
-    })
+    };
+    Ok((injector, upstream))
 }
 
 /// Variables for a log of a few seconds, so that a member with an empty disk needs a transfer; none if `--setting` bounds the log.

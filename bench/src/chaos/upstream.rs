@@ -1,0 +1,61 @@
+//! The chain that a following cluster takes its blocks from, and the take-over that ends it.
+
+use super::injector::Injector;
+use crate::{http::Endpoint, process::Process, rpc::Client, scenario::SETTLED_WITHIN};
+use anyhow::ensure;
+use serde_json::{Value, json};
+use std::{
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+/// The longest time between the start of a take-over and the leader's death. A take-over takes a little longer.
+const KILL_DELAY_MS_MAX: u64 = 3500;
+
+/// A development node that makes a block every 100 ms.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    _process: Process,
+    endpoint: Endpoint,
+}
+
+impl Upstream {
+    /// Starts the node on the run's genesis.
+    pub(crate) async fn start(binary: &Path, dir: &Path, port: u16) -> anyhow::Result<Self> {
+        let mut dev = Command::new(binary);
+        dev.args(["dev", "--silent", "--block-time", "0.1", "--port", &port.to_string()]);
+        dev.arg("--genesis").arg(dir.join("genesis.json"));
+        dev.arg("--datadir").arg(dir.join("upstream"));
+        let mut process = Process::start(&mut dev, &dir.join("upstream.log"))?;
+        let endpoint = Endpoint::local(port);
+        process.wait_until_it_answers(&endpoint, "eth_blockNumber").await?;
+        Ok(Self { _process: process, endpoint })
+    }
+
+    /// Stops the blocks, kills the leader during a take-over, and repeats the command until the cluster makes blocks.
+    pub(crate) async fn hand_over(self, injector: &mut Injector, seed: u64) -> anyhow::Result<()> {
+        let mut client = Client::new(self.endpoint.clone());
+        let _: Value = client.call("evm_setAutomine", json!([false])).await?;
+        let _: Value = client.call("evm_setIntervalMining", json!([0])).await?;
+        let log = injector.dir.join("take-over.log");
+        let mut command = Command::new(&injector.binary);
+        command.args(["take-over", "--datadir"]).arg(injector.datadir(injector.features.archive()));
+        let cluster = &mut injector.cluster;
+        let (leader, _) = cluster.wait_for_leader(SETTLED_WITHIN).await?;
+        let mut attempt = Process::start(&mut command, &log)?;
+        let delay_ms = seed.wrapping_mul(397) % KILL_DELAY_MS_MAX;
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        cluster.kill_member(leader)?;
+        let until = Instant::now() + 2 * SETTLED_WITHIN;
+        while !attempt.wait(SETTLED_WITHIN).await?
+            && !std::fs::read_to_string(&log)?.contains("already taken over")
+        {
+            ensure!(Instant::now() < until, "the take-over fails; see take-over.log");
+            attempt = Process::start(&mut command, &log)?;
+        }
+        cluster.start_member(leader)?;
+        let height = cluster.highest_head().await;
+        cluster.wait_for_block_above(height, SETTLED_WITHIN).await
+    }
+}
