@@ -12,6 +12,7 @@ use crate::{error::NodeError, import::ImportError};
 use alloy_consensus::{Block, TxEnvelope};
 use alloy_eips::eip7928::BlockAccessList;
 use alloy_primitives::B256;
+use blockraft_primitives::Transaction;
 use blockraft_protocol::Branch;
 
 /// A block that was fetched from the upstream.
@@ -21,6 +22,8 @@ pub(crate) struct FollowedBlock {
     pub(crate) block: Block<TxEnvelope>,
     /// The access list that the header commits to, if the upstream serves it.
     pub(crate) access_list: Option<BlockAccessList>,
+    /// The transactions with their senders, if those were recovered in advance.
+    pub(crate) transactions: Option<Vec<Transaction>>,
 }
 
 impl Engine {
@@ -29,12 +32,19 @@ impl Engine {
     pub(crate) fn extend(
         &self,
         branch: &mut Branch,
-        FollowedBlock { hash, block, access_list }: &FollowedBlock,
+        FollowedBlock { hash, block, access_list, transactions }: &FollowedBlock,
     ) -> Result<Option<Box<ImportError>>, NodeError> {
         let parent = tip_header(&self.chain, branch)?;
         let rules = PayloadRules::of_followed(&self.builder, &block.header);
         let given = (*hash, block, access_list.as_ref());
-        match validate::validate(&self.builder, &rules, branch, &parent, given)? {
+        match validate::validate(
+            &self.builder,
+            &rules,
+            branch,
+            &parent,
+            given,
+            transactions.as_deref(),
+        )? {
             Verdict::Valid(candidate) => {
                 branch.payloads.push(*candidate);
                 Ok(None)

@@ -213,7 +213,7 @@ impl Engine {
                 Ok(header) => {
                     let rules = PayloadRules::new(&self.builder);
                     let given = (hash, block, access_list);
-                    validate::validate(&self.builder, &rules, &branch, &header, given)
+                    validate::validate(&self.builder, &rules, &branch, &header, given, None)
                         .map(|verdict| (header, verdict))
                 }
                 Err(error) => Err(error),

@@ -70,17 +70,19 @@ impl PayloadRules {
 }
 
 /// Checks and executes `block`, whose hash is known, on the end of `branch`, whose header is
-/// `parent`. An error means that this node could not determine the payload's validity.
+/// `parent`. An error means that this node could not determine the payload's validity. `recovered` holds the block's
+/// transactions with their senders, if the caller has them.
 pub(super) fn validate(
     builder: &BlockBuilder,
     rules: &PayloadRules,
     branch: &Branch,
     parent: &Sealed<Header>,
     (hash, block, access_list): (B256, &Block<TxEnvelope>, Option<&BlockAccessList>),
+    recovered: Option<&[Transaction]>,
 ) -> Result<Verdict, NodeError> {
     let chain = &builder.chain;
     let state = BranchState::new(chain, branch)?;
-    let transactions = match check(chain, rules, parent, block) {
+    let transactions = match check(chain, rules, parent, block, recovered) {
         Ok(transactions) => transactions,
         Err(error) => return Ok(Verdict::Invalid(Box::new(error))),
     };
@@ -150,9 +152,13 @@ fn check(
     rules: &PayloadRules,
     parent: &Sealed<Header>,
     block: &Block<TxEnvelope>,
+    recovered: Option<&[Transaction]>,
 ) -> Result<Vec<Transaction>, ImportError> {
     check_header(&rules.spec, rules.headers, parent, &block.header)?;
     check_body(&rules.spec, block)?;
+    if let Some(recovered) = recovered {
+        return Ok(recovered.to_vec());
+    }
     let number = block.header.number;
     // Transactions that are in the pool need no second sender recovery.
     let pooled: Vec<Option<Transaction>> = {

@@ -4,7 +4,7 @@ use super::{
     decode::{self, Undecodable},
     source::Source,
 };
-use crate::engine::FollowedBlock;
+use crate::{engine::FollowedBlock, sharing::senders::recover_block};
 use alloy_eips::BlockNumHash;
 use alloy_primitives::{B256, Bytes, U64, keccak256};
 use blockraft_fork::{Call, ForkError, Retry};
@@ -13,10 +13,13 @@ use blockraft_protocol::FinalityTags;
 use blockraft_replica::Origin;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{ops::RangeInclusive, sync::atomic::Ordering};
+use std::{
+    ops::RangeInclusive,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// The JSON-RPC code of a method that does not exist.
-const METHOD_NOT_FOUND: i32 = -32601;
+pub(super) const METHOD_NOT_FOUND: i32 = -32601;
 /// The most uncles of a block that are fetched. A block with more than two is invalid.
 const OMMER_COUNT_MAX: usize = 3;
 
@@ -44,6 +47,8 @@ pub(super) struct Batch {
     pub(super) tags: FinalityTags,
     /// The result of `blockraft_settings`, which was requested after the last block.
     pub(super) settings: Option<Value>,
+    /// The rules under which the senders were recovered.
+    pub(super) spec: Option<Arc<ChainSpec>>,
     /// The size of the largest block, in bytes.
     pub(super) block_bytes_max: usize,
 }
@@ -64,9 +69,9 @@ pub(super) struct Range {
 
 impl Source {
     /// Fetches blocks until the range is complete, the batch is full, or one is not delivered.
-    pub(super) async fn fetch(&self, spec: &ChainSpec, range: Range) -> Batch {
+    pub(super) async fn fetch(&self, spec: &Arc<ChainSpec>, range: Range) -> Batch {
         let tags = self.view.lock().tags;
-        let mut batch = Batch { tags, ..Batch::default() };
+        let mut batch = Batch { tags, spec: Some(spec.clone()), ..Batch::default() };
         batch.shortfall = self.fetch_blocks(spec, range, &mut batch).await.err();
         self.add_access_lists(&mut batch.blocks).await;
         if batch.blocks.iter().any(|fetched| Origin::is_marked(&fetched.block.header)) {
@@ -76,6 +81,9 @@ impl Source {
                 Err(error) => (batch.blocks, batch.shortfall) = (Vec::new(), Some(error.into())),
             }
         }
+        tokio::task::block_in_place(|| {
+            batch.blocks.iter_mut().for_each(|fetched| recover_senders(spec, fetched));
+        });
         batch
     }
 
@@ -122,7 +130,7 @@ impl Source {
             block.header.hash_slow()
         };
         match named.filter(|named| *named != hash) {
-            None => Ok(FollowedBlock { hash, block, access_list: None }),
+            None => Ok(FollowedBlock { hash, block, access_list: None, transactions: None }),
             Some(named) => {
                 self.bad_blocks.insert(block);
                 let rule = format!("its header has the hash {hash}");
@@ -201,6 +209,13 @@ impl Source {
     fn missing(&self, number: u64) -> Shortfall {
         ForkError::Missing { host: self.host(), what: format!("block {number}") }.into()
     }
+}
+
+/// Recovers a block's senders while an earlier batch is executed. Validation reports a signature that is invalid.
+fn recover_senders(spec: &ChainSpec, fetched: &mut FollowedBlock) {
+    let listed: Vec<_> = fetched.block.body.transactions.iter().enumerate().collect();
+    let recovered = recover_block(spec, fetched.block.header.number, &listed);
+    fetched.transactions = recovered.into_iter().map(Result::ok).collect();
 }
 
 fn undecodable(number: u64, Undecodable { hash, reason }: Undecodable) -> Shortfall {

@@ -3,10 +3,11 @@
 //! They go through the leader, so that one member decides when forwarding stops, and a member needs no URL of its own.
 
 use super::{
+    fetch::METHOD_NOT_FOUND,
     service::{FollowService, READ_TIMEOUT, Reply, Request},
     source::Source,
 };
-use crate::peers::LeaderError;
+use crate::peers::{LeaderError, PeerError};
 use alloy_primitives::{B256, Bytes};
 use blockraft_api::{FollowBackend, SubmitError, Verdict, async_trait};
 use blockraft_fork::{Call, RemoteError, Retry};
@@ -49,6 +50,12 @@ impl FollowBackend for FollowService {
             let request = Request::Send { raw: raw.to_vec(), is_repeat };
             match self.at_leader(&request, deadline).await {
                 Ok(Reply::NotFollowing) => return None,
+                // A leader of an earlier release builds its own blocks.
+                Err(LeaderError::Peer(PeerError::Refused(_)))
+                    if !self.chain.store.settings().is_following() =>
+                {
+                    return None;
+                }
                 Ok(Reply::Sent(outcomes)) => {
                     metrics::counter!("blockraft_follow_forwarded_total")
                         .increment(raw.len() as u64);
@@ -98,29 +105,38 @@ impl FollowService {
         }
     }
 
-    /// Offers transactions to one URL after the other, until each has a verdict. A refusal is final.
+    /// Offers transactions to one URL after the other, until each has a verdict. An error that says nothing about the transaction,
+    /// such as a rate limit, stands only if no URL gives a verdict.
     async fn offer(&self, raw: &[Bytes], mut is_repeat: bool, outcomes: &mut [SendOutcome]) {
+        let mut open: Vec<usize> = (0..raw.len()).collect();
         for round in 0..ROUND_COUNT {
             if round > 0 {
                 sleep(round * RETRY_PAUSE).await;
             }
             for (at, target) in self.targets() {
-                let is_open = |index: &usize| matches!(outcomes[*index], SendOutcome::Unanswered);
-                let open: Vec<usize> = (0..raw.len()).filter(is_open).collect();
                 let call =
                     |index: &usize| Call::new("eth_sendRawTransaction", json!([raw[*index]]));
                 let calls: Vec<_> = open.iter().map(call).collect();
                 let results = target.upstream.call_all(&calls, Retry::Brief).await;
-                for (index, result) in open.into_iter().zip(results) {
-                    outcomes[index] = match target.upstream.decode(result) {
-                        Ok(hash) => SendOutcome::Accepted(hash),
-                        Err(error) => match error.remote().filter(|_| error.is_unsupported()) {
-                            Some(error) => refusal(&target, &raw[index], error, is_repeat).await,
-                            None => SendOutcome::Unanswered,
-                        },
+                for (index, result) in std::mem::take(&mut open).into_iter().zip(results) {
+                    let error = match target.upstream.decode(result) {
+                        Ok(hash) => {
+                            outcomes[index] = SendOutcome::Accepted(hash);
+                            continue;
+                        }
+                        Err(error) => error,
                     };
+                    outcomes[index] = match error.remote() {
+                        Some(error) => refusal(&target, &raw[index], error, is_repeat).await,
+                        None => SendOutcome::Unanswered,
+                    };
+                    let is_verdict = error.is_unsupported()
+                        && error.remote().is_some_and(|error| error.code != METHOD_NOT_FOUND);
+                    if !is_verdict && !matches!(outcomes[index], SendOutcome::Accepted(_)) {
+                        open.push(index);
+                    }
                 }
-                if !outcomes.iter().any(|outcome| matches!(outcome, SendOutcome::Unanswered)) {
+                if open.is_empty() {
                     self.preferred.store(at, Ordering::Relaxed);
                     return;
                 }

@@ -84,13 +84,17 @@ impl<'a> Importer<'a> {
     ) -> Result<FollowOutcome, ImportFailure> {
         let service = self.service;
         let source = &service.sources.blocks[order.source];
-        let Batch { blocks, shortfall, tags, settings, .. } =
+        let Batch { mut blocks, spec, shortfall, tags, settings, .. } =
             self.take_batch(source, order).await?;
         if blocks.first().is_some_and(|first| first.block.header.parent_hash != order.parent.hash) {
             return Ok(FollowOutcome::Unlinked);
         }
         if let Some(settings) = settings {
             self.adopt(settings).await.map_err(ImportFailure::Settings)?;
+        }
+        // Senders that were recovered under other rules are recovered again.
+        if !spec.is_some_and(|spec| Arc::ptr_eq(&spec, service.chain.store.settings().spec())) {
+            blocks.iter_mut().for_each(|fetched| fetched.transactions = None);
         }
         let validated = block_in_place(|| self.validate(order.parent, &blocks));
         let (branch, invalid) =

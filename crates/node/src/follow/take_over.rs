@@ -86,7 +86,11 @@ impl FollowService {
     pub(crate) async fn take_over(&self, at: Option<B256>) -> Result<TakeOverReport, String> {
         let deadline = Instant::now() + Duration::from_millis(LEADER_WAIT_MS);
         match self.at_leader(&Request::TakeOver(at), deadline).await {
-            Ok(Reply::TakenOver(result)) => result,
+            Ok(Reply::TakenOver(result)) => {
+                // The operator's next command should see the change here. It is committed even if this wait fails.
+                let _ = self.peers.read_barrier(Instant::now() + STILL_TIME_MIN).await;
+                result
+            }
             Ok(_) | Err(LeaderError::NoLeader) => {
                 Err("no leader is known: start a majority of the members".to_owned())
             }

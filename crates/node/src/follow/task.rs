@@ -16,8 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The longest time between two steps of the state machine, which bounds the error of its pauses.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
-/// The interval at which a member that does not lead checks for an invalid block, and for the start of following.
+/// The interval at which a member that does not lead checks for an invalid block.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which a member without a URL checks whether following has begun. Waking on every entry would slow all clusters.
+const MODE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a new leader waits for a URL to respond before it replaces the last leader's status.
 const FIRST_STATUS_WAIT: Duration = Duration::from_secs(2);
 /// The number of consecutive failures of a source after which they are reported.
@@ -51,12 +53,11 @@ impl FollowTask {
     /// Runs until the chain is taken over.
     pub(crate) async fn run(self) {
         let FollowService { chain, peers, sources, .. } = &*self.service;
-        let (mut raft, mut progress) = (peers.raft.status(), peers.progress.clone());
+        let mut raft = peers.raft.status();
         let is_over = || chain.store.settings().taken_over_at().is_some();
         // A member without a URL has work only once the log says that the cluster follows.
-        let has_begun = |_: &u64| !chain.store.settings().record().source.is_unrecorded();
-        if !sources.has_url() && progress.wait_for(has_begun).await.is_err() {
-            return;
+        while !sources.has_url() && chain.store.settings().record().source.is_unrecorded() {
+            sleep(MODE_INTERVAL).await;
         }
         while !is_over() {
             let (term, leads) = {
